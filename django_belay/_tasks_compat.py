@@ -19,7 +19,7 @@ else:
     except ImportError as error:
         raise ImportError(
             "Django before 6.0 has no django.tasks; install the package django-tasks: "
-            "pip install 'django-belay[tasks]'"
+            "pip install django-tasks"
         ) from error
     from django_tasks import exceptions as _exceptions
     from django_tasks.backends.base import BaseTaskBackend

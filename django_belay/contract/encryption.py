@@ -134,7 +134,7 @@ def _cipher(keys: Sequence[Key], index: int) -> AESGCM:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
     except ImportError:
         raise ConfigurationError(
-            "encrypted inputs need the cryptography package: pip install django-belay[encryption]"
+            "encrypted inputs need the cryptography package: pip install cryptography"
         ) from None
     return AESGCM(_key(keys[index], f"ENCRYPTION_KEYS[{index}]"))
 

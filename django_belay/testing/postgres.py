@@ -261,7 +261,7 @@ def _make_container() -> Any:
         from testcontainers.core.docker_client import DockerClient
     except ImportError as error:
         raise PostgresNotFound(
-            f"a container was asked for, but {error.name} is not installed; pip install 'django-belay[test]'"
+            f"a container was asked for, but {error.name} is not installed; pip install testcontainers"
         ) from error
     reason = ""
     try:

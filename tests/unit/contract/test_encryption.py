@@ -122,7 +122,7 @@ def test_no_error_holds_a_key_or_a_plaintext() -> None:
 
 def test_a_missing_package_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", None)
-    with pytest.raises(ConfigurationError, match=r"pip install django-belay\[encryption\]"):
+    with pytest.raises(ConfigurationError, match="pip install cryptography"):
         encrypt(SECRET, [NEW])
 
 
