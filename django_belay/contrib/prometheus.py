@@ -18,9 +18,11 @@ from django.http import HttpRequest, HttpResponse
 from django.views.decorators.http import require_safe
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import choose_encoder
-from prometheus_client.registry import Collector
+from prometheus_client.multiprocess import MultiProcessCollector
+from prometheus_client.registry import Collector, CollectorRegistry
 
 from django_belay import client, conf
+from django_belay.contrib._prometheus_files import remove_dead_gauges
 from django_belay.contrib.health import count_workers, require_watcher
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import Standing, standing_of
@@ -33,15 +35,21 @@ STATES: Final = ("ready", "scheduled", "running", "awaiting", "held", "paused", 
 
 @transaction.non_atomic_requests
 @require_safe
-def metrics(request: HttpRequest, *, token: str | None = None) -> HttpResponse:
-    """The figures alone, in the format that the scraper asks for.
+def metrics(request: HttpRequest, *, token: str | None = None, multiprocess: bool = False) -> HttpResponse:
+    """Return the metrics in the format that the scraper requests.
 
     Args:
         token: Who sends it as ``Authorization: Bearer …`` may read, and who has ``belay.view_job``.
+        multiprocess: Also export the metrics that processes record in ``PROMETHEUS_MULTIPROC_DIR``.
     """
     require_watcher(request, token)
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))
-    return HttpResponse(encode(BelayCollector()), content_type=content_type)
+    registry = CollectorRegistry()
+    registry.register(BelayCollector())
+    if multiprocess:
+        MultiProcessCollector(registry)
+        remove_dead_gauges()
+    return HttpResponse(encode(registry), content_type=content_type)
 
 
 class BelayCollector(Collector):
