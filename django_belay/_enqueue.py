@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 from django_belay import conf
 from django_belay.contract.job import NewJob
 from django_belay.db import Insertion, storage_for_client
-from django_belay.engine.rows import Decode, RowMaker
+from django_belay.engine.rows import Decode, RowMaker, inserting
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import Inserted
@@ -50,11 +51,29 @@ def insert_one(job: NewJob, now: datetime) -> Insertion:
     return insert_many([job], now)
 
 
-def insert_many(jobs: Sequence[NewJob], now: datetime) -> Insertion:
-    """Insert all rows or none, with the caller's transaction; answers by index."""
+def insert_many(
+    jobs: Sequence[NewJob],
+    now: datetime,
+    *,
+    workflow_id: str | None = None,
+    then: Callable[[Sequence[Inserted]], None] | None = None,
+) -> Insertion:
+    """Insert all rows or none, in the caller's transaction.
+
+    Args:
+        workflow_id: Insert the rows as the members of this new workflow.
+        then: Called with the results once the rows are inserted, instead of :func:`announce`.
+    """
     if not jobs:
         return Insertion([])
-    return storage_for_client().insert(jobs, now=now, then=lambda inserted: announce(jobs, inserted))
+    client = storage_for_client()
+    insert = (
+        client.insert if workflow_id is None else partial(client.insert_workflow, workflow_id=workflow_id)
+    )
+    with inserting(jobs, conf.meta_sources()) as outgoing:
+        insertion = insert(outgoing.jobs, now=now, then=then or (lambda inserted: announce(jobs, inserted)))
+        outgoing.inserted = insertion.answers
+    return insertion
 
 
 def announce(jobs: Sequence[NewJob], inserted: Sequence[Inserted]) -> None:

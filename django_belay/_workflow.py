@@ -65,12 +65,7 @@ def insert_members(rows: Sequence[NewJob], *, workflow_id: str) -> Insertion:
     Contract: §5.1, §8.3.
     """
     _check_keys(rows)
-    return storage_for_client().insert_workflow(
-        rows,
-        workflow_id=workflow_id,
-        now=conf.clock().now(),
-        then=lambda inserted: _enqueue.announce(rows, inserted),
-    )
+    return _enqueue.insert_many(rows, conf.clock().now(), workflow_id=workflow_id)
 
 
 def _check_keys(rows: Sequence[NewJob]) -> None:

@@ -1,6 +1,6 @@
-"""Runs of jobs as spans of the trace that enqueued them; needs the extra ``opentelemetry``.
+"""Producer and consumer spans that follow OpenTelemetry's messaging conventions.
 
-::
+Requires the ``opentelemetry`` extra::
 
     BELAY = {
         "META": ["django_belay.contrib.opentelemetry.carry"],
@@ -10,57 +10,188 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
+from asyncio import CancelledError
+from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from inspect import isawaitable
-from typing import Any
+from typing import Any, Final
 
+from opentelemetry.context import Context
 from opentelemetry.propagate import extract, inject
-from opentelemetry.trace import Span, SpanKind, get_tracer, use_span
+from opentelemetry.trace import Link, Span, SpanKind, StatusCode, get_current_span, get_tracer, use_span
 
 from django_belay import __version__
-from django_belay.contract.job import JSON
+from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.job import JSON, Job, NewJob
+from django_belay.engine.chunk_context import ChunkContext
 from django_belay.engine.context import JobContext
 from django_belay.engine.options import CallNext
-from django_belay.engine.telemetry import job_facts
+from django_belay.engine.rows import Outgoing
+from django_belay.exceptions import Cancel, Interrupt, LeaseLost, Park, Shutdown, Snooze
+
+_NOT_ERRORS: Final = (Park, Snooze, Cancel, Shutdown, LeaseLost)
 
 _tracer = get_tracer("django_belay", __version__)
 
 
 def carry() -> dict[str, str]:
-    """The trace of who enqueues, for the new job's ``meta``."""
+    """Return the current trace context for a new job's ``meta``. In ``META``, it also enables producer spans."""
     carrier: dict[str, str] = {}
     inject(carrier)
     return carrier
 
 
+@contextmanager
+def _send(outgoing: Outgoing) -> Iterator[None]:
+    """Wrap an insert in a producer span, and store that span's context in the rows.
+
+    A row that carries a context other than the current one keeps it, and the span links to it.
+    """
+    jobs = outgoing.jobs
+    metas = {id(job.meta): job.meta for job in jobs}  # the rows of a bulk insert share one dictionary
+    current = get_current_span().get_span_context()
+    links = [
+        link for link in _links(map(_extract, metas.values())) if link.context.span_id != current.span_id
+    ]
+    before = carry()
+    with _start_span("send", SpanKind.PRODUCER, jobs, links=links) as span, _activate(span, jobs):
+        changed = {name: value for name, value in carry().items() if value != before.get(name)}
+        for key, meta in metas.items():
+            if all(meta.get(name) == before.get(name) for name in changed):
+                metas[key] = {**meta, **changed}
+        if changed:
+            outgoing.jobs = [replace(job, meta=metas[id(job.meta)]) for job in jobs]
+        yield
+        if len(jobs) == 1:
+            job_id = outgoing.inserted[0].job_id
+            span.set_attributes({"messaging.message.id": str(job_id), "belay.job_id": job_id})
+
+
+carry.around_insert = _send  # type: ignore[attr-defined]
+
+
 def trace(context: JobContext, call_next: CallNext) -> Any:
-    """A span around one run of a job, named after its kind."""
-    # Called like the facts of log records, with a dot behind "belay".
-    facts = {name.replace("_", ".", 1): value for name, value in job_facts(context.job).items()}
-    span = _tracer.start_span(
-        context.kind, context=extract(_texts(context.job.meta)), kind=SpanKind.CONSUMER, attributes=facts
-    )
-    try:
-        with use_span(span):
+    """Wrap an attempt, or one call of a chunk job, in a consumer span."""
+    job = context.job
+    attributes: dict[str, str | int] = {"belay.job_id": job.id, "belay.attempt": job.attempt}
+    jobs: Sequence[Job]
+    if isinstance(context, ChunkContext):
+        jobs = context.jobs
+        attributes["messaging.batch.message_count"] = len(jobs)
+    else:
+        jobs = [job]
+        attributes["messaging.message.id"] = str(job.id)
+    producers = [_extract(member.meta) for member in jobs]
+    links = _links(producers)
+    parent = producers[0] if len({link.context.trace_id for link in links}) <= 1 else Context()
+    with ExitStack() as stack:
+        span = stack.enter_context(
+            _start_span("process", SpanKind.CONSUMER, jobs, links=links, parent=parent, extra=attributes)
+        )
+        with _activate(span, jobs):
             value = call_next(context)
-    except BaseException:
+        if isawaitable(value):
+            return _awaited(span, context, value, stack.pop_all())
+        if isinstance(context, ChunkContext):
+            _record_failed_items(span, context, value)
+        return value
+
+
+trace.async_capable = True  # type: ignore[attr-defined]
+
+
+async def _awaited(span: Span, context: JobContext, value: Awaitable[Any], end_span: ExitStack) -> Any:
+    with end_span, use_span(span, record_exception=False, set_status_on_exception=False):
+        try:
+            return await value
+        except BaseException as error:
+            _record_error(span, _cause(error, context), [context.job])
+            raise
+
+
+def _cause(error: BaseException, context: JobContext) -> BaseException:
+    """Return the reason for which the worker cancelled the job's task, such as a timeout, or else the error."""
+    if isinstance(error, CancelledError):
+        try:
+            context._run.check()
+        except Interrupt as reason:
+            return reason
+    return error
+
+
+@contextmanager
+def _start_span(
+    operation: str,
+    span_kind: SpanKind,
+    jobs: Sequence[Job | NewJob],
+    *,
+    links: Sequence[Link],
+    parent: Context | None = None,
+    extra: Mapping[str, str | int] | None = None,
+) -> Iterator[Span]:
+    name = operation
+    attributes: dict[str, str | int] = {
+        "messaging.system": "belay",  # the attribute's name in earlier versions of the conventions
+        "messaging.system.name": "belay",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": operation,
+        **(extra or {}),
+    }
+    if len({job.queue for job in jobs}) == 1:
+        name = f"{operation} {jobs[0].queue}"
+        attributes["messaging.destination.name"] = attributes["belay.queue"] = jobs[0].queue
+    if len({job.kind for job in jobs}) == 1:
+        attributes["belay.kind"] = jobs[0].kind
+    if len(jobs) > 1:
+        attributes["messaging.batch.message_count"] = len(jobs)
+    span = _tracer.start_span(name, context=parent, kind=span_kind, attributes=attributes, links=links)
+    try:
+        yield span
+    finally:
         span.end()
-        raise
-    if isawaitable(value):
-        return _awaited(span, value)
-    span.end()
-    return value
 
 
-async def _awaited(span: Span, value: Awaitable[Any]) -> Any:
-    with use_span(span, end_on_exit=True):
-        return await value
+@contextmanager
+def _activate(span: Span, jobs: Sequence[Job | NewJob]) -> Iterator[None]:
+    with use_span(span, record_exception=False, set_status_on_exception=False):
+        try:
+            yield
+        except BaseException as error:
+            _record_error(span, error, jobs)
+            raise
 
 
-def _texts(meta: JSON) -> dict[str, str]:
-    """What may be a header; another SDK's ``meta`` may hold anything."""
-    return (
-        {name: value for name, value in meta.items() if isinstance(value, str)}
-        if isinstance(meta, Mapping)
-        else {}
-    )
+def _record_failed_items(span: Span, context: ChunkContext, returned: object) -> None:
+    try:
+        results = context.endings(returned)
+    except TypeError as error:
+        results = [error]
+    for result in results:
+        if isinstance(result, BaseException):
+            _record_error(span, result, context.jobs)
+
+
+def _record_error(span: Span, error: BaseException, jobs: Sequence[Job | NewJob]) -> None:
+    if BaseExceptionGroup("", [error]).split(_NOT_ERRORS)[1] is None:  # a TaskGroup raises them in groups
+        return
+    name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
+    span.set_attribute("error.type", name)
+    span.set_status(StatusCode.ERROR, name)
+    if any(is_encrypted(job.input) for job in jobs):  # the message may quote the input
+        span.add_event("exception", {"exception.type": name})
+        return
+    with suppress(Exception):  # a broken __str__ must not replace the job's error
+        span.record_exception(error)
+        span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {error}")
+
+
+def _links(contexts: Iterable[Context]) -> list[Link]:
+    spans = (get_current_span(context).get_span_context() for context in contexts)
+    return list({(span.trace_id, span.span_id): Link(span) for span in spans if span.is_valid}.values())
+
+
+def _extract(meta: JSON) -> Context:
+    """Read the trace context from a job's ``meta``, in which another SDK may have stored any JSON value."""
+    items = meta.items() if isinstance(meta, Mapping) else ()
+    return extract({name: value for name, value in items if isinstance(value, str)})

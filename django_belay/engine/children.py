@@ -18,7 +18,7 @@ from django_belay.contract.job_error import job_error
 from django_belay.contract.state import is_terminal
 from django_belay.contract.wait_record import wait_record
 from django_belay.engine.outage import persist
-from django_belay.engine.rows import ChildRows, Spawnable
+from django_belay.engine.rows import ChildRows, Spawnable, inserting
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.steps import Steps
@@ -104,9 +104,9 @@ class Children:
 
     def _insert_chunk(self, rows: Sequence[NewJob]) -> None:
         services = self._services
-        with services.gate:
-            inserted = services.storage.insert_jobs(rows, now=services.clock.now())
-        call_hook(services.hooks.jobs_enqueued, rows, inserted)
+        with inserting(rows, services.options.meta_sources) as outgoing, services.gate:
+            outgoing.inserted = services.storage.insert_jobs(outgoing.jobs, now=services.clock.now())
+        call_hook(services.hooks.jobs_enqueued, rows, outgoing.inserted)
 
     def _rebuild(self, name: str, count: int) -> list[int]:
         """The ids by the children's keys, and a look whether an earlier attempt spawned more."""

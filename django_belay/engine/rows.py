@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
@@ -13,6 +15,7 @@ from django_belay.contract.uniqueness import window_key
 from django_belay.engine.options import MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
 from django_belay.registry import JobDefinition, JobOptions, Registry
+from django_belay.storage.base import Inserted
 
 #: Of a unique key: an index entry holds 2,704 bytes, and a window adds its number.
 MAX_KEY_BYTES = 2_000
@@ -48,6 +51,28 @@ def ambient_meta(sources: Iterable[MetaSource]) -> dict[str, JSON]:
     if found:
         check_json(found, path="META")
     return found
+
+
+@dataclass(slots=True)
+class Outgoing:
+    """The rows of one insert and, once it has returned, its results."""
+
+    jobs: Sequence[NewJob]
+    inserted: Sequence[Inserted] = ()
+
+
+@contextmanager
+def inserting(jobs: Sequence[NewJob], sources: Iterable[MetaSource]) -> Iterator[Outgoing]:
+    """Wrap an insert in the ``around_insert(outgoing)`` context manager of each source that has one.
+
+    A source may replace ``outgoing.jobs``. The caller inserts those rows and sets ``outgoing.inserted``.
+    """
+    outgoing = Outgoing(jobs)
+    with ExitStack() as stack:
+        for source in sources:
+            if around_insert := getattr(source, "around_insert", None):
+                stack.enter_context(around_insert(outgoing))
+        yield outgoing
 
 
 class RowMaker:

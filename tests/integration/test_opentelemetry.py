@@ -1,4 +1,4 @@
-"""Runs of jobs are spans of the trace that enqueued them."""
+"""Enqueues and attempts are spans that follow the messaging conventions."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ from typing import Any
 
 import pytest
 from opentelemetry import trace
-from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from opentelemetry.trace import StatusCode
+from opentelemetry.trace import SpanKind, StatusCode
 
-from django_belay import job
+from django_belay import Chunk, job
+from django_belay.exceptions import InvalidWorkflow
 from django_belay.models import Job
 from django_belay.testing import drain, override_belay
+from django_belay.workflows import Workflow
 from tests.app import jobs
 
 pytestmark = pytest.mark.django_db
@@ -41,14 +43,18 @@ def traced() -> Iterator[None]:
         yield
 
 
-@job(kind="otel.fails", max_attempts=1)
-def fails(ctx: Any) -> None:
-    raise ValueError("boom")
+@job(kind="otel.acts", max_attempts=1)
+def acts(ctx: Any, method: str, arguments: list[Any]) -> None:
+    getattr(ctx, method)(*arguments)
 
 
-@job(kind="otel.sleeps")
-def sleeps(ctx: Any) -> None:
-    ctx.sleep("a while", 60)
+@job(kind="otel.chunk", queue="otel", chunk=Chunk(size=10), max_attempts=1)
+def chunk(ctx: Any, items: list[dict[str, Any]]) -> None:
+    for index, item in enumerate(items):
+        if item["fails"]:
+            ctx.fail_item(index, ValueError("boom"))
+        else:
+            ctx.snooze_item(index, 60)
 
 
 @job(kind="otel.calls")
@@ -57,47 +63,102 @@ async def calls(ctx: Any) -> None:
         await ctx.spawn("child", jobs.echo, {"value": 1})
 
 
-def spans() -> dict[str, ReadableSpan]:
-    return {span.name: span for span in EXPORTER.get_finished_spans()}
+def spans(name: str) -> list[Any]:
+    return [span for span in EXPORTER.get_finished_spans() if span.name == name]
 
 
-def test_a_run_belongs_to_the_trace_of_the_request() -> None:
+def linked(span: Any) -> list[int]:
+    return [link.context.span_id for link in span.links]
+
+
+def test_request_producer_and_consumer_form_one_trace() -> None:
     with trace.get_tracer("web").start_as_current_span("GET /"):
         handle = jobs.echo.enqueue("x")
     drain()
-    found = spans()
-    run, request = found["belay_testapp.echo"], found["GET /"]
-    assert run.parent is not None
-    assert run.parent.span_id == request.context.span_id
-    assert run.context.trace_id == request.context.trace_id
-    assert run.attributes is not None
-    assert (run.attributes["belay.job_id"], run.attributes["belay.attempt"]) == (handle.id, 1)
+    [request], [send], [process] = spans("GET /"), spans("send default"), spans("process default")
+    assert (send.kind, send.parent.span_id) == (SpanKind.PRODUCER, request.context.span_id)
+    assert (process.kind, process.parent.span_id) == (SpanKind.CONSUMER, send.context.span_id)
+    assert process.context.trace_id == request.context.trace_id
+    assert linked(process) == [send.context.span_id]
+    for span, operation, extra in ((send, "send", {}), (process, "process", {"belay.attempt": 1})):
+        assert dict(span.attributes) == {
+            "messaging.system": "belay",
+            "messaging.system.name": "belay",
+            "messaging.operation.name": operation,
+            "messaging.operation.type": operation,
+            "messaging.destination.name": "default",
+            "messaging.message.id": str(handle.id),
+            "belay.job_id": handle.id,
+            "belay.kind": "belay_testapp.echo",
+            "belay.queue": "default",
+            **extra,
+        }
 
 
-def test_what_a_job_does_and_enqueues_belongs_to_its_run() -> None:
+def test_a_spawned_job_continues_the_trace_of_its_parent() -> None:
     calls.enqueue()
     drain()
-    found = spans()
-    child, inside, run = found["belay_testapp.echo"], found["inside"], found["otel.calls"]
-    assert child.parent is not None
-    assert inside.parent is not None
-    assert child.parent.span_id == inside.context.span_id
-    assert inside.parent.span_id == run.context.span_id
+    [parent, child], [inside], [_, send] = spans("process default"), spans("inside"), spans("send default")
+    assert inside.parent.span_id == parent.context.span_id
+    assert send.parent.span_id == inside.context.span_id
+    assert child.parent.span_id == send.context.span_id
 
 
-def test_an_error_is_recorded_and_a_wait_is_none() -> None:
-    fails.enqueue()
-    sleeps.enqueue()
+def test_a_workflow_has_one_producer_span_that_records_a_failed_insert() -> None:
+    def enqueue() -> None:
+        workflow = Workflow(id="traced")
+        workflow.add("a", jobs.echo, 1)
+        workflow.add("b", jobs.echo.using(queue="other"), 2)
+        workflow.enqueue()
+
+    enqueue()
+    with pytest.raises(InvalidWorkflow):
+        enqueue()
+    sent, rejected = spans("send")
+    assert sent.attributes["messaging.batch.message_count"] == 2
+    assert not {"messaging.destination.name", "messaging.message.id", "error.type"} & set(sent.attributes)
+    assert rejected.attributes["error.type"] == "django_belay.exceptions.InvalidWorkflow"
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments", "error"),
+    [
+        ("missing", [], "AttributeError"),
+        ("fail", ["declined"], "django_belay.exceptions.Fail"),
+        ("sleep", ["a while", 60], None),
+        ("wait_signal", ["approval"], None),
+        ("snooze", [60], None),
+        ("cancel", ["not needed"], None),
+    ],
+)
+def test_only_failures_are_errors(method: str, arguments: list[Any], error: str | None) -> None:
+    acts.enqueue(method, arguments)
     drain()
-    found = spans()
-    assert found["otel.fails"].status.status_code is StatusCode.ERROR
-    assert [event.name for event in found["otel.fails"].events] == ["exception"]
-    assert found["otel.sleeps"].status.status_code is StatusCode.UNSET
+    [span] = spans("process default")
+    assert span.attributes.get("error.type") == error
+    assert span.status.status_code is (StatusCode.ERROR if error else StatusCode.UNSET)
+    assert [event.name for event in span.events] == (["exception"] if error else [])
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_failed_chunk_item_is_an_error(fails: bool) -> None:
+    chunk.enqueue(fails=fails)
+    drain()
+    [span] = spans("process otel")
+    assert span.parent.span_id == spans("send otel")[0].context.span_id
+    assert span.attributes.get("error.type") == ("ValueError" if fails else None)
+
+
+def test_an_explicit_trace_context_is_kept() -> None:
+    jobs.echo.using(meta={"traceparent": f"00-{5:032x}-{7:016x}-01"}).enqueue("x")
+    drain()
+    assert spans("process default")[0].parent.span_id == 7
+    assert linked(spans("send default")[0]) == [7]
 
 
 def test_meta_of_another_sdk_is_no_trace() -> None:
     handle = jobs.echo.using(meta={"traceparent": 7, "other": ["x"]}).enqueue("x")
     drain()
     assert handle.refresh().state == "succeeded"
-    assert spans()["belay_testapp.echo"].parent is None
+    assert spans("process default")[0].parent is None
     assert Job.objects.get(pk=handle.id).meta["traceparent"] == 7
