@@ -138,6 +138,7 @@ class JournalClient:
         connection = self.session.connection
         if connection.run_on_commit and not self.session.is_in_callers_transaction():
             for deferred in _waiting(self.session):
+                self._find()  # lets a test's journal apply and save the writes of setUpTestData() first
                 deferred.run()
 
 

@@ -2,23 +2,30 @@
 
 Django's test runners give tests a database of their own; this is the same for a journal. The first use
 makes it, :func:`forget` drops it with all that is in it. The store of the settings is never opened.
+Like the test database, it is rolled back with the transactions of a ``TestCase`` and emptied by ``flush``.
 """
 
 from __future__ import annotations
 
+import atexit
+import os
 import shutil
 import sys
 import tempfile
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
-from threading import Lock
+from threading import RLock
 from typing import Any
+
+from django.db import connections
+from django.db.models.signals import post_migrate
 
 from django_belay import conf
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import dump_jsonb, loads
+from django_belay.deferred import JoiningDeferred
 from django_belay.storage.base import Inserted
 from django_belay.storage.journal.files.initialise import initialise
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
@@ -59,23 +66,71 @@ def _copied(value: Any) -> Any:
     return loads(dump_jsonb(value, path="value"))
 
 
+@dataclass(frozen=True, slots=True)
+class _Savepoint:
+    """An atomic block of a ``TestCase``, and a copy of the journal to restore after it (``None`` if empty)."""
+
+    connection: Any
+    block: object
+    copy: Path | None
+
+
 class _Scratch:
     """The one of this process."""
 
     def __init__(self) -> None:
-        self._lock = Lock()
+        self.is_off = False
+        self.detach()
+
+    def detach(self) -> None:
+        """Start without a journal. A forked test process must not touch that of its parent."""
+        self._lock = RLock()
         self._store: JournalStore | None = None
         self._directory: Path | None = None
         self._index: DirectIndex | None = None
-        self.is_off = False
+        self._savepoints: list[_Savepoint] = []
+        self._is_saving = False
 
     def store(self) -> JournalStore:
         """Opened by the first call."""
         with self._lock:
+            self._roll_back_exited_blocks()
+            if not self._is_saving:
+                self._save_for_new_blocks()
             if self._store is None:
-                self._directory = Path(tempfile.mkdtemp(prefix="belay-journal-"))
-                self._store = _make(self._directory / "store")
+                self._directory = self._directory or _temporary_directory()
+                self._store = _open(self._directory / "store")
             return self._store
+
+    def _roll_back_exited_blocks(self) -> None:
+        """Django sends no signal when a test finishes, so the next use of the journal rolls it back."""
+        while self._savepoints and (last := self._savepoints[-1]).block not in last.connection.atomic_blocks:
+            self._replace(self._savepoints.pop().copy)
+
+    def _save_for_new_blocks(self) -> None:
+        journal = conf.get().journal
+        connection: Any = connections[journal.transaction_alias if journal else "default"]
+        known = [savepoint.block for savepoint in self._savepoints]
+        for block, sid in zip(connection.atomic_blocks, [None, *connection.savepoint_ids], strict=False):
+            if block._from_testcase and block not in known:
+                # An enclosing block is known if setUpTestData() used the journal.
+                copy = self._copy(connection, sid) if known else None
+                self._savepoints.append(_Savepoint(connection, block, copy))
+
+    def _copy(self, connection: Any, sid: str | None) -> Path | None:
+        """Copy the journal, including the writes that were deferred before the savepoint ``sid``."""
+        self._is_saving = True
+        try:
+            for sids, callback, _robust in list(connection.run_on_commit):
+                if sid not in sids and isinstance(getattr(callback, "__self__", None), JoiningDeferred):
+                    callback()
+        finally:
+            self._is_saving = False
+        if self._directory is None:
+            return None
+        copy = _temporary_directory()
+        shutil.copytree(self._directory / "store", copy / "store")
+        return copy
 
     def index(self) -> Path:
         """Its inspection index, which from now on every operation brings up to date before it answers."""
@@ -87,16 +142,28 @@ class _Scratch:
                 self._index = DirectIndex(store, path)
             return path
 
+    def finish_test(self) -> None:
+        """Discard the journal, unless a test transaction is open and will roll it back."""
+        with self._lock:
+            self._roll_back_exited_blocks()
+            if not self._savepoints:
+                self._replace(None)
+
     def forget(self) -> None:
         """Drop it; the next use begins with an empty one."""
         with self._lock:
-            if self._index is not None:
-                self._index.close()
-                self._index = None
-            if self._store is not None and self._directory is not None:
-                self._store.close()
-                shutil.rmtree(self._directory, ignore_errors=True)
-            self._store = None
+            while self._savepoints:
+                self._replace(self._savepoints.pop().copy)
+            self._replace(None)
+
+    def _replace(self, directory: Path | None) -> None:
+        if self._index is not None:
+            self._index.close()
+        if self._store is not None:
+            self._store.close()
+        if self._directory is not None:
+            shutil.rmtree(self._directory, ignore_errors=True)
+        self._index, self._store, self._directory = None, None, directory
 
 
 class _Unclosed:
@@ -118,6 +185,17 @@ _scratch = _Scratch()
 store = _scratch.store
 index = _scratch.index
 forget = _scratch.forget
+finish_test = _scratch.finish_test
+
+
+def _forget_on_flush(**arguments: Any) -> None:
+    if "plan" not in arguments:  # migrate sends the same signal, with a plan
+        forget()
+
+
+post_migrate.connect(_forget_on_flush, dispatch_uid=__name__)
+atexit.register(forget)
+os.register_at_fork(after_in_child=_scratch.detach)
 
 
 def use(is_on: bool) -> None:
@@ -132,8 +210,13 @@ def is_wanted() -> bool:
     return is_testing and not _scratch.is_off
 
 
-def _make(root: Path) -> JournalStore:
+def _temporary_directory() -> Path:
+    return Path(tempfile.mkdtemp(prefix="belay-journal-"))
+
+
+def _open(root: Path) -> JournalStore:
     path = str(root.resolve())
-    initialise(path, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
+    if not root.exists():
+        initialise(path, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
     options = JournalOptions(durability="write", validated_filesystem=True, writer="inline")
     return _AsServed(open_journal(path, options), now=conf.clock().now())

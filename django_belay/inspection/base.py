@@ -16,6 +16,7 @@ from urllib.parse import quote
 from django.db.backends.sqlite3 import base
 from django.db.utils import NotSupportedError
 
+from django_belay import conf
 from django_belay.inspection.containment import json_contained, json_contains
 from django_belay.inspection.creation import DatabaseCreation
 from django_belay.inspection.features import DatabaseFeatures
@@ -35,8 +36,7 @@ class ReadOnlySchemaEditor:
     def __enter__(self) -> NoReturn:
         raise NotSupportedError(
             f"the database {self.connection.alias!r} is the journal's inspection index, which the owner of "
-            "the journal writes: migrate the other databases, and add 'django_belay.routers.BelayRouter' to "
-            "DATABASE_ROUTERS"
+            "the journal writes: migrate the other databases"
         )
 
     def __exit__(self, *_: object) -> None: ...
@@ -59,9 +59,13 @@ class DatabaseWrapper(base.DatabaseWrapper):
     @property
     def path(self) -> Path:
         """The index's file; in tests that of the tests' own journal."""
-        from django_belay.db import scratch
+        from django_belay.db import scratch, storage_for_client
 
-        return scratch.index() if scratch.is_wanted() else Path(self.settings_dict["NAME"])
+        if not scratch.is_wanted():
+            return Path(self.settings_dict["NAME"])
+        if conf.get_for_checks().journal is not None:
+            storage_for_client()  # applies the writes of atomic() blocks that exited inside a TestCase
+        return scratch.index()
 
     def get_connection_params(self) -> dict[str, Any]:
         params: dict[str, Any] = super().get_connection_params()

@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, ClassVar
 
+from django.db import connections
+
 from django_belay.handles import JobHandle
 from django_belay.routers import index_alias
 from django_belay.testing._assertions import assert_enqueued, assert_not_enqueued
@@ -28,7 +30,7 @@ class BelayTestMixin(unittest.TestCase):
     def setUpClass(cls) -> None:
         """On the journal the models are read from a database of their own: let the tests ask it."""
         alias = index_alias()
-        if alias is not None and cls.databases != "__all__":
+        if alias in connections and cls.databases != "__all__":
             cls.databases = {*cls.databases, alias}
         super().setUpClass()
 
@@ -38,12 +40,12 @@ class BelayTestMixin(unittest.TestCase):
             return super().__call__(*args, **kwargs)
 
     def run(self, result: unittest.TestResult | None = None) -> unittest.TestResult | None:
-        """On the journal each test begins with an empty one."""
+        """Run the test and discard what it wrote to the journal."""
         try:
             return super().run(result)
         finally:
             if (scratch := sys.modules.get("django_belay.db.scratch")) is not None:
-                scratch.forget()
+                scratch.finish_test()
 
     def drain(
         self,

@@ -23,10 +23,10 @@ _DATABASE = frozenset(
 
 @pytest.fixture(autouse=True)
 def belay_own_journal() -> Iterator[None]:
-    """On the journal, each test begins with an empty one in a temporary directory."""
+    """Discard what the test wrote to the temporary journal."""
     yield
     if (scratch := sys.modules.get("django_belay.db.scratch")) is not None:
-        scratch.forget()
+        scratch.finish_test()
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -67,10 +67,10 @@ def allow_index(items: list[pytest.Item]) -> None:
 
 
 def _index_alias() -> str | None:
+    if not _has_django():
+        return None
     from django.conf import settings
 
-    if not settings.configured:
-        return None
     from django_belay import conf
 
     found, problems = conf.read(getattr(settings, "BELAY", {}))
