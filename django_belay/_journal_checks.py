@@ -11,7 +11,7 @@ from django.conf import settings
 from django.core import checks
 from django.db import connections
 
-from django_belay import conf
+from django_belay import _default_journal, conf
 from django_belay.contract.masking import mask_secrets
 from django_belay.db.starting import why_not_started
 from django_belay.exceptions import JournalError
@@ -21,9 +21,11 @@ from django_belay.storage.journal.serving.user import ROOT, is_trusted
 PATH = 'BELAY["STORAGE"]["OPTIONS"]'
 
 
-def check_journal(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
+def check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[checks.CheckMessage]:
     """The directory, what it lies on, who serves it, and the caller's transactions."""
-    yield from _directory(journal)
+    # An in-memory database normally means a test run, which uses a temporary journal.
+    if not is_default or _default_journal.sqlite_file():
+        yield from _directory(journal)
     if journal.transaction_alias not in connections:
         yield checks.Error(
             mask_secrets(
@@ -32,7 +34,7 @@ def check_journal(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]
             hint=f"Name the database whose commits enqueueing waits for: {', '.join(sorted(connections))}.",
             id="belay.E022",
         )
-    if journal.durability == "write" and not settings.DEBUG:
+    if journal.durability == "write" and not settings.DEBUG and not is_default:
         yield checks.Warning(
             f'{PATH}["durability"] is "write": what was acknowledged is lost when the machine loses power.',
             hint='Leave it out, or set it to "sync".',
@@ -55,6 +57,26 @@ def check_window(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
         "commit: a process that dies between the two has committed its rows and enqueued nothing.",
         hint="Let a cron job look for rows whose job is missing, or keep jobs in PostgreSQL, or silence this.",
         id="belay.W008",
+    )
+
+
+def check_default_durability(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
+    """Report a default journal on a file system that may lose jobs."""
+    error = _default_journal.durability_error(journal.directory)
+    if error is None or error.refusal not in ("filesystem_not_durable", "filesystem_not_validated"):
+        return
+    if error.refusal == "filesystem_not_durable":
+        risk = "is on an in-memory file system. Jobs are lost when the machine or container restarts"
+    else:
+        risk = (
+            "is in a temporary directory or on a file system other than ext4, XFS and Btrfs. "
+            "Jobs may be lost when the machine restarts or the container is replaced"
+        )
+    yield checks.Warning(
+        f"The default journal directory {journal.directory} {risk}.",
+        hint="Move the SQLite database and this directory to a persistent local volume, or set "
+        'BELAY["STORAGE"]. If the location is durable, silence this check.',
+        id="belay.W016",
     )
 
 

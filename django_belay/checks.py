@@ -16,15 +16,16 @@ from django.conf import settings
 from django.core import checks
 from django.db import connections, router
 from django.db.models import ForeignObjectRel
+from django.urls import get_resolver
 
-from django_belay import conf
+from django_belay import _default_journal, _discovery, conf
 from django_belay._cron_job import build_job, settings_entries
-from django_belay._journal_checks import check_journal, check_window
 from django_belay._setting import Problem
 from django_belay.contract.cron import find_zone, parse_schedule
 from django_belay.contract.masking import mask_secrets
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput, PayloadTooLarge
+from django_belay.inspection.connection import index_connection
 from django_belay.registry import JobDefinition, registry
 
 DATABASE_PATH = 'BELAY["STORAGE"]["OPTIONS"]["database"]'
@@ -41,8 +42,9 @@ def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> lis
         messages += _database(found.postgres.database)
         messages += _references()
     if found.journal is not None:
-        messages += check_journal(found.journal)
-        messages += _journal_index(found.journal)
+        messages += _journal(found.journal, is_default=found.is_default_journal)
+    messages += _sqlite_transactions(found)
+    messages += _undiscovered(found)
     messages += _paths(found)
     for definition in registry:
         messages += _job(definition, found)
@@ -61,7 +63,60 @@ def check_belay_deployment(
 ) -> list[checks.CheckMessage]:
     """What to know before a deployment."""
     found, _problems = conf.read(getattr(settings, "BELAY", {}))
-    return list(check_window(found.journal)) if found.journal is not None else []
+    if found.journal is None or not _default_journal.is_supported():
+        return []
+    from django_belay._journal_checks import check_default_durability, check_window
+
+    messages = list(check_window(found.journal))
+    if found.is_default_journal:
+        messages += check_default_durability(found.journal)
+    return messages
+
+
+def _journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[checks.CheckMessage]:
+    if not _default_journal.is_supported():
+        yield checks.Error(
+            "The journal backend needs a POSIX system such as Linux or macOS.",
+            hint="Use PostgreSQL, or run the project in WSL or a Linux container.",
+            id="belay.E023",
+        )
+        return
+    from django_belay._journal_checks import check_journal  # cannot be imported on Windows
+
+    yield from check_journal(journal, is_default=is_default)
+    yield from _journal_index(journal)
+
+
+def _sqlite_transactions(found: conf.Settings) -> Iterator[checks.CheckMessage]:
+    """SQLite ignores its busy timeout when a deferred transaction that has read tries to write."""
+    aliases = {"default", found.journal.transaction_alias if found.journal else "default"}
+    for alias in sorted(aliases.intersection(connections)):
+        mode = str(connections[alias].settings_dict["OPTIONS"].get("transaction_mode")).upper()
+        if _default_journal.sqlite_file(alias) and mode not in ("IMMEDIATE", "EXCLUSIVE"):
+            yield checks.Warning(
+                f"The SQLite database {alias!r} uses deferred transactions. While a job writes to it, "
+                'requests and other jobs can fail with "database is locked".',
+                hint=f'Add "transaction_mode": "IMMEDIATE" and "timeout": 30 to DATABASES["{alias}"]["OPTIONS"].',
+                id="belay.W015",
+            )
+
+
+def _undiscovered(found: conf.Settings) -> Iterator[checks.CheckMessage]:
+    if getattr(settings, "ROOT_URLCONF", None):
+        _ = get_resolver().urlconf_module  # registers the jobs that views import; checks run in any order
+    loaded_by_worker = {path.rpartition(".")[0] for path in (*found.middleware, *found.meta)}
+    for module in _discovery.find_undiscovered():
+        if (error := _discovery.import_errors.get(module)) is not None:
+            reason = mask_secrets(f"importing it at startup raised {type(error).__name__}: {error}")
+            hint = "Fix the error, or delete the module if it is unused."
+        elif module in loaded_by_worker:
+            continue
+        else:
+            reason = "it is not imported at startup"
+            hint = f"Import it from an installed app's {found.autodiscover}.py or from AppConfig.ready()."
+        yield checks.Warning(
+            f"Workers cannot run the jobs defined in {module}: {reason}.", hint=hint, id="belay.W017"
+        )
 
 
 def _error(problem: Problem) -> checks.Error:
@@ -126,21 +181,13 @@ def _references() -> Iterator[checks.CheckMessage]:
 def _journal_index(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
     """What the models and the admin need: jobs run without it."""
     alias = journal.index_database
-    helper = "DATABASES = with_belay_index(DATABASES, directory)"
-    if alias not in connections:
-        yield checks.Warning(
-            f"DATABASES has no {alias!r}, which the models and the admin read the journal through.",
-            hint=f"Add it in your settings: {helper}, from django_belay.databases.",
-            id="belay.W010",
-        )
-        return
-    settings_dict = connections[alias].settings_dict
+    settings_dict = index_connection(journal).settings_dict
     file = os.path.join(journal.directory, INDEX)
     if settings_dict["ENGINE"] != ENGINE or os.path.realpath(settings_dict["NAME"]) != os.path.realpath(file):
         yield checks.Warning(
             f"DATABASES[{alias!r}] is {settings_dict['NAME']} by {settings_dict['ENGINE']}; the journal's "
             f"index is {file}.",
-            hint=f"Make it with the journal's own directory: {helper}, from django_belay.databases.",
+            hint='Remove that entry, or set the journal option "index_database" to an unused alias.',
             id="belay.W011",
         )
     from django_belay.models import Job

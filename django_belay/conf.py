@@ -17,6 +17,7 @@ from django.conf import settings
 from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
+from django_belay import _default_journal
 from django_belay._setting import Problem, Section, as_seconds
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import Limits, Partition
@@ -104,6 +105,7 @@ class Settings:
     backend: str = POSTGRES
     postgres: PostgresOptions = field(default_factory=PostgresOptions)
     journal: JournalOptions | None = None
+    is_default_journal: bool = False
     queues: Mapping[str, QueueSettings] = field(default_factory=dict)
     crons: Mapping[str, CronSettings] = field(default_factory=dict)
     concurrency: int = _WORKER.concurrency
@@ -130,6 +132,7 @@ class Settings:
     middleware: tuple[str, ...] = ()
     meta: tuple[str, ...] = ()
     autodiscover: str = "jobs"
+    autodiscover_tasks: bool = True
     clock: str | None = None
     node_name: str = ""
     admin_replay: bool = False
@@ -285,11 +288,13 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
     root.only(KEYS)
     storage = root.section("STORAGE")
     storage.only(("BACKEND", "OPTIONS"))
-    backend = _backend(storage)
+    is_default_journal = not storage.values and _default_journal.is_applicable()
+    backend = JOURNAL if is_default_journal else _backend(storage)
     found = Settings(
         backend=backend,
         postgres=_postgres(storage) if backend == POSTGRES else PostgresOptions(),
         journal=_journal(storage) if backend == JOURNAL else None,
+        is_default_journal=is_default_journal,
         queues=_queues(root),
         crons=_crons(root),
         concurrency=root.integer("CONCURRENCY", DEFAULTS.concurrency, most=10_000),
@@ -317,6 +322,7 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         middleware=_texts(root, "MIDDLEWARE"),
         meta=_texts(root, "META"),
         autodiscover=root.text("AUTODISCOVER", DEFAULTS.autodiscover),
+        autodiscover_tasks="AUTODISCOVER" not in root.values,
         clock=root.optional_text("CLOCK"),
         node_name=root.text("NODE_NAME", platform.node() or "node"),
         admin_replay=root.flag("ADMIN_REPLAY", DEFAULTS.admin_replay),
@@ -369,6 +375,12 @@ def _listen_dsn(options: Section) -> str | None:
 
 
 def _journal(storage: Section) -> JournalOptions:
+    if not storage.values:
+        # The default journal accepts any file system; check --deploy reports those that are not durable.
+        path = _default_journal.directory()
+        return JournalOptions(
+            directory=path, durability=_default_journal.durability(path), validated_filesystem=True
+        )
     options = storage.section("OPTIONS")
     options.only(JournalOptions.__slots__, code="E005")
     directory = options.values.get("directory")

@@ -19,11 +19,9 @@ INDEX: Final = "index.sqlite3"
 def with_belay_index(
     databases: Mapping[str, dict[str, Any]], directory: str | os.PathLike[str], *, alias: str = ALIAS
 ) -> dict[str, dict[str, Any]]:
-    """``DATABASES`` with the journal's inspection index, to read the models of belay from::
+    """Return ``DATABASES`` with an entry for the journal's inspection index.
 
-        BELAY_DIRECTORY = BASE_DIR / "var/belay"
-        DATABASES = with_belay_index(DATABASES, BELAY_DIRECTORY)
-        DATABASE_ROUTERS = ["django_belay.routers.BelayRouter"]
+    The models work without the entry. Add it to use the alias in ``using()``, raw SQL or ``dbshell``.
 
     Args:
         directory: The ``directory`` of the journal's options.

@@ -114,6 +114,7 @@ class Registry:
 
     def __init__(self) -> None:
         self._by_kind: dict[str, JobDefinition] = {}
+        self.on_register: Callable[[JobDefinition], None] | None = None
 
     def register(self, definition: JobDefinition) -> None:
         """Add a definition under its kind and aliases.
@@ -130,6 +131,8 @@ class Registry:
                 )
         for name in (definition.kind, *definition.aliases):
             self._by_kind[name] = definition
+        if self.on_register is not None:
+            self.on_register(definition)
 
     def find(self, kind: str) -> JobDefinition | None:
         """The definition of a kind or alias, ``None`` when there is none."""
@@ -157,7 +160,7 @@ class Registry:
         hint = (
             f"did you mean {', '.join(map(repr, near))}?"
             if near
-            else ("jobs are registered by @job in an installed app's jobs module")
+            else ("jobs are registered by @job in an installed app's jobs module or tasks module")
         )
         return f"no job is registered under the kind {kind!r}; {hint}"
 

@@ -1,14 +1,19 @@
 """Sends the wire tables' models to the storage's database, and nothing else there.
 
 Add ``"django_belay.routers.BelayRouter"`` to ``DATABASE_ROUTERS`` when ``"database"`` in
-``BELAY["STORAGE"]["OPTIONS"]`` is not ``"default"``, and with the journal, whose index the models read.
+``BELAY["STORAGE"]["OPTIONS"]`` is not ``"default"``. With the journal it is installed automatically.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
+from django.conf import settings
+from django.db import router
+
 from django_belay import conf
+from django_belay.databases import ROUTER
+from django_belay.inspection.connection import index_connection
 
 LABEL = "belay"
 
@@ -32,7 +37,16 @@ class BelayRouter:
         return db == self._alias() if app_label == LABEL else None
 
     def _alias(self) -> str:
-        return index_alias() or conf.get_for_checks().postgres.database
+        found = conf.get_for_checks()
+        return found.postgres.database if found.journal is None else index_connection(found.journal).alias
+
+
+def install() -> None:
+    """Put the router before the project's routers, unless the project lists it."""
+    if not any(isinstance(installed, BelayRouter) for installed in router.routers):
+        router.routers.insert(0, BelayRouter())
+        # Django rebuilds the list from the setting when an override_settings() block exits.
+        settings.DATABASE_ROUTERS = [ROUTER, *settings.DATABASE_ROUTERS]
 
 
 def index_alias() -> str | None:

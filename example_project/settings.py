@@ -13,7 +13,6 @@ from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
 
-from django_belay.databases import with_belay_index
 from django_belay.testing.postgres import parse_url
 
 BASE_DIR = Path(__file__).resolve().parent
@@ -55,7 +54,6 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "django.contrib.messages",
     "django.contrib.staticfiles",
-    "rangefilter",
     "django_belay",
     "example_project.codesearch",
 ]
@@ -108,6 +106,3 @@ if not DATABASE_URL:
         # A checkout may lie on any file system; for data of yours, read what the setting says.
         "OPTIONS": {"directory": JOURNAL, "validated_filesystem": True},
     }
-    # The models read the journal's inspection index.
-    DATABASES = with_belay_index(DATABASES, JOURNAL)
-    DATABASE_ROUTERS = ["django_belay.routers.BelayRouter"]

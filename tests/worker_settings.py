@@ -7,7 +7,7 @@ from django_belay.databases import with_belay_index
 from tests.settings import *  # noqa: F403
 
 # A fifth of what a worker needs to start, and these tests start hundreds.
-INSTALLED_APPS = [app for app in INSTALLED_APPS if app not in ("django.contrib.admin", "rangefilter")]  # noqa: F405
+INSTALLED_APPS = [app for app in INSTALLED_APPS if app != "django.contrib.admin"]  # noqa: F405
 
 DATABASES = {"default": json.loads(os.environ["BELAY_TEST_WORKER_DATABASE"])}
 BELAY = {"ENCRYPTION_KEYS": [bytes(32)], **json.loads(os.environ["BELAY_TEST_WORKER_OPTIONS"])}

@@ -11,10 +11,9 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from django.db import connections
-
 from django_belay import conf
 from django_belay.db import storage_for_client
+from django_belay.inspection.connection import index_connection
 from django_belay.storage.journal.index.rows import instant_text
 from django_belay.storage.journal.index.statements import statement
 from django_belay.storage.journal.store.instants import floor_ms
@@ -109,6 +108,6 @@ def _run(name: str, **params: Any) -> list[tuple[Any, ...]]:
     texts = {
         key: instant_text(floor_ms(value)) for key, value in params.items() if isinstance(value, datetime)
     }
-    with connections[journal.index_database].cursor() as cursor:
+    with index_connection(journal).cursor() as cursor:
         cursor.execute(statement(name), {**params, **texts})
         return list(cursor.fetchall())

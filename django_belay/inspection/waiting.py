@@ -5,10 +5,9 @@ from __future__ import annotations
 import time
 from typing import Any, Final
 
-from django.db import connections
-
 from django_belay import conf
 from django_belay.db import storage_for_client
+from django_belay.inspection.connection import index_connection
 from django_belay.storage.journal.index.statements import FORMAT, statement
 
 _POLL_S: Final = 0.01
@@ -27,7 +26,6 @@ def wait_for_index(timeout_s: float = 2.0) -> bool:
         Whether they show it; false where the time was over, or where nobody writes the index.
 
     Raises:
-        ConfigurationError: ``DATABASES`` has no database for the index.
         Unavailable: The journal has no owner, and none could be started.
     """
     journal = conf.get().journal
@@ -37,7 +35,7 @@ def wait_for_index(timeout_s: float = 2.0) -> bool:
     deadline = time.monotonic() + timeout_s
     generation, sequence = storage.durable_sequence()
     while True:
-        mark = _read_mark(journal.index_database)
+        mark = _read_mark(journal)
         if mark is not None and mark[0] == generation and mark[1] >= sequence:
             return True
         if time.monotonic() >= deadline:
@@ -48,8 +46,8 @@ def wait_for_index(timeout_s: float = 2.0) -> bool:
             generation, sequence = storage.durable_sequence()
 
 
-def _read_mark(alias: str) -> tuple[str, int] | None:
-    with connections[alias].cursor() as cursor:
+def _read_mark(journal: conf.JournalOptions) -> tuple[str, int] | None:
+    with index_connection(journal).cursor() as cursor:
         cursor.execute(statement("read_mark"))
         row = cursor.fetchone()
     return None if row is None or row[0] != FORMAT else (row[2], row[3])

@@ -131,7 +131,9 @@ def test_a_database_that_is_not_postgresql_is_found(monkeypatch: pytest.MonkeyPa
     from django.db import connections
 
     monkeypatch.setattr(connections["default"], "vendor", "sqlite")
-    assert "sqlite" in found()["belay.E007"].msg
+    assert "sqlite" in found(STORAGE={"BACKEND": "django_belay.storage.postgres"})["belay.E007"].msg
+    monkeypatch.setattr(connections["default"], "vendor", "mysql")
+    assert "mysql" in found()["belay.E007"].msg
 
 
 def test_a_constraint_that_would_keep_jobs_is_warned_about(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -174,11 +176,11 @@ def test_what_the_models_need_of_a_journal_is_named(monkeypatch: pytest.MonkeyPa
         if directory is not None:
             databases = with_belay_index(databases, directory)
         handler = ConnectionHandler(databases)
-        monkeypatch.setattr(checks, "connections", handler)
+        monkeypatch.setattr("django_belay.inspection.connection.connections", handler)
         with override_settings(DATABASE_ROUTERS=list(routers)):
             return {code for code in found(STORAGE=JOURNAL) if code >= "belay.W010"}
 
-    assert found_with(None, ROUTER) == {"belay.W010"}
+    assert found_with(None, ROUTER) == set()
     assert found_with("/srv/other", ROUTER) == {"belay.W011"}
     assert found_with("/srv/belay") == {"belay.W012"}
     assert found_with("/srv/belay", ROUTER) == set()

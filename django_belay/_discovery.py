@@ -1,0 +1,104 @@
+"""Import the modules that define jobs, and find those that a worker does not import.
+
+A worker process runs ``django.setup()`` but loads neither the URLconf nor the views.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+from django.apps import apps
+
+from django_belay.registry import JobDefinition, registry
+
+#: The exception raised by each ``tasks`` module that could not be imported.
+import_errors: dict[str, Exception] = {}
+_startup_modules: set[str] = set()
+
+_DECORATORS = ("django_belay.job", "django_belay.jobs.job")
+
+
+def track_startup() -> None:
+    """Record the modules that register jobs during ``django.setup()``, including later apps' ``ready()``."""
+    _startup_modules.update(definition.function.__module__ for definition in registry)
+    registry.on_register = _record
+
+
+def _record(definition: JobDefinition) -> None:
+    if not apps.ready:
+        _startup_modules.add(definition.function.__module__)
+
+
+def import_tasks_modules() -> None:
+    """Import each app's ``tasks`` module or package if it uses ``@job``.
+
+    Other ``tasks`` modules belong to other queues, which may not even be installed. An import error
+    is left to the system checks, so that an unused module cannot prevent the project from starting.
+    """
+    for app in apps.get_app_configs():
+        name, path = f"{app.name}.tasks", Path(app.path, "tasks")
+        for module, file in [(name, path.with_suffix(".py")), *_modules(name, path)]:
+            if module not in sys.modules and _defines_jobs(file):
+                try:
+                    import_module(module)
+                except Exception as error:
+                    import_errors[module] = error
+
+
+def find_undiscovered() -> list[str]:
+    """Return the modules that define jobs and were not imported by ``django.setup()``."""
+    found = {definition.function.__module__ for definition in registry} - _startup_modules
+    for app in apps.get_app_configs():
+        path = Path(app.path)
+        if app.name != "django_belay" and {"site-packages", "dist-packages"}.isdisjoint(path.parts):
+            modules = _modules(app.name, path)
+            found.update(name for name, file in modules if name not in sys.modules and _defines_jobs(file))
+    found.update(name for name in import_errors if name not in sys.modules)
+    return sorted(name for name in found if not any(map(_is_ignored, name.split("."))))
+
+
+def _modules(package: str, directory: Path) -> Iterator[tuple[str, Path]]:
+    """Yield the name and source file of each module in a package, without importing any."""
+    try:
+        entries = sorted(os.listdir(directory))
+    except OSError:
+        return
+    for entry in entries:
+        name, path = entry.removesuffix(".py"), directory / entry
+        if not name.isidentifier() or _is_ignored(name):
+            continue
+        if name != entry:
+            yield package if name == "__init__" else f"{package}.{name}", path
+        elif os.path.isfile(path / "__init__.py"):
+            yield from _modules(f"{package}.{name}", path)
+
+
+def _is_ignored(name: str) -> bool:
+    """Jobs that tests define run in the test process."""
+    is_test = name in ("test", "tests", "conftest") or name.startswith(("test_", "tests_"))
+    return is_test or name.endswith(("_test", "_tests")) or name == "migrations"
+
+
+def _defines_jobs(file: Path) -> bool:
+    """Return whether a source file refers to this package's ``job`` decorator."""
+    try:
+        source = file.read_bytes()
+        nodes = list(ast.walk(ast.parse(source))) if b"django_belay" in source else []
+    except (OSError, SyntaxError, ValueError):
+        return False
+    imported = {}
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            imported.update({alias.asname or alias.name: prefix + alias.name for alias in node.names})
+    for node in nodes:
+        if isinstance(node, ast.Name | ast.Attribute):
+            first, dot, rest = ast.unparse(node).partition(".")
+            if imported.get(first, first) + dot + rest in _DECORATORS:
+                return True
+    return False

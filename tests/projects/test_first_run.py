@@ -1,0 +1,170 @@
+"""A project made by ``startproject``, on SQLite, with only ``django_belay`` added."""
+
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.integration.workers import end_owner
+from tests.projects.project import Project
+
+ADD = "from django_belay import job\n\n@job\ndef add(a: int, b: int):\n    return a + b\n"
+TESTS = """
+    from django.contrib.auth.models import User
+    from django.db import transaction
+    from django.test import TestCase, TransactionTestCase
+    from django_belay.models import Job
+    from django_belay.testing import BelayTestMixin, drain
+    from shop.tasks import add
+
+    class Isolated:
+        initial = 0
+
+        def test_first(self):
+            self.assertEqual(Job.objects.count(), self.initial)
+            with transaction.atomic():
+                handle = add.enqueue(1, 2)
+            self.assertEqual(Job.objects.count(), self.initial + 1)
+            self.assertEqual(len(drain()), self.initial + 1)
+            self.assertEqual(handle.result(), 3)
+            self.client.force_login(User.objects.create_superuser("admin"))
+            self.assertContains(self.client.get(f"/admin/belay/job/{handle.id}/change/"), "shop.add")
+
+        def test_second(self):
+            self.test_first()
+
+    class Plain(Isolated, TestCase):
+        pass
+
+    class Committing(Isolated, TransactionTestCase):
+        pass
+
+    class ClassData(Isolated, TestCase):
+        initial = 2
+
+        @classmethod
+        def setUpTestData(cls):
+            add.enqueue(3, 4)
+            with transaction.atomic():
+                add.enqueue(5, 6)
+
+    class WithMixin(BelayTestMixin, ClassData):
+        pass
+
+    def test_function(db, belay_drain):
+        add.enqueue(1, 2)
+        assert len(belay_drain()) == Job.objects.succeeded().count() == 1
+"""
+
+
+@pytest.fixture
+def stock():
+    """The project is on tmpfs where available, in a path too long for a Unix socket address."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm" if os.path.isdir("/dev/shm") else None) as root:
+        project = Project(Path(root) / ("long name " * 12 + "é"), database=None)
+        project.path.mkdir()
+        run_module(project, "django", "startproject", "config", ".")
+        with (project.path / "config/settings.py").open("a") as settings:
+            settings.write('INSTALLED_APPS += ["django_belay", "shop"]\n')
+        project.write("shop/__init__.py")
+        project.write("shop/tasks.py", ADD)
+        project.write_jobs("")
+        yield project
+        project.close()
+        end_owner(project.path / "db.sqlite3.belay")
+
+
+def run_module(project, *arguments):
+    command = [sys.executable, "-m", *arguments]
+    done = subprocess.run(command, cwd=project.path, env=project.environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_enqueue_worker_admin_and_data_commands(stock):
+    stock.python("from shop.tasks import add; add.enqueue(1, 2)")
+    assert (stock.path / "db.sqlite3.belay/store").is_dir()
+    stock.work()
+    stock.python("""
+        import asyncio
+        from django.contrib.auth.models import User
+        from django.core.management import call_command
+        from django.db import connections
+        from django.test import Client, override_settings
+        from django_belay.inspection.waiting import wait_for_index
+        from django_belay.models import Job
+        from shop.tasks import add
+
+        call_command("migrate")
+        call_command("makemigrations", check=True)
+        User.objects.create_superuser("admin")
+        call_command("dumpdata", output="dump.json", natural_primary=True, natural_foreign=True)
+        call_command("flush", interactive=False)
+        call_command("loaddata", "dump.json")
+        with override_settings(DATABASE_ROUTERS=[]):
+            pass
+
+        assert wait_for_index(30)
+        done = asyncio.run(Job.objects.aget())
+        assert done.decoded_result == 3
+        browser = Client(SERVER_NAME="localhost")
+        browser.force_login(User.objects.get())
+        for page in ("overview/", "queue/", "cron/"):
+            assert browser.get("/admin/belay/" + page).status_code == 200, page
+        link = f"/admin/belay/job/{done.id}/change/"
+        assert "shop.add" in browser.get(link).text
+        assert link in browser.get("/admin/belay/job/?inserted_at__range__gte_0=2020-01-01").text
+        assert link not in browser.get("/admin/belay/job/?inserted_at__range__lte_0=2020-01-01").text
+        assert list(connections) == ["default"]
+        assert connections["belay"].connection is None
+    """)
+
+
+def test_both_test_runners_isolate_tests(stock):
+    stock.write("shop/tests.py", TESTS)
+    output = stock.manage("test").stderr
+    assert "Ran 8 tests" in output
+    assert "belay.W" not in output
+    assert "9 passed" in run_module(stock, "pytest", "--ds=config.settings", "shop/tests.py")
+    assert not list(stock.path.glob("*.belay"))
+
+
+def test_jobs_that_workers_do_not_import_are_reported(stock):
+    def write_job(module, before=""):
+        stock.write(module.replace(".", "/") + ".py", before + ADD.replace("add", module.replace(".", "_")))
+
+    def reported():
+        lines = stock.manage("check").stderr.splitlines()
+        return dict(line.split("defined in ")[1].split(": ", 1) for line in lines if "belay.W017" in line)
+
+    for module in ("config.views", "shop.lazy", "shop.in_ready", "shop.test_jobs", "package.tasks.mail"):
+        write_job(module)
+    write_job("broken.tasks", "import missing_dependency\n")
+    stock.write("other_queue/tasks.py", "from django_belay import client\nraise SystemExit('imported')")
+    stock.write("shop/aliased.py", "import django_belay as belay\n@belay.job(priority=1)\ndef aliased(): ...")
+    stock.write("config/urls.py", "import config.views\nurlpatterns = []")
+    stock.write(
+        "shop/apps.py",
+        """
+        from django.apps import AppConfig
+
+        class Shop(AppConfig):
+            name = "shop"
+
+            def ready(self):
+                import shop.in_ready
+        """,
+    )
+    stock.write("package/tasks/__init__.py")
+    settings = (stock.path / "config/settings.py").read_text()
+    settings += 'INSTALLED_APPS += ["broken", "other_queue", "package"]\n'
+    stock.write("config/settings.py", settings)
+    reasons = reported()
+    assert set(reasons) == {"config.views", "shop.lazy", "shop.aliased", "broken.tasks"}
+    assert "missing_dependency" in reasons["broken.tasks"]
+
+    stock.write("config/settings.py", settings + 'BELAY = {"AUTODISCOVER": "jobs"}')
+    assert set(reported()) == {*reasons, "shop.tasks", "package.tasks.mail"}
