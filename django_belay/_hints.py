@@ -20,6 +20,7 @@ from asgiref.sync import sync_to_async
 from django_belay import conf
 from django_belay.contract.notification import Ended
 from django_belay.db import storage_for_client
+from django_belay.db.pooling import releasing_connections
 from django_belay.storage.base import Listener
 
 #: A registration outlives the polls of a wait that goes on; it is renewed at half of this.
@@ -127,12 +128,14 @@ class _LoopFlag:
         self._event.clear()
 
 
+@releasing_connections()
 def _register(job_id: int) -> None:
     now = conf.clock().now()
     until = now + timedelta(seconds=REGISTERED_S)
     storage_for_client().storage.register_waiter(job_id, until=until, now=now)
 
 
+@releasing_connections()
 def _may_register() -> bool:
     """Not inside a transaction, whose rows nobody else sees, nor where nobody sends hints."""
     found = storage_for_client()

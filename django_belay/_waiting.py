@@ -12,6 +12,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contract.job_error import job_error
 from django_belay.contract.state import is_terminal
 from django_belay.db import storage_for_client
+from django_belay.db.pooling import releasing_connections
 from django_belay.exceptions import ConfigurationError, JobNotFound, ResultTimeout
 
 FIRST_POLL_S = 0.005
@@ -70,6 +71,7 @@ async def aawait_result(job_id: int, *, timeout: float | None = None) -> JSON:
     raise await sync_to_async(_too_late)(job_id, timeout)
 
 
+@releasing_connections()
 def _look(job_id: int) -> Job:
     try:
         return get_row(job_id)
@@ -78,6 +80,7 @@ def _look(job_id: int) -> Job:
         raise
 
 
+@releasing_connections()
 def refuse_endless_wait() -> None:
     """Raises ``ConfigurationError`` inside the caller's transaction, of which no worker sees anything."""
     if storage_for_client().session.is_in_callers_transaction():
@@ -87,6 +90,7 @@ def refuse_endless_wait() -> None:
         )
 
 
+@releasing_connections()
 def _refuse_own(job_id: int) -> None:
     found = storage_for_client()
     if not found.session.is_in_callers_transaction():
@@ -98,6 +102,7 @@ def _refuse_own(job_id: int) -> None:
         )
 
 
+@releasing_connections()
 def refuse_tests_own(job_id: int) -> None:
     """Raises ``ConfigurationError`` where only a ``TestCase`` sees the job."""
     if storage_for_client().is_tests_own(job_id):
@@ -115,6 +120,7 @@ def _result_of(job: Job) -> JSON:
     )
 
 
+@releasing_connections()
 def _too_late(job_id: int, timeout: float | None) -> ResultTimeout:
     advice = (
         _DRAIN

@@ -20,6 +20,7 @@ from django_belay._polling import check_seconds
 from django_belay.contract.job import Event
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
+from django_belay.db.pooling import releasing_connections
 from django_belay.exceptions import InvalidInput, ResultTimeout
 from django_belay.handles import JobHandle
 
@@ -128,6 +129,7 @@ class _Reader:
             raise InvalidInput(f"is {after!r:.60}; give the seq of an event, or 0", path="after")
         self._after = after
 
+    @releasing_connections()
     def read(self) -> Page:
         """The state first: what ends between the two reads is seen to have ended by the next one."""
         storage = storage_for_client().storage

@@ -16,7 +16,7 @@ from threading import Lock
 from typing import Any, ClassVar, TypeAlias
 from weakref import WeakSet
 
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import PermissionDenied
 from django.core.handlers.asgi import ASGIRequest
 from django.db import transaction
@@ -27,6 +27,7 @@ from django.views.decorators.http import require_GET
 from django_belay import client
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import JSON, Event
+from django_belay.db.pooling import release_connections
 from django_belay.exceptions import InvalidInput, JobNotFound
 from django_belay.handles import JobHandle
 from django_belay.streams import LAST_POLL_S, Page, apages, pages
@@ -179,6 +180,7 @@ class _Pulse:
 
 def _frames(found: Generator[Page, None, None], clock: _Pulse, seat: _Seat) -> Iterator[bytes]:
     try:
+        release_connections()  # the view and the middleware have finished with them
         yield RETRY
         with closing(found):
             for page in found:
@@ -194,6 +196,7 @@ def _frames(found: Generator[Page, None, None], clock: _Pulse, seat: _Seat) -> I
 
 async def _aframes(found: AsyncGenerator[Page, None], clock: _Pulse, seat: _Seat) -> AsyncIterator[bytes]:
     try:
+        await sync_to_async(release_connections)()
         yield RETRY
         async with aclosing(found):
             async for page in found:
