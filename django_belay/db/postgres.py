@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
-from functools import lru_cache
+from functools import cache, lru_cache, partial
 from threading import Lock
 from typing import Any, Literal
 from weakref import WeakKeyDictionary
@@ -22,16 +22,19 @@ from django.apps import apps
 from django.core.signals import setting_changed
 from django.db import Error as DjangoDatabaseError
 from django.db import connections, transaction
-from psycopg.conninfo import conninfo_to_dict
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay import conf
 from django_belay.contract.job import NewJob
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.workflow_graph import duplicate_member, id_taken
 from django_belay.db.client_storage import Insertion, Then
+from django_belay.db.connect import driver_connection, open_connection, open_dsn
 from django_belay.db.transactions import CallersTransaction
 from django_belay.exceptions import ConfigurationError, SchemaMissing
 from django_belay.storage.base import Inserted, Storage
+from django_belay.storage.postgres import schema
+from django_belay.storage.postgres.connect import ConnectionSource
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.pooler import is_pooled
@@ -52,6 +55,7 @@ from django_belay.storage.postgres.store import PostgresStore
 PREPARE_AFTER = 2
 
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
+_PLACEHOLDER = re.compile(r"%\((\w+)\)s")
 
 
 class DjangoSession(CallersTransaction):
@@ -81,7 +85,16 @@ class DjangoSession(CallersTransaction):
 
     def _run(self, name: str, params: Params | None) -> Rows:
         with translated(), _driver_errors(), self._cursor(is_unprepared(name)) as cursor:
-            cursor.execute(statement(name), params)
+            if (
+                params is not None
+                and self.connection.execute_wrappers
+                and isinstance(cursor.cursor, psycopg.ClientCursor)
+            ):
+                # Wrappers such as django-pgtrigger's expect positional parameters, like the ORM's.
+                text, names = _positional(name)
+                cursor.execute(text, [params[key] for key in names])
+            else:
+                cursor.execute(statement(name), params)
             return cursor.fetchall() if cursor.description else []
 
     @contextmanager
@@ -94,7 +107,7 @@ class DjangoSession(CallersTransaction):
                 register_loaders(cursor.cursor)
                 yield cursor
             return
-        raw: psycopg.Connection[Any] = connection.connection
+        raw = driver_connection(connection)
         bound = psycopg.Cursor(raw)
         register_loaders(bound)
         before, raw.prepare_threshold = raw.prepare_threshold, None if is_unprepared else PREPARE_AFTER
@@ -108,7 +121,7 @@ class DjangoSession(CallersTransaction):
         """Whether statements may be prepared on this thread's connection, which is open then.
 
         A pooler may give each transaction another connection. Where Django logs its queries, they are to be
-        read with their values.
+        read with their values. An execute wrapper may prepend a statement, which server-side binding rejects.
         """
         connection = self.connection
         if not self._prepare or connection.queries_logged:
@@ -117,6 +130,8 @@ class DjangoSession(CallersTransaction):
             return False
         connection.close_if_health_check_failed()
         connection.ensure_connection()
+        if connection.execute_wrappers:  # checked last: a connection_created receiver may install one
+            return False
         return self._prepare == "always" or not self._is_pooled(connection.connection)
 
     def _is_pooled(self, raw: psycopg.Connection[Any]) -> bool:
@@ -164,8 +179,18 @@ class DjangoSession(CallersTransaction):
         joins = self.is_joined()
         with translated(), _driver_errors(), transaction.atomic(using=self.alias, savepoint=False):
             if not joins:
-                self.run("set_read_committed")
+                self._set_read_committed()
             yield self
+
+    def _set_read_committed(self) -> None:
+        """Set the isolation level. No query may precede it, so skip execute wrappers and pooler detection."""
+        connection = self.connection
+        wrappers, connection.execute_wrappers = connection.execute_wrappers, []
+        try:
+            with translated(), _driver_errors(), connection.cursor() as cursor:
+                cursor.execute(statement("set_read_committed"))
+        finally:
+            connection.execute_wrappers = wrappers
 
     def pause(self, seconds: float) -> None:
         time.sleep(seconds)
@@ -189,7 +214,7 @@ class DjangoSession(CallersTransaction):
         joins = self.is_joined()
         with transaction.atomic(using=self.alias, durable=True):
             if not joins:
-                self.run("set_read_committed")
+                self._set_read_committed()
             yield
 
 
@@ -198,12 +223,17 @@ class _UncountedSession(DjangoSession):
 
     def _run(self, name: str, params: Params | None) -> Rows:
         connection = self.connection
-        with translated(), _driver_errors():
-            connection.ensure_connection()
-            with connection.connection.cursor() as cursor:
-                register_loaders(cursor)
-                cursor.execute(statement(name), params)
-                return cursor.fetchall() if cursor.description else []
+        with translated(), _driver_errors(), driver_connection(connection).cursor() as cursor:
+            register_loaders(cursor)
+            cursor.execute(statement(name), params)
+            return cursor.fetchall() if cursor.description else []
+
+
+@cache
+def _positional(name: str) -> tuple[str, list[str]]:
+    """Return a statement with ``%s`` placeholders, and the parameter name of each."""
+    text = statement(name)
+    return _PLACEHOLDER.sub("%s", text), _PLACEHOLDER.findall(text)
 
 
 @contextmanager
@@ -341,21 +371,23 @@ def storage_for_worker(*, pool_size: int = 4, application_name: str = "belay") -
 
 @contextmanager
 def storage_for_supervisor(*, pool_size: int, application_name: str) -> Iterator[Storage]:
-    """As :func:`storage_for_worker`; closed in the end."""
-    storage = storage_for_worker(pool_size=pool_size, application_name=application_name)
+    """Like :func:`storage_for_worker`, but keep one connection open, to renew leases on a full server."""
+    session = worker_session(pool_size=pool_size, min_size=1, application_name=application_name)
+    storage = _postgres_store(session, conf.get().postgres, combines=True)
     try:
         yield storage
     finally:
         storage.close()
 
 
-def worker_session(*, pool_size: int = 4, application_name: str = "belay") -> PoolSession:
-    """A pool with the connection parameters of the storage's Django database."""
+def worker_session(*, pool_size: int = 4, min_size: int = 0, application_name: str = "belay") -> PoolSession:
+    """Return a pool that connects as the storage's Django database does."""
     options = conf.get().postgres
     return PoolSession(
-        connect_params(options.database),
+        connection_source(options.database),
         PoolOptions(
             size=options.pool_size or pool_size,
+            min_size=min_size,
             prepare=options.prepare,
             statement_timeout_s=options.statement_timeout,
             connect_timeout_s=options.connect_timeout,
@@ -364,14 +396,24 @@ def worker_session(*, pool_size: int = 4, application_name: str = "belay") -> Po
     )
 
 
-def connect_params(alias: str) -> dict[str, Any]:
-    """psycopg's parameters of a Django database, in the role that Django takes there."""
-    connection = postgres_connection(alias)
-    params = dict(connection.get_connection_params())
-    if role := connection.settings_dict["OPTIONS"].get("assume_role"):
-        escaped = re.sub(r"([\\\s])", r"\\\1", role)
-        params["options"] = f"{params.get('options', '')} -c role={escaped}".strip()
-    return params
+def connection_source(alias: str) -> ConnectionSource:
+    """Return a function that opens connections as the database ``alias`` does.
+
+    Raises:
+        ConfigurationError: No such database, or not PostgreSQL.
+    """
+    postgres_connection(alias)
+    return partial(open_connection, alias)
+
+
+def migrate_schema(connection: BaseDatabaseWrapper, *, plan: bool = False) -> list[str]:
+    """Create or update the tables through a Django connection, and return the titles of the steps."""
+    return schema.migrate(
+        driver_connection(connection),
+        plan=plan,
+        partitions=conf.partitions(),
+        source=partial(open_connection, connection.alias),
+    )
 
 
 def postgres_connection(alias: str) -> Any:
@@ -435,15 +477,15 @@ def _postgres_store(
         combines=combines,
         alias=options.database,
         poke=conf.poke_policy(),
-        listen_params=listen_params(options),
+        listen_params=listen_source(options),
         listen_vouched=options.listen_dsn is not None,
     )
 
 
-def listen_params(options: conf.PostgresOptions) -> dict[str, Any] | None:
-    """psycopg's parameters of a direct connection to LISTEN on; ``None`` with ``NOTIFY`` off (§9.2)."""
+def listen_source(options: conf.PostgresOptions) -> ConnectionSource | None:
+    """Return how to open a direct connection to LISTEN on; ``None`` with ``NOTIFY`` off (§9.2)."""
     if conf.get().notify == "off":
         return None
     if options.listen_dsn is not None:
-        return dict(conninfo_to_dict(options.listen_dsn))
-    return connect_params(options.database)
+        return partial(open_dsn, options.listen_dsn, options.database)
+    return connection_source(options.database)

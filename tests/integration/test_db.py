@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import psycopg
 import pytest
 from django.db import connection
 from django.test import override_settings
 
-from django_belay import client, conf
+from django_belay import client
 from django_belay.contract.outcome import Failed
 from django_belay.db import postgres
 from django_belay.exceptions import ConfigurationError, StorageError, Unavailable
@@ -76,21 +75,6 @@ def test_the_workers_pool_follows_the_options() -> None:
         session.close()
 
 
-def test_listening_has_a_dsn_of_its_own() -> None:
-    direct = {"listen_dsn": "host=direct dbname=x port=5432"}
-    with override_settings(BELAY={"STORAGE": {"OPTIONS": direct}}):
-        assert postgres.listen_params(conf.get().postgres) == {
-            "host": "direct",
-            "dbname": "x",
-            "port": "5432",
-        }
-    with override_settings(BELAY={"NOTIFY": "off"}):
-        assert postgres.listen_params(conf.get().postgres) is None
-    found = postgres.listen_params(conf.get().postgres)
-    assert found is not None
-    assert found["dbname"] == connection.settings_dict["NAME"]
-
-
 def test_a_database_of_another_kind_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     postgres._client_storage.cache_clear()
     monkeypatch.setattr(connection, "vendor", "sqlite")
@@ -108,26 +92,6 @@ def test_the_drivers_errors_come_as_ours() -> None:
     finally:
         with connection.cursor() as cursor:
             cursor.execute("ALTER TABLE belay_jobs RENAME COLUMN sort TO kind")
-
-
-@pytest.fixture
-def assumed_role() -> Iterator[str]:
-    """A role that Django takes after connecting, its name in need of quotes."""
-    role, options = "belay owner", connection.settings_dict["OPTIONS"]
-    with connection.cursor() as cursor:
-        cursor.execute(f'DROP ROLE IF EXISTS "{role}"')
-        cursor.execute(f'CREATE ROLE "{role}"')
-    options["assume_role"] = role
-    yield role
-    del options["assume_role"]
-    with connection.cursor() as cursor:
-        cursor.execute(f'DROP ROLE "{role}"')
-
-
-def test_a_workers_connections_take_the_role_that_djangos_take(assumed_role: str) -> None:
-    with psycopg.connect(**postgres.connect_params("default")) as own:
-        row = own.execute("SELECT current_user::text").fetchone()
-    assert row == (assumed_role,)
 
 
 def test_a_server_that_is_away_is_unavailable_to_a_transaction_in_one_round_trip_too(

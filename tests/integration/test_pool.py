@@ -18,6 +18,7 @@ from django_belay.storage.postgres import bounded, pool
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.testing.postgres import PostgresServer
 from soak.proxy import Proxy, dial
+from tests.integration.workers import eventually
 
 pytestmark = pytest.mark.postgres
 
@@ -177,6 +178,19 @@ def test_lesson_9_a_connection_that_the_server_ended_meanwhile_costs_nobody_an_e
     with psycopg.connect(postgres_server.dsn) as connection:
         connection.execute("SELECT pg_terminate_backend(%s, 5000)", (pid,))
     assert session.run("quick") != [(pid,)]
+
+
+@pytest.mark.parametrize("min_size", [0, 1])
+def test_idle_connections_are_closed(
+    postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch, min_size: int
+) -> None:
+    monkeypatch.setattr(pool, "IDLE_S", 0.4)
+    session = PoolSession(postgres_server.parameters, PoolOptions(size=3, min_size=min_size))
+    with ExitStack() as stack:
+        opened = [stack.enter_context(session.transaction()).connection for _ in range(3)]
+    eventually(lambda: sum(not connection.closed for connection in opened) == min_size)
+    assert session.run("quick")
+    session.close()
 
 
 def test_a_pool_that_is_too_small_is_said(postgres_server: PostgresServer) -> None:

@@ -20,15 +20,17 @@ committed = pytest.mark.django_db(transaction=True)
 
 
 @committed
-def test_a_signal_is_one_round_trip() -> None:
+def test_a_signal_is_one_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
     client.signal("orders", "go", 1)
     sent: list[bool] = []
+    execute = psycopg.Cursor.execute
 
-    def note(execute: Any, sql: str, params: Any, many: bool, context: Any) -> Any:
+    def note(*args: Any) -> Any:
         sent.append(connection.connection.info.pipeline_status == psycopg.pq.PipelineStatus.ON)
-        return execute(sql, params, many, context)
+        return execute(*args)
 
-    with connection.execute_wrapper(note):
+    with monkeypatch.context() as patched:
+        patched.setattr(psycopg.Cursor, "execute", note)
         client.signal("orders", "go", 2)
     assert sent == [True] * 4  # BEGIN, the lock, the signal, COMMIT
     assert [signal.payload for signal in client.signals("orders")] == [2]

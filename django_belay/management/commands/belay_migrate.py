@@ -53,11 +53,10 @@ class Command(PrintingCommand):
                 f"database {alias!r} is {connection.display_name}, not PostgreSQL: nothing to do"
             )
             return None
-        from django_belay.storage.postgres import schema  # the driver, which other databases do without
+        from django_belay.db.postgres import migrate_schema  # the driver, which other databases do without
 
         try:
-            connection.ensure_connection()
-            return schema.migrate(connection.connection, plan=plan, partitions=conf.partitions())
+            return migrate_schema(connection, plan=plan)
         except (BelayError, OperationalError) as error:
             raise refusal(error) from error
 

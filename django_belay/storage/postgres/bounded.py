@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Generator
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import psycopg
 
@@ -22,6 +22,14 @@ class BoundedConnection(psycopg.Connection[Any]):
 
     answer_within_s: float | None = None
     made_at: float = 0.0  # by the monotonic clock
+    _original: psycopg.Connection[Any]
+
+    @classmethod
+    def adopt(cls, original: psycopg.Connection[Any]) -> Self:
+        """Take over the session of ``original``, without its cursor class and type adapters."""
+        connection = cls(original.pgconn)
+        connection._original = original  # psycopg warns if it is garbage collected while the session is open
+        return connection
 
     def wait(self, gen: Generator[Any, Any, Any], *args: Any, **kwargs: Any) -> Any:
         if self.answer_within_s is not None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Mapping
 from typing import Any, Final
 
 import psycopg
@@ -13,7 +12,7 @@ from django_belay.contract.names import channel
 from django_belay.contract.notification import Hint, decode_hint
 from django_belay.contract.patience import Patience
 from django_belay.logs import get_logger
-from django_belay.storage.postgres.pool import connection_kwargs
+from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pooler import is_pooled
 
 logger = get_logger("django_belay.notify")
@@ -32,10 +31,10 @@ class PostgresListener:
     One thread waits; any thread may close.
     """
 
-    def __init__(self, connect_params: Mapping[str, Any], *, is_vouched: bool = False) -> None:
-        """``connect_params`` are psycopg's; no pooler is listened to, unless somebody vouches for it."""
+    def __init__(self, source: ConnectionSource, *, is_vouched: bool = False) -> None:
+        """A connection through a pooler is rejected unless ``is_vouched`` is set."""
         self._is_vouched = is_vouched
-        self._params = connection_kwargs(connect_params, application_name="belay listen")
+        self._source = source
         self._connection: psycopg.Connection[Any] | None = None
         self._closed = threading.Event()
         self._patience = Patience(0.1, 15.0)
@@ -80,7 +79,7 @@ class PostgresListener:
         return True
 
     def _listen(self) -> psycopg.Connection[Any]:
-        connection: psycopg.Connection[Any] = psycopg.connect(**self._params)
+        connection = connect(self._source, application_name="belay listen")
         try:
             if not self._is_vouched and is_pooled(connection):
                 raise psycopg.NotSupportedError(POOLED)

@@ -5,13 +5,12 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Literal
 
 import psycopg
-from psycopg import IsolationLevel
 from psycopg import errors as pg
 from psycopg_pool import ConnectionPool, PoolTimeout
 
@@ -19,6 +18,7 @@ from django_belay.contract.patience import Patience
 from django_belay.exceptions import Unavailable
 from django_belay.logs import get_logger
 from django_belay.storage.postgres.bounded import BoundedConnection
+from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.rows import register_loaders
 from django_belay.storage.postgres.session import Params, Rows, atomically, retried, translated
@@ -28,13 +28,8 @@ from django_belay.storage.postgres.statements import is_unprepared, statement
 logging.getLogger("psycopg.pool").setLevel(logging.ERROR)
 logger = get_logger("django_belay.worker")
 
-TCP_KEEPALIVE: Mapping[str, Any] = {
-    "keepalives": 1,
-    "keepalives_idle": 10,
-    "keepalives_interval": 5,
-    "keepalives_count": 3,
-    "tcp_user_timeout": 30_000,
-}
+#: Unused connections are closed within this time.
+IDLE_S = 60.0
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -46,6 +41,7 @@ class PoolOptions:
     """
 
     size: int = 4
+    min_size: int = 0
     prepare: bool | Literal["always"] = True
     statement_timeout_s: float = 30.0
     connect_timeout_s: float = 10.0
@@ -55,21 +51,18 @@ class PoolOptions:
 class PoolSession:
     """A :class:`~django_belay.storage.postgres.session.Session` over a pool of its own."""
 
-    def __init__(self, connect_params: Mapping[str, Any], options: PoolOptions | None = None) -> None:
-        """Open lazily; ``connect_params`` are psycopg's (no pool is made for a bad host)."""
+    def __init__(self, source: ConnectionSource, options: PoolOptions | None = None) -> None:
+        """Create the pool without waiting for a connection."""
         self._options = options or PoolOptions()
         self._last_failure: Exception | None = None
         self._lost_at = -math.inf
         self._said_pooled = False
         self._pool: ConnectionPool[BoundedConnection] = ConnectionPool(
-            connection_class=self._connection_class(),
-            kwargs=connection_kwargs(
-                connect_params,
-                application_name=self._options.application_name,
-                connect_timeout_s=self._options.connect_timeout_s,
-            ),
-            min_size=0,
+            connection_class=self._connection_class(source),
+            min_size=self._options.min_size,
             max_size=self._options.size,
+            # psycopg closes one connection per interval, after an interval in which it was not needed.
+            max_idle=IDLE_S / (self._options.size + 1),
             timeout=self._options.connect_timeout_s,
             reconnect_timeout=self._options.connect_timeout_s,
             configure=self._configure,
@@ -154,15 +147,17 @@ class PoolSession:
                 self._pool.putconn(connection)
                 raise
 
-    def _connection_class(self) -> type[BoundedConnection]:
-        """Connections that leave behind why they could not be made: the pool tells nobody."""
-        session = self
+    def _connection_class(self, source: ConnectionSource) -> type[BoundedConnection]:
+        """Return a class that connects to ``source`` and records failures, which the pool only logs."""
+        session, options = self, self._options
 
         class Told(BoundedConnection):
             @classmethod
             def connect(cls, *args: Any, **kwargs: Any) -> Any:
                 try:
-                    connection = super().connect(*args, **kwargs)
+                    connection = connect(
+                        source, application_name=options.application_name, timeout_s=options.connect_timeout_s
+                    )
                 except Exception as error:
                     session._last_failure = error
                     raise
@@ -193,7 +188,6 @@ class PoolSession:
         connection.made_at = time.monotonic()
         connection.answer_within_s = self._options.statement_timeout_s
         register_loaders(connection)
-        connection.isolation_level = IsolationLevel.READ_COMMITTED
         connection.prepare_threshold = 5 if self._prepares(connection) else None
 
     def _prepares(self, connection: BoundedConnection) -> bool:
@@ -231,16 +225,3 @@ def _execute(connection: psycopg.Connection[tuple[Any, ...]], name: str, params:
     prepare = False if is_unprepared(name) else None
     cursor = connection.execute(statement(name), params, prepare=prepare)
     return cursor.fetchall() if cursor.description else []
-
-
-def connection_kwargs(
-    connect_params: Mapping[str, Any], *, application_name: str, connect_timeout_s: float = 10.0
-) -> dict[str, Any]:
-    """How a worker connects by Django's parameters for psycopg: bounded, and without what is Django's own."""
-    params = {
-        key: value
-        for key, value in connect_params.items()
-        if key not in ("cursor_factory", "context", "prepare_threshold", "autocommit")
-    }
-    params.setdefault("connect_timeout", max(1, round(connect_timeout_s)))
-    return {**TCP_KEEPALIVE, "application_name": application_name, **params, "autocommit": True}

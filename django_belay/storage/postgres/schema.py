@@ -13,11 +13,11 @@ from importlib.resources.abc import Traversable
 from typing import Any, Final, TypeAlias
 
 import psycopg
-from psycopg import IsolationLevel
 from psycopg.pq import TransactionStatus
 
 from django_belay.contract.admission import Partition
 from django_belay.exceptions import ContractTooNew, SchemaError, SchemaMissing, SchemaTooOld, Unavailable
+from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.partition import index_name, index_script
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.session import Session
@@ -90,7 +90,11 @@ def _refuse_major(database: str, major: int) -> None:
 
 
 def migrate(
-    connection: Connection, *, plan: bool = False, partitions: Mapping[str, Partition] = NO_PARTITIONS
+    connection: Connection,
+    *,
+    plan: bool = False,
+    partitions: Mapping[str, Partition] = NO_PARTITIONS,
+    source: ConnectionSource | None = None,
 ) -> list[str]:
     """Bring the tables up to date; whoever made them, no row of a job is touched.
 
@@ -100,6 +104,8 @@ def migrate(
     Args:
         plan: Change nothing; say what would run.
         partitions: Queues whose claims get an index by key (see :mod:`.partition`).
+        source: How to open the second connection that holds the lock behind a pooler. Defaults to the
+            parameters of ``connection``.
 
     Returns:
         What was applied, or would be, in order.
@@ -112,11 +118,18 @@ def migrate(
     """
     if plan:
         return [step.title for step in pending(connection, partitions)]
-    with _locked(connection):
+    with _locked(connection, source):
         steps = pending(connection, partitions)
         for step in steps:
             _apply(connection, step)
     return [step.title for step in steps]
+
+
+def ddl(connection: Connection, partitions: Mapping[str, Partition] = NO_PARTITIONS) -> list[str]:
+    """Return the scripts that :func:`migrate` runs on an empty database, each terminated by a semicolon."""
+    scripts = [*_scripts("wire").values(), *_scripts("local").values()]
+    scripts += [index_script(queue, partition, connection) for queue, partition in partitions.items()]
+    return [script.rstrip().removesuffix(";") + ";" for script in scripts]
 
 
 def pending(connection: Connection, partitions: Mapping[str, Partition] = NO_PARTITIONS) -> list[Step]:
@@ -237,7 +250,7 @@ def _build(connection: Connection, step: Step, index: str) -> None:
 
 
 @contextmanager
-def _locked(connection: Connection) -> Iterator[None]:
+def _locked(connection: Connection, source: ConnectionSource | None) -> Iterator[None]:
     """Hold the migration's lock: on this very connection, or behind a pooler in a transaction beside it.
 
     A pooler would leave a session's lock with whoever comes next. The transaction idles, so it holds no
@@ -249,7 +262,8 @@ def _locked(connection: Connection) -> Iterator[None]:
         yield
         return
     if is_pooled(connection):
-        with _connect_again(connection) as holder, holder.transaction():
+        source = source or {**connection.info.get_parameters(), "password": connection.info.password}
+        with connect(source, application_name="belay-migrate") as holder, holder.transaction():
             holder.execute(b"SET LOCAL idle_in_transaction_session_timeout = 0")
             _wait_for_lock(holder, "pg_try_advisory_xact_lock")
             yield
@@ -260,13 +274,6 @@ def _locked(connection: Connection) -> Iterator[None]:
     finally:
         if not connection.closed:
             _one(connection, "SELECT pg_advisory_unlock(hashtextextended(%(name)s::text, 0))", name=LOCK_NAME)
-
-
-def _connect_again(connection: Connection) -> Connection:
-    params: dict[str, Any] = {**connection.info.get_parameters(), "password": connection.info.password}
-    found: Connection = psycopg.connect(**params, autocommit=True)
-    found.isolation_level = IsolationLevel.READ_COMMITTED
-    return found
 
 
 def _wait_for_lock(connection: Connection, function: str) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
-from typing import Any
 
 from django_belay.contract.admission import Limits
 from django_belay.contract.job import JSON, Event, Job, Lease, NewJob, Signal, Standing, Step
@@ -59,6 +58,7 @@ from django_belay.storage.postgres import (
 from django_belay.storage.postgres import leases as renewal
 from django_belay.storage.postgres import limits as rates
 from django_belay.storage.postgres import retention as pruning
+from django_belay.storage.postgres.connect import ConnectionSource
 from django_belay.storage.postgres.listen import PostgresListener
 from django_belay.storage.postgres.session import Session
 
@@ -69,9 +69,9 @@ class PostgresStore:
     Args:
         session: Where statements run: the worker's pool or the caller's connection.
         poke: When an insert pokes its queues (rule 11); shared by the stores of a process.
-        listen_params: psycopg's parameters for a direct connection to LISTEN on;
+        listen_params: How to open a direct connection to LISTEN on;
             ``None`` where polling must do.
-        listen_vouched: Whether they are known to bear LISTEN, even through a pooler.
+        listen_vouched: Whether it is known to support LISTEN, even through a pooler.
         combines: Many threads journal steps through this store at once, each statement a
             transaction of its own: what piles up goes together.
     """
@@ -81,7 +81,7 @@ class PostgresStore:
         session: Session,
         *,
         poke: PokePolicy | None = None,
-        listen_params: Mapping[str, Any] | None = None,
+        listen_params: ConnectionSource | None = None,
         listen_vouched: bool = False,
         combines: bool = False,
     ) -> None:

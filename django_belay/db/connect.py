@@ -1,0 +1,78 @@
+"""Open a PostgreSQL connection through the project's database backend, for the storage's own use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from copy import copy
+from typing import Any
+
+import psycopg
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.utils import load_backend
+from psycopg.conninfo import conninfo_to_dict
+
+
+def open_connection(alias: str, defaults: Mapping[str, Any], **overrides: Any) -> psycopg.Connection[Any]:
+    """Open a connection as Django would, but outside its pool. The caller must close it.
+
+    The backend's whole ``connect()`` runs each time, so current credentials, ``assume_role`` and
+    ``connection_created`` receivers all apply.
+
+    Args:
+        defaults: Connection parameters to use unless the backend provides them.
+        overrides: Connection parameters that replace the backend's.
+    """
+    settings = copy(connections.settings[alias])
+    settings["AUTOCOMMIT"] = True
+    settings["OPTIONS"] = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
+    wrapper = load_backend(settings["ENGINE"]).DatabaseWrapper(settings, alias)
+    get_params = wrapper.get_connection_params
+    # The names of statements prepared during setup would collide with those that the storage prepares.
+    overrides["prepare_threshold"] = None
+    wrapper.get_connection_params = lambda: {**defaults, **get_params(), **overrides}
+    with _installed(wrapper):
+        try:
+            wrapper.connect()
+            opened = driver_connection(wrapper)
+        except BaseException:
+            wrapper.close()
+            raise
+    wrapper.connection = None
+    return opened
+
+
+def open_dsn(dsn: str, alias: str, defaults: Mapping[str, Any]) -> psycopg.Connection[Any]:
+    """Connect to ``dsn``. If it lacks a password that the server requires, log in as ``alias`` does."""
+    params: dict[str, Any] = conninfo_to_dict(dsn)
+    try:
+        return psycopg.connect(**{**defaults, **params})
+    except psycopg.OperationalError as error:
+        if error.pgconn is None or not error.pgconn.needs_password:
+            raise
+    return open_connection(alias, defaults, **{"host": None, "hostaddr": None, "port": None, **params})
+
+
+def driver_connection(wrapper: BaseDatabaseWrapper) -> psycopg.Connection[Any]:
+    """Return the psycopg connection of ``wrapper``, in the state in which the ORM would use it.
+
+    Some backends configure the session only when a cursor is requested: django-tenants sets ``search_path``.
+    """
+    wrapper.cursor().close()
+    connection: psycopg.Connection[Any] = wrapper.connection
+    return connection
+
+
+@contextmanager
+def _installed(wrapper: BaseDatabaseWrapper) -> Iterator[None]:
+    """Make ``wrapper`` this thread's connection, for receivers that use ``django.db.connection``."""
+    previous = {other.alias: other for other in connections.all(initialized_only=True)}.get(wrapper.alias)
+    connections[wrapper.alias] = wrapper
+    try:
+        yield
+    finally:
+        if previous is None:
+            del connections[wrapper.alias]
+        else:
+            connections[wrapper.alias] = previous
