@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.db import router
+from django.apps import AppConfig
+from django.db import connections, router
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
@@ -19,7 +22,6 @@ class MigrateSchema(Operation):
     the tables may hold other SDKs' jobs, and dropping them is no migration's business.
     """
 
-    reduces_to_sql = False
     reversible = True
     atomic = False  # indexes on tables with rows are built concurrently
 
@@ -33,14 +35,13 @@ class MigrateSchema(Operation):
         from_state: ProjectState,
         to_state: ProjectState,
     ) -> None:
-        connection: Any = schema_editor.connection
-        if connection.vendor != "postgresql" or not router.allow_migrate(connection.alias, app_label):
+        connection = schema_editor.connection
+        if not _applies_to(connection, app_label):
             return
-        from django_belay.storage.postgres import schema  # the driver, which other databases do without
-
-        connection.ensure_connection()
-        with connection.wrap_database_errors:
-            schema.migrate(connection.connection, partitions=conf.partitions())
+        if schema_editor.collect_sql:
+            schema_editor.collected_sql.extend(_ddl(connection))
+        else:
+            _migrate(connection)
 
     def database_backwards(
         self,
@@ -53,3 +54,31 @@ class MigrateSchema(Operation):
 
     def describe(self) -> str:
         return "Run the belay_* DDL (backwards: keep the tables)"
+
+
+def create_tables_without_migrations(app_config: AppConfig, using: str, **kwargs: Any) -> None:
+    """Create the tables on ``pre_migrate`` if the app's migrations are disabled, as in many test setups.
+
+    Django would create them from the models, but it skips unmanaged models.
+    """
+    module, _ = MigrationLoader.migrations_module(app_config.label)
+    if module is None and _applies_to(connections[using], app_config.label):
+        _migrate(connections[using])
+
+
+def _applies_to(connection: BaseDatabaseWrapper, app_label: str) -> bool:
+    return connection.vendor == "postgresql" and router.allow_migrate(connection.alias, app_label)
+
+
+def _migrate(connection: BaseDatabaseWrapper) -> None:
+    from django_belay.db.postgres import migrate_schema  # imports psycopg, which other databases do not need
+
+    with connection.wrap_database_errors:
+        migrate_schema(connection)
+
+
+def _ddl(connection: BaseDatabaseWrapper) -> list[str]:
+    from django_belay.storage.postgres import schema
+
+    connection.ensure_connection()
+    return schema.ddl(connection.connection, conf.partitions())

@@ -5,10 +5,16 @@ from __future__ import annotations
 import io
 import json
 
+import psycopg
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection
 from django.test import override_settings
+
+from django_belay import conf
+from django_belay.storage.postgres import schema
+from django_belay.testing.postgres import PostgresServer
+from soak.database import fresh_database
 
 pytestmark = pytest.mark.postgres
 
@@ -55,6 +61,21 @@ def test_a_higher_contract_major_is_a_command_error_that_names_both() -> None:
     finally:
         with connection.cursor() as cursor:
             cursor.execute("DELETE FROM belay_meta WHERE version = 4")
+
+
+@pytest.mark.django_db
+@override_settings(
+    BELAY={"QUEUES": {"100%": {"limit": 5, "global_limit": 1, "partition": ("input", "tenant")}}}
+)
+def test_sqlmigrate_prints_the_whole_schema_without_applying_it(postgres_server: PostgresServer) -> None:
+    script = call_command("sqlmigrate", "belay", "0001", stdout=io.StringIO())
+    assert "belay_x_jobs_part_" in belay_migrate("--plan")
+    with (
+        fresh_database(postgres_server, "belay_sqlmigrate") as database,
+        psycopg.connect(**database.parameters) as empty,
+    ):
+        empty.execute(script)
+        assert schema.pending(empty, conf.partitions()) == []
 
 
 def test_an_unknown_alias_is_refused_with_the_known_ones() -> None:
