@@ -21,10 +21,9 @@ from django_belay._tasks_compat import (
     BaseTaskBackend,
     TaskContext,
     TaskError,
-    normalize_json,
     task_backends,
-    task_finished,
-    task_started,
+    task_signals,
+    to_json,
 )
 from django_belay._tasks_result import (
     amend,
@@ -104,11 +103,12 @@ def _function_of(task: AnyTask) -> Callable[..., Any]:
 def _run(task: AnyTask, ctx: JobContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     result = _running_result(task, ctx)
     _thread.result = result
-    task_started.send_robust(sender=type(_backend(result.backend)), task_result=result)
+    for signal in task_signals("task_started"):
+        signal.send_robust(sender=type(_backend(result.backend)), task_result=result)
     leading = (BelayTaskContext(task_result=result, job=ctx),) if task.takes_context else ()
     value = task.call(*leading, *args, **kwargs)  # runs a coroutine to its end
     try:
-        returned = normalize_json(value)
+        returned = to_json(value)
     except (TypeError, ValueError) as error:
         raise UnstorableResult(f"the task returned what JSON cannot carry: {error}") from error
     amend(result, _return_value=returned)
@@ -150,7 +150,8 @@ def _job_finished(sender: str, *, job: Job, state: State, **_: Any) -> None:
     if error := _error_of(sys.exception()):
         result.errors.append(error)
     amend(result, status=status_of(state), finished_at=as_projects(conf.clock().now()))
-    task_finished.send_robust(sender=type(_backend(result.backend)), task_result=result)
+    for signal in task_signals("task_finished"):
+        signal.send_robust(sender=type(_backend(result.backend)), task_result=result)
 
 
 def _error_of(error: BaseException | None) -> TaskError | None:

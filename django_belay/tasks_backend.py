@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta
 from functools import cache
-from typing import Any
+from typing import Any, Self
 
 from django.conf import settings
 from django.core import checks
@@ -27,9 +27,12 @@ from django_belay._tasks_compat import (
     Task,
     TaskResult,
     TaskResultDoesNotExist,
+    TaskResultMismatch,
     TaskResultStatus,
-    normalize_json,
-    task_enqueued,
+    check_backport_version,
+    task_exception,
+    task_signals,
+    to_json,
 )
 from django_belay._tasks_result import META_BACKEND, amend, flip_priority, result_of
 from django_belay._tasks_run import BelayTaskContext, UnstorableResult, find_task, register
@@ -73,6 +76,25 @@ class BelayTask(Task):  # type: ignore[type-arg]  # generic in stubs alone
     expires: float | timedelta | None = field(default=None, hash=False)
     on_failure: str | None = field(default=None, hash=False)
 
+    def __new__(cls, *args: Any, **options: Any) -> Self:
+        if "enqueue_on_commit" in options:  # Always passed by @task of django-tasks before 0.10.
+            check_backport_version()
+        return object.__new__(cls)
+
+    def get_result(self, result_id: str) -> AnyResult:
+        """Return a result of this task, or raise ``TaskResultMismatch`` if it belongs to another."""
+        try:
+            return Task.get_result(self, result_id)
+        except TaskResultMismatch as error:
+            raise task_exception(TaskResultMismatch, str(error)) from None
+
+    async def aget_result(self, result_id: str) -> AnyResult:
+        """See :meth:`get_result`."""
+        try:
+            return await Task.aget_result(self, result_id)
+        except TaskResultMismatch as error:
+            raise task_exception(TaskResultMismatch, str(error)) from None
+
     def using(self, **options: Any) -> BelayTask:
         """The same task with other options: Django's, and those that travel with the job."""
         for name in options:
@@ -101,11 +123,11 @@ class BelayBackend(BaseTaskBackend):
         Raises:
             InvalidTask: Says what does not fit.
         """
-        super().validate_task(task)
         try:
+            super().validate_task(task)
             register(task, self._options(task))
-        except ConfigurationError as error:
-            raise InvalidTask(str(error)) from error
+        except (ConfigurationError, InvalidTask) as error:
+            raise task_exception(InvalidTask, str(error)) from error
 
     def enqueue(  # type: ignore[override]  # the stub has parameters that no call of it can bind
         self, task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -120,7 +142,7 @@ class BelayBackend(BaseTaskBackend):
             TypeError, InvalidInput, PayloadTooLarge: The arguments cannot be stored.
         """
         self.validate_task(task)
-        given: dict[str, Any] = {"args": normalize_json(list(args)), "kwargs": normalize_json(dict(kwargs))}
+        given: dict[str, Any] = {"args": to_json(list(args)), "kwargs": to_json(dict(kwargs))}
         now = conf.clock().now()
         options = self._options(task)
         options = replace(options, meta={**options.meta, META_BACKEND: self.alias})
@@ -146,7 +168,8 @@ class BelayBackend(BaseTaskBackend):
 
         def announce(inserted: Sequence[Inserted]) -> None:
             if not inserted[0].duplicate:
-                task_enqueued.send(sender=type(self), task_result=result(inserted[0].job_id))
+                for signal in task_signals("task_enqueued"):
+                    signal.send(sender=type(self), task_result=result(inserted[0].job_id))
             elif returned:  # on the journal only the commit tells that there is another
                 held = self.get_result(str(inserted[0].job_id))
                 amend(returned[0], **{one.name: getattr(held, one.name) for one in fields(held)})
@@ -165,8 +188,9 @@ class BelayBackend(BaseTaskBackend):
         row = _find_row(result_id)
         task = find_task(row.kind)
         if task is None:
-            raise TaskResultDoesNotExist(
-                f"job {row.id} is of the kind {row.kind!r}, which is no task of this process"
+            raise task_exception(
+                TaskResultDoesNotExist,
+                f"job {row.id} is of the kind {row.kind!r}, which is no task of this process",
             )
         return result_of(row, task, steps=client.get_steps(row.id) if row.attempt else ())
 
@@ -214,8 +238,8 @@ class BelayBackend(BaseTaskBackend):
 
 def _find_row(result_id: str) -> Any:
     if not _ID.fullmatch(str(result_id)) or int(result_id) >= 2**63:
-        raise TaskResultDoesNotExist(result_id)
+        raise task_exception(TaskResultDoesNotExist, result_id)
     try:
         return client.get_row(int(result_id))
     except JobNotFound:
-        raise TaskResultDoesNotExist(result_id) from None
+        raise task_exception(TaskResultDoesNotExist, result_id) from None

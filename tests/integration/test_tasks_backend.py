@@ -755,3 +755,13 @@ def test_a_result_is_read_from_a_row_that_another_sdk_spoiled(spoil: str) -> Non
         cursor.execute(f"UPDATE belay_jobs SET {spoil} WHERE id = %s", [result.id])
     found = tasks.noop.get_result(result.id)
     assert (found.status, found.errors) == (TaskResultStatus.READY, [])
+
+
+def count_by_number() -> dict[Any, Any]:
+    return {7: [{1.5: "nested"}], None: 0}
+
+
+def test_number_keys_become_strings_in_arguments_and_results(sent: list[Any]) -> None:
+    result = run(task(count_by_number))
+    assert result.return_value == sent[-1][2].return_value == {"7": [{"1.5": "nested"}], "null": 0}
+    assert run(tasks.echo, {7: "seven"}).return_value == {"7": "seven"}
