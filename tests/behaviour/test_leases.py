@@ -122,3 +122,22 @@ def test_16_who_refers_to_a_job_keeps_it_from_nothing(
 
 def test_a_renewal_of_nothing_asks_nothing(store: Storage, clock: SimClock) -> None:
     assert store.renew_leases([], until=clock.now()) == renewal()
+
+
+def test_lease_renewed_while_its_row_is_locked_is_not_reclaimed(
+    store: Storage, make_postgres_store: Any, clock: SimClock, connection: psycopg.Connection[Any]
+) -> None:
+    """A second worker sweeps as soon as the lock is released, before the holder's next renewal."""
+    other = make_postgres_store()
+
+    def reclaim() -> list[int]:
+        return [one.job_id for one in other.reclaim_expired(now=clock.now(), backoff=lambda _: TTL)]
+
+    healthy, dead = claim(store, clock, 2)
+    with connection.transaction():
+        connection.execute("UPDATE belay_jobs SET priority = 1")
+        for _ in range(6):
+            store.renew_leases([healthy], until=clock.advance(TTL / 3) + TTL)
+    assert reclaim() == [dead.job_id]
+    clock.advance(TTL)
+    assert reclaim() == [healthy.job_id]

@@ -27,7 +27,10 @@ def find_claimed(session: Session, rounds: Sequence[ClaimRound]) -> list[Lease]:
 
 
 def renew(session: Session, leases: Sequence[Lease], *, until: datetime) -> Renewal:
-    """Prolong leases in one statement.
+    """Renew leases without waiting for locks.
+
+    The renewal of a locked row is recorded outside the row. Otherwise a sweeper could reclaim the job
+    between the release of a long-held lock and the next renewal.
 
     Contract: §6; rules 15, 16, 19.
     """
@@ -41,6 +44,12 @@ def renew(session: Session, leases: Sequence[Lease], *, until: datetime) -> Rene
             "until": until,
         },
     )
+    locked = sorted(
+        {(job_id, leased_by) for job_id, leased_by, renewed, ours in rows if ours and not renewed}
+    )
+    if locked:
+        ids, holders = zip(*locked, strict=True)
+        session.run("extend_locked_leases", {"ids": list(ids), "leases": list(holders), "until": until})
     return Renewal(
         renewed=frozenset((job_id, leased_by) for job_id, leased_by, renewed, _ in rows if renewed),
         lost=frozenset(
