@@ -29,6 +29,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.json_value import json_text, loads
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
+from django_belay.engine.schedule_edits import record_edit
 from django_belay.engine.scheduler import Scheduler, merge_entries
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput
 from django_belay.handles import JobHandle
@@ -228,6 +229,8 @@ def delete(name: str) -> None:
         raise InvalidCron(
             f'schedule {name!r:.80} stands in BELAY["CRONS"] alone; remove it there, or pause it'
         )
+    if (restored := settings_entries().get(name)) is not None:
+        record_edit(_storage(), restored, _now())
 
 
 def run_now(name: str) -> JobHandle:

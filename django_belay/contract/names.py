@@ -8,6 +8,9 @@ from typing import Final
 
 CHILDREN_SIGNAL: Final = "$children"
 STEER_SIGNAL: Final = "$steer"
+#: Signal scopes in which this package keeps its own records. No job waits on them.
+CRON_SCOPE: Final = "$cron"
+ON_FAILURE_SCOPE: Final = "$on_failure"
 #: Reserved steps of tasks that say which worker had which attempt: the row forgets it.
 ATTEMPT_STEP: Final = "$attempt:"
 

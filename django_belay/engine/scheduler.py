@@ -14,6 +14,7 @@ from django_belay.contract.cron import parse_schedule
 from django_belay.contract.cron_due import CATCH_UP, CatchUp, due_slots
 from django_belay.contract.job import NewJob
 from django_belay.engine.clock import Clock
+from django_belay.engine.schedule_edits import ScheduleEdits
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, Unavailable
 from django_belay.storage.base import CronRow, Inserted, Storage
@@ -78,6 +79,8 @@ class Scheduler:
         self._settings = dict(settings or {})
         self._interval = timedelta(seconds=interval_s)
         self._ticked_at: datetime | None = None
+        self._edits = ScheduleEdits(storage)
+        self._edited_at: dict[str, datetime] = {}
         # By name: slots up to here have been offered to the storage, or are not to be.
         self._settled: dict[str, datetime] = {}
         # By name: the entry as it was when its slots were last looked at.
@@ -101,6 +104,7 @@ class Scheduler:
         now = self._clock.now()
         entries = merge_entries(self._settings, self._storage.list_crons())
         memory = self._storage.last_cron_slots()
+        self._edited_at = self._edits.sync((entries[name] for name in self._settings), memory, now)
         self._forget_all_but(entries)
         fired: list[Fired] = []
         blocked: Unavailable | None = None
@@ -144,12 +148,9 @@ class Scheduler:
                 f"waits until {last}: its newest slot was fired by a clock that was ahead of this one",
             )
         since = self._settled.setdefault(entry.name, self._start(last, now))
-        if entry.updated_at is None and _is_rescheduled(self._seen.get(entry.name, entry), entry):
-            # The row over an entry of the settings is gone: what that would have fired meanwhile was never missed.
-            since = self._settled[entry.name] = max(since, self._ticked_at or now)
         slots = due_slots(
             parse_schedule(entry.expression, entry.timezone),
-            since=max(since, self._meant_since(entry, now)),
+            since=max(since, self._meant_since(entry, now), self._edited_at.get(entry.name, since)),
             on_time_since=self._on_time_since(now),
             now=now,
             catch_up=_catch_up(entry),
@@ -221,10 +222,6 @@ def _changed_at(entry: CronRow, now: datetime) -> datetime:
     if changed_at is None or _is_ahead(changed_at, now):
         return now - timedelta(days=36500)
     return changed_at
-
-
-def _is_rescheduled(before: CronRow, entry: CronRow) -> bool:
-    return (before.expression, before.timezone) != (entry.expression, entry.timezone)
 
 
 def _is_job_edited(before: CronRow, entry: CronRow) -> bool:

@@ -232,6 +232,68 @@ def test_an_outage_of_the_storage_is_a_downtime_too(
     assert times(one.fire_due()) == expected
 
 
+# -- editing the settings -------------------------------------------------------------------
+
+DAILY = entry(expression="0 8 * * *")
+
+
+def deploy(store: Storage, clock: SimClock, hour: float, *entries: CronRow) -> list[str]:
+    """Start a scheduler this many hours after midnight, and return the slots of its first two minutes."""
+    clock.set(NOON + timedelta(hours=hour - 12))
+    one = scheduler(store, clock, *entries, interval_s=120)
+    return times(one.fire_due()) + run(one, clock, for_=2 * MINUTE, every=120)
+
+
+@pytest.mark.parametrize(
+    "edit", [{"expression": "0 9 * * *"}, {"expression": "0 8,9 * * *"}, {"timezone": "Atlantic/Cape_Verde"}]
+)
+def test_settings_edit_fires_only_later_slots(store: Storage, clock: SimClock, edit: dict[str, Any]) -> None:
+    edited = replace(DAILY, **edit)
+    assert deploy(store, clock, 7.99, DAILY) == ["08:00"]
+    assert deploy(store, clock, 15, edited) == []
+    assert deploy(store, clock, 16, edited) == []
+    assert deploy(store, clock, 24 + 15, edited) == ["09:00"]
+
+
+@pytest.mark.parametrize("meanwhile", [[], [entry(expression="@yearly")], [replace(DAILY, catch_up="none")]])
+def test_restored_settings_entry_fires_no_past_slot(
+    store: Storage, clock: SimClock, meanwhile: list[CronRow]
+) -> None:
+    assert deploy(store, clock, 7.99, DAILY) == ["08:00"]
+    assert deploy(store, clock, 15, *meanwhile) == []
+    assert deploy(store, clock, 24 + 15, DAILY) == []
+
+
+def test_row_written_during_downtime_counts_from_when_it_was_written(store: Storage, clock: SimClock) -> None:
+    deploy(store, clock, 7.99, DAILY)
+    store.put_cron(entry(expression="0 9,13 * * *", catch_up="all"), now=NOON)
+    assert deploy(store, clock, 15, DAILY) == ["13:00"]
+
+
+def test_old_and_new_settings_both_fire_during_a_rolling_deployment(store: Storage, clock: SimClock) -> None:
+    both = [scheduler(store, clock, entry(expression=f"{minute} * * * *")) for minute in (1, 2)]
+    for _ in range(3):
+        for one in both:
+            one.fire_due()
+        clock.advance(60)
+    assert slots_of(store) == ["12:01", "12:02"]
+
+
+def test_recorded_timings_outlast_signal_pruning(store: Storage, clock: SimClock) -> None:
+    deploy(store, clock, 7.99, DAILY)
+    deploy(store, clock, 14, DAILY)
+    store.prune_signals(older_than=NOON)
+    assert deploy(store, clock, 15, entry(expression="0 8,9 * * *")) == []
+
+
+@pytest.mark.parametrize(("expression", "expected"), [("0 8 * * *", ["08:00"]), ("0 9 * * *", [])])
+def test_without_recorded_timings_the_last_slot_reveals_an_edit(
+    store: Storage, clock: SimClock, expression: str, expected: list[str]
+) -> None:
+    store.fire_cron(NewJob(kind="k", cron_name="tick", cron_slot=NOON.replace(hour=8)), now=NOON)
+    assert deploy(store, clock, 24 + 15, entry(expression=expression)) == expected
+
+
 # -- clocks ---------------------------------------------------------------------------------
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_belay.contract.job import NewJob
+from django_belay.contract.job import NewJob, Signal
 from django_belay.engine.scheduler import Scheduler
 from django_belay.storage.base import CronRow, Inserted
 from django_belay.testing.clock import SimClock
@@ -22,6 +22,13 @@ class Memory:
 
     def __init__(self) -> None:
         self.fired: list[datetime] = []
+        self.signal: Signal | None = None
+
+    def find_signal(self, scopes: list[str], name: str) -> Signal | None:
+        return self.signal
+
+    def write_signal(self, scope: str, name: str, payload: Any, *, now: datetime) -> None:
+        self.signal = Signal(scope=scope, name=name, payload=payload, inserted_at=now)
 
     def list_crons(self) -> list[CronRow]:
         return []

@@ -18,15 +18,17 @@ from django.db import connection, transaction
 
 from django_belay import Unique, client, schedules
 from django_belay.contract.encryption import decrypt, is_encrypted
-from django_belay.contract.job import Job
+from django_belay.contract.job import Job, Lease
+from django_belay.contract.outcome import Succeeded
 from django_belay.db import storage_for_client
 from django_belay.engine.scheduler import Scheduler
 from django_belay.exceptions import InvalidCron, InvalidInput, PayloadTooLarge, UnknownKind
 from django_belay.registry import registry
-from django_belay.storage.base import CronRow
+from django_belay.storage.base import Ack, CronRow
 from django_belay.testing import override_belay
 from django_belay.testing.clock import SimClock
 from tests.app import jobs
+from tests.integration import worker
 
 pytestmark = pytest.mark.django_db
 
@@ -132,6 +134,12 @@ def test_a_unique_key_of_the_kind_keeps_runs_apart(clock: SimClock) -> None:
     assert first.unique_key == "receipt:3"
     [second] = fire_next(one, clock)
     assert second.id == first.id
+    running = worker.claim(now=clock.now())
+    assert [(job.id, job.state) for job in fire_next(one, clock)] == [(first.id, "running")]
+    storage_for_client().storage.ack(Ack(lease=Lease.of(running), outcome=Succeeded()), now=clock.now())
+    assert one.fire_due() == []
+    [after] = fire_next(one, clock)
+    assert after.id != first.id
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
@@ -527,3 +535,17 @@ def test_async_code_sets_schedules_up() -> None:
         return [*names, handle.state]
 
     assert async_to_sync(live)() == ["nightly", "ready"]
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_deleting_an_override_fires_only_later_slots(clock: SimClock, restart: bool) -> None:
+    entry = {"expression": "* * * * *", "kind": ECHO, "input": {"value": 1}, "catch_up": "all"}
+    with settings_with(CRONS={"tick": entry}):
+        one = scheduler()
+        fire_next(one, clock)
+        schedules.pause("tick")
+        clock.advance(120)
+        schedules.delete("tick")
+        if restart:
+            one = schedules.make_scheduler(storage_for_client().storage)
+        assert [job.cron_slot for job in fire_next(one, clock)] == [minute(12, 4)]
