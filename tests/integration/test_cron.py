@@ -134,7 +134,7 @@ def test_a_unique_key_of_the_kind_keeps_runs_apart(clock: SimClock) -> None:
     assert first.unique_key == "receipt:3"
     [second] = fire_next(one, clock)
     assert second.id == first.id
-    running = worker.claim(now=clock.now())
+    [running] = worker.claim(now=clock.now())
     assert [(job.id, job.state) for job in fire_next(one, clock)] == [(first.id, "running")]
     storage_for_client().storage.ack(Ack(lease=Lease.of(running), outcome=Succeeded()), now=clock.now())
     assert one.fire_due() == []
