@@ -38,7 +38,6 @@ from django_belay._tasks_result import META_BACKEND, amend, flip_priority, resul
 from django_belay._tasks_run import BelayTaskContext, UnstorableResult, find_task, register
 from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
-from django_belay.db import storage_for_client
 from django_belay.exceptions import ConfigurationError, JobNotFound
 from django_belay.registry import BackoffOption, JobOptions, Unique, registry
 from django_belay.storage.base import Inserted
@@ -175,7 +174,7 @@ class BelayBackend(BaseTaskBackend):
                 amend(returned[0], **{one.name: getattr(held, one.name) for one in fields(held)})
             _enqueue.announce([job], inserted)
 
-        (answer,) = storage_for_client().insert([job], now=now, then=announce).answers
+        (answer,) = _enqueue.insert_many([job], now, then=announce).answers
         returned.append(self.get_result(str(answer.job_id)) if answer.duplicate else result(answer.job_id))
         return returned[0]
 
