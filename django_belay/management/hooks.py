@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
+from django.core.cache import caches
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -35,6 +37,29 @@ def _discard(connection: BaseDatabaseWrapper) -> None:
         connection.close()
     finally:
         del connections[connection.alias]
+
+
+def prepare_to_fork() -> None:
+    """Close the connections that importing the project opened, so that no two processes share a socket."""
+    caches.close_all()
+    connections.close_all()
+    for alias, database in connections.settings.items():
+        if pool := database["OPTIONS"].get("pool"):
+            connection = connections[alias]
+            connection.close_pool()  # type: ignore[attr-defined]
+            if connection.vendor == "postgresql":
+                # A process that runs one job opens connections on demand.
+                sizes = {"min_size": 0, "max_size": pool_size(database)}
+                database["OPTIONS"] = {**database["OPTIONS"], "pool": sizes if pool is True else pool | sizes}
+
+
+def pool_size(database: Mapping[str, Any]) -> int | None:
+    """Return the maximum size of Django's pool for an entry of ``DATABASES``, if it has a pool."""
+    pool = database["OPTIONS"].get("pool")
+    if not pool:
+        return None
+    options = {} if pool is True else pool
+    return options.get("max_size") or options.get("min_size", 4)
 
 
 def worker_hooks(clock: Clock) -> Hooks:

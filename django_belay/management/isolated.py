@@ -30,17 +30,15 @@ def main(arguments: list[str]) -> int:
 
     django.setup()
     show_times()
-    from django.db import connections
-
     from django_belay import conf, db
     from django_belay.engine.job_process import run_job
     from django_belay.engine.services import Services
-    from django_belay.management.hooks import worker_hooks
+    from django_belay.management.hooks import prepare_to_fork, worker_hooks
     from django_belay.registry import registry
 
     options = overrides.apply(conf.worker_options())
     clock = conf.clock()
-    connections.close_all()  # a module may have asked something: a fork must not inherit the socket
+    prepare_to_fork()
 
     def make_services() -> Services:
         return Services(
