@@ -6,15 +6,17 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from queue import Empty, SimpleQueue
 
 from django_belay.contract.job import Lease, LeaseKey
+from django_belay.contract.outcome import Outcome
 from django_belay.contract.patience import Patience
 from django_belay.engine.clock import Clock
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import Contended, StorageError, Unavailable
-from django_belay.storage.base import Ack, AckGroupError, AckResult, Storage
+from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Storage
 
 GROUP = 200
 IDLE_WAIT_S = 0.5
@@ -22,6 +24,19 @@ IDLE_WAIT_S = 0.5
 GATHER_S = 0.002
 #: For as long at least an end is tried again while the storage answers: a renewal holds a job's row for a moment.
 LEAST_RETRY_S = 5.0
+
+
+@dataclass(slots=True, frozen=True)
+class Stored:
+    """The outcome that an ack stored, and the storage's response."""
+
+    outcome: Outcome
+    result: Applied
+
+    @classmethod
+    def of(cls, ack: Ack, result: AckResult | None) -> Stored | None:
+        """Return ``None`` unless the ack was applied."""
+        return cls(ack.outcome, result) if isinstance(result, Applied) else None
 
 
 @dataclass(slots=True)
@@ -61,6 +76,7 @@ class Acknowledger:
         self._delayed: deque[_Delayed] = deque()
         self._lock = threading.Lock()
         self._unwritten: dict[LeaseKey, Ack] = {}
+        self._awaited: dict[LeaseKey, Future[Stored | None]] = {}
         self._noting = threading.Lock()
         self._patience = Patience(0.1, 5.0)
         self._contention = Patience(0.02, 5.0)
@@ -72,6 +88,13 @@ class Acknowledger:
         """Queue an ack; called by the thread that ran the job."""
         self._note(ack)
         self._inbox.put(ack)
+
+    def submit(self, acks: Sequence[Ack], wait: bool) -> list[Stored | None]:
+        """Queue acks. With ``wait``, block until they are written and return what each one stored."""
+        futures = [self._awaited.setdefault(ack.lease.key, Future()) for ack in acks if wait]
+        for ack in acks:
+            self.put(ack)
+        return [future.result() for future in futures]
 
     @property
     def pending(self) -> int:
@@ -205,14 +228,20 @@ class Acknowledger:
 
     def _settle(self, entries: Sequence[_Delayed], results: Sequence[AckResult | None]) -> None:
         # A stale one is discarded silently (§7).
-        written = zip(entries, results, strict=True)
-        self._finish([entry.ack.lease for entry, result in written if result is not None])
+        pairs = zip(entries, results, strict=True)
+        written = [(entry.ack, result) for entry, result in pairs if result is not None]
+        for ack, result in written:
+            if future := self._awaited.pop(ack.lease.key, None):
+                future.set_result(Stored.of(ack, result))
+        self._finish([ack.lease for ack, _ in written])
 
     def _finish(self, leases: Sequence[Lease]) -> None:
         if leases:
             with self._noting:
                 for lease in leases:
                     self._unwritten.pop(lease.key, None)
+                    if dropped := self._awaited.pop(lease.key, None):
+                        dropped.set_result(None)
             self._on_done(leases)
 
     def _note(self, ack: Ack) -> None:

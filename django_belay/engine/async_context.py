@@ -130,13 +130,13 @@ class AsyncJobContext:
 
     async def spawn(self, name: str, job: Spawnable | str, input: Mapping[str, Any] | None = None) -> int:
         """As :meth:`JobContext.spawn`."""
-        return await self._call(lambda: self._context.spawn(name, job, input))
+        return await self._call_enqueuing(lambda: self._context.spawn(name, job, input))
 
     async def spawn_many(
         self, name: str, job: Spawnable | str, inputs: Iterable[Mapping[str, Any]]
     ) -> list[int]:
         """As :meth:`JobContext.spawn_many`."""
-        return await self._call(lambda: self._context.spawn_many(name, job, inputs))
+        return await self._call_enqueuing(lambda: self._context.spawn_many(name, job, inputs))
 
     async def wait_children(self, name: str | None = None, *, return_exceptions: bool = False) -> list[JSON]:
         """As :meth:`JobContext.wait_children`."""
@@ -153,7 +153,7 @@ class AsyncJobContext:
         return_exceptions: bool = False,
     ) -> list[JSON]:
         """As :meth:`JobContext.map_children`."""
-        return await self._call(
+        return await self._call_enqueuing(
             lambda: self._context.map_children(name, job, inputs, return_exceptions=return_exceptions)
         )
 
@@ -176,6 +176,12 @@ class AsyncJobContext:
     async def snooze(self, delay: float | timedelta) -> NoReturn:
         """As :meth:`JobContext.snooze`."""
         self._context.snooze(delay)
+
+    async def _call_enqueuing(self, function: Callable[[], T]) -> T:
+        """Make a call that enqueues jobs. ``META`` functions may read thread-local state, such as the tenant."""
+        if self._context._services.options.meta_sources:
+            return await call_sync(function)
+        return await self._call(function)
 
     # -- steps side by side --------------------------------------------------------------
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import sys
 import threading
 import time
@@ -18,7 +17,6 @@ from django_belay.engine.async_context import AsyncJobContext
 from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.blocking import BlockingCalls
 from django_belay.engine.context import JobContext
-from django_belay.engine.middleware import with_middleware
 from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
@@ -128,17 +126,17 @@ class AsyncExecutor:
     async def _run(self, run: AsyncRun) -> None:
         acks: Sequence[Ack]
         try:
-            ack = await self._execute(run)
-            acks = [] if ack is None else [ack]
+            with self._services.hooks.around_attempt(run.job):
+                acks = await self._execute(run)
         except BaseException as error:
             worker_log.critical("job %s: the engine failed around it", run.job.id, exc_info=True)
             acks = self._failed(run, error)
         self._ended(run, acks)
 
-    async def _execute(self, run: AsyncRun) -> Ack | None:
+    async def _execute(self, run: AsyncRun) -> list[Ack]:
         context = JobContext(run, self._services)
         early = await self._blocking.call(lambda: self._runner.before(run, context))
-        if early is not None:
+        if early:
             return early
         started = time.perf_counter()
         result: Any = None
@@ -160,19 +158,10 @@ class AsyncExecutor:
             return await self._in_user_code(run, context)
 
     async def _in_user_code(self, run: AsyncRun, context: JobContext) -> Any:
-        definition = run.definition
-        kwargs = definition.codec.decode(self._runner.plain_input(run.job))
         awaited = AsyncJobContext(context, self._blocking.call)
-        arguments = (awaited,) if definition.takes_context else ()
-        call = with_middleware(
-            lambda _context: definition.function(*arguments, **kwargs), self._services.options.middleware
-        )
         run.begin()
         try:
-            value = call(context)
-            while inspect.isawaitable(value):
-                value = await value
-            return value
+            return await self._runner.call_async(context, awaited)
         except asyncio.CancelledError:
             run.check()  # what it was cancelled for
             raise

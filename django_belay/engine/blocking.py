@@ -7,6 +7,8 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
@@ -47,7 +49,7 @@ class BlockingCalls:
         A cancelled caller waits for the call all the same: engine work under way, such as
         the writing of a step, is over before the job's end is written.
         """
-        future = asyncio.wrap_future(self._submit(function))
+        future = asyncio.wrap_future(self._submit(partial(copy_context().run, function)))
         cancelled: asyncio.CancelledError | None = None
         while True:
             try:
@@ -98,7 +100,6 @@ class BlockingCalls:
             call_hook(self._hooks.thread_ended)
 
     def _perform(self, future: Future[Any], function: Callable[[], Any]) -> None:
-        call_hook(self._hooks.before_job)
         try:
             value = carried(function)
         except BaseException as error:

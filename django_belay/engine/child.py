@@ -18,10 +18,11 @@ from django_belay.engine.executor import Executor
 from django_belay.engine.isolation import Isolation, Spawn
 from django_belay.engine.leases import LeaseBook
 from django_belay.engine.loop import Loop
+from django_belay.engine.on_failure import plain_failure
 from django_belay.engine.producer import Producer
 from django_belay.engine.protocol import Channel, ChannelClosed, Message
 from django_belay.engine.queue_table import rows_from_json
-from django_belay.engine.runner import Runner, plain_failure
+from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.slots import Slots
 from django_belay.engine.telemetry import lease_log, worker_log
@@ -106,7 +107,7 @@ class Child:
             on_done=self.leases.release,
             on_delayed=self.leases.delay,
         )
-        runner = Runner(services)
+        runner = Runner(services, self.acks.submit)
         self.executor = Executor(
             services, runner, acks=self.acks, leases=self.leases, slots=self.slots, watch=self.watch
         )

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
-from django_belay.contract import envelope
-from django_belay.contract.outcome import Outcome, Succeeded
 from django_belay.engine.chunk_context import ChunkContext, Ending, Result
 from django_belay.engine.context import JobContext
+from django_belay.engine.finishing import AttemptResult
 from django_belay.engine.gather import ChunkRun
 from django_belay.engine.middleware import with_middleware
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook
+from django_belay.exceptions import LeaseLost
 from django_belay.storage.base import Ack
 
 if TYPE_CHECKING:
@@ -31,43 +30,22 @@ class ChunkRunner:
 
     def execute(self, run: ChunkRun) -> list[Ack]:
         """Call the function over the chunk; the acks of the jobs whose lease still holds."""
-        hooks = self._services.hooks
         members = [member for member in run.members if not member.is_interrupted]
-        call_hook(hooks.before_job)
-        try:
-            for member in members:
-                call_hook(hooks.job_started, JobContext(member, self._services))
-            return self._execute(run, members)
-        finally:
-            run.end()
-            call_hook(hooks.after_job)
-
-    def _execute(self, run: ChunkRun, members: Sequence[Run]) -> list[Ack]:
+        for member in members:
+            call_hook(self._services.hooks.job_started, JobContext(member, self._services))
         started = time.perf_counter()
-        inputs = [self._decode(member) for member in members]
-        # A job whose input does not fit spoils no other.
-        acks = [
-            self._conclude(member, value, started)
-            for member, value in zip(members, inputs, strict=True)
-            if isinstance(value, BaseException)
-        ]
-        good = [
-            (member, value.value)
-            for member, value in zip(members, inputs, strict=True)
-            if isinstance(value, Result)
-        ]
-        if good:
-            endings = self._call(run, good)
-            acks += [
-                self._conclude(member, ending, started)
-                for (member, _), ending in zip(good, endings, strict=True)
-            ]
-        return [ack for ack in acks if ack is not None]
+        # An invalid input fails only its own job.
+        endings = {member: self._decode(member) for member in members}
+        valid = [(member, ending.value) for member, ending in endings.items() if isinstance(ending, Result)]
+        if valid:
+            endings.update(zip((member for member, _ in valid), self._call(run, valid), strict=True))
+        results = [_result(member, ending) for member, ending in endings.items()]
+        return self._runner.finisher.finish(run, results, started=started)
 
     def _decode(self, member: Run) -> Ending:
         try:
             definition = member.definition
-            fields = definition.codec.decode(self._runner.plain_input(member.job))
+            fields = self._runner.decode_input(member)
             return Result(fields if definition.item_type is None else definition.item_type(**fields))
         except Exception as error:
             return error
@@ -75,7 +53,7 @@ class ChunkRunner:
     def _call(self, run: ChunkRun, good: Sequence[tuple[Run, Any]]) -> list[Ending]:
         context = ChunkContext(run, [member.job for member, _ in good], self._services)
         try:
-            returned = Context().run(self._begin, run, context, [value for _, value in good])
+            returned = self._begin(run, context, [value for _, value in good])
             run.end()
             return context.endings(returned)
         except BaseException as error:
@@ -95,22 +73,11 @@ class ChunkRunner:
             run.end()
             run.end_fork()
 
-    def _conclude(self, member: Run, ending: Ending, started: float) -> Ack | None:
-        """The ack of one job; ``None`` when it lost its lease meanwhile."""
-        member_lost = member.is_interrupted
-        member.end()
-        if member_lost:
-            return None
-        outcome, error = self._outcome(member, ending)
-        self._runner.finished(JobContext(member, self._services), outcome, started, error)
-        if outcome is None:
-            return None
-        return self._runner.ack(member, outcome)
 
-    def _outcome(self, member: Run, ending: Ending) -> tuple[Outcome | None, BaseException | None]:
-        if isinstance(ending, BaseException):
-            return self._runner.judge(member, ending), ending
-        try:
-            return Succeeded(None if ending.value is None else envelope.encode(ending.value)), None
-        except Exception as error:
-            return self._runner.judge(member, error), error
+def _result(member: Run, ending: Ending) -> AttemptResult:
+    member.end()
+    if member.is_interrupted:
+        return AttemptResult(member, error=LeaseLost())
+    if isinstance(ending, BaseException):
+        return AttemptResult(member, error=ending)
+    return AttemptResult(member, ending.value)

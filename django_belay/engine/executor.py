@@ -178,13 +178,13 @@ class Executor:
         self._ended(run, acks)
 
     def _failed(self, run: Run, error: BaseException) -> list[Ack]:
-        return [self._engine_failure(lease, run, error) for lease in run.leases]
+        acks = [self._engine_failure(lease, run, error) for lease in run.leases]
+        self._acks.submit(acks, wait=False)
+        return acks
 
     def _ended(self, run: Run, acks: Sequence[Ack]) -> None:
         self._active.pop(run.lease.key, None)
         self._in_loop.pop(run.lease.key, None)
-        for ack in acks:
-            self._acks.put(ack)
         if len(acks) < len(run.leases):
             acked = {ack.lease.job_id for ack in acks}
             self._leases.release([lease for lease in run.leases if lease.job_id not in acked])

@@ -19,14 +19,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from multiprocessing.connection import Connection
-from typing import Any
 
 from django_belay.contract.job import Job
-from django_belay.engine.context import JobContext
 from django_belay.engine.forkserver import ANSWER, KILL, REQUEST, RUN
 from django_belay.engine.isolated_run import IsolatedRun
 from django_belay.engine.protocol import Channel
 from django_belay.engine.queue_table import QueueState
+from django_belay.engine.run import DecidedRun
 from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
@@ -76,18 +75,12 @@ class Isolation:
     def execute(self, run: IsolatedRun) -> list[Ack]:
         """Run the job to its end, or its process's; blocks."""
         started = time.perf_counter()
-        died: BaseException | None = None
         try:
-            answer = self._run_in_process(run)
-        except (EOFError, OSError) as error:
-            answer, died = [], error
-        if died is None or run.pending is LeaseLost:
+            return self._run_in_process(run)
+        except (EOFError, OSError):
             run.end()
-            return answer
-        context = JobContext(run, self._services)
-        failure = self._why(run)
-        ack = self._runner.conclude(run, context, lambda: _raise(failure), started=started)
-        return [] if ack is None else [ack]
+        duration_s = time.perf_counter() - started
+        return self._runner.execute_all(DecidedRun([run], self._why(run), duration_s=duration_s))
 
     def _run_in_process(self, run: IsolatedRun) -> list[Ack]:
         server = self._running_server()
@@ -106,15 +99,30 @@ class Isolation:
                 )
                 theirs.close()  # or the end of the process would never be seen
                 self._await_start(run, connection)
-                # What the job forked holds the socket, too: its own end must be looked for.
-                while not connection.poll(LOOK_S):
-                    if server.has_ended(token) and not connection.poll():
-                        raise EOFError
-                answer: list[Ack] = connection.recv()
-                return answer
+                if not self._await_message(connection, server, token):
+                    raise EOFError
+                acks: list[Ack]
+                acks, waits = connection.recv()
+                run.end()
+                if waits:  # The process sends job_finished before it exits.
+                    stored = self._runner.finisher.submit(acks, True)
+                    with contextlib.suppress(OSError):
+                        connection.send(stored)
+                        self._await_message(connection, server, token)
             finally:
                 run.detach()
                 run.status = server.status_of(token)
+        if not waits:
+            self._runner.finisher.submit(acks, False)
+        return acks
+
+    def _await_message(self, connection: Connection, server: _Server, token: int) -> bool:
+        """Wait until a message or the end of the stream arrives. Return false if the process exits first."""
+        # Processes that the job forked hold the socket too, so it may stay open after the exit.
+        while not connection.poll(LOOK_S):
+            if server.has_ended(token):
+                return connection.poll()
+        return True
 
     def _await_start(self, run: IsolatedRun, connection: Connection) -> None:
         """The time limit is the job's: it runs from the moment at which its code does."""
@@ -126,8 +134,8 @@ class Isolation:
             self._watch.add(run, timeout_s)
 
     def _why(self, run: IsolatedRun) -> BaseException:
-        if run.pending is Shutdown:
-            return Shutdown()
+        if run.pending is Shutdown or run.pending is LeaseLost:
+            return run.pending()
         if run.pending is Timeout:
             return Timeout(
                 f"over its timeout of {run.definition.options.timeout:g} s; its process was killed"
@@ -211,7 +219,3 @@ def _shown(status: int | None) -> str:
     name = signal.Signals(-code).name
     hint = "; the system kills so what takes too much memory" if name == "SIGKILL" else ""
     return f"was killed by {name}{hint}"
-
-
-def _raise(error: BaseException) -> Any:
-    raise error

@@ -9,16 +9,19 @@ import re
 import signal
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
+from queue import SimpleQueue
 
+from django_belay.engine.acks import Stored
 from django_belay.engine.isolation import Assignment
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.spawn import let_forks_end
 from django_belay.exceptions import Shutdown, Timeout
+from django_belay.storage.base import Ack
 
 INTERRUPTIONS: dict[str, Interruption] = {"Timeout": Timeout, "Shutdown": Shutdown}
 GATE_S = 1.0
@@ -35,10 +38,16 @@ def run_job(end: socket.socket, make_services: Callable[[], Services]) -> None:
     run = Run(job, services.registry.get(job.kind), claimed_at=assignment.claimed_at)
     if assignment.memory_bytes is not None:
         limit_memory(assignment.memory_bytes)
-    threading.Thread(target=_obey, args=(connection, run, services), daemon=True).start()
+    replies: SimpleQueue[Sequence[Stored | None]] = SimpleQueue()
+
+    def submit(acks: Sequence[Ack], wait: bool) -> Sequence[Stored | None]:
+        connection.send((acks, wait))
+        return replies.get() if wait else ()
+
+    threading.Thread(target=_obey, args=(connection, run, services, replies.put), daemon=True).start()
     connection.send("started")
-    ack = Runner(services).execute(run)
-    connection.send([] if ack is None else [ack])
+    Runner(services, submit).execute(run)
+    connection.send("finished")
     with contextlib.suppress(Exception):
         logging.shutdown()
 
@@ -66,10 +75,16 @@ def data_bytes() -> int:
     return 0
 
 
-def _obey(connection: Connection, run: Run, services: Services) -> None:
+def _obey(
+    connection: Connection, run: Run, services: Services, on_stored: Callable[[Sequence[Stored | None]], None]
+) -> None:
     try:
         while True:
-            reason = INTERRUPTIONS[connection.recv()]
+            message = connection.recv()
+            if not isinstance(message, str):
+                on_stored(message)
+                continue
+            reason = INTERRUPTIONS[message]
             if reason is Shutdown:
                 # What is handed back may run elsewhere at once: nothing more is written here.
                 services.gate.close(GATE_S)

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
+import threading
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
+from types import CodeType
 from typing import TYPE_CHECKING, Any
 
-from django_belay.engine.options import Middleware
+from asgiref.sync import async_to_sync, sync_to_async
+
+from django_belay.engine.blocking import carried
+from django_belay.engine.options import CallNext, Middleware
 
 if TYPE_CHECKING:
     from django_belay.engine.context import JobContext
@@ -23,3 +29,58 @@ def with_middleware(
 
 def _handle(handler: Middleware, call_next: Callable[[JobContext], Any], context: JobContext) -> Any:
     return handler(context, call_next)
+
+
+async def call_async_job(call: CallNext, middleware: tuple[Middleware, ...], context: JobContext) -> Any:
+    """Await an async job inside its middleware.
+
+    Synchronous middleware runs in the thread of the job's ORM calls and waits for the job, so that its
+    ``with`` blocks and thread-local state apply to the job.
+    """
+    for handler in reversed(middleware):
+        call = partial(_handle if is_async_capable(handler) else _handle_in_thread, handler, call)
+    return await _resolve(call, context)
+
+
+async def _handle_in_thread(handler: Middleware, call_next: CallNext, context: JobContext) -> Any:
+    loop_thread = threading.get_ident()
+
+    def wait_for_next(context: JobContext) -> Any:
+        if threading.get_ident() == loop_thread:  # The middleware returned a coroutine that calls this.
+            return call_next(context)
+        return async_to_sync(_resolve)(call_next, context)
+
+    return await sync_to_async(carried)(handler, context, wait_for_next)
+
+
+async def _resolve(call: CallNext, context: JobContext) -> Any:
+    value = call(context)
+    while inspect.isawaitable(value):
+        value = await value
+    return value
+
+
+def is_async_capable(handler: Middleware) -> bool:
+    """Return whether middleware expects ``call_next`` to return an awaitable for an async job."""
+    if hasattr(handler, "async_capable"):
+        return bool(handler.async_capable)
+    if isinstance(handler, partial):
+        return is_async_capable(handler.func)
+    return _uses_coroutines(handler if inspect.isroutine(handler) else type(handler).__call__)
+
+
+@cache
+def _uses_coroutines(function: Callable[..., Any]) -> bool:
+    """Return whether a function is async, defines or names an async function, or tests for awaitables."""
+    if inspect.iscoroutinefunction(function):
+        return True
+    function = inspect.unwrap(function)
+    if not hasattr(function, "__code__"):
+        return False
+    code, named = function.__code__, inspect.getclosurevars(function)
+    codes = [code, *(constant for constant in code.co_consts if isinstance(constant, CodeType))]
+    return (
+        any(one.co_flags & inspect.CO_COROUTINE for one in codes)
+        or any(map(inspect.iscoroutinefunction, [*named.globals.values(), *named.nonlocals.values()]))
+        or not {"asyncio", "isawaitable", "iscoroutine"}.isdisjoint(code.co_names)
+    )

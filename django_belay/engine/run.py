@@ -12,13 +12,15 @@ from __future__ import annotations
 import ctypes
 import os
 import threading
+import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
 from django_belay.contract.job import Job, Lease, Step
 from django_belay.exceptions import LeaseLost, Shutdown, Timeout
-from django_belay.registry import JobDefinition
+from django_belay.registry import JobDefinition, JobOptions
 
 # Only these are raised from outside; each can be built without arguments.
 Interruption = type[Timeout] | type[LeaseLost] | type[Shutdown]
@@ -197,6 +199,25 @@ class Run:
                 # Sent, perhaps not delivered yet: take it back, it is raised in order instead.
                 self._sent = False
                 _take_back(self._thread_id)
+
+
+class DecidedRun(Run):
+    """Finishes jobs with a given exception instead of calling their code."""
+
+    __slots__ = ("error", "members", "started")
+
+    def __init__(self, members: Sequence[Run], error: BaseException, *, duration_s: float = 0.0) -> None:
+        first = members[0]
+        # Default options: this run needs only a thread, and has no timeout.
+        definition = replace(first.definition, options=JobOptions())
+        super().__init__(first.job, definition, claimed_at=first.claimed_at)
+        self.members = members
+        self.error = error
+        self.started = time.perf_counter() - duration_s
+
+    @property
+    def leases(self) -> Sequence[Lease]:
+        return [member.lease for member in self.members]
 
 
 class _EngineCall:

@@ -11,8 +11,8 @@ from datetime import datetime, timedelta
 from functools import partial
 
 from django_belay.engine.clock import Clock
+from django_belay.engine.on_failure import follow_ups
 from django_belay.engine.options import WorkerOptions
-from django_belay.engine.runner import follow_ups
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import sweeper_log
 from django_belay.engine.verdict import default_delay

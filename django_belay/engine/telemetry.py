@@ -7,7 +7,7 @@ The engine knows no Django, so connection hygiene and Django's signals come in a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +24,7 @@ from django_belay.contract.outcome import (
 from django_belay.logs import get_logger
 
 if TYPE_CHECKING:
+    from django_belay.engine.acks import Stored
     from django_belay.engine.context import JobContext
     from django_belay.storage.base import Inserted
 
@@ -46,21 +47,30 @@ _OUTCOME_NAMES: dict[type[Any], str] = {
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Hooks:
-    """What happens around a job outside the engine.
+    """Callbacks that connect the engine to Django and to integrations.
 
-    ``before_job`` and ``after_job`` run in the thread of the job, also after it raised;
-    ``thread_ended`` runs as the last thing of a thread that ran jobs. ``job_finished``
-    gets ``None`` as outcome when the run lost its lease. ``around_async`` is entered in the
-    task of an async job, around its code. ``jobs_enqueued`` is told of the rows of a spawn and
-    the answers for them. ``find_transaction`` names the database on which the calling code has a transaction
-    open, if there is one.
+    Attributes:
+        before_job: Called in a job's thread before the job starts.
+        after_job: Called in a thread after it has run job code or signal receivers.
+        thread_ended: Called last in a thread that ran jobs.
+        job_finished: Called after the ack, with the stored outcome (``None`` if nothing was stored) and the
+            duration. ``sys.exception()`` is the exception that ended the attempt.
+        wants_outcome: Whether to call ``job_finished`` for a kind. If so, the job's thread waits for the ack.
+        attempt_failed: Called with the outcome and the exception before a failed attempt is logged.
+        jobs_enqueued: Called with the child jobs of a spawn and their insert results.
+        around_attempt: Entered around an attempt, including its log records and signals.
+        around_async: Entered in the task of an async job, around its code.
+        find_transaction: Returns the alias of a database on which the caller has a transaction open.
     """
 
     before_job: Callable[[], None] | None = None
     after_job: Callable[[], None] | None = None
     thread_ended: Callable[[], None] | None = None
     job_started: Callable[[JobContext], None] | None = None
-    job_finished: Callable[[JobContext, Outcome | None, float], None] | None = None
+    job_finished: Callable[[Job, Stored | None, float], None] | None = None
+    wants_outcome: Callable[[str], bool] = lambda kind: False
+    attempt_failed: Callable[[Job, Retried | Failed, BaseException], None] | None = None
+    around_attempt: Callable[[Job], AbstractContextManager[object]] = nullcontext
     lease_lost: Callable[[Job], None] | None = None
     jobs_enqueued: Callable[[Sequence[NewJob], Sequence[Inserted]], None] | None = None
     around_async: Callable[[], AbstractAsyncContextManager[None]] | None = None

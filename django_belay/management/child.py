@@ -100,7 +100,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         clock=clock,
         registry=registry,
         options=options,
-        hooks=worker_hooks(clock),
+        hooks=worker_hooks(),
     )
     isolated = ("-m", "django_belay.management.isolated", overrides.dumps())
     child = Child(

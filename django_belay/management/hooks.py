@@ -13,7 +13,6 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay._run_signals import signal_hooks
-from django_belay.engine.clock import Clock
 from django_belay.engine.telemetry import Hooks
 
 
@@ -62,10 +61,10 @@ def pool_size(database: Mapping[str, Any]) -> int | None:
     return options.get("max_size") or options.get("min_size", 4)
 
 
-def worker_hooks(clock: Clock) -> Hooks:
+def worker_hooks() -> Hooks:
     """The hooks of a process that runs jobs."""
     return replace(
-        signal_hooks(clock),
+        signal_hooks(),
         before_job=refresh_connections,
         after_job=refresh_connections,
         thread_ended=connections.close_all,

@@ -46,7 +46,7 @@ def main(arguments: list[str]) -> int:
             clock=clock,
             registry=registry,
             options=options,
-            hooks=worker_hooks(clock),
+            hooks=worker_hooks(),
         )
 
     serve(control, lambda end: run_job(end, make_services))

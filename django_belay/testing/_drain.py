@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
@@ -19,14 +18,16 @@ from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried
 from django_belay.contract.state import State
 from django_belay.db import storage_for_client
+from django_belay.engine.acks import Stored
 from django_belay.engine.child import new_incarnation
 from django_belay.engine.clock import Clock
 from django_belay.engine.context import JobContext
+from django_belay.engine.on_failure import plain_failure
 from django_belay.engine.run import Run
-from django_belay.engine.runner import Runner, plain_failure, unreadable
+from django_belay.engine.runner import Runner, unreadable
 from django_belay.engine.services import Services
 from django_belay.engine.sweeper import Sweeper
-from django_belay.engine.telemetry import call_hook, outcome_name
+from django_belay.engine.telemetry import outcome_name
 from django_belay.exceptions import ConfigurationError, Interrupt, JobFailed, Unavailable
 from django_belay.queues import QueueInfo
 from django_belay.registry import registry
@@ -172,11 +173,11 @@ class _Drain:
             registry=registry,
             # Middleware sees what it sees in a worker; the connection's guard is around it.
             options=replace(options, middleware=(_guarded, *options.middleware)),
-            hooks=replace(signal_hooks(self._clock), job_finished=self._finished),
+            hooks=replace(signal_hooks(), attempt_failed=self._failed),
         )
         self._services.queues.apply(self._storage.list_queues())
-        self._signals = signal_hooks(self._clock)
-        self._runner = Runner(self._services)
+        self._written: tuple[Ack, AckResult] | None = None
+        self._runner = Runner(self._services, self._submit)
         self._sweeper = Sweeper(self._services)
 
     def run(self, *, with_scheduled: bool) -> DrainReport:
@@ -240,9 +241,9 @@ class _Drain:
     # -- running -------------------------------------------------------------------
 
     def _run(self, job: Job) -> None:
-        self._error = None
-        ack = self._execute(job, self._clock.now())
-        ack, answer = (None, None) if ack is None else self._write(ack)
+        self._error = self._written = None
+        self._execute(job, self._clock.now())
+        ack, answer = self._written or (None, None)
         outcome = None if ack is None else ack.outcome
         if self._error is None and isinstance(outcome, Failed | Retried):
             self._error = _told(job, outcome.error)
@@ -259,13 +260,23 @@ class _Drain:
         )
         self._raise(self._runs[-1])
 
-    def _execute(self, job: Job, now: datetime) -> Ack | None:
+    def _execute(self, job: Job, now: datetime) -> None:
         try:
             prepared = self._runner.prepare(job, claimed_at=now)
         except Exception as error:
             self._error = error
-            return unreadable(job, error, now=now)
-        return self._runner.execute(prepared) if isinstance(prepared, Run) else prepared
+            prepared = unreadable(job, error, now=now)
+        if isinstance(prepared, Run):
+            self._runner.execute(prepared)
+        else:
+            self._written = self._write(prepared)
+
+    def _submit(self, acks: Sequence[Ack], _wait: bool) -> list[Stored | None]:
+        if not acks:
+            return []
+        [ack] = acks
+        self._written = self._write(ack)
+        return [Stored.of(*self._written)]
 
     def _write(self, ack: Ack) -> tuple[Ack, AckResult]:
         """Write an end; one that the storage refuses is a failure, as in a worker."""
@@ -278,11 +289,9 @@ class _Drain:
             plain = plain_failure(self._services, ack, error)
             return plain, self._storage.ack(plain, now=self._clock.now())
 
-    def _finished(self, context: JobContext, outcome: Outcome | None, duration_s: float) -> None:
-        error = sys.exception()
+    def _failed(self, _job: Job, _outcome: Outcome, error: BaseException) -> None:
         if not isinstance(error, Interrupt):
             self._error = error
-        call_hook(self._signals.job_finished, context, outcome, duration_s)
 
     def _raise(self, run: DrainedRun) -> None:
         if run.error is not None and not isinstance(run.error, Exception):
@@ -336,7 +345,7 @@ def _guarded(context: JobContext, call_next: Callable[[JobContext], Any]) -> Any
 
 
 def _told(job: Job, entry: dict[str, Any]) -> JobFailed:
-    """The error of a run that ended without an exception: by ``ctx.fail()``, or in a chunk."""
+    """The error of a run that ended without an exception: by ``ctx.fail()``."""
     return JobFailed(f"job {job.id} ({job.kind}) failed: {entry.get('error')}", job_id=job.id, errors=[entry])
 
 

@@ -241,7 +241,8 @@ def test_hooks_surround_a_job_and_see_its_exception(bench: Workbench) -> None:
     bench.hook(
         before_job=lambda: seen.append("before"),
         job_started=lambda context: seen.append(("started", context.attempt)),
-        job_finished=lambda context, outcome, s: seen.append((type(outcome).__name__, sys.exc_info()[0])),
+        wants_outcome=lambda kind: True,
+        job_finished=lambda job, stored, s: seen.append(("finished", sys.exc_info()[0])),
         after_job=lambda: seen.append("after"),
     )
 
@@ -249,7 +250,7 @@ def test_hooks_surround_a_job_and_see_its_exception(bench: Workbench) -> None:
         raise KeyError("x")
 
     bench.run_once(fails)
-    assert seen == ["before", ("started", 1), ("Retried", KeyError), "after"]
+    assert seen == ["before", ("started", 1), "after", ("finished", KeyError), "after"]
 
 
 def test_a_broken_hook_changes_nothing(bench: Workbench, caplog: pytest.LogCaptureFixture) -> None:
@@ -264,7 +265,7 @@ def test_a_hook_that_exits_changes_nothing(bench: Workbench, name: str, error: B
     def hook(*_: Any) -> None:
         raise error
 
-    bench.hook(**{name: hook})
+    bench.hook(wants_outcome=lambda kind: True, **{name: hook})
     assert bench.run_once(lambda: 1).state == "succeeded"
 
 

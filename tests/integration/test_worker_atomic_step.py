@@ -116,7 +116,7 @@ def test_an_ordinary_step_inside_a_transaction_is_warned_of_once(
             ctx.step("a", create, "y")
             ctx.step("b", create, "z")
 
-    bench.hook(find_transaction=signal_hooks(bench.clock).find_transaction)
+    bench.hook(find_transaction=signal_hooks().find_transaction)
     assert bench.run_once(job).state == "succeeded"
     [said] = [record.getMessage() for record in caplog.records if "atomic() block" in record.getMessage()]
     assert "the step 'a' inside its own atomic() block on the database 'default'" in said

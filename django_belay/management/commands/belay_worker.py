@@ -19,6 +19,7 @@ from django_belay.engine.supervisor import Supervisor, WorkPlan
 from django_belay.exceptions import BelayError
 from django_belay.logs import show_times
 from django_belay.management.child import Overrides
+from django_belay.management.hooks import worker_hooks
 from django_belay.management.report import refusal
 from django_belay.registry import registry
 
@@ -126,6 +127,7 @@ def supervise(
             clock=conf.clock(),
             registry=registry,
             options=options,
+            hooks=worker_hooks(),
             queues=QueueTable(options, reports=True),
         )
         arguments = ("-m", "django_belay.management.child", overrides.dumps())

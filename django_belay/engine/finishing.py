@@ -1,0 +1,158 @@
+"""Turns the result of an attempt into an ack, a log record and signals."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from django_belay.contract import envelope
+from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.error_entry import clean_text, told
+from django_belay.contract.job import Job
+from django_belay.contract.outcome import (
+    Failed,
+    Outcome,
+    Retried,
+    Succeeded,
+)
+from django_belay.engine.acks import Stored
+from django_belay.engine.on_failure import follow_ups
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.engine.telemetry import call_hook, job_facts, lease_log, outcome_name, worker_log
+from django_belay.engine.verdict import describe, judge
+from django_belay.exceptions import BudgetStop, Fail
+from django_belay.storage.base import Ack
+
+#: Writes acks. If its second argument is true, it waits and returns what each ack stored.
+Submit = Callable[[Sequence[Ack], bool], Sequence[Stored | None]]
+
+
+@dataclass(slots=True)
+class AttemptResult:
+    """The value that a job's code returned, or the exception that it raised."""
+
+    run: Run
+    value: Any = None
+    error: BaseException | None = None
+
+
+class Finisher:
+    """Finishes attempts of every type of job in the same way."""
+
+    def __init__(self, services: Services, submit: Submit) -> None:
+        self._services = services
+        self._hooks = services.hooks
+        self.submit = submit
+
+    def finish(self, run: Run, results: Sequence[AttemptResult], *, started: float) -> list[Ack]:
+        """Submit and return the acks of a run. A job that lost its lease has none."""
+        run.end()
+        duration_s = time.perf_counter() - started
+        decided = [self._decide(result, duration_s) for result in results]
+        acks = [ack for ack in decided if ack is not None]
+        # The next attempt can start as soon as the ack is written: roll back and release locks first.
+        call_hook(self._hooks.after_job)
+        is_wanted = self._hooks.wants_outcome(run.job.kind)
+        stored = iter(self.submit(acks, is_wanted))
+        if is_wanted:
+            for result, ack in zip(results, decided, strict=True):
+                self._report(result, ack and next(stored, None), duration_s)
+            call_hook(self._hooks.after_job)
+        return acks
+
+    def _decide(self, result: AttemptResult, duration_s: float) -> Ack | None:
+        job, outcome = result.run.job, self._outcome(result)
+        if isinstance(outcome, Retried | Failed):
+            call_hook(self._hooks.attempt_failed, job, outcome, result.error)
+        _log_end(job, outcome, duration_s, result.error)
+        if outcome is None:
+            call_hook(self._hooks.lease_lost, job)
+            return None
+        if type(outcome) is not Failed:
+            return Ack(lease=result.run.lease, outcome=outcome)
+        error = str(outcome.error.get("error", ""))
+        following = follow_ups(self._services, job.id, job.kind, job.meta, error=error)
+        return Ack(lease=result.run.lease, outcome=outcome, enqueue=following)
+
+    def _outcome(self, result: AttemptResult) -> Outcome | None:
+        if result.error is None:
+            try:
+                return Succeeded(None if result.value is None else envelope.encode(result.value))
+            except BaseException as error:
+                result.error = error
+        job, now = result.run.job, self._services.clock.now()
+        options, backoff = result.run.definition.options, self._services.options.backoff
+        try:
+            return judge(result.error, job, options, now=now, default_backoff=backoff)
+        except BaseException as failure:
+            worker_log.exception("job %s: its failure could not be judged", job.id)
+            return Failed(error=describe(failure, job, now=now))
+
+    def _report(self, result: AttemptResult, stored: Stored | None, duration_s: float) -> None:
+        if result.error is None:
+            call_hook(self._hooks.job_finished, result.run.job, stored, duration_s)
+            return
+        traceback = result.error.__traceback__
+        try:
+            raise result.error
+        except BaseException:  # Receivers read the job's exception from sys.exception().
+            result.error.__traceback__ = traceback
+            call_hook(self._hooks.job_finished, result.run.job, stored, duration_s)
+
+
+def _log_end(job: Job, outcome: Outcome | None, duration_s: float, error: BaseException | None) -> None:
+    if outcome is None:
+        lease_log.warning(
+            "job %s (%s) lost its lease after %.3f s; another process has it",
+            job.id,
+            job.kind,
+            duration_s,
+            extra=job_facts(job, outcome, duration_s),
+        )
+    elif type(outcome) is Failed:
+        is_secret = is_encrypted(job.input)
+        # What the job decided, or its budget, is no error in code: where it stood tells nothing.
+        is_decided = isinstance(error, Fail | BudgetStop)
+        why = f": {_first_line(job, outcome)}" if is_secret or is_decided else ""
+        worker_log.error(
+            "job %s (%s) failed on attempt %s after %.3f s%s%s",
+            job.id,
+            job.kind,
+            job.attempt,
+            duration_s,
+            why,
+            "; its input is encrypted, so its errors say more" if is_secret else "",
+            exc_info=None if is_secret or is_decided else error,
+            extra=job_facts(job, outcome, duration_s),
+        )
+    elif type(outcome) is Retried:
+        worker_log.warning(
+            "job %s (%s) failed on attempt %s of %s and runs again at %s: %s",
+            job.id,
+            job.kind,
+            job.attempt,
+            job.max_attempts,
+            f"{outcome.ready_at:%Y-%m-%d %H:%M:%S}Z",
+            _first_line(job, outcome),
+            extra=job_facts(job, outcome, duration_s),
+        )
+    elif worker_log.isEnabledFor(10):
+        worker_log.debug(
+            "job %s (%s) ended: %s after %.3f s",
+            job.id,
+            job.kind,
+            outcome_name(outcome),
+            duration_s,
+            extra=job_facts(job, outcome, duration_s),
+        )
+
+
+def _first_line(job: Job, outcome: Retried | Failed) -> str:
+    """What an attempt died of, in one short line; of an encrypted job the type alone."""
+    if is_encrypted(job.input):
+        return str(outcome.error.get("type", "an error"))
+    first, *_ = told(outcome.error).splitlines() or ["an error"]
+    return clean_text(first, max_bytes=300)
