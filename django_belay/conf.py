@@ -110,6 +110,7 @@ class Settings:
     crons: Mapping[str, CronSettings] = field(default_factory=dict)
     concurrency: int = _WORKER.concurrency
     processes: int = _WORKER.processes
+    job_connections: int | None = None
     lease_ttl: float = _WORKER.lease_ttl.total_seconds()
     busy_poll: float = _WORKER.busy_poll_s
     idle_poll: float = _WORKER.idle_poll_s
@@ -145,7 +146,7 @@ KEYS = (
     "SWEEP_INTERVAL", "CRON_INTERVAL", "SYNC_INTERVAL", "SHUTDOWN_GRACE", "ACK_RETRY", "NOTIFY",
     "RETENTION", "SIGNAL_TTL", "MAX_INPUT_BYTES", "MAX_STEP_BYTES", "MAX_SIGNAL_BYTES", "MAX_DEPTH",
     "STRICT_STEPS", "MAX_ATTEMPTS", "BACKOFF", "ENCRYPTION_KEYS", "MIDDLEWARE", "META", "AUTODISCOVER", "CLOCK", "NODE_NAME",
-    "ADMIN_REPLAY",
+    "ADMIN_REPLAY", "JOB_CONNECTIONS",
 )  # fmt: skip
 
 
@@ -299,6 +300,7 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         crons=_crons(root),
         concurrency=root.integer("CONCURRENCY", DEFAULTS.concurrency, most=10_000),
         processes=root.integer("PROCESSES", DEFAULTS.processes, most=1_000),
+        job_connections=root.optional_integer("JOB_CONNECTIONS", most=10_000),
         lease_ttl=root.seconds("LEASE_TTL", DEFAULTS.lease_ttl, least=0.1),
         busy_poll=root.seconds("BUSY_POLL", DEFAULTS.busy_poll, least=0.001),
         idle_poll=root.seconds("IDLE_POLL", DEFAULTS.idle_poll, least=0.001),
