@@ -24,6 +24,7 @@ from django_belay.contract.settlement import DOOMED, Member
 from django_belay.contract.state import INCOMPLETE, State, is_terminal
 from django_belay.contract.workflow_graph import dependencies_first, retriable
 from django_belay.db import Insertion, storage_for_client
+from django_belay.db.pooling import releasing_connections
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ConfigurationError, InvalidWorkflow, ResultTimeout, WorkflowNotFound
 from django_belay.handles import JobHandle
@@ -289,6 +290,7 @@ class WorkflowHandle:
 
     # -- plumbing --------------------------------------------------------------------
 
+    @releasing_connections()
     def _states(self) -> list[MemberState]:
         states = storage_for_client().storage.workflow_states(self.id)
         if not states:
@@ -301,6 +303,7 @@ class WorkflowHandle:
             raise WorkflowNotFound(self.id)
         return rows
 
+    @releasing_connections()
     def _is_open(self) -> bool:
         return storage_for_client().storage.has_open_member(self.id)
 
