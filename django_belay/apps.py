@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from django.apps import AppConfig
 from django.conf import settings
+from django.db.models.signals import pre_migrate
 from django.utils.module_loading import autodiscover_modules, import_string
 from django.utils.translation import gettext_lazy as _
 
@@ -19,6 +22,7 @@ class BelayConfig(AppConfig):
     def ready(self) -> None:
         from django_belay import _discovery, checks, conf, routers  # noqa: F401 - importing checks registers them
 
+        pre_migrate.connect(_create_tables, sender=self)
         # read() never raises: what is wrong with the setting is for the checks to report.
         found, _problems = conf.read(getattr(settings, "BELAY", {}))
         if found.journal is not None:
@@ -31,6 +35,13 @@ class BelayConfig(AppConfig):
             autodiscover_modules("tasks")
         if found.autodiscover_tasks:
             _discovery.import_tasks_modules()
+
+
+def _create_tables(**kwargs: Any) -> None:
+    # Imported here so that only "migrate" loads the migration framework.
+    from django_belay.migrations._operation import create_tables_without_migrations
+
+    create_tables_without_migrations(**kwargs)
 
 
 def _has_tasks() -> bool:
