@@ -6,19 +6,16 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
-from uuid import uuid4
 
 import pytest
 
 from django_belay import conf
 from django_belay.registry import JobOptions
-from django_belay.testing.postgres import PostgresServer
 from docs import generate
-from soak.database import fresh_database
 from tests.integration import examples
 from tests.integration.tutorial import Block, Tutorial, blocks, matches
+from tests.integration.workers import end_owner
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 
@@ -108,19 +105,14 @@ def test_a_block_that_does_not_fit_is_noticed(tmp_path: Path, block: str, fault:
     assert fault in found[0]
 
 
-@pytest.fixture
-def tutorial_database(postgres_server: PostgresServer) -> Iterator[dict[str, str]]:
-    """PostgreSQL's own variables for an empty database."""
-    with fresh_database(postgres_server, f"belay_tutorial_{uuid4().hex[:8]}") as database:
-        found = {"database": database.parameters["dbname"], **database.parameters}
-        keys = ("database", "host", "port", "user", "password")
-        yield {f"PG{key.upper()}": found[key] for key in keys if found.get(key)}
-
-
-def test_tutorial_runs_as_written(tmp_path: Path, tutorial_database: dict[str, str]) -> None:
-    tutorial = Tutorial(tmp_path, {**os.environ, **tutorial_database, "PYTHONUNBUFFERED": "1"})
-    for block in blocks(DOCS / "tutorial" / "first-job.md"):
-        tutorial.follow(block)
+def test_tutorial_runs_as_written(tmp_path: Path) -> None:
+    tutorial = Tutorial(tmp_path, {**os.environ, "PYTHONUNBUFFERED": "1"})
+    try:
+        for block in blocks(DOCS / "tutorial" / "first-job.md"):
+            tutorial.follow(block)
+    finally:
+        end_owner(tmp_path / "db.sqlite3.belay")
+    assert "belay.W" not in tutorial.output
     assert tutorial.output.count("which is expensive") == 1
 
 

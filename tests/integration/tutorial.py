@@ -68,6 +68,8 @@ class Tutorial:
 
     def _run(self, line: str) -> str:
         words = shlex.split(line)
+        if "12345" in words:  # stands for the ID that belay_enqueue printed
+            words[words.index("12345")] = re.findall(r"^(\d+) ready$", self.output, re.M)[-1]
         if words[0] == "pip":
             return ""  # the package under test is installed
         if words[0] == "django-admin":
