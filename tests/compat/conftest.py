@@ -1,0 +1,1 @@
+from tests.projects.conftest import project, storage  # noqa: F401

@@ -1,0 +1,135 @@
+"""Record a release for the compatibility tests: ``python -m tests.compat.generate COMMIT``.
+
+Everything in ``releases/COMMIT`` is written by the code of that commit. Never edit or regenerate those
+files to make a test pass. Needs git, GNU tar and a ``pg_dump`` at least as new as the test server.
+"""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from django_belay.testing.postgres import find_postgres
+from tests.compat import scenario
+from tests.integration.workers import ROOT
+from tests.projects.project import Project
+
+# In the past, so that every lease, sleep and backoff has expired whenever the tests run.
+WRITTEN_AT = datetime(2025, 1, 6, 12, 30, tzinfo=UTC)
+CLOCK = """
+    import os
+    from datetime import UTC, datetime, timedelta
+
+    class ShiftedClock:
+        def now(self):
+            return datetime.now(UTC) + timedelta(seconds=float(os.environ["CLOCK_SHIFT"]))
+"""
+# belay_sweeper does nothing while its clock differs from the server's.
+RECLAIM = """
+    from django_belay import conf, db
+    from django_belay.engine.services import Services
+    from django_belay.engine.sweeper import Sweeper
+    from django_belay.registry import registry
+    storage, options = db.storage_for_worker(), conf.worker_options()
+    assert Sweeper(Services(storage=storage, clock=conf.clock(), registry=registry, options=options)).reconcile()
+    storage.close()
+"""
+DESCRIBE = "import django, json; django.setup(); import surface; print(json.dumps(surface.describe()))"
+ENQUEUE = """
+    sleeping.enqueue()
+    awaiting.enqueue().signal("first", version())
+    parent.enqueue()
+    flaky.enqueue()
+    flaky.using(max_attempts=1).enqueue()
+    encrypted.enqueue(Decimal("9.90"), date(2025, 2, 1))
+    flow = Workflow("import")
+    flow.add("fetch", part)
+    flow.add("clean", part, slow=True, deps=["fetch"])
+    flow.add("publish", part, deps=["clean"])
+    flow.enqueue()
+    batch = Batch(summary)
+    batch.add_many(part, [{"slow": False}, {"slow": True}])
+    batch.enqueue()
+    queues.put("reports", limit=3)
+    queues.pause("reports")
+    schedules.put("hourly", "0 * * * *", hourly, {"label": "stock"}, timezone="Europe/Berlin")
+"""
+
+
+def run(*command: str | Path, **options: Any) -> bytes:
+    return subprocess.run(command, stdout=subprocess.PIPE, check=True, **options).stdout
+
+
+def set_clock(project: Project, now: datetime) -> None:
+    project.environment["CLOCK_SHIFT"] = str(now.timestamp() - time.time())
+
+
+def write_surface(source: Path, target: Path) -> None:
+    shutil.copy(Path(__file__).with_name("surface.py"), source)
+    environment = {**os.environ, "PYTHONPATH": str(source), "DJANGO_SETTINGS_MODULE": "tests.settings"}
+    surface = json.loads(run(sys.executable, "-c", DESCRIBE, cwd=source, env=environment))
+    lines = ",\n".join(json.dumps({key: value})[1:-1] for key, value in surface.items())
+    (target / "surface.json").write_text(f"{{\n{lines}\n}}\n")
+
+
+def leave_unfinished(project: Project, source: Path) -> None:
+    """Run the jobs as far as they can go, then kill the worker in the middle of one."""
+    scenario.create(project, "old", CLOCK="clock.ShiftedClock")
+    project.write("clock.py", CLOCK)
+    project.environment["PYTHONPATH"] = str(source)
+    assert project.python("import django_belay; print(django_belay.__file__)").startswith(str(source))
+    set_clock(project, WRITTEN_AT)
+    project.manage("migrate")
+    project.python(ENQUEUE)
+    for _ in range(3):  # --until-empty would wait for the retry
+        project.manage("belay_worker", "--once")
+    project.close()
+    if project.storage == "journal":  # so that it has both a snapshot and later records
+        project.manage("belay_journal", "compact", "--retention=infinity", "--durability=write")
+    project.python("running.using(budget=Budget(usd=1)).enqueue()")
+    set_clock(project, WRITTEN_AT.replace(minute=59, second=45))  # shortly before the schedule is due
+    worker = project.start_worker()
+    project.until(lambda: {"running", "hourly"} <= set(project.notes()))
+    project.until(lambda: ["stock", "old"] in [job["result"] for job in project.jobs()])
+    os.killpg(worker.pid, signal.SIGKILL)
+    worker.wait()
+
+
+def write_postgres(project: Project, url: str, target: Path) -> None:
+    dump = run("pg_dump", "--inserts", "--no-owner", "--no-privileges", url).decode()
+    # Without psql's commands, and without a setting that servers before 17 lack.
+    skipped = ("--", "\\", "SET transaction_timeout", "\n")
+    lines = [line for line in dump.splitlines(keepends=True) if not line.startswith(skipped)]
+    (target / "postgres.sql").write_text("".join(lines))
+    # Running jobs cannot be exported: reclaim the expired lease first.
+    set_clock(project, WRITTEN_AT + timedelta(minutes=40))
+    project.python(RECLAIM)
+    project.manage("belay_journal", "export", str(target / "export.belay"))
+
+
+def main(commit: str) -> None:
+    target = scenario.DATA / commit
+    target.mkdir(parents=True)
+    with TemporaryDirectory() as temporary, find_postgres("embedded") as server:
+        source = Path(temporary)
+        run("tar", "-x", input=run("git", "archive", commit, cwd=ROOT), cwd=source)
+        write_surface(source, target)
+        with closing(Project(source / "on_postgres", server.django_settings())) as project:
+            leave_unfinished(project, source)
+            write_postgres(project, server.url, target)
+        with closing(Project(source / "on_journal", server.django_settings(), "journal")) as project:
+            leave_unfinished(project, source)
+        options = ("--owner=0", "--group=0", "--exclude=*.log", "--exclude=*.sock")
+        run("tar", "-czf", target / "journal.tar.gz", *options, "journal", cwd=project.path)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,194 @@
+"""Describe the public API as a flat mapping, and compare two such descriptions.
+
+Each key names something that a program can depend on. Its value lists the parameters of a callable, and
+is ``None`` for everything else. Keys do not mention where an object is defined, so internals can move.
+"""
+
+import argparse
+import inspect
+import re
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
+
+from django.apps import apps
+from django.contrib import admin
+from django.core.management import BaseCommand, get_commands, load_command_class
+
+import django_belay
+from django_belay import _options, conf
+
+Parameters = list[str] | None
+Entries = Iterator[tuple[str, Parameters]]
+
+EXPORTING = ("", ".client", ".bulk", ".batches", ".workflows", ".queues", ".schedules", ".streams",
+             ".tasks_backend", ".testing")  # fmt: skip
+DOCUMENTED = (
+    "databases:with_belay_index", "inspection.waiting:wait_for_index", "contrib.health:health",
+    "contrib.prometheus:metrics", "contrib.sse:event_stream", "contrib.opentelemetry:carry",
+    "contrib.opentelemetry:trace", "testing.postgres:find_postgres", "testing.postgres:parse_url",
+    "testing.postgres:PostgresNotFound", "jobs:_restore", "registry:JobOptions",
+)  # fmt: skip
+# Named in settings, migrations or package metadata. Only the path is public.
+REFERENCED = (
+    "storage.postgres", "storage.journal", "routers:BelayRouter", "inspection.base:DatabaseWrapper",
+    "apps:BelayConfig", "fields:InstantField", "fields:StoredJSONField", "fields:TextArrayField",
+    "migrations._operation", "migrations.0001_initial", "testing.plugin", "_version",
+)  # fmt: skip
+# Returned by public functions. Only the members are public: update these paths when a class moves.
+RETURNED = (
+    "storage.base:Controlled", "storage.base:QueueStats", "storage.base:JobFilter", "engine.replay:Replay",
+    "handles:EnqueueReport", "handles:StepRecord", "handles:Job", "handles:Event", "handles:Signal",
+)  # fmt: skip
+# Constructors and methods of public classes that only the package itself calls.
+INTERNAL = re.compile(
+    r"(\w*(Context|Handle)|JobFunction|EnqueueReport|Deferred|BelayTask)\.__init__"
+    r"|\w+\.(of|of_\w+|park_again|check_budget|end_steps|row|with_argument|endings\w*)"
+    r"|Deferred\.(until_commit|replace|run)|BelayTestMixin\.(__call__|run|setUpClass|databases)"
+)
+
+
+def describe() -> dict[str, Parameters]:
+    """Describe the imported version of the package. Django must be set up, with the admin."""
+    names = dict.fromkeys([*_commands(), *_settings(), *_models_and_admin()])
+    return dict(sorted({**dict(_python()), **names}.items()))
+
+
+def breaking_changes(released: dict[str, Parameters], current: dict[str, Parameters]) -> list[str]:
+    """List the differences that could break a program written for ``released``."""
+    changes = []
+    for key, old in released.items():
+        if key not in current:
+            changes.append(f"{key}: removed")
+        elif not _accepts_old_calls(old, current[key]):
+            changes.append(f"{key}: {old} became {current[key]}")
+    return changes
+
+
+def parameters(function: Any) -> list[str]:
+    """List parameters as in source code, without annotations. Defaults other than literals are ``...``."""
+    plain = []
+    for index, one in enumerate(inspect.signature(function).parameters.values()):
+        if one.name == "self":
+            continue
+        # Callers cannot use the names of these kinds of parameter.
+        names = {one.POSITIONAL_ONLY: f"_{index}", one.VAR_POSITIONAL: "args", one.VAR_KEYWORD: "kwargs"}
+        if one.kind is one.KEYWORD_ONLY and not {"*", "*args"} & set(plain):
+            plain.append("*")
+        text = str(inspect.Parameter(names.get(one.kind, one.name), one.kind))
+        if one.default is not one.empty:
+            text += f"={one.default!r}" if isinstance(one.default, str | int | float | None) else "=..."
+        plain.append(text)
+    return plain
+
+
+def _accepts_old_calls(old: Parameters, new: Parameters) -> bool:
+    if old is None or new is None:
+        return old is None
+    # A required parameter may gain a default.
+    new = [name if (name := one.partition("=")[0]) in old else one for one in new]
+    positional = old[: old.index("*args") + 1] if "*args" in old else old[: [*old, "*"].index("*")]
+    positional = [one for one in positional if one != "**kwargs"]
+    return (
+        new[: len(positional)] == positional
+        and set(old) - {"*"} <= set(new)
+        and all("=" in one or one.startswith("*") for one in set(new) - set(old))
+    )
+
+
+def _python() -> Entries:
+    paths = [f"django_belay.{path}" for path in DOCUMENTED]
+    for suffix in EXPORTING:
+        paths += [f"django_belay{suffix}:{name}" for name in import_module(f"django_belay{suffix}").__all__]
+    for name, value in vars(django_belay.exceptions).items():
+        if inspect.isclass(value) and issubclass(value, BaseException):
+            paths.append(f"django_belay.exceptions:{name}")
+            yield f"stored error {value.__module__}.{name}", None
+            yield from ((f"{name} is a {base.__name__}", None) for base in value.__mro__[1:-2])
+    for name, value in vars(import_module("django_belay.signals")).items():
+        if hasattr(value, "receivers"):
+            paths.append(f"django_belay.signals:{name}")
+    for path in paths:
+        value = resolve_name(path)
+        if inspect.isclass(value):
+            is_public = _is_ours(value.__init__) and not INTERNAL.fullmatch(f"{value.__name__}.__init__")
+            yield path, parameters(value.__init__) if is_public else None
+            yield from _members(value)
+        else:
+            yield _entry(path, value)
+    for path in REFERENCED:
+        module, _, name = path.partition(":")
+        if hasattr(import_module(f"django_belay.{module}"), name or "__name__"):
+            yield f"django_belay.{path}", None
+    for path in RETURNED:
+        yield from _members(resolve_name(f"django_belay.{path}"))
+
+
+def _is_ours(value: Any) -> bool:
+    return getattr(value, "__module__", "").startswith("django_belay")
+
+
+def _entry(key: str, value: Any) -> tuple[str, Parameters]:
+    if not (inspect.isfunction(value) or inspect.ismethod(value)):
+        return key, None
+    return f"{key} (async)" if inspect.iscoroutinefunction(value) else key, parameters(value)
+
+
+def _members(cls: type) -> Entries:
+    for base in filter(_is_ours, cls.__mro__):
+        for name in {*vars(base), *inspect.get_annotations(base)}:
+            if INTERNAL.fullmatch(f"{cls.__name__}.{name}"):
+                continue
+            if re.fullmatch("[a-zA-Z].*|__(await|call|len|a?iter|getitem|a?enter|bool)__", name):
+                yield _entry(f"{cls.__name__}.{name}", getattr(cls, name, None))
+
+
+def _commands() -> Iterator[str]:
+    inherited = BaseCommand().create_parser("", "")._actions
+    from_django = {flag for action in inherited for flag in action.option_strings}
+    for name, app in get_commands().items():
+        if app == "django_belay":
+            yield from _arguments(name, load_command_class(app, name).create_parser("", name), from_django)
+
+
+def _arguments(command: str, parser: argparse.ArgumentParser, skipped: set[str]) -> Iterator[str]:
+    yield command
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for name, subparser in action.choices.items():
+                yield from _arguments(f"{command} {name}", subparser, skipped)
+            continue
+        for flag in set(action.option_strings or [f"<{action.dest}>"]) - skipped:
+            takes_value = action.option_strings and action.nargs != 0
+            for value in action.choices or ["VALUE" if takes_value else ""]:
+                yield f"{command} {flag} {value}".strip()
+
+
+def _settings() -> Iterator[str]:
+    groups = {
+        "setting": conf.KEYS,
+        "setting QUEUES": conf.QUEUE_KEYS,
+        "setting CRONS": conf.CRON_KEYS,
+        "setting STORAGE postgres": conf.PostgresOptions.__slots__,
+        "setting STORAGE journal": conf.JournalOptions.__slots__,
+        "option @job": (*_options.OF_THE_ROW, *_options.OF_THE_CODE),
+        "option using": _options.OF_THE_ROW,
+    }
+    return (f"{group} {key}" for group, keys in groups.items() for key in keys)
+
+
+def _models_and_admin() -> Iterator[str]:
+    for model in apps.get_app_config("belay").get_models():
+        meta = model._meta
+        yield f"django_belay.models:{resolve_name(f'django_belay.models:{model.__name__}').__name__}"
+        yield from (f"field {meta.label}.{field.name}" for field in meta.get_fields())
+        yield from (f"permission {action}_{meta.model_name}" for action in meta.default_permissions)
+        yield from (f"permission {codename}" for codename, _ in meta.permissions)
+        if admin.site.is_registered(model):
+            for url in admin.site.get_model_admin(model).urls:
+                if url.name:
+                    yield f"url {url.name} belay/{meta.model_name}/{url.pattern}"
+    templates = Path(django_belay.__file__).parent / "templates"
+    yield from (f"template {path.relative_to(templates)}" for path in templates.rglob("*.html"))
