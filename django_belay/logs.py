@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import time
 import traceback
 from collections.abc import Callable
 from functools import cache, partial
@@ -35,23 +34,6 @@ def get_logger(name: str) -> logging.Logger:
     logger = logging.getLogger(name)
     logger.handle = partial(_handle, logger.handle)  # type: ignore[method-assign]
     return logger
-
-
-def show_times() -> None:
-    """Give the warnings of this process a time where the project has configured no logging for them.
-
-    Python prints them bare then, and a night's log tells nobody when it happened.
-    """
-    ours = get_logger("django_belay")
-    known = [name for name in logging.Logger.manager.loggerDict if name.startswith("django_belay.")]
-    if any(get_logger(name).hasHandlers() for name in ("django_belay", *known)):
-        return
-    handler = logging.StreamHandler()
-    handler.setLevel(logging.WARNING)
-    formatter = logging.Formatter("%(asctime)s %(message)s", "%Y-%m-%d %H:%M:%SZ")
-    formatter.converter = time.gmtime  # as every instant that this package shows
-    handler.setFormatter(formatter)
-    ours.addHandler(handler)
 
 
 def _handle(handle: Callable[[logging.LogRecord], None], record: logging.LogRecord) -> None:

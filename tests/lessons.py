@@ -631,7 +631,7 @@ LESSONS: Final[dict[str, tuple[Lesson, ...]]] = {
             'It is "running" until its code has stopped or its lease is given up.',
             (
                 "tests/behaviour/test_cancel.py::test_8_6_a_running_job_is_asked_to_stop",
-                "tests/integration/test_worker.py::test_stuck_threads_count_as_used_and_the_child_is_replaced",
+                "tests/integration/test_worker.py::test_a_stuck_thread_times_out_and_its_process_is_replaced",
             ),
         ),
         Lesson(

@@ -17,6 +17,7 @@ from django_belay.engine.async_context import AsyncJobContext
 from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.blocking import BlockingCalls
 from django_belay.engine.context import JobContext
+from django_belay.engine.run import current_run
 from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
@@ -125,6 +126,7 @@ class AsyncExecutor:
 
     async def _run(self, run: AsyncRun) -> None:
         acks: Sequence[Ack]
+        current_run.set(run)
         try:
             with self._services.hooks.around_attempt(run.job):
                 acks = await self._execute(run)

@@ -26,23 +26,17 @@ class AsyncRun(Run):
 
     def begin(self) -> None:
         """Enter user code; raises what is pending. Called in the loop, as ``leave`` is."""
-        self.check()
-        self._in_user_code = True
+        with self._lock:
+            self.check()
+            self._in_user_code = True
 
     def leave(self) -> None:
         """No user code runs in the task any more; an interrupt cancels nothing from here on."""
         self._in_user_code = False
 
-    def interrupt(self, reason: Interruption) -> bool:
-        """Cancel the task, if its job is running; calling again cancels again."""
-        with self._lock:
-            if self._ended:
-                return False
-            if self._pending is None:
-                self._pending = reason
-        if self._in_user_code and self._loop is not None:
+    def _deliver(self, reason: Interruption) -> None:
+        if self._loop is not None:
             self._loop.call_soon_threadsafe(self._cancel)
-        return True
 
     def _cancel(self) -> None:
         if self._in_user_code and self._task is not None:

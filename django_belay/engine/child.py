@@ -22,6 +22,7 @@ from django_belay.engine.on_failure import plain_failure
 from django_belay.engine.producer import Producer
 from django_belay.engine.protocol import Channel, ChannelClosed, Message
 from django_belay.engine.queue_table import rows_from_json
+from django_belay.engine.run import Run
 from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.slots import Slots
@@ -69,6 +70,9 @@ class _Link:
     def late(self, leases: Sequence[Lease]) -> None:
         self.send({"t": "late", "j": [lease.key for lease in leases]})
 
+    def extend(self, run: Run, seconds: float) -> None:
+        self.send({"t": "extend", "j": [lease.key for lease in run.leases], "s": seconds})
+
 
 class Child:
     """Everything of one process; ``run`` blocks until it has ended in order."""
@@ -98,6 +102,7 @@ class Child:
 
         self.slots = Slots()
         self.watch = Watch(grace_s=self._options.shutdown_grace_s)
+        self.watch.on_postponed = self._link.extend
         self.leases = LeaseBook(self._link)
         self.acks = Acknowledger(
             services.storage,
@@ -204,7 +209,7 @@ class Child:
                 self.slots.poke()
 
     def _send_status(self) -> None:
-        stuck = len(self.executor.stuck())
+        stuck = self.watch.stuck
         lost_after_s = max(self._options.shutdown_grace_s, BLOCKED_WARNING_S)
         self._link.send(
             {
@@ -309,27 +314,20 @@ class Child:
         if not ended_in_order:
             return False  # at once: what was handed back may run elsewhere by now
         self._acking.join(1.0)
-        return self.executor.join(0.2)
+        return not self.watch.stuck and self.executor.join(0.2)
 
     def _wait_for_jobs(self) -> bool:
         """Whether all jobs ended and were acknowledged within the grace; without one, however long it takes."""
         while self._claiming.is_alive or self.executor.active() or self.acks.pending:
             if time.monotonic() >= self._deadline:
                 return False
-            if self._has_only_stuck_runs():
+            if self.executor.is_stalled() and not self.acks.pending and not self._claiming.is_alive:
                 return False
             self.executor.staff()
             if not self._claiming.is_alive:
                 self.producer.start_gathered(all_=True)
             time.sleep(0.02)  # the last poll of a process that has nothing else to do
         return True
-
-    def _has_only_stuck_runs(self) -> bool:
-        """Whether only threads are left that never end."""
-        active = len(self.executor.active())
-        return (
-            0 < active == len(self.executor.stuck()) and not self.acks.pending and not self._claiming.is_alive
-        )
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
@@ -341,7 +339,6 @@ class Child:
         self.acks.flush(LAST_CALL_S)
         ends = self.acks.unwritten()
         kept = {ack.lease.key for ack in ends}
-        kept |= {lease.key for run in self.executor.stuck() for lease in run.leases}
         leases = [lease for lease in self.leases.all() if lease.key not in kept]
         storage = self._services.storage
         if leases and self._write_last(storage.hand_back, leases, "handed back"):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,6 +11,7 @@ from typing import Any, Literal
 
 from django_belay.contract.patience import Patience
 from django_belay.engine.protocol import Channel, ChannelClosed, Message
+from django_belay.engine.spawn import MarkedProcess
 from django_belay.engine.telemetry import worker_log
 
 #: What a child exits with when its settings do not fit: trying again does not help.
@@ -20,7 +20,7 @@ START_TIMEOUT_S = 120.0
 FAILED_STARTS = 5
 STEADY_S = 60.0
 
-Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]
+Spawn = Callable[[], tuple[MarkedProcess, Channel]]
 
 
 @dataclass(slots=True, eq=False)
@@ -28,7 +28,7 @@ class Member:
     """One child as its supervisor sees it."""
 
     number: int
-    process: subprocess.Popen[bytes]
+    process: MarkedProcess
     channel: Channel
     started_at: float
     state: Literal["starting", "ready", "draining"] = "starting"

@@ -12,6 +12,7 @@ from django_belay.contract.outcome import Failed
 from django_belay.engine.acks import Acknowledger
 from django_belay.engine.async_executor import AsyncExecutor
 from django_belay.engine.async_run import AsyncRun
+from django_belay.engine.decided_run import DecidedRun
 from django_belay.engine.gather import ChunkRun
 from django_belay.engine.isolated_run import IsolatedRun
 from django_belay.engine.isolation import Isolation
@@ -21,8 +22,8 @@ from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.slots import Slots
 from django_belay.engine.telemetry import call_hook, worker_log
-from django_belay.engine.watch import Watch
-from django_belay.exceptions import Shutdown
+from django_belay.engine.watch import RESEND_S, Watch
+from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack
 
 # A loop that has not answered for so long does not run its tasks.
@@ -60,6 +61,8 @@ class Executor:
         self.isolation: Isolation | None = None  # without one, isolated jobs run in threads
         self._in_loop: dict[LeaseKey, AsyncRun] = {}
         self._async = AsyncExecutor(services, runner, ended=self._ended, failed=self._failed)
+        self._abandoned: set[Run] = set()  # Each still occupies a thread.
+        watch.on_abandoned = self._finish_abandoned
 
     def start(self, run: Run) -> None:
         """Hand a run to a thread. Called by the claim loop, which has taken a slot for it."""
@@ -80,7 +83,7 @@ class Executor:
         with self._staffing:
             try:
                 self._async.staff()  # first: with a loop that runs already, async jobs need no thread more
-                while len(self._threads) < min(self._needed(), self._services.options.concurrency):
+                while len(self._threads) < self._needed():
                     self._add_thread()
             except (
                 RuntimeError,
@@ -94,14 +97,28 @@ class Executor:
 
     def _needed(self) -> int:
         """Threads for every job that is to run in one."""
-        return len(self._active) - len(self._in_loop)
+        running = len(self._active) - len(self._in_loop)
+        return min(running, self._services.options.concurrency) + len(self._abandoned)
 
-    def stuck(self) -> list[Run]:
-        """Runs that never end: past timeout and grace, or in a loop that one of those blocks."""
-        stuck = self._watch.stuck_runs()
-        if self._async.blocked_s() > BLOCKED_S and any(isinstance(run, AsyncRun) for run in stuck):
-            stuck += [run for run in list(self._in_loop.values()) if run not in stuck]
-        return stuck
+    def _finish_abandoned(self, run: Run) -> None:
+        """Finish an attempt in another thread, which takes over its slot."""
+        if self._in_loop.pop(run.lease.key, None) is None:
+            self._abandoned.add(run)
+        reason, timeout_s = run.pending or Timeout, run.definition.options.timeout or 0.0
+        error = reason()
+        if reason is Timeout:
+            error = Timeout(
+                f"The job exceeded its timeout of {timeout_s:g} s and did not stop when interrupted."
+            )
+        self.start(DecidedRun(run, error, duration_s=timeout_s + self._services.options.shutdown_grace_s))
+
+    def is_stalled(self) -> bool:
+        """Return whether all remaining runs wait for an event loop that an abandoned job blocks."""
+        return (
+            0 < len(self._in_loop) == len(self._active)
+            and self._async.blocked_s() > BLOCKED_S
+            and any(isinstance(run, AsyncRun) for run in self._watch.stuck_runs())
+        )
 
     def blocked_s(self) -> float:
         """For how long the event loop has not turned."""
@@ -120,10 +137,13 @@ class Executor:
         run = self._active.get(lease)
         if run is not None and not isinstance(run, ChunkRun):
             run.interrupt(reason)
+            self._watch.add(run, RESEND_S)
             return
         for chunk in self.active():
-            if isinstance(chunk, ChunkRun):
+            if isinstance(chunk, ChunkRun) and not chunk.is_interrupted:
                 chunk.interrupt_member(lease, reason)
+                if chunk.is_interrupted:
+                    self._watch.add(chunk, RESEND_S)
 
     def kill_isolated(self) -> None:
         """Kill the processes of isolated jobs that were told to stop and have not."""
@@ -183,6 +203,9 @@ class Executor:
         return acks
 
     def _ended(self, run: Run, acks: Sequence[Ack]) -> None:
+        if run.is_abandoned:
+            self._abandoned.discard(run)
+            return
         self._active.pop(run.lease.key, None)
         self._in_loop.pop(run.lease.key, None)
         if len(acks) < len(run.leases):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -23,11 +24,13 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_facts, lease_log, outcome_name, worker_log
 from django_belay.engine.verdict import describe, judge
-from django_belay.exceptions import BudgetStop, Fail
+from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown
 from django_belay.storage.base import Ack
 
 #: Writes acks. If its second argument is true, it waits and returns what each ack stored.
 Submit = Callable[[Sequence[Ack], bool], Sequence[Stored | None]]
+
+_STOPS = (BudgetStop, Cancel, LeaseLost, Shutdown)
 
 
 @dataclass(slots=True)
@@ -45,12 +48,18 @@ class Finisher:
     def __init__(self, services: Services, submit: Submit) -> None:
         self._services = services
         self._hooks = services.hooks
+        self._log_level = logging.INFO if services.options.logs_every_job else logging.DEBUG
         self.submit = submit
 
     def finish(self, run: Run, results: Sequence[AttemptResult], *, started: float) -> list[Ack]:
         """Submit and return the acks of a run. A job that lost its lease has none."""
         run.end()
+        if run.is_abandoned:
+            call_hook(self._hooks.after_job)
+            return []
         duration_s = time.perf_counter() - started
+        if run.resources and (run.is_interrupted or any(isinstance(one.error, _STOPS) for one in results)):
+            run.stop_resources()
         decided = [self._decide(result, duration_s) for result in results]
         acks = [ack for ack in decided if ack is not None]
         # The next attempt can start as soon as the ack is written: roll back and release locks first.
@@ -67,7 +76,7 @@ class Finisher:
         job, outcome = result.run.job, self._outcome(result)
         if isinstance(outcome, Retried | Failed):
             call_hook(self._hooks.attempt_failed, job, outcome, result.error)
-        _log_end(job, outcome, duration_s, result.error)
+        _log_end(job, outcome, duration_s, result.error, self._log_level)
         if outcome is None:
             call_hook(self._hooks.lease_lost, job)
             return None
@@ -103,7 +112,9 @@ class Finisher:
             call_hook(self._hooks.job_finished, result.run.job, stored, duration_s)
 
 
-def _log_end(job: Job, outcome: Outcome | None, duration_s: float, error: BaseException | None) -> None:
+def _log_end(
+    job: Job, outcome: Outcome | None, duration_s: float, error: BaseException | None, level: int
+) -> None:
     if outcome is None:
         lease_log.warning(
             "job %s (%s) lost its lease after %.3f s; another process has it",
@@ -139,8 +150,9 @@ def _log_end(job: Job, outcome: Outcome | None, duration_s: float, error: BaseEx
             _first_line(job, outcome),
             extra=job_facts(job, outcome, duration_s),
         )
-    elif worker_log.isEnabledFor(10):
-        worker_log.debug(
+    elif worker_log.isEnabledFor(level):
+        worker_log.log(
+            level,
             "job %s (%s) ended: %s after %.3f s",
             job.id,
             job.kind,

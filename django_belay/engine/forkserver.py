@@ -18,8 +18,8 @@ import selectors
 import signal
 import socket
 import struct
-import traceback
-from collections.abc import Callable
+import sys
+import weakref
 from typing import Final
 
 REQUEST: Final = struct.Struct("!cQ")
@@ -28,41 +28,52 @@ RUN: Final = b"r"
 KILL: Final = b"k"
 
 
-def serve(control: socket.socket, run_job: Callable[[socket.socket], None]) -> None:
-    """Fork for every request until the other side is gone; then kill what is left.
+def serve(control: socket.socket) -> socket.socket | None:
+    """Fork for every request until the worker process is gone, then kill the remaining processes.
 
-    Args:
-        run_job: Called in a new process with its socket; the process ends when it returns.
+    Returns:
+        In each forked process, the socket of its job, so that the process can exit like any interpreter.
+        In the server, ``None``.
     """
-    ForkServer(control, run_job).serve()
+    # Finalizers created so far, such as those of temporary directories, belong to the server.
+    inherited = [finalizer for finalizer in weakref.finalize._registry if finalizer.atexit]  # type: ignore[attr-defined]
+    # Every forked process would write buffered output again.
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(Exception):
+            stream.flush()
+    job_socket = ForkServer(control).serve()
+    for finalizer in inherited:
+        finalizer.atexit = job_socket is None
+    return job_socket
 
 
 class ForkServer:
     """One thread; the kernel wakes it for requests and for ends."""
 
-    def __init__(self, control: socket.socket, run_job: Callable[[socket.socket], None]) -> None:
+    def __init__(self, control: socket.socket) -> None:
         self._control = control
-        self._run_job = run_job
+        self._job_socket: socket.socket | None = None
         self._tokens: dict[int, int] = {}  # pid -> token, until it is reaped
         self._ended, self._end = socket.socketpair()
         for one in (self._ended, self._end):
             one.setblocking(False)
 
-    def serve(self) -> None:
+    def serve(self) -> socket.socket | None:
         signal.signal(signal.SIGCHLD, lambda *_: None)  # only for its wake-up
         signal.set_wakeup_fd(self._end.fileno())
         try:
             self._loop()
+            return self._job_socket
         finally:
             for pid in self._tokens:
                 os.kill(pid, signal.SIGKILL)
                 _kill_group(pid)
 
     def _loop(self) -> None:
-        with selectors.DefaultSelector() as selector:
+        with selectors.SelectSelector() as selector:
             selector.register(self._control, selectors.EVENT_READ)
             selector.register(self._ended, selectors.EVENT_READ)
-            while True:
+            while self._job_socket is None:
                 ready = {key.fileobj for key, _ in selector.select()}
                 if self._ended in ready:
                     self._reap()
@@ -96,19 +107,13 @@ class ForkServer:
             self._become_job(end)
 
     def _become_job(self, end: socket.socket) -> None:
-        code = 1
-        try:
-            os.setpgid(0, 0)  # what the job starts belongs to it, and is killed with it
-            signal.set_wakeup_fd(-1)
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            for one in (self._control, self._ended, self._end):
-                one.close()
-            self._run_job(end)
-            code = 0
-        except BaseException:
-            traceback.print_exc()  # nothing above this frame may run in a fork
-        finally:
-            os._exit(code)
+        self._tokens = {}
+        os.setpgid(0, 0)  # what the job starts belongs to it, and is killed with it
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        for one in (self._control, self._ended, self._end):
+            one.close()
+        self._job_socket = end.dup()
 
     def _reap(self) -> None:
         with contextlib.suppress(BlockingIOError):
@@ -118,7 +123,7 @@ class ForkServer:
             pid, status = os.waitpid(-1, os.WNOHANG)
             if not pid:
                 return
-            if os.WIFSIGNALED(status):
+            if status:
                 _kill_group(pid)
             self._answer(self._tokens.pop(pid), status)
 
@@ -128,6 +133,6 @@ class ForkServer:
 
 
 def _kill_group(pid: int) -> None:
-    """Kill what is left of a job whose process was killed: its time is over, and it may run elsewhere by now."""
+    """Kill what is left of a job that crashed or was stopped, because it may run again."""
     with contextlib.suppress(OSError):  # nothing is
         os.killpg(pid, signal.SIGKILL)

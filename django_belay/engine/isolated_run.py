@@ -27,11 +27,6 @@ class IsolatedRun(Run):
         self.status: int | None = None
 
     @property
-    def pending(self) -> Interruption | None:
-        """Why it is to stop."""
-        return self._pending
-
-    @property
     def is_interrupted(self) -> bool:
         """Whether its process was killed, for that ends it; being told may not."""
         return self._times > 1

@@ -16,16 +16,17 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from multiprocessing.connection import Connection
 
 from django_belay.contract.job import Job
+from django_belay.engine.decided_run import DecidedRun
 from django_belay.engine.forkserver import ANSWER, KILL, REQUEST, RUN
 from django_belay.engine.isolated_run import IsolatedRun
 from django_belay.engine.protocol import Channel
 from django_belay.engine.queue_table import QueueState
-from django_belay.engine.run import DecidedRun
+from django_belay.engine.run import Run
 from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
@@ -37,7 +38,8 @@ Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]
 
 # For the fork server to load the project, too.
 START_S = 60.0
-STATUS_S = 5.0
+# The time that a job's process has to flush its buffers and exit.
+EXIT_S = 10.0
 LOOK_S = 1.0
 
 
@@ -72,6 +74,18 @@ class Isolation:
             with contextlib.suppress(OSError):  # tried again by the first job
                 self._running_server()
 
+    def isolate_suspect(self, run: Run) -> Run:
+        """Move a run to a process of its own if the job may have crashed a worker process."""
+        if isinstance(run, IsolatedRun | DecidedRun) or not is_crash_suspect(run.job):
+            return run
+        worker_log.warning(
+            "Job %s (%s) was running when a worker process died; running it in a separate process.",
+            run.job.id,
+            run.job.kind,
+        )
+        options = replace(run.definition.options, isolation="process", chunk=None)
+        return IsolatedRun(run.job, replace(run.definition, options=options), claimed_at=run.claimed_at)
+
     def execute(self, run: IsolatedRun) -> list[Ack]:
         """Run the job to its end, or its process's; blocks."""
         started = time.perf_counter()
@@ -79,8 +93,10 @@ class Isolation:
             return self._run_in_process(run)
         except (EOFError, OSError):
             run.end()
+        if run.is_abandoned:
+            return []
         duration_s = time.perf_counter() - started
-        return self._runner.execute_all(DecidedRun([run], self._why(run), duration_s=duration_s))
+        return self._runner.execute_all(DecidedRun(run, self._why(run), duration_s=duration_s))
 
     def _run_in_process(self, run: IsolatedRun) -> list[Ack]:
         server = self._running_server()
@@ -112,6 +128,9 @@ class Isolation:
             finally:
                 run.detach()
                 run.status = server.status_of(token)
+                if run.status is None:  # A thread or an exit handler keeps the process alive.
+                    server.kill(token)
+                    server.status_of(token)
         if not waits:
             self._runner.finisher.submit(acks, False)
         return acks
@@ -149,6 +168,17 @@ class Isolation:
             return self._server
 
 
+def is_crash_suspect(job: Job) -> bool:
+    """Return whether a job has lost its worker twice, or once and is now on its last attempt.
+
+    A single loss is usually a machine that went down, and isolation costs a process per job.
+    """
+    if not job.errors or not isinstance(job.errors, list):
+        return False
+    losses = sum(isinstance(entry, dict) and entry.get("error") == "lease_expired" for entry in job.errors)
+    return losses >= (1 if job.attempt >= job.max_attempts else 2)
+
+
 class _Server:
     """The child's side of a fork server."""
 
@@ -182,7 +212,7 @@ class _Server:
     def status_of(self, token: int) -> int | None:
         """The wait status of a process that has ended; ``None`` when nobody knows."""
         with self._changed:
-            self._changed.wait_for(lambda: token in self._statuses or self.is_gone, STATUS_S)
+            self._changed.wait_for(lambda: token in self._statuses or self.is_gone, EXIT_S)
             return self._statuses.pop(token, None)
 
     def _read(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import re
 import signal
@@ -15,11 +14,12 @@ from pathlib import Path
 from queue import SimpleQueue
 
 from django_belay.engine.acks import Stored
+from django_belay.engine.gather import ChunkRun
 from django_belay.engine.isolation import Assignment
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
-from django_belay.engine.spawn import let_forks_end
+from django_belay.engine.spawn import reset_signals_in_forks
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack
 
@@ -27,15 +27,17 @@ INTERRUPTIONS: dict[str, Interruption] = {"Timeout": Timeout, "Shutdown": Shutdo
 GATE_S = 1.0
 
 
-def run_job(end: socket.socket, make_services: Callable[[], Services]) -> None:
-    """Run one job and send its ack; the process ends afterwards."""
-    let_forks_end()
+def run_job(end: socket.socket, make_services: Callable[[], Services]) -> int:
+    """Run one job, send its ack and return the exit code, which is 1 if the job was interrupted."""
+    reset_signals_in_forks()
     connection = Connection(end.detach())
     assignment: Assignment = connection.recv()
     services = make_services()
     services.queues.state = assignment.queues
     job = assignment.job
     run = Run(job, services.registry.get(job.kind), claimed_at=assignment.claimed_at)
+    if run.definition.options.chunk is not None:
+        run = ChunkRun([run])
     if assignment.memory_bytes is not None:
         limit_memory(assignment.memory_bytes)
     replies: SimpleQueue[Sequence[Stored | None]] = SimpleQueue()
@@ -48,8 +50,8 @@ def run_job(end: socket.socket, make_services: Callable[[], Services]) -> None:
     connection.send("started")
     Runner(services, submit).execute(run)
     connection.send("finished")
-    with contextlib.suppress(Exception):
-        logging.shutdown()
+    services.storage.close()
+    return int(run.is_interrupted)
 
 
 def limit_memory(memory_bytes: int) -> None:

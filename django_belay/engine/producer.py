@@ -317,7 +317,10 @@ class Producer:
 
     def _prepare(self, job: Job, now: datetime) -> Run | Ack:
         try:
-            return self._runner.prepare(job, claimed_at=now)
+            prepared = self._runner.prepare(job, claimed_at=now)
+            if isinstance(prepared, Run) and self._executor.isolation is not None:
+                return self._executor.isolation.isolate_suspect(prepared)
+            return prepared
         except Exception as error:
             worker_log.exception("job %s could not be started", job.id)
             return unreadable(job, error, now=now)

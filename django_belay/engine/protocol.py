@@ -9,6 +9,7 @@ child to supervisor
              ``[id, attempt, seconds to renew for or null]``; sent before user code starts
 ``done``     ``j``: ``[id, leased_by]`` pairs it no longer needs renewed
 ``late``     ``j``: pairs whose ack is kept back by an outage
+``extend``   ``j``: pairs whose timeout has moved; renew them for ``s`` more seconds
 ``leaving``  it ends of its own accord: its one round is over (``down``: it met an outage), or it was
              told by a signal
 ``status``   its claim loop turned; counts of running, free, stuck, ran, pending; ``idle``
@@ -56,6 +57,7 @@ class Channel:
     """One end of the pair. Any thread may send; one thread receives."""
 
     def __init__(self, end: socket.socket) -> None:
+        end.setblocking(True)  # A socket that was created under gevent is not.
         self._socket = end
         self._sending = threading.Lock()
         self._buffer = bytearray()

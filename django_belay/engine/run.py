@@ -13,14 +13,16 @@ import ctypes
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from datetime import datetime
 from typing import Any
 
 from django_belay.contract.job import Job, Lease, Step
+from django_belay.engine.telemetry import call_hook
 from django_belay.exceptions import LeaseLost, Shutdown, Timeout
-from django_belay.registry import JobDefinition, JobOptions
+from django_belay.registry import JobDefinition
 
 # Only these are raised from outside; each can be built without arguments.
 Interruption = type[Timeout] | type[LeaseLost] | type[Shutdown]
@@ -46,12 +48,36 @@ def _take_back(thread_id: int) -> None:
         pass
 
 
+class Resource:
+    """Something outside the interpreter that must stop with an attempt, such as a query or a program."""
+
+    def prepare_to_stop(self) -> None:
+        """Note what is running, before the job's code is interrupted and starts to clean up."""
+
+    def stop(self) -> None:
+        """Stop the work in progress. This may block, and may be called again from any thread."""
+
+    def revoke(self) -> None:
+        """Take the resource away from code that did not stop."""
+
+
+current_run: ContextVar[Run | None] = ContextVar("belay_run", default=None)
+
+
+def active_run() -> Run | None:
+    """Return the unfinished run that the calling code belongs to, if any."""
+    run = current_run.get()
+    return None if run is None or run.has_ended or run._is_forked() else run
+
+
 class Run:
     """A claimed job in a thread: its fence, its definition, its interrupts.
 
     Attributes:
         claimed_at: The claim's ``now``; equal to ``started_at`` on a first run (rule 17).
         journal: The job's steps where they were read with those of others, before the run began.
+        resources: What must stop when the run is interrupted, by any key.
+        is_abandoned: Whether the attempt was finished although its code had not stopped.
     """
 
     __slots__ = (
@@ -62,11 +88,14 @@ class Run:
         "_process_id",
         "_sent",
         "_thread_id",
+        "_waited",
         "claimed_at",
         "definition",
+        "is_abandoned",
         "job",
         "journal",
         "lease",
+        "resources",
     )
 
     def __init__(self, job: Job, definition: JobDefinition, *, claimed_at: datetime) -> None:
@@ -82,6 +111,10 @@ class Run:
         self._pending: Interruption | None = None
         self._sent = False
         self._ended = False
+        self.resources: dict[object, Resource] = {}
+        self.is_abandoned = False
+        # The duration of completed waits, and the start of the current one.
+        self._waited: tuple[float, float | None] = (0.0, None)
 
     @property
     def is_first(self) -> bool:
@@ -111,6 +144,17 @@ class Run:
     def leases(self) -> Sequence[Lease]:
         """What it holds: one job, or those of a chunk."""
         return (self.lease,)
+
+    @property
+    def pending(self) -> Interruption | None:
+        """The reason why the run was interrupted."""
+        return self._pending
+
+    @property
+    def waited_s(self) -> float:
+        """The time that does not count toward the job's timeout."""
+        total_s, since = self._waited
+        return total_s if since is None else total_s + time.monotonic() - since
 
     # -- called by the run's own thread ----------------------------------------
 
@@ -155,6 +199,15 @@ class Run:
         """A block of engine code that no interrupt keeps from its end."""
         return _Uninterrupted(self)
 
+    @contextmanager
+    def timeout_paused(self) -> Iterator[None]:
+        """Exclude a block from the job's timeout."""
+        self._waited = (self.waited_s, time.monotonic())
+        try:
+            yield
+        finally:
+            self._waited = (self.waited_s, None)
+
     def user_code(self) -> _UserCode:
         """A block of the job's code within an engine block."""
         return _UserCode(self)
@@ -169,15 +222,47 @@ class Run:
         Returns:
             Whether the run had not ended yet.
         """
+        if self._ended:
+            return False
+        resources = self._prepare_to_stop()
         with self._lock:
             if self._ended:
                 return False
             if self._pending is None:
                 self._pending = reason
             if self._in_user_code:
-                self._sent = True
-                _set_async_exc(ctypes.c_ulong(self._thread_id), ctypes.py_object(self._pending))
+                self._deliver(self._pending)
+        for resource in resources:
+            with suppress(RuntimeError):  # No thread is available; stop_resources() runs later.
+                threading.Thread(
+                    target=call_hook, args=(resource.stop,), name="belay-stop", daemon=True
+                ).start()
+        return True
+
+    def abandon(self) -> bool:
+        """Take over finishing the attempt from code that does not stop. Return false if it has stopped."""
+        with self._lock:
+            if self._ended or self.is_abandoned:
+                return False
+            self.is_abandoned = True
             return True
+
+    def stop_resources(self) -> None:
+        """Stop the attempt's queries and programs, and wait for that."""
+        for resource in self._prepare_to_stop():
+            call_hook(resource.stop)
+            if self.is_abandoned:
+                call_hook(resource.revoke)
+
+    def _prepare_to_stop(self) -> list[Resource]:
+        resources = list(self.resources.values())
+        for resource in resources:
+            call_hook(resource.prepare_to_stop)
+        return resources
+
+    def _deliver(self, reason: Interruption) -> None:
+        # Nothing is sent to a greenlet, which is not a thread. It stops at its next engine call.
+        self._sent = bool(_set_async_exc(ctypes.c_ulong(self._thread_id), ctypes.py_object(reason)))
 
     def _is_forked(self) -> bool:
         return os.getpid() != self._process_id
@@ -199,25 +284,6 @@ class Run:
                 # Sent, perhaps not delivered yet: take it back, it is raised in order instead.
                 self._sent = False
                 _take_back(self._thread_id)
-
-
-class DecidedRun(Run):
-    """Finishes jobs with a given exception instead of calling their code."""
-
-    __slots__ = ("error", "members", "started")
-
-    def __init__(self, members: Sequence[Run], error: BaseException, *, duration_s: float = 0.0) -> None:
-        first = members[0]
-        # Default options: this run needs only a thread, and has no timeout.
-        definition = replace(first.definition, options=JobOptions())
-        super().__init__(first.job, definition, claimed_at=first.claimed_at)
-        self.members = members
-        self.error = error
-        self.started = time.perf_counter() - duration_s
-
-    @property
-    def leases(self) -> Sequence[Lease]:
-        return [member.lease for member in self.members]
 
 
 class _EngineCall:
@@ -245,16 +311,18 @@ class _EngineCall:
 class _Uninterrupted:
     """Engine code that must run to its end, such as a commit; raises at no border."""
 
-    __slots__ = ("_run",)
+    __slots__ = ("_run", "_was_allowed")
 
     def __init__(self, run: Run) -> None:
         self._run = run
+        self._was_allowed = run._in_user_code
 
     def __enter__(self) -> None:
         self._run._forbid()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
-        self._run._allow()
+        if self._was_allowed:
+            self._run._allow()
 
 
 class _UserCode:

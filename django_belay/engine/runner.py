@@ -29,11 +29,12 @@ from django_belay.engine.async_context import AsyncJobContext, call_sync
 from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.chunk_runner import ChunkRunner
 from django_belay.engine.context import JobContext
+from django_belay.engine.decided_run import DecidedRun
 from django_belay.engine.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.gather import ChunkRun
 from django_belay.engine.isolated_run import IsolatedRun
 from django_belay.engine.middleware import call_async_job, with_middleware
-from django_belay.engine.run import DecidedRun, Run
+from django_belay.engine.run import Run, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_facts, worker_log
 from django_belay.engine.verdict import awaiting, describe
@@ -77,7 +78,7 @@ class Runner:
 
     def _cancel(self, run: Run, reason: str) -> Run | Ack:
         if self._services.hooks.wants_outcome(run.job.kind):
-            return DecidedRun([run], Cancel(reason))  # Signal receivers need a thread.
+            return DecidedRun(run, Cancel(reason))  # Signal receivers need a thread.
         return Ack(lease=run.lease, outcome=Cancelled(reason=reason))
 
     def _as_kept(self, instant: datetime) -> datetime:
@@ -96,9 +97,11 @@ class Runner:
 
     def _execute(self, run: Run) -> list[Ack]:
         hooks = self._services.hooks
+        current_run.set(run)
         call_hook(hooks.before_job)
         with hooks.around_attempt(run.job):
             if isinstance(run, DecidedRun):
+                run.original.stop_resources()
                 results = [AttemptResult(member, error=run.error) for member in run.members]
                 return self.finisher.finish(run, results, started=run.started)
             if isinstance(run, ChunkRun):

@@ -8,26 +8,40 @@ import socket
 import subprocess
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 
+import psutil
+
+from django_belay.engine.programs import MARKER_VARIABLE, new_marker
 from django_belay.engine.protocol import Channel
 
 _LAST_STANDARD_FILE = 2
 _SWITCH_S = 0.0005
 
 
-def spawn(arguments: Sequence[str]) -> tuple[subprocess.Popen[bytes], Channel]:
+class MarkedProcess(subprocess.Popen[bytes]):
+    """A process whose programs can be found by its marker."""
+
+    marker: str
+
+
+def spawn(arguments: Sequence[str]) -> tuple[MarkedProcess, Channel]:
     """A Python process that runs ``arguments`` plus the number of its socket, and our end of it."""
     open_standard_files()
     ours, theirs = socket.socketpair()
+    marker = new_marker()
     with theirs:
-        process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
+        process = MarkedProcess(
             # -P: what lies in the working directory must not shadow modules that this process finds.
             [sys.executable, "-P", *arguments, str(theirs.fileno())],
             pass_fds=[theirs.fileno()],
             stdin=subprocess.DEVNULL,
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)},
+            env={
+                **os.environ,
+                MARKER_VARIABLE: marker,
+                "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path),
+            },
         )
+    process.marker = marker
     return process, Channel(ours)
 
 
@@ -40,12 +54,19 @@ def begin_service() -> None:
     sys.setswitchinterval(_SWITCH_S)
 
 
-def let_forks_end() -> None:
-    """Give SIGTERM its usual meaning in whatever a job forks from now on, as ``multiprocessing`` does.
+def ignore_signal(number: int) -> None:
+    """Ignore a signal in this process only. Programs that it starts would inherit ``SIG_IGN``."""
+    signal.signal(number, lambda *_: None)
 
-    The handler of this process would keep it alive, and take the signal for one to this process.
-    """
-    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+
+def reset_signals_in_forks() -> None:
+    """Restore the default signal handlers in processes that jobs fork."""
+
+    def reset() -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    os.register_at_fork(after_in_child=reset)
 
 
 def open_standard_files() -> None:
@@ -58,17 +79,6 @@ def open_standard_files() -> None:
 def rss_bytes(pid: int) -> int | None:
     """Resident memory of a process, ``None`` where it cannot be told."""
     try:
-        pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-        return pages * os.sysconf("SC_PAGE_SIZE")
-    except (OSError, ValueError, IndexError):
-        return _rss_from_ps(pid)
-
-
-def _rss_from_ps(pid: int) -> int | None:
-    try:
-        answer = subprocess.run(  # noqa: S603
-            ["/bin/ps", "-o", "rss=", "-p", str(pid)], capture_output=True, timeout=5, check=False
-        )
-        return int(answer.stdout) * 1024
-    except (OSError, ValueError, subprocess.TimeoutExpired):
+        return int(psutil.Process(pid).memory_info().rss)
+    except psutil.Error:
         return None

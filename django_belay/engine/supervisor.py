@@ -22,6 +22,7 @@ from django_belay.contract.job import Lease
 from django_belay.contract.notification import Poke
 from django_belay.engine.crew import CannotStart, Crew, Member, Spawn
 from django_belay.engine.loop import Loop
+from django_belay.engine.programs import kill_programs
 from django_belay.engine.protocol import ChannelClosed, Message
 from django_belay.engine.queue_table import rows_to_json
 from django_belay.engine.renewal import HeldLeases, Renewer
@@ -242,6 +243,8 @@ class Supervisor:
         for key in list(self._selector.get_map().values()):
             if key.data is member:
                 self._selector.unregister(key.fileobj)
+        if member.process.returncode:
+            kill_programs(member.process.marker)
         # Never a hand-back: a job that kills its process must burn an attempt (rule 16).
         lost = self._held.drop_owner(member.number)
         if lost:
@@ -260,7 +263,9 @@ class Supervisor:
             return f"it ran {status['ran']} jobs"
         if plan.max_rss_bytes and self._is_over(member, plan.max_rss_bytes):
             return "it is over its memory limit"
-        if status.get("stuck", 0) * 2 >= self._options.concurrency:
+        # Replace one process at a time unless it is urgent: long jobs would keep each old process alive.
+        is_draining = any(other.state == "draining" for other in self._crew.members)
+        if status.get("stuck", 0) >= (self._options.concurrency / 2 if is_draining else 1):
             return f"{status['stuck']} of its threads are stuck"
         if status.get("blocked"):
             return "its event loop is blocked"
@@ -343,6 +348,8 @@ class Supervisor:
                 self._held.limit(
                     ((job_id, leased_by) for job_id, leased_by in pairs), to_s=self._options.ack_retry_s
                 )
+            case {"t": "extend", "j": pairs, "s": seconds}:
+                self._held.limit(((job_id, leased_by) for job_id, leased_by in pairs), to_s=seconds)
             case {"t": "status"}:
                 member.status = message
                 member.claimed_at = self._services.clock.now()

@@ -6,6 +6,7 @@ import heapq
 import itertools
 import threading
 import time
+from collections.abc import Callable
 
 from django_belay.engine.run import Run
 from django_belay.engine.telemetry import job_facts, worker_log
@@ -21,8 +22,12 @@ class Watch:
     """Looks after the deadlines of runs that have one.
 
     A run past its deadline gets ``Timeout`` every second until the grace is over, for a
-    job may swallow one. After the grace it is stuck: its thread cannot be ended, its
-    slot stays used, nothing is acknowledged for it, and its lease is not renewed.
+    job may swallow one. After the grace it is abandoned: a thread cannot be killed, so the
+    attempt is finished without it.
+
+    Attributes:
+        on_abandoned: Called with a run that did not stop.
+        on_postponed: Called with a run whose deadline has moved, and how long its lease must still be renewed.
     """
 
     def __init__(self, *, grace_s: float) -> None:
@@ -32,6 +37,8 @@ class Watch:
         self._order = itertools.count()
         self._stuck: list[Run] = []
         self._most = MANY
+        self.on_abandoned: Callable[[Run], None] = lambda run: None
+        self.on_postponed: Callable[[Run, float], None] = lambda run, seconds: None
 
     def add(self, run: Run, timeout_s: float) -> None:
         """Watch a run that starts now."""
@@ -75,23 +82,32 @@ class Watch:
         self._overdue(run, deadline)
 
     def _overdue(self, run: Run, deadline: float) -> None:
-        now, over_at = time.monotonic(), deadline + self._grace_s
+        if run.has_ended:
+            return
+        now, due = time.monotonic(), deadline + run.waited_s
+        over_at = due + self._grace_s
         # Told once at least: there may be no grace, and this thread may have been held up for as long.
         if now > over_at and run.is_interrupted:
             self._give_up(run)
-        elif run.interrupt(Timeout):
+            return
+        if now < due:
+            again = max(due, now + RESEND_S / 10)
+            self.on_postponed(run, over_at - now + RESEND_S)
+        else:
+            run.interrupt(Timeout)
             again = now + RESEND_S if now > over_at else min(now + RESEND_S, over_at + 0.001)
-            with self._changed:
-                heapq.heappush(self._due, (again, next(self._order), deadline, run))
+        with self._changed:
+            heapq.heappush(self._due, (again, next(self._order), deadline, run))
 
     def _give_up(self, run: Run) -> None:
-        if run.has_ended:
+        if not run.abandon():
             return
         with self._changed:
             self._stuck.append(run)
-        worker_log.error(
-            "job %s (%s) does not stop after its timeout; its thread is lost and its lease runs out",
+        worker_log.warning(
+            "Job %s (%s) did not stop when interrupted; abandoning its thread.",
             run.job.id,
             run.job.kind,
             extra=job_facts(run.job),
         )
+        self.on_abandoned(run)

@@ -6,6 +6,7 @@ Started by the supervisor as a fresh interpreter; sets Django up and runs the en
 from __future__ import annotations
 
 import _thread
+import atexit
 import contextlib
 import json
 import logging
@@ -19,11 +20,15 @@ from dataclasses import asdict, dataclass, field, replace
 from types import FrameType
 from typing import Any
 
+from django_belay.contrib._prometheus_files import reuse_metric_files
 from django_belay.engine.crew import EXIT_CONFIG
 from django_belay.engine.options import WorkerOptions
+from django_belay.engine.programs import MARKER_VARIABLE, kill_programs, track_programs
 from django_belay.engine.protocol import Channel
-from django_belay.engine.spawn import open_standard_files
-from django_belay.logs import get_logger, show_times
+from django_belay.engine.spawn import ignore_signal, open_standard_files
+from django_belay.logs import get_logger
+from django_belay.management.startup import setup_django
+from django_belay.management.worker_logging import configure_logging, logs_every_job
 
 logger = get_logger("django_belay.worker")
 
@@ -42,11 +47,12 @@ class Overrides:
     concurrency: int | None = None
     processes: int | None = None
     once: bool = False
+    verbosity: int = 1
 
     def apply(self, options: WorkerOptions) -> WorkerOptions:
         """The options with the overrides over them."""
         options = options.with_queues(self.queues)
-        changes: dict[str, Any] = {}
+        changes: dict[str, Any] = {"logs_every_job": logs_every_job(self.verbosity)}
         if self.concurrency is not None:
             changes["concurrency"] = self.concurrency
         if self.processes is not None:
@@ -65,29 +71,34 @@ def main(arguments: list[str]) -> int:
     """Run one child to its end; the exit code."""
     open_standard_files()
     overrides = Overrides.loads(arguments[0])
-    channel = Channel(socket.socket(fileno=int(arguments[1])))
     # Ctrl-C reaches the whole process group; the supervisor decides what it means.
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    ignore_signal(signal.SIGINT)
 
-    import django
     from django.core.exceptions import ImproperlyConfigured
 
     from django_belay.exceptions import ConfigurationError
 
     try:
-        django.setup()
-        show_times()
-        return _run(channel, overrides)
+        load_project(overrides)
+        return _run(Channel(socket.socket(fileno=int(arguments[1]))), overrides)
     except (ConfigurationError, ImproperlyConfigured):
         logger.exception("this process cannot start")
         return EXIT_CONFIG
+
+
+def load_project(overrides: Overrides) -> None:
+    """Prepare this process to run the project's jobs."""
+    reuse_metric_files()
+    setup_django()
+    configure_logging(overrides.verbosity)
+    track_programs()
 
 
 def _run(channel: Channel, overrides: Overrides) -> int:
     from django_belay import conf, db
     from django_belay.engine.child import Child, new_incarnation
     from django_belay.engine.services import Services
-    from django_belay.engine.spawn import let_forks_end, spawn
+    from django_belay.engine.spawn import reset_signals_in_forks, spawn
     from django_belay.management.hooks import worker_hooks
     from django_belay.registry import registry
 
@@ -116,7 +127,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         _thread.start_new_thread(child.leave, (options.shutdown_grace_s,))
 
     signal.signal(signal.SIGTERM, leave)
-    let_forks_end()
+    reset_signals_in_forks()
     code = 1
     try:
         ended_in_order = child.run()
@@ -125,6 +136,8 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         threading.Thread(target=_end_late, args=(code,), name="belay-exit", daemon=True).start()
     if not ended_in_order:
         # A thread still runs a job; an orderly exit would wait for it, or crash in it.
+        kill_programs(os.environ[MARKER_VARIABLE])
+        atexit._run_exitfuncs()
         _end_now(code)
     services.storage.close()
     return code

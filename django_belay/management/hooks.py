@@ -13,6 +13,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay._run_signals import signal_hooks
+from django_belay.contrib import sentry
 from django_belay.engine.telemetry import Hooks
 
 
@@ -63,13 +64,14 @@ def pool_size(database: Mapping[str, Any]) -> int | None:
 
 def worker_hooks() -> Hooks:
     """The hooks of a process that runs jobs."""
-    return replace(
+    hooks = replace(
         signal_hooks(),
         before_job=refresh_connections,
         after_job=refresh_connections,
         thread_ended=connections.close_all,
         around_async=own_sync_thread,
     )
+    return sentry.add_hooks(hooks)
 
 
 @asynccontextmanager

@@ -10,8 +10,8 @@ import socket
 import sys
 
 from django_belay.engine.forkserver import serve
-from django_belay.logs import show_times
-from django_belay.management.child import Overrides
+from django_belay.engine.spawn import ignore_signal
+from django_belay.management.child import Overrides, load_project
 
 # A job's own thread, and the one that obeys interrupts.
 POOL_SIZE = 2
@@ -20,16 +20,11 @@ POOL_SIZE = 2
 def main(arguments: list[str]) -> int:
     """Serve until the child is gone."""
     overrides = Overrides.loads(arguments[0])
-    control = socket.socket(fileno=int(arguments[1]))
-    # The supervisor decides, and its child kills. Programs that a job starts would inherit SIG_IGN: for SIGTERM
-    # that is how they are ended.
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, lambda *_: None)
+    # The worker process decides when jobs stop.
+    ignore_signal(signal.SIGINT)
+    ignore_signal(signal.SIGTERM)
+    load_project(overrides)
 
-    import django
-
-    django.setup()
-    show_times()
     from django_belay import conf, db
     from django_belay.engine.job_process import run_job
     from django_belay.engine.services import Services
@@ -49,8 +44,10 @@ def main(arguments: list[str]) -> int:
             hooks=worker_hooks(),
         )
 
-    serve(control, lambda end: run_job(end, make_services))
-    return 0
+    control = socket.socket(fileno=int(arguments[1]))
+    control.setblocking(True)
+    job_socket = serve(control)
+    return 0 if job_socket is None else run_job(job_socket, make_services)
 
 
 if __name__ == "__main__":

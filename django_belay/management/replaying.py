@@ -18,6 +18,7 @@ from typing import Any, Final
 from django_belay._interpreter import python
 from django_belay.contract.job import JSON
 from django_belay.engine.spawn import open_standard_files
+from django_belay.management.startup import setup_django
 
 TIMEOUT_S: Final = 30.0
 
@@ -58,9 +59,7 @@ def replay_apart(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mapping[str, J
 
 def main(arguments: list[str]) -> int:
     """Replay one job and write what came of it."""
-    import django
-
-    django.setup()
+    setup_django()
 
     from django_belay import client
     from django_belay.engine.replay import as_facts

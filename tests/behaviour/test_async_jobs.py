@@ -267,7 +267,7 @@ def blocks(go: threading.Event) -> None:
 
 
 def test_a_lost_loop_takes_its_other_jobs_along(make_child: MakeChild) -> None:
-    """Nothing is acknowledged for what may still run; leases run out."""
+    """The job that blocks the loop times out. The others are released with their attempt."""
     go = threading.Event()
 
     async def job() -> None:
@@ -276,16 +276,17 @@ def test_a_lost_loop_takes_its_other_jobs_along(make_child: MakeChild) -> None:
     async def patient() -> None:
         await asyncio.sleep(DEADLINE_S)
 
-    child = make_child(job, {"timeout": 0.2}, shutdown_grace_s=0.2)
+    child = make_child(job, {"timeout": 0.2, "backoff": [600]}, shutdown_grace_s=0.2)
     child.bench.define(patient, "patient")
     other = child.add(kind="patient")
     child.start()
     eventually(lambda: child.state(other) == "running")
     blocking = child.add()
     try:
-        eventually(lambda: len(child.child.executor.stuck()) == 2)
+        eventually(lambda: child.child.executor.is_stalled())
         child.stop()
-        assert {child.state(other), child.state(blocking)} == {"running"}
+        rows = map(child.bench.storage.get_job, (other, blocking))
+        assert [(row.state, row.attempt) for row in rows] == [("ready", 0), ("ready", 1)]
     finally:
         go.set()
 

@@ -195,18 +195,18 @@ def test_overrun_is_interrupted_and_retried(site: Site, start_worker: StartWorke
     assert [entry["type"] for entry in row.errors] == ["django_belay.exceptions.Timeout"] * 2
 
 
-def test_stuck_threads_count_as_used_and_the_child_is_replaced(site: Site, start_worker: StartWorker) -> None:
-    """A thread cannot be killed: nothing is acknowledged for it, its process is replaced."""
+def test_a_stuck_thread_times_out_and_its_process_is_replaced(site: Site, start_worker: StartWorker) -> None:
+    """A thread cannot be killed, so its attempt is finished without it and its process is replaced."""
     stuck = jobs.resists.enqueue(name="r")
     worker = start_worker("--queue", "work=2", "--concurrency", "2", SHUTDOWN_GRACE=0.5)
     [pid] = site.started("r")
-    worker.await_log("its thread is lost")
+    worker.await_log("abandoning its thread")
     worker.await_log("threads are stuck")
     eventually(lambda: not _is_alive(int(pid)), what="the end of the stuck child")
     after = jobs.marks.enqueue(name="m")
     eventually(lambda: state(after.id) == "succeeded")
     eventually(lambda: state(stuck.id) == "failed")
-    assert [e["error"] for e in get_row(stuck.id).errors] == ["lease_expired"]
+    assert [e["type"] for e in get_row(stuck.id).errors] == ["django_belay.exceptions.Timeout"]
 
 
 def test_child_is_recycled_without_a_gap(site: Site, start_worker: StartWorker) -> None:

@@ -71,10 +71,11 @@ def test_a_broken_handler_raises_into_nobody(capsys: pytest.CaptureFixture[str])
 
 SHOW = """
 import logging
-from django_belay.logs import get_logger, show_times
+from django_belay.logs import get_logger
+from django_belay.management.worker_logging import configure_logging
 {configured}
-show_times()
-show_times()
+configure_logging(0)
+configure_logging(0)
 get_logger("django_belay.worker").warning("it stands")
 """
 

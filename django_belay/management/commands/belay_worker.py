@@ -11,21 +11,23 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from django_belay import conf, db, schedules
+from django_belay.contrib import sentry
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.services import Services
 from django_belay.engine.spawn import begin_service, spawn
 from django_belay.engine.supervisor import Supervisor, WorkPlan
 from django_belay.exceptions import BelayError
-from django_belay.logs import show_times
 from django_belay.management.child import Overrides
 from django_belay.management.hooks import worker_hooks
 from django_belay.management.report import refusal
+from django_belay.management.worker_logging import configure_logging
 from django_belay.registry import registry
 
 MIB = 1024 * 1024
 #: Queues that a worker names when it starts.
 NAMED = 10
+KINDS_SHOWN = 50
 
 
 class Command(BaseCommand):
@@ -78,6 +80,7 @@ class Command(BaseCommand):
             concurrency=given["concurrency"],
             processes=given["processes"],
             once=given["once"],
+            verbosity=given["verbosity"],
         )
         plan = WorkPlan(
             max_jobs=given["max_jobs"],
@@ -91,6 +94,7 @@ class Command(BaseCommand):
             serves = announcement(overrides.apply(conf.worker_options()))
             say = self._say if given["verbosity"] > 0 else lambda _text: None
             say(serves)
+            say(describe_kinds(limit=None if given["verbosity"] > 1 else KINDS_SHOWN))
             code = supervise(overrides, plan, say=say)
         except BelayError as error:
             raise refusal(error) from error
@@ -114,12 +118,23 @@ def announcement(options: WorkerOptions) -> str:
     )
 
 
+def describe_kinds(*, limit: int | None) -> str:
+    """List the registered job kinds for the startup message."""
+    kinds = sorted(definition.kind for definition in registry)
+    if not kinds:
+        return "No jobs are registered. Define them in the jobs.py module of an installed app."
+    shown = kinds[:limit]
+    rest = f" and {len(kinds) - len(shown)} more (-v 2 lists all)" if shown != kinds else ""
+    return f"Job kinds: {', '.join(shown)}{rest}"
+
+
 def supervise(
     overrides: Overrides, plan: WorkPlan, *, say: Callable[[str], object] = lambda _text: None
 ) -> int:
     """Run a supervisor to its end; the exit code."""
     begin_service()
-    show_times()
+    configure_logging(overrides.verbosity)
+    sentry.report_worker_errors()
     options = overrides.apply(conf.worker_options())
     with db.storage_for_supervisor() as storage:
         services = Services(

@@ -1,0 +1,141 @@
+"""Finds and stops the programs that jobs start.
+
+Jobs share a process, so the system cannot tell which job started a program. A worker therefore wraps the
+standard ways to start one. Programs also inherit a marker in their environment, which identifies them after
+their parent has exited. A program in a session of its own is never stopped.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shlex
+import subprocess
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import wraps
+from multiprocessing.process import BaseProcess
+from typing import Any, cast
+
+import psutil
+
+from django_belay.engine.run import Resource, active_run
+
+MARKER_VARIABLE = "BELAY_STARTED_BY"
+#: The time between SIGTERM and SIGKILL.
+TERMINATE_S = 0.5
+_PRUNE_EVERY = 256
+
+
+def new_marker() -> str:
+    """Return a unique marker that starts with the marker of this process."""
+    return f"{os.environ.get(MARKER_VARIABLE, '')}/{secrets.token_hex(6)}"
+
+
+def kill_programs(marker: str) -> None:
+    """Kill the programs that were started by the process with this marker."""
+    _kill(_find(marker))
+
+
+class Programs(Resource):
+    """The programs that one attempt has started."""
+
+    def __init__(self) -> None:
+        self.marker = new_marker()
+        self._started: list[psutil.Process] = []
+        self._to_stop: set[psutil.Process] = set()
+
+    def add(self, pid: int | None) -> None:
+        if len(self._started) % _PRUNE_EVERY == 0:
+            self._started = list(filter(_is_running, self._started))
+        with suppress(psutil.Error):
+            self._started.append(psutil.Process(pid))
+
+    def prepare_to_stop(self) -> None:
+        self._to_stop = _find(self.marker, [*self._started, *self._to_stop])
+
+    def stop(self) -> None:
+        processes = self._to_stop
+        for process in processes:
+            with suppress(psutil.Error):
+                process.terminate()
+        deadline = time.monotonic() + TERMINATE_S
+        # Poll rather than wait, because the job's own code collects the exit statuses.
+        while any(map(_is_running, processes)) and time.monotonic() < deadline:
+            time.sleep(0.01)
+        _kill(processes)
+
+
+def track_programs() -> None:
+    """Attribute programs started with ``subprocess``, ``multiprocessing`` or ``os.system()`` to their job."""
+    popen_init, process_start, os_system = subprocess.Popen.__init__, BaseProcess.start, os.system
+
+    @wraps(popen_init)
+    def init(self: Any, *args: Any, **kwargs: Any) -> None:
+        programs = _current_programs()
+        if programs and len(args) <= 1 and kwargs.get("env") is None:
+            kwargs["env"] = {**os.environ, MARKER_VARIABLE: programs.marker}
+        popen_init(self, *args, **kwargs)
+        if programs:
+            programs.add(self.pid)
+
+    @wraps(process_start)
+    def start(self: BaseProcess) -> None:
+        process_start(self)
+        if programs := _current_programs():
+            programs.add(self.pid)
+
+    @wraps(os_system)
+    def system(command: Any) -> int:
+        if programs := _current_programs():
+            shell = ["env", f"{MARKER_VARIABLE}={programs.marker}", "/bin/sh", "-c", os.fsdecode(command)]
+            command = f"exec {shlex.join(shell)}"
+        return os_system(command)
+
+    subprocess.Popen.__init__ = init  # type: ignore[method-assign]
+    BaseProcess.start = start  # type: ignore[method-assign]
+    os.system = system
+
+
+def _current_programs() -> Programs | None:
+    run = active_run()
+    if run is None:
+        return None
+    if run.is_abandoned:
+        run.check()
+    return cast(Programs, run.resources.setdefault(Programs, Programs()))
+
+
+def _find(marker: str, known: Iterable[psutil.Process] = ()) -> set[psutil.Process]:
+    """Return the marked and the known processes of this session, with their descendants."""
+    found = set(filter(_is_running, known))
+    for pid in filter(_may_stop, psutil.pids()):
+        with suppress(psutil.Error, OSError):
+            process = psutil.Process(pid)
+            if process.environ().get(MARKER_VARIABLE, "").startswith(marker):
+                found.add(process)
+    for process in list(found):
+        with suppress(psutil.Error):
+            found.update(process.children(recursive=True))
+    return {process for process in found if _may_stop(process.pid)}
+
+
+def _may_stop(pid: int) -> bool:
+    try:
+        return pid != os.getpid() and os.getsid(pid) == os.getsid(0)
+    except OSError:
+        return False
+
+
+def _is_running(process: psutil.Process) -> bool:
+    try:
+        return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
+    except psutil.Error:
+        return False
+
+
+def _kill(processes: Iterable[psutil.Process]) -> None:
+    for process in processes:
+        with suppress(psutil.Error):
+            process.kill()

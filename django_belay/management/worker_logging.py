@@ -1,0 +1,41 @@
+"""Shows a worker's log on the console unless the project has configured logging for it."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from django.conf import settings
+
+from django_belay.registry import registry
+
+
+def logs_every_job(verbosity: int) -> bool:
+    return verbosity >= 2 or (verbosity == 1 and settings.DEBUG)
+
+
+def configure_logging(verbosity: int) -> None:
+    """Set up the package's loggers and those behind ``ctx.log``."""
+    formatter = logging.Formatter("%(asctime)s %(message)s", "%Y-%m-%d %H:%M:%SZ")
+    formatter.converter = time.gmtime
+    handler = logging.StreamHandler()
+    handler.setFormatter(formatter)
+    modules = {definition.function.__module__ for definition in registry}
+    # Sorted, so that a package comes before its modules and no record is handled twice.
+    for name in sorted({"django_belay", *modules}):
+        logger = logging.getLogger(name)
+        is_configured = _has_handlers(name)
+        if not is_configured:
+            logger.addHandler(handler)
+        if verbosity >= 2 or (logs_every_job(verbosity) and not is_configured and not logger.level):
+            logger.setLevel(
+                min(logger.getEffectiveLevel(), logging.DEBUG if verbosity >= 3 else logging.INFO)
+            )
+    budget_logger = logging.getLogger("django_belay.connections")
+    if verbosity >= 1 and not budget_logger.level:
+        budget_logger.setLevel(logging.INFO)
+
+
+def _has_handlers(name: str) -> bool:
+    children = [child for child in list(logging.root.manager.loggerDict) if child.startswith(f"{name}.")]
+    return any(logging.getLogger(one).hasHandlers() for one in (name, *children))
