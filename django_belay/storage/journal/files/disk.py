@@ -132,14 +132,14 @@ def write(file: File, offset: int, data: bytes, point: str, *, cuts: list[int] |
 def fsync(file: File, point: str) -> None:
     """Make a file's bytes durable."""
     fail.point(point)
-    os.fsync(file.fd)
+    scribe.fsync(file.fd)
     fail.done(Step(action="fsync", point=point, path=file.path))
 
 
 def fsync_dir(directory: Directory, point: str) -> None:
     """Make a directory's entries durable."""
     fail.point(point)
-    os.fsync(directory.fd)
+    scribe.fsync(directory.fd)
     fail.done(Step(action="fsync_dir", point=point, path=directory.path))
 
 

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import os
 import signal
 import socket
@@ -32,6 +33,8 @@ import sys
 
 RENAME_NOREPLACE = 1
 RENAME_EXCL = 4  # macOS
+# The number of the renameat2 system call on Linux, by machine and pointer size.
+SYS_RENAMEAT2 = {("x86_64", 8): 316, ("aarch64", 8): 276, ("riscv64", 8): 276}
 MESSAGE = struct.Struct(">IB")
 ANSWER = struct.Struct(">IQ")
 SLOT = struct.Struct(">I")
@@ -66,19 +69,38 @@ def append(fd: int, offset: int, data: bytes, cuts: list[int], *, sync: bool) ->
     if position != len(data) or os.fstat(fd).st_size != end or os.pread(fd, len(data), offset) != data:
         raise WriteMismatch
     if sync:
-        os.fsync(fd)
+        fsync(fd)
     return end
+
+
+def fsync(fd: int) -> None:
+    """Flush a file or directory to permanent storage. On macOS, plain fsync stops at the drive's cache."""
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            # Fall back only if the file system lacks the operation. A retry could hide an I/O error.
+            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):
+                raise
+    os.fsync(fd)
 
 
 def rename_noreplace(directory_fd: int, old: str, new_directory_fd: int, new: str) -> None:
     """Rename atomically, refusing with EEXIST when the new name is taken."""
     libc = ctypes.CDLL(None, use_errno=True)
+    paths = (directory_fd, os.fsencode(old), new_directory_fd, os.fsencode(new))
     if sys.platform == "darwin":
-        call, flag = libc.renameatx_np, RENAME_EXCL
-    else:
-        call, flag = libc.renameat2, RENAME_NOREPLACE
-    call.argtypes = (ctypes.c_int, ctypes.c_char_p, ctypes.c_int, ctypes.c_char_p, ctypes.c_uint)
-    if call(directory_fd, os.fsencode(old), new_directory_fd, os.fsencode(new), flag) != 0:
+        result = libc.renameatx_np(*paths, RENAME_EXCL)
+    elif hasattr(libc, "renameat2"):
+        result = libc.renameat2(*paths, RENAME_NOREPLACE)
+    else:  # Older versions of musl have no wrapper for the system call.
+        machine = os.uname().machine
+        call = SYS_RENAMEAT2.get((machine, struct.calcsize("P")))
+        if call is None or sys.platform != "linux":
+            raise OSError(errno.ENOSYS, f"the C library has no renameat2 ({sys.platform}, {machine})", new)
+        result = libc.syscall(ctypes.c_long(call), *paths, RENAME_NOREPLACE)
+    if result != 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number), new)
 
@@ -120,7 +142,7 @@ def _carry_out(operation: int, body: bytes, fds: list[int], slots: dict[int, int
         cuts = list(struct.unpack_from(f">{count}I", body, WRITE.size))
         return append(fd, offset, body[start:], cuts, sync=bool(sync))
     if operation == ord("S"):
-        os.fsync(fd)
+        fsync(fd)
     elif operation == ord("N"):
         return _keep(slots, create(fd, os.fsdecode(body[SLOT.size :])))
     elif operation == ord("R"):

@@ -32,7 +32,7 @@ from django_belay.exceptions import ConfigurationError, StorageError, Unavailabl
 from django_belay.storage.journal.files import disk, forked, layout
 from django_belay.storage.journal.files.filesystem import Durability, check_place
 from django_belay.storage.journal.files.initialise import initialise
-from django_belay.storage.journal.files.scribe import rename_noreplace
+from django_belay.storage.journal.files.scribe import fsync, rename_noreplace
 from django_belay.storage.journal.format.manifest import Retention
 
 from .user import ROOT, is_trusted, peer_process, peer_user
@@ -113,7 +113,7 @@ class Place:
     def _sync_directory(self) -> None:
         directory = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(directory)
+            fsync(directory)
         finally:
             os.close(directory)
 
@@ -188,7 +188,7 @@ class Place:
         directory = disk.open_directory(str(self.directory))
         try:
             rename_noreplace(directory.fd, making.name, directory.fd, self.store.name)
-            os.fsync(directory.fd)
+            fsync(directory.fd)
         except OSError as error:
             raise disk.io_error(error, str(self.store)) from error
         finally:
