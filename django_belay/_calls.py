@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -10,6 +9,7 @@ from typing import Any, TypeAlias
 
 from django_belay import _enqueue, conf
 from django_belay._options import OF_THE_ROW, check_name, merge
+from django_belay.contract.inputs_signature import read_signature
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.exceptions import ConfigurationError, InvalidInput
@@ -27,7 +27,7 @@ class Call:
 
     def with_argument(self, name: str, value: Any) -> Call:
         """The same call with an argument more, where the job takes one of this name and has none yet."""
-        signature = inspect.signature(self.job.definition.function)
+        signature = read_signature(self.job.definition.function)
         taken = list(signature.parameters)[: len(self.args) + self.job.definition.takes_context]
         if name not in signature.parameters or name in taken or name in self.kwargs:
             return self

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django_belay.contract.inputs import InputCodec
+from django_belay.contract.inputs_signature import read_signature, resolve_annotation
 from django_belay.exceptions import ConfigurationError
 
 
@@ -33,7 +34,7 @@ def chunk_items(function: Callable[..., Any], *, where: str, context: str) -> Ch
     """
     if inspect.iscoroutinefunction(function):
         raise ConfigurationError(f"{where}: chunk= is for ordinary functions; leave async out")
-    names = list(inspect.signature(function).parameters)
+    names = list(read_signature(function).parameters)
     takes_context = bool(names) and names[0] == context
     if len(names) != 1 + takes_context:
         raise ConfigurationError(
@@ -50,10 +51,11 @@ def chunk_items(function: Callable[..., Any], *, where: str, context: str) -> Ch
 
 
 def _item_type(function: Callable[..., Any], name: str, where: str) -> type | None:
-    if name not in function.__annotations__:
+    parameter = read_signature(function).parameters[name]
+    if parameter.annotation is parameter.empty:
         return None
     try:
-        annotation = typing.get_type_hints(function)[name]
+        annotation = resolve_annotation(function, parameter)
     except (NameError, TypeError) as error:
         raise ConfigurationError(
             f"{where}: the annotation of {name} cannot be resolved: {error}. "

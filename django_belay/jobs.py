@@ -17,6 +17,7 @@ from django_belay import _enqueue, conf
 from django_belay._chunk_items import chunk_items
 from django_belay._options import OF_THE_CODE, OF_THE_ROW, check_name, merge
 from django_belay.contract.inputs import InputCodec
+from django_belay.contract.inputs_signature import read_signature
 from django_belay.db import CallersTransaction
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ConfigurationError, InvalidInput
@@ -76,7 +77,7 @@ class JobFunction(Generic[P, R]):
 
     def _fits(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         try:
-            inspect.signature(self.definition.function).bind(*args, **kwargs)
+            read_signature(self.definition.function).bind(*args, **kwargs)
         except TypeError:
             return False
         return True

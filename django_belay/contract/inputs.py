@@ -10,18 +10,15 @@ Contract: §3 ``input``.
 
 from __future__ import annotations
 
-import functools
 import inspect
-import sys
-import typing
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.inputs_collection import name_problems
-from django_belay.contract.inputs_compile import Compiler
+from django_belay.contract.inputs_compile import Compiler, allow_default
+from django_belay.contract.inputs_signature import read_signature, resolve_annotation
 from django_belay.contract.inputs_type import ANY, TypeCodec, misfit
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb
 from django_belay.exceptions import ConfigurationError, InvalidInput
@@ -95,7 +92,7 @@ class InputCodec:
             ConfigurationError: The function takes ``*args`` or positional-only arguments,
                 which an object of names cannot hold.
         """
-        signature = _signature(function)
+        signature = read_signature(function)
         parameters = list(signature.parameters.values())
         takes_context = bool(parameters) and parameters[0].name == skip_first
         inputs = parameters[1:] if takes_context else parameters
@@ -267,7 +264,7 @@ class InputCodec:
         if parameter.annotation is _Parameter.empty:
             return ANY
         try:
-            return compiler.compile(_resolve(self._function, parameter))
+            return allow_default(compiler.compile(_resolve(self._function, parameter)), parameter.default)
         except ConfigurationError as error:
             raise ConfigurationError(
                 f"{_name(self._function)}, parameter {parameter.name}: {error}"
@@ -282,39 +279,15 @@ def _name(function: Callable[..., Any]) -> str:
     return getattr(function, "__qualname__", None) or repr(function)
 
 
-def _signature(function: Callable[..., Any]) -> inspect.Signature:
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        # Names under TYPE_CHECKING, such as the context's type, must not stop the import.
-        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
-    return inspect.signature(function)
-
-
 def _resolve(function: Callable[..., Any], parameter: inspect.Parameter) -> Any:
-    """One parameter's annotation, with names in text looked up in the function's module.
-
-    One at a time, because the context's and the result's annotations are often imported
-    for type checkers only.
-    """
-    holder: Any = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
     try:
-        hints = typing.get_type_hints(holder, _globals(function), include_extras=True)
+        return resolve_annotation(function, parameter, include_extras=True)
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
         raise ConfigurationError(
             f"the annotation {_shown(parameter.annotation)} cannot be resolved: {error}. "
             "Import the type at the module's level, not for type checkers only"
         ) from error
-    return hints[parameter.name]
 
 
 def _shown(annotation: Any) -> str:
     return repr(annotation) if isinstance(annotation, str) else inspect.formatannotation(annotation)
-
-
-def _globals(function: Any) -> dict[str, Any]:
-    inner = inspect.unwrap(function)
-    while isinstance(inner, functools.partial):
-        inner = inspect.unwrap(inner.func)
-    found = getattr(inner, "__globals__", None) or getattr(type(inner).__call__, "__globals__", {})
-    return dict(found)

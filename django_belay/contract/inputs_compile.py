@@ -139,7 +139,10 @@ class Compiler:
                 raise ConfigurationError(
                     f"{cls.__qualname__}.{name} is an InitVar, which cannot be read back from an instance"
                 )
-        members = {field.name: self._member(cls, field.name, hints[field.name]) for field in fields}
+        members = {
+            field.name: allow_default(self._member(cls, field.name, hints[field.name]), field.default)
+            for field in fields
+        }
         required = frozenset(field.name for field in fields if not _has_default(field))
         return dataclass_codec(cls, members, required)
 
@@ -154,6 +157,11 @@ class Compiler:
             return self.compile(hint)
         except ConfigurationError as error:
             raise ConfigurationError(f"{cls.__qualname__}.{name}: {error}") from None
+
+
+def allow_default(codec: TypeCodec, default: object) -> TypeCodec:
+    """Treat ``x: int = None`` as ``x: int | None = None``."""
+    return optional_codec(codec) if default is None and "null" not in codec.kinds else codec
 
 
 def _scalar(annotation: Any) -> TypeCodec | None:

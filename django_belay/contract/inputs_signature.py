@@ -1,0 +1,36 @@
+"""Read signatures whose annotations may name types that are imported only for type checking."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+import typing
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+
+def read_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a signature. Unlike ``inspect.signature()`` on Python 3.14, allow undefined names."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+    return inspect.signature(function)
+
+
+def resolve_annotation(
+    function: Callable[..., Any], parameter: inspect.Parameter, *, include_extras: bool = False
+) -> Any:
+    """Evaluate one parameter's annotation as ``typing.get_type_hints()`` does, ignoring the others."""
+    holder: Any = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
+    return typing.get_type_hints(holder, _globals(function), include_extras=include_extras)[parameter.name]
+
+
+def _globals(function: Any) -> dict[str, Any]:
+    inner = inspect.unwrap(function)
+    while isinstance(inner, functools.partial):
+        inner = inspect.unwrap(inner.func)
+    found = getattr(inner, "__globals__", None) or getattr(type(inner).__call__, "__globals__", {})
+    return dict(found)

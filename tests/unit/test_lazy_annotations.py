@@ -1,0 +1,81 @@
+"""Annotations may name types that are imported only for type checking, or defined later.
+
+On Python 3.14 they need no quotes, and ``inspect.signature()`` raises ``NameError`` for them.
+"""
+
+import sys
+from datetime import date
+from types import ModuleType
+
+import pytest
+
+from django_belay import Batch
+from django_belay.exceptions import ConfigurationError
+from django_belay.registry import registry
+from django_belay.testing import assert_enqueued
+
+SOURCE = """
+from dataclasses import dataclass
+from datetime import date
+from typing import TYPE_CHECKING
+from django_belay import Chunk, job
+
+if TYPE_CHECKING:
+    from reports import Context, Report
+
+@dataclass
+class Page:
+    period: Period
+
+@job(chunk=Chunk())
+def index(ctx: Context, items: list[Page]) -> Report: ...
+
+@job
+def summarise(ctx: Context, batch_id: str, periods: list[Period] | None = None) -> Report: ...
+
+@job
+def unresolved(report: Report): ...
+
+@dataclass
+class Period:
+    start: date
+"""
+LAZY = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
+
+
+@pytest.fixture(
+    params=[pytest.param("", marks=LAZY), "from __future__ import annotations"], ids=["lazy", "strings"]
+)
+def shop(request, monkeypatch):
+    module = ModuleType("annotated")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    for name, value in vars(registry).items():  # leave no jobs registered
+        if isinstance(value, dict):
+            monkeypatch.setattr(registry, name, dict(value))
+    exec(request.param + SOURCE, vars(module))
+    return module
+
+
+def test_type_defined_after_the_job(shop):
+    stored, period = {"start": "2025-01-06"}, shop.Period(date(2025, 1, 6))
+    assert shop.index.definition.codec.decode({"period": stored}) == {"period": period}
+    assert shop.summarise.definition.codec.decode({"batch_id": "b", "periods": [stored]})["periods"] == [
+        period
+    ]
+
+
+def test_unresolved_argument_type_is_reported(shop):
+    with pytest.raises(ConfigurationError, match=r"parameter report.*Report.*cannot be resolved"):
+        shop.unresolved.definition.codec.compile()
+
+
+def test_direct_call_without_context_is_explained(shop):
+    with pytest.raises(TypeError, match="takes a context first"):
+        shop.summarise(batch_id="b")
+
+
+@pytest.mark.django_db
+def test_batch_callback_and_assertion(shop):
+    batch = Batch(shop.summarise)
+    batch.add(shop.index, period=shop.Period(date(2025, 1, 6)))
+    assert_enqueued(shop.summarise, batch_id=batch.enqueue().id, periods=None)
