@@ -13,13 +13,17 @@ from datetime import datetime
 from typing import TypeVar
 
 from django_belay import conf
+from django_belay._run_signals import has_outcome_receivers, send_cancellations
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.names import STEER_SIGNAL, is_reserved, job_scope
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
-from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, PayloadTooLarge
+from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound, PayloadTooLarge
+from django_belay.logs import get_logger
 from django_belay.storage.base import Controlled
+
+logger = get_logger("django_belay.client")
 
 T = TypeVar("T")
 
@@ -75,9 +79,20 @@ def cancel(
     def work() -> Controlled:
         storage = storage_for_client().storage
         answers = storage.request_cancel(job_id, reason=reason or "cancelled", tree=tree, now=_now())
-        return _found(answers[0])
+        return _found(report_cancelled(answers)[0])
 
     return after_commit(work, what=f"cancelling job {job_id}", join=join)
+
+
+def report_cancelled(results: list[Controlled]) -> list[Controlled]:
+    """Send the outcome signals of a cancellation once it has committed, and return its results."""
+    ids = [result.job_id for result in results if result.done and result.state == "cancelled"]
+    if ids and has_outcome_receivers():
+        try:
+            after_commit(lambda: send_cancellations(ids), what="sending job_finished")
+        except BelayError:
+            logger.exception("Could not send job_finished for %d cancelled jobs", len(ids))
+    return results
 
 
 def retry(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:

@@ -1,14 +1,25 @@
-"""Django's signals of a run, as hooks of the engine: the worker and ``drain()`` send the same ones."""
+"""Send the Django signals of jobs, from workers, sweepers, ``drain()`` and cancellations."""
 
 from __future__ import annotations
+
+from collections.abc import Callable, Sequence
 
 from django_belay import signals
 from django_belay._enqueue import announce
 from django_belay.contract.job import Job
+from django_belay.contract.outcome import Succeeded
+from django_belay.contract.state import State
+from django_belay.db import storage_for_client
 from django_belay.db.transactions import find_callers_transaction
 from django_belay.engine.acks import Stored
 from django_belay.engine.context import JobContext
-from django_belay.engine.telemetry import Hooks, outcome_name
+from django_belay.engine.doomed import find_doomed
+from django_belay.engine.telemetry import Hooks, call_hook, outcome_name
+from django_belay.storage.base import JobFilter
+
+#: The tasks backend's callbacks by kind, called with the job, its stored state and its encoded result.
+#: A receiver of ``job_finished`` would make the jobs of every kind wait for their acks.
+task_listeners: dict[str, Callable[[Job, State, bytes | None], None]] = {}
 
 
 def signal_hooks() -> Hooks:
@@ -16,7 +27,7 @@ def signal_hooks() -> Hooks:
     return Hooks(
         job_started=_started,
         job_finished=_finished,
-        wants_outcome=lambda kind: bool(signals.job_finished.receivers),
+        wants_outcome=lambda kind: kind in task_listeners or bool(signals.job_finished.receivers),
         lease_lost=_lease_lost,
         jobs_enqueued=announce,
         find_transaction=find_callers_transaction,
@@ -30,11 +41,42 @@ def _started(context: JobContext) -> None:
 
 def _finished(job: Job, stored: Stored | None, duration_s: float) -> None:
     if stored is None:
-        state, outcome = "running", "lost"
-    else:
-        state = stored.result.state
-        # A pending cancellation overrides a retry, a snooze or a wait.
-        outcome = "cancelled" if state == "cancelled" else outcome_name(stored.outcome)
+        _send_finished(job, "running", "lost", duration_s)
+        return
+    state = stored.result.state
+    # A pending cancellation overrides a retry, a snooze or a wait.
+    outcome = "cancelled" if state == "cancelled" else outcome_name(stored.outcome)
+    doomed: list[Job] = []
+    try:  # Read first: a receiver may retry the job.
+        if job.workflow_id is not None and state in ("failed", "cancelled"):
+            storage = storage_for_client().storage
+            doomed = find_doomed(storage, [storage.get_job(job.id)])
+    finally:
+        result = stored.outcome.result if isinstance(stored.outcome, Succeeded) else None
+        call_hook(task_listeners.get(job.kind), job, state, result)
+        _send_finished(job, state, outcome, duration_s)
+    _send_cancelled(doomed)
+
+
+def has_outcome_receivers() -> bool:
+    """Return whether the outcome of any kind is reported in this process."""
+    return bool(signals.job_finished.receivers or task_listeners)
+
+
+def send_cancellations(job_ids: Sequence[int]) -> None:
+    """Report committed cancellations, and the workflow members that they cancelled in turn."""
+    storage = storage_for_client().storage
+    jobs = storage.list_jobs(JobFilter(ids=job_ids), limit=len(job_ids))[::-1]
+    _send_cancelled([*jobs, *find_doomed(storage, jobs)])
+
+
+def _send_cancelled(jobs: Sequence[Job]) -> None:
+    for job in jobs:
+        call_hook(task_listeners.get(job.kind), job, "cancelled", None)
+        _send_finished(job, "cancelled", "cancelled", 0.0)
+
+
+def _send_finished(job: Job, state: State, outcome: str, duration_s: float) -> None:
     signals.job_finished.send_robust(
         sender=job.kind, job=job, state=state, outcome=outcome, duration_s=duration_s
     )

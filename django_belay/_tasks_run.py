@@ -6,29 +6,25 @@ row holds.
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from traceback import format_exception
 from typing import Any
 
 from django_belay import conf
 from django_belay._instants import as_projects
+from django_belay._run_signals import task_listeners
 from django_belay._tasks_compat import (
     AnyResult,
     AnyTask,
     BaseTaskBackend,
     TaskContext,
-    TaskError,
     task_backends,
     task_signals,
     to_json,
 )
 from django_belay._tasks_result import (
     amend,
-    error_of,
-    named_error,
     result_of,
     status_of,
     worker_id,
@@ -39,10 +35,10 @@ from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import ATTEMPT_STEP
 from django_belay.contract.state import State, is_terminal
+from django_belay.db import storage_for_client
 from django_belay.engine.context import JobContext
-from django_belay.exceptions import BudgetStop, Cancel, Fail, StorageError
+from django_belay.exceptions import StorageError
 from django_belay.registry import JobDefinition, JobOptions, registry
-from django_belay.signals import job_finished
 from django_belay.storage.base import NewStep
 
 _tasks: dict[str, AnyTask] = {}
@@ -76,6 +72,7 @@ def register(task: AnyTask, options: JobOptions) -> JobDefinition:
             )
         )
         _tasks[path] = task
+        task_listeners[path] = _task_finished
     return registry.get(path)
 
 
@@ -108,11 +105,9 @@ def _run(task: AnyTask, ctx: JobContext, args: Sequence[Any], kwargs: Mapping[st
     leading = (BelayTaskContext(task_result=result, job=ctx),) if task.takes_context else ()
     value = task.call(*leading, *args, **kwargs)  # runs a coroutine to its end
     try:
-        returned = to_json(value)
+        return to_json(value)
     except (TypeError, ValueError) as error:
         raise UnstorableResult(f"the task returned what JSON cannot carry: {error}") from error
-    amend(result, _return_value=returned)
-    return returned
 
 
 def _running_result(task: AnyTask, ctx: JobContext) -> AnyResult:
@@ -138,34 +133,22 @@ def _note_attempt(ctx: JobContext) -> list[Step]:
 # -- ends ---------------------------------------------------------------------------
 
 
-def _job_finished(sender: str, *, job: Job, state: State, **_: Any) -> None:
-    """Send ``task_finished`` for a job that has ended; one that will be tried again has not."""
+def _task_finished(job: Job, state: State, value: bytes | None) -> None:
+    """Send ``task_finished`` if the stored state is terminal."""
     result: AnyResult | None = getattr(_thread, "result", None)
     _thread.result = None
-    task = find_task(sender)
-    if task is None or not is_terminal(state):
+    if not is_terminal(state):
         return
-    if result is None or result.id != str(job.id):
-        result = result_of(job, task)  # its arguments never reached the task
-    if error := _error_of(sys.exception()):
-        result.errors.append(error)
-    amend(result, status=status_of(state), finished_at=as_projects(conf.clock().now()))
+    if state == "succeeded" and result is not None and result.id == str(job.id):
+        # The common case needs no query: a success adds no error and no attempt.
+        amend(result, _return_value=envelope.decode(value), finished_at=as_projects(conf.clock().now()))
+    else:
+        storage = storage_for_client().storage
+        row = job if job.state == state else storage.get_job(job.id)
+        result = result_of(row, _tasks[job.kind], steps=storage.get_steps(job.id) if row.attempt else ())
+    amend(result, status=status_of(state))
     for signal in task_signals("task_finished"):
         signal.send_robust(sender=type(_backend(result.backend)), task_result=result)
-
-
-def _error_of(error: BaseException | None) -> TaskError | None:
-    match error:
-        case None:
-            return None
-        case Cancel(reason=reason):
-            return named_error("JobCancelled", str(reason))
-        case Fail(reason=reason):
-            return named_error("JobFailed", str(reason))
-        case BudgetStop(detail=detail):
-            return named_error("BudgetExceeded", str(detail))
-    kind = type(error)
-    return error_of(f"{kind.__module__}.{kind.__qualname__}", "".join(format_exception(error)))
 
 
 def _backend(alias: str) -> BaseTaskBackend:
@@ -177,6 +160,3 @@ def _backend(alias: str) -> BaseTaskBackend:
     except Exception:  # an alias that is gone, in each version's own exception
         return BelayBackend(alias, {})
     return backend
-
-
-job_finished.connect(_job_finished, dispatch_uid="django_belay.tasks")

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django_belay import conf
-from django_belay._control import check_text
+from django_belay._control import check_text, report_cancelled
 from django_belay._operate import check_move, instant_of
 from django_belay._twins import twin, twin_of_iterator
 from django_belay.client import job_filter
@@ -98,7 +98,7 @@ def cancel(
             for answer in storage.request_cancel(job_id, reason=said, tree=True, now=now)
         ]
 
-    yield from _batches(_ids(jobs, INCOMPLETE, limit), cancel_some)
+    yield from _batches(_ids(jobs, INCOMPLETE, limit), lambda *batch: report_cancelled(cancel_some(*batch)))
 
 
 def reschedule(

@@ -18,15 +18,20 @@ from django_belay.exceptions import BelayError, Unavailable
 from django_belay.storage.base import Ack
 
 
+def on_failure_of(services: Services, kind: str) -> str | None:
+    """Return the ``on_failure`` option of a kind, or ``None`` if this process does not know of one."""
+    definition = services.registry.find(kind)
+    return None if definition is None else definition.options.on_failure
+
+
 def follow_ups(
     services: Services, job_id: int, kind: str, meta: JSON = None, *, error: str
 ) -> tuple[NewJob, ...]:
     """The ``on_failure`` job of a failed one, if its kind names any that can be made."""
-    failed = services.registry.find(kind)
-    if failed is None or failed.options.on_failure is None:
+    if (on_failure := on_failure_of(services, kind)) is None:
         return ()
     try:
-        return (_follow_up(services, job_id, kind, meta, failed.options.on_failure, error),)
+        return (_follow_up(services, job_id, kind, meta, on_failure, error),)
     except Exception as why:  # a callable key of that job is user code
         facts = {"belay_job_id": job_id, "belay_kind": kind}
         said = f"{type(why).__name__}: {why}"

@@ -5,19 +5,24 @@ Every operation is idempotent and bounded, so any number of sweepers may run.
 
 from __future__ import annotations
 
+import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 
+from django_belay.contract.job import Job
+from django_belay.contract.outcome import Failed, Retried
+from django_belay.engine.acks import Stored
 from django_belay.engine.clock import Clock
+from django_belay.engine.deferred_failures import defer_failure, enqueue_deferred
 from django_belay.engine.on_failure import follow_ups
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import sweeper_log
+from django_belay.engine.telemetry import call_hook, job_facts, sweeper_log
 from django_belay.engine.verdict import default_delay
 from django_belay.exceptions import Unavailable
-from django_belay.storage.base import Reclaimed, Storage
+from django_belay.storage.base import Applied, Reclaimed, Storage
 
 RECLAIM_BATCH = 200
 PRUNE_BATCH = 500
@@ -80,6 +85,7 @@ class Sweeper:
         changed = self.reconcile()
         if time.monotonic() >= self._prune_at:
             self._prune_at = time.monotonic() + PRUNE_INTERVAL_S
+            changed += self._try("deferred on_failure", partial(enqueue_deferred, self._services))
             changed += self._prune()
             self._try("look at transactions", self._look_at_transactions)
         return changed
@@ -158,22 +164,48 @@ class Sweeper:
             )
             if time.monotonic() - began > self._options.renew_interval_s:
                 self._leave_time_to_renew()  # no error, and no answer for as long: a network that stalled
-            for reclaimed in batch:
-                self._report(reclaimed)
+            self._report(batch)
             changed += len(batch)
             if len(batch) < RECLAIM_BATCH:
                 break
         return changed
 
-    def _report(self, reclaimed: Reclaimed) -> None:
-        sweeper_log.warning(
+    def _report(self, batch: Sequence[Reclaimed]) -> None:
+        hooks = self._services.hooks
+        # Record every failure before any signal receiver runs.
+        rows = [(reclaimed, self._record(reclaimed)) for reclaimed in batch]
+        wanted = [(one, job) for one, job in rows if job is not None and hooks.wants_outcome(job.kind)]
+        for reclaimed, job in wanted:
+            error = {"error": "lease_expired"}
+            outcome = (
+                Retried(ready_at=job.ready_at or self._clock.now(), error=error)
+                if reclaimed.state == "ready"
+                else Failed(error=error)
+            )
+            call_hook(hooks.job_finished, job, Stored(outcome, Applied(job.id, reclaimed.state)), 0.0)
+        if wanted:
+            call_hook(hooks.thread_ended)  # Close the connections that receivers opened.
+
+    def _record(self, reclaimed: Reclaimed) -> Job | None:
+        """Log a reclaim and defer its ``on_failure``. Return the job's row if it had to be read."""
+        job, has_failed = None, reclaimed.state == "failed"
+        try:
+            if has_failed or self._services.hooks.wants_outcome(reclaimed.kind):
+                job = self._storage.get_job(reclaimed.job_id)
+                if has_failed:
+                    defer_failure(self._services, job)
+        except Exception as error:
+            sweeper_log.warning("Could not report the reclaim of job %s: %s", reclaimed.job_id, error)
+        sweeper_log.log(
+            logging.ERROR if has_failed else logging.WARNING,
             "job %s (%s): the lease of %s ran out; the job is %s",
             reclaimed.job_id,
             reclaimed.kind,
             reclaimed.leased_by or "nobody",
             reclaimed.state,
-            extra={"belay_job_id": reclaimed.job_id, "belay_kind": reclaimed.kind},
+            extra=job_facts(job) if job else {"belay_job_id": reclaimed.job_id, "belay_kind": reclaimed.kind},
         )
+        return job
 
     # -- what keeps vacuum from its work -----------------------------------------------
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Final, Literal, Protocol, TypeAlias
 
@@ -27,6 +27,12 @@ FollowUps: TypeAlias = Callable[[int, str], Sequence[NewJob]]
 def no_follow_ups(_job_id: int, _kind: str) -> Sequence[NewJob]:
     """A failure that nothing follows."""
     return ()
+
+
+def inherit_meta(follow_ups: Sequence[NewJob], meta: JSON) -> list[NewJob]:
+    """Add a failed job's meta to its follow-ups. Their own keys take precedence."""
+    inherited = meta if isinstance(meta, dict) else {}
+    return [replace(job, meta={**inherited, **job.meta}) for job in follow_ups]
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -464,8 +470,8 @@ class Storage(Protocol):
     ) -> list[Reclaimed]:
         """Take back leases that ran out, with full settlement; a bounded batch.
 
-        What ``follow_ups`` gives for a job that fails here is inserted in the same transaction. Rows that cannot
-        be handled are left and logged; they stop no other row (rule 4).
+        What ``follow_ups`` gives for a job that fails here is inserted in the same transaction, with that job's meta.
+        Rows that cannot be handled are left and logged; they stop no other row (rule 4).
 
         Contract: §6; rules 4, 16, 19.
         """

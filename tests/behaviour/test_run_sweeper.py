@@ -17,7 +17,7 @@ from django_belay.engine import sweeper
 from django_belay.engine.supervisor import Supervisor, WorkPlan
 from django_belay.engine.sweeper import Sweeper
 from django_belay.exceptions import Unavailable
-from django_belay.storage.base import Storage
+from django_belay.storage.base import JobFilter, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.running import Workbench
@@ -100,6 +100,43 @@ def test_a_job_whose_last_attempt_died_has_its_follow_up_enqueued_with_its_failu
     assert bench.storage.get_job(job_id).state == "failed"
     row = bench.run()
     assert (row.kind, envelope.decode(row.result)) == ("after", [job_id, "lease_expired"])
+
+
+@pytest.mark.parametrize(
+    ("reclaimer", "hours", "count"),
+    [("current", 0, 1), ("lacks kind", 48, 1), ("lacks option", 0.5, 1), ("lacks option", 2, 0)],
+)
+def test_on_failure_is_enqueued_once_with_meta_whichever_code_reclaims(
+    bench: Workbench, reclaimer: str, hours: float, count: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    bench.define(lambda: None, on_failure="after")
+    bench.define(lambda job_id: None, kind="after")
+    other = bench if reclaimer == "current" else Workbench(bench.storage, bench.clock)
+    if reclaimer == "lacks option":
+        other.define(lambda: None)
+    expire(bench, job_id := bench.add(max_attempts=1, meta={"tenant": "a"}))
+    Sweeper(other.services).turn()
+    assert bench.storage.get_job(job_id).state == "failed"
+    assert [record.belay_queue for record in caplog.records if record.levelname == "ERROR"] == ["default"]
+    bench.clock.advance(timedelta(hours=hours))
+    Sweeper(bench.services).turn()
+    for _ in range(count):
+        bench.run()
+    Sweeper(bench.services).turn()
+    rows = bench.storage.list_jobs(JobFilter(kind="after"), limit=9)
+    assert [(row.input, row.meta) for row in rows] == [({"job_id": job_id}, {"tenant": "a"})] * count
+
+
+def test_deferred_on_failure_is_dropped_if_the_job_was_retried(bench: Workbench) -> None:
+    expire(bench, job_id := bench.add(max_attempts=1))
+    Sweeper(bench.services).turn()
+    bench.define(lambda: 1 / 0, on_failure="after")
+    bench.define(lambda error: None, kind="after")
+    bench.storage.retry(job_id, now=bench.clock.now())
+    bench.run()
+    Sweeper(bench.services).turn()
+    [row] = bench.storage.list_jobs(JobFilter(kind="after"), limit=9)
+    assert row.input == {"error": "division by zero"}
 
 
 def test_a_node_whose_clock_is_off_says_so_and_does_not_sweep(

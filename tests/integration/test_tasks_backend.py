@@ -765,3 +765,29 @@ def test_number_keys_become_strings_in_arguments_and_results(sent: list[Any]) ->
     result = run(task(count_by_number))
     assert result.return_value == sent[-1][2].return_value == {"7": [{"1.5": "nested"}], "null": 0}
     assert run(tasks.echo, {7: "seven"}).return_value == {"7": "seven"}
+
+
+@pytest.mark.parametrize("way", ["exception", "unstorable", "cancel", "reclaim"])
+def test_task_finished_carries_the_stored_failure(
+    once: None, sent: list[Any], belay_clock: SimClock, way: str
+) -> None:
+    result = tasks.complex_value.enqueue() if way == "unstorable" else tasks.fails.enqueue("x" * 10_000)
+    if way == "cancel":
+        client.cancel(int(result.id), "not needed")
+    elif way == "reclaim":
+        worker.claim(now=belay_clock.now())
+        belay_clock.advance(31)
+    drain()
+    [reported] = [one for name, _, one, _ in sent if name == "finished"]
+    assert (reported.status, len(reported.errors)) == (TaskResultStatus.FAILED, 1)
+    assert reported == result.task.get_result(result.id)
+
+
+def wrap_result(ctx: Any, call_next: Any) -> Any:
+    return [call_next(ctx)]
+
+
+def test_task_finished_carries_the_value_that_middleware_returned(sent: list[Any]) -> None:
+    with override_belay(MIDDLEWARE=[f"{__name__}.wrap_result"]):
+        result = run(tasks.echo, 1)
+    assert sent[-1][2].return_value == result.return_value == [1]

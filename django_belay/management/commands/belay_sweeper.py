@@ -7,8 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import connections
 
 from django_belay import conf, db
+from django_belay._run_signals import signal_hooks
+from django_belay.contrib.sentry import report_worker_errors
 from django_belay.engine.loop import Loop
 from django_belay.engine.services import Services
 from django_belay.engine.sweeper import Sweeper
@@ -37,7 +40,11 @@ class Command(BaseCommand):
             raise CommandError(f"--interval: {interval_s} is not above 0")
         options = replace(options, sweep_interval_s=interval_s)
         storage = db.storage_for_worker(pool_size=1, application_name="belay-sweeper")
-        sweeper = Sweeper(Services(storage=storage, clock=conf.clock(), registry=registry, options=options))
+        report_worker_errors()
+        hooks = replace(signal_hooks(), thread_ended=connections.close_all if given["loop"] else None)
+        sweeper = Sweeper(
+            Services(storage=storage, clock=conf.clock(), registry=registry, options=options, hooks=hooks)
+        )
         try:
             if given["loop"]:
                 self._loop(sweeper, interval_s)

@@ -11,7 +11,7 @@ from django_belay.contract.names import spawn_stem
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import ChildEnd, JobFilter, MemberState, QueueStats
 from django_belay.storage.postgres.rows import job_from_row
-from django_belay.storage.postgres.session import Session
+from django_belay.storage.postgres.session import Session, Transaction
 
 # Where the counts of a queue stop: a dashboard needs to know that a backlog is long,
 # not to read all of it.
@@ -22,7 +22,7 @@ COUNT_TOTAL = 1_000_000
 T = TypeVar("T")
 
 
-def get_job(session: Session, job_id: int) -> Job:
+def get_job(session: Session | Transaction, job_id: int) -> Job:
     """Raises ``JobNotFound``."""
     rows = session.run("get_job", {"id": job_id})
     if not rows:

@@ -11,10 +11,11 @@ from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Changes, apply_outcome, reclaim_outcome
 from django_belay.exceptions import Contended, Unavailable
 from django_belay.logs import get_logger
-from django_belay.storage.base import Backoff, FollowUps, Reclaimed, no_follow_ups
+from django_belay.storage.base import Backoff, FollowUps, Reclaimed, inherit_meta, no_follow_ups
 from django_belay.storage.postgres.changes import JobRow
 from django_belay.storage.postgres.grouping import send_grouped, shared_wait
 from django_belay.storage.postgres.insert import due_pokes, insert_in
+from django_belay.storage.postgres.read import get_job
 from django_belay.storage.postgres.session import Session, Transaction, atomically
 from django_belay.storage.postgres.transitions import Intent, carry_out
 
@@ -83,7 +84,10 @@ def _reclaim(
             done = carry_out(transaction, intents, wait_ms=wait_ms, poke=poke, now=now)
             taken = [_reclaimed(one, done.change_of(one.id)) for one in expired]
             failed = [one for one in taken if one is not None and one.state == "failed"]
-            following = [job for one in failed for job in follow_ups(one.job_id, one.kind)]
+            following = []
+            for one in failed:
+                if jobs := follow_ups(one.job_id, one.kind):
+                    following += inherit_meta(jobs, get_job(transaction, one.job_id).meta)
             if following:
                 insert_in(transaction, following, pokes=due_pokes(following, poke=poke, now=now), now=now)
             return dict(zip(indices, taken, strict=True))

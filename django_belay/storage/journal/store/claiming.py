@@ -19,7 +19,7 @@ from django_belay.contract.admission import (
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import apply_outcome, reclaim_outcome
 from django_belay.logs import get_logger
-from django_belay.storage.base import Claimed, ClaimRound, Demand, Reclaimed, Renewal
+from django_belay.storage.base import Claimed, ClaimRound, Demand, Reclaimed, Renewal, inherit_meta
 
 from . import moving
 from .inserting import Inserter
@@ -226,5 +226,5 @@ def reclaim_one(unit: Unit, row: Row, delay: timedelta, follow_ups: Sequence[New
     moving.conclude(unit)
     state = unit.get(row["id"])["state"]
     if state == "failed" and follow_ups:
-        Inserter(unit).insert(follow_ups)
+        Inserter(unit).insert(inherit_meta(follow_ups, row["meta"]))
     return Reclaimed(job_id=row["id"], kind=row["kind"], leased_by=holder, state=state)
