@@ -10,8 +10,9 @@ from contextlib import suppress
 from typing import Any
 
 from django.core.signals import request_finished
-from django.db import DEFAULT_DB_ALIAS, ConnectionHandler, connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.utils import ConnectionHandler
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_belay import conf

@@ -9,6 +9,7 @@ from typing import Any
 
 from django_belay import conf
 from django_belay.contract.encryption import is_encrypted, plain
+from django_belay.contract.inputs_signature import read_signature
 from django_belay.contract.job import Job
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError, InvalidInput
@@ -128,7 +129,7 @@ def _check_names(kind: str, arguments: Mapping[str, Any]) -> None:
         definition.codec.check_names(arguments, path="arguments")
         return
     try:
-        inspect.signature(task.func).bind_partial(**arguments)
+        read_signature(task.func).bind_partial(**arguments)
     except TypeError as error:
         raise InvalidInput(str(error), path="arguments") from None
 
@@ -157,7 +158,7 @@ def _arguments_of_a_task(
 ) -> dict[str, Any]:
     args = given.get("args", ())
     try:
-        bound = inspect.signature(function).bind(
+        bound = read_signature(function).bind(
             *((None, *args) if takes_context else args), **given.get("kwargs", {})
         )
     except TypeError:
@@ -167,7 +168,7 @@ def _arguments_of_a_task(
 
 
 def _defaults(function: Callable[..., Any]) -> dict[str, Any]:
-    parameters = inspect.signature(function).parameters.values()
+    parameters = read_signature(function).parameters.values()
     return {one.name: one.default for one in parameters if one.default is not inspect.Parameter.empty}
 
 

@@ -30,7 +30,7 @@ class BelayTestMixin(unittest.TestCase):
     def setUpClass(cls) -> None:
         """On the journal the models are read from a database of their own: let the tests ask it."""
         alias = index_alias()
-        if alias in connections and cls.databases != "__all__":
+        if alias is not None and alias in connections and cls.databases != "__all__":
             cls.databases = {*cls.databases, alias}
         super().setUpClass()
 
