@@ -31,7 +31,7 @@ from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.watch import Watch
-from django_belay.exceptions import BelayError, LeaseLost, Shutdown, Timeout
+from django_belay.exceptions import BelayError, LeaseLost, Shutdown, Snooze, Timeout
 from django_belay.storage.base import Ack
 
 Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]
@@ -89,14 +89,16 @@ class Isolation:
     def execute(self, run: IsolatedRun) -> list[Ack]:
         """Run the job to its end, or its process's; blocks."""
         started = time.perf_counter()
-        try:
-            return self._run_in_process(run)
-        except (EOFError, OSError):
-            run.end()
+        with self._services.hooks.around_process(run, START_S / 2) as may_start:
+            if may_start:
+                with contextlib.suppress(EOFError, OSError):
+                    return self._run_in_process(run)
+        run.end()
         if run.is_abandoned:
             return []
+        error = self._why(run) if may_start else Snooze(self._services.clock.now())
         duration_s = time.perf_counter() - started
-        return self._runner.execute_all(DecidedRun(run, self._why(run), duration_s=duration_s))
+        return self._runner.execute_all(DecidedRun(run, error, duration_s=duration_s))
 
     def _run_in_process(self, run: IsolatedRun) -> list[Ack]:
         server = self._running_server()

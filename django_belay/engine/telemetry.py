@@ -26,6 +26,7 @@ from django_belay.logs import get_logger
 if TYPE_CHECKING:
     from django_belay.engine.acks import Stored
     from django_belay.engine.context import JobContext
+    from django_belay.engine.run import Run
     from django_belay.storage.base import Inserted
 
 
@@ -60,6 +61,7 @@ class Hooks:
         jobs_enqueued: Called with the child jobs of a spawn and their insert results.
         around_attempt: Entered around an attempt, including its log records and signals.
         around_async: Entered in the task of an async job, around its code.
+        around_process: Entered around an isolated job's process, with a timeout. Yields whether it may start.
         find_transaction: Returns the alias of a database on which the caller has a transaction open.
     """
 
@@ -74,6 +76,7 @@ class Hooks:
     lease_lost: Callable[[Job], None] | None = None
     jobs_enqueued: Callable[[Sequence[NewJob], Sequence[Inserted]], None] | None = None
     around_async: Callable[[], AbstractAsyncContextManager[None]] | None = None
+    around_process: Callable[[Run, float], AbstractContextManager[bool]] = lambda *_: nullcontext(True)
     find_transaction: Callable[[], str | None] | None = None
 
 

@@ -96,6 +96,7 @@ def load_project(overrides: Overrides) -> None:
 
 def _run(channel: Channel, overrides: Overrides) -> int:
     from django_belay import conf, db
+    from django_belay.db.job_connections import JobConnections
     from django_belay.engine.child import Child, new_incarnation
     from django_belay.engine.services import Services
     from django_belay.engine.spawn import reset_signals_in_forks, spawn
@@ -104,6 +105,8 @@ def _run(channel: Channel, overrides: Overrides) -> int:
 
     options = overrides.apply(conf.worker_options())
     clock = conf.clock()
+    job_connections = JobConnections(processes=options.processes, logs_budget=True)
+    threading.Thread(target=job_connections.measure_budget, name="belay-budget", daemon=True).start()
     services = Services(
         storage=db.storage_for_worker(
             pool_size=min(options.concurrency, MAX_POOL - 3) + 3, application_name="belay-child"
@@ -111,7 +114,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         clock=clock,
         registry=registry,
         options=options,
-        hooks=worker_hooks(),
+        hooks=worker_hooks(job_connections),
     )
     isolated = ("-m", "django_belay.management.isolated", overrides.dumps())
     child = Child(

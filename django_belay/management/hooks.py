@@ -2,89 +2,57 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+import asyncio
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any
+from functools import partial
 
-from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
-from django.core.cache import caches
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db import connections
-from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay._run_signals import signal_hooks
 from django_belay.contrib import sentry
+from django_belay.db.job_connections import JobConnections
 from django_belay.engine.telemetry import Hooks
 
 
-def refresh_connections() -> None:
-    """What ``close_old_connections`` and ``reset_queries`` do, in one pass over this thread's connections.
-
-    Without it a connection that the server has closed fails every later job of its
-    thread, and the query log grows under ``DEBUG``.
-    """
-    for connection in connections.all(initialized_only=True):
-        connection.queries_log.clear()
-        if connection.in_atomic_block:
-            _discard(connection)
-        else:
-            connection.close_if_unusable_or_obsolete()
+def supervisor_hooks() -> Hooks:
+    """Return the hooks of a process that sends signals but runs no jobs."""
+    return sentry.add_hooks(replace(signal_hooks(), thread_ended=connections.close_all))
 
 
-def _discard(connection: BaseDatabaseWrapper) -> None:
-    """Roll back what a job left open; Django keeps such a connection in its block for good."""
-    try:
-        connection.close()
-    finally:
-        del connections[connection.alias]
-
-
-def prepare_to_fork() -> None:
-    """Close the connections that importing the project opened, so that no two processes share a socket."""
-    caches.close_all()
-    connections.close_all()
-    for alias, database in connections.settings.items():
-        if pool := database["OPTIONS"].get("pool"):
-            connection = connections[alias]
-            connection.close_pool()  # type: ignore[attr-defined]
-            if connection.vendor == "postgresql":
-                # A process that runs one job opens connections on demand.
-                sizes = {"min_size": 0, "max_size": pool_size(database)}
-                database["OPTIONS"] = {**database["OPTIONS"], "pool": sizes if pool is True else pool | sizes}
-
-
-def pool_size(database: Mapping[str, Any]) -> int | None:
-    """Return the maximum size of Django's pool for an entry of ``DATABASES``, if it has a pool."""
-    pool = database["OPTIONS"].get("pool")
-    if not pool:
-        return None
-    options = {} if pool is True else pool
-    return options.get("max_size") or options.get("min_size", 4)
-
-
-def worker_hooks() -> Hooks:
-    """The hooks of a process that runs jobs."""
-    hooks = replace(
-        signal_hooks(),
-        before_job=refresh_connections,
-        after_job=refresh_connections,
-        thread_ended=connections.close_all,
-        around_async=own_sync_thread,
+def worker_hooks(job_connections: JobConnections) -> Hooks:
+    """Return the hooks of a process that runs jobs."""
+    return replace(
+        supervisor_hooks(),
+        before_job=job_connections.before_job,
+        after_job=job_connections.after_job,
+        around_async=partial(own_sync_thread, job_connections),
+        around_process=job_connections.reserve_for_process,
     )
-    return sentry.add_hooks(hooks)
 
 
 @asynccontextmanager
-async def own_sync_thread() -> AsyncIterator[None]:
-    """``sync_to_async`` of an async job runs in a thread of the job's own, with its own connections.
+async def own_sync_thread(job_connections: JobConnections) -> AsyncIterator[None]:
+    """Run the ``sync_to_async`` calls of an async job in a thread of its own, started on demand.
 
-    In asgiref's one thread for everybody the ORM calls of all jobs would wait for each other.
-    The thread starts with the first such call. What it still does when the job is cancelled
-    is waited for: no end is written for code that runs.
+    In asgiref's shared thread, the ORM calls of all jobs would wait for each other. Leaving the block waits
+    for a call that is still running, so that the job is not acked before its code has stopped.
     """
+
+    def release() -> None:
+        job_connections.after_job()
+        connections.close_all()
+
+    executor = ThreadPoolExecutor(max_workers=1, initializer=job_connections.before_job)
     async with ThreadSensitiveContext() as context:
+        SyncToAsync.context_to_thread_executor[context] = executor
         try:
             yield
         finally:
-            if context in SyncToAsync.context_to_thread_executor:
-                await sync_to_async(connections.close_all)()
+            del SyncToAsync.context_to_thread_executor[context]
+            if executor._threads:
+                await asyncio.wrap_future(executor.submit(release))
+            executor.shutdown(wait=False)

@@ -26,9 +26,10 @@ def main(arguments: list[str]) -> int:
     load_project(overrides)
 
     from django_belay import conf, db
+    from django_belay.db.job_connections import JobConnections, prepare_to_fork
     from django_belay.engine.job_process import run_job
     from django_belay.engine.services import Services
-    from django_belay.management.hooks import prepare_to_fork, worker_hooks
+    from django_belay.management.hooks import worker_hooks
     from django_belay.registry import registry
 
     options = overrides.apply(conf.worker_options())
@@ -41,7 +42,7 @@ def main(arguments: list[str]) -> int:
             clock=clock,
             registry=registry,
             options=options,
-            hooks=worker_hooks(),
+            hooks=worker_hooks(JobConnections(processes=1, logs_budget=False)),
         )
 
     control = socket.socket(fileno=int(arguments[1]))

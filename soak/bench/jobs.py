@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import threading
 import time
 
+from asgiref.sync import sync_to_async
+from django.db import connections
+
 from django_belay import job
+from soak.bench.models import Counter
+
+_thread = threading.local()
 
 
 @job(queue="bench")
@@ -41,3 +48,28 @@ def parent(ctx, count: int) -> int:
 def awaits(ctx) -> int:
     """Waits for one signal."""
     return ctx.wait_signal("go")
+
+
+def _increment(pk: int) -> None:
+    counter = Counter.objects.get(pk=pk)
+    counter.value += 1
+    counter.save()
+
+
+@job(queue="bench")
+def increment(pk: int) -> None:
+    _increment(pk)
+
+
+@job(queue="bench")
+async def increment_async(pk: int) -> None:
+    await sync_to_async(_increment)(pk)
+
+
+@job(queue="bench")
+def increment_unmanaged(pk: int, max_age: int | None) -> None:
+    """Use a copy of the thread's connection, which the worker neither pools nor resets."""
+    if not hasattr(_thread, "connection"):
+        connections["default"] = _thread.connection = connections["default"].copy()
+        _thread.connection.settings_dict["CONN_MAX_AGE"] = max_age
+    _increment(pk)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,7 +20,7 @@ from django_belay.engine.spawn import begin_service, spawn
 from django_belay.engine.supervisor import Supervisor, WorkPlan
 from django_belay.exceptions import BelayError
 from django_belay.management.child import Overrides
-from django_belay.management.hooks import worker_hooks
+from django_belay.management.hooks import supervisor_hooks
 from django_belay.management.report import refusal
 from django_belay.management.worker_logging import configure_logging
 from django_belay.registry import registry
@@ -70,6 +71,11 @@ class Command(BaseCommand):
         parser.add_argument("--once", action="store_true", help="claim one round, run it, end")
 
     def handle(self, *args: Any, **given: Any) -> None:
+        if not hasattr(os, "fork"):
+            raise CommandError(
+                "belay_worker needs a POSIX system such as Linux or macOS. "
+                "On Windows, run it in WSL or a Linux container."
+            )
         for name in ("processes", "concurrency", "max_jobs", "max_rss"):
             if given[name] is not None and given[name] < 1:
                 raise CommandError(f"--{name.replace('_', '-')}: {given[name]} is not at least 1")
@@ -142,7 +148,7 @@ def supervise(
             clock=conf.clock(),
             registry=registry,
             options=options,
-            hooks=worker_hooks(),
+            hooks=supervisor_hooks(),
             queues=QueueTable(options, reports=True),
         )
         arguments = ("-m", "django_belay.management.child", overrides.dumps())

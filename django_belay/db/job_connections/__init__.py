@@ -1,0 +1,123 @@
+"""The Django database connections that job code uses in a worker process.
+
+``binding`` ties each connection to the attempt that uses it, ``budget`` limits how many are open, and
+``postgres`` resets and reuses them between jobs.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from django.core.cache import caches
+from django.db import DEFAULT_DB_ALIAS, Error, connections
+
+from django_belay import conf
+from django_belay.db.job_connections.binding import Binding
+from django_belay.db.job_connections.budget import Budget, django_pool_size
+from django_belay.engine.run import Run
+
+# An isolated job has one connection for the ORM and one for its steps.
+CONNECTIONS_PER_PROCESS = 2
+
+
+class JobConnections:
+    """Manages the connections that Django creates from now on in this process.
+
+    Only job threads share a budget. Nothing would return the connection of any other thread, such as one
+    that a job starts, so those behave as usual in Django.
+    """
+
+    def __init__(self, *, processes: int, logs_budget: bool) -> None:
+        self._processes = processes
+        self._logs_budget = logs_budget
+        self._thread = threading.local()
+        self._pools: dict[str, Any] = {}
+        self._create_connection = connections.create_connection
+        connections.create_connection = self._create  # type: ignore[method-assign]
+        for connection in connections.all(initialized_only=True):
+            connection.close()
+            self._bind(connection)
+
+    def before_job(self) -> None:
+        """Mark the calling thread as a job thread, and close its obsolete connections."""
+        self._thread.runs_jobs = True
+        self.after_job()
+
+    def after_job(self) -> None:
+        """Release the calling thread's connections, as Django does at the end of a request."""
+        connection: Any
+        for connection in connections.all(initialized_only=True):
+            connection.queries_log.clear()
+            if connection.in_atomic_block:
+                # Closing rolls back, but Django would keep this object in its atomic block.
+                del connections[connection.alias]
+                connection.close()
+            elif binding := getattr(connection, "_belay_binding", None):
+                binding.release()
+            else:
+                connection.close_if_unusable_or_obsolete()
+
+    def measure_budget(self) -> None:
+        """Connect to the default database, which logs its budget. If that fails, the first job does it."""
+        connection = connections[DEFAULT_DB_ALIAS]
+        if connection.vendor == "postgresql":
+            self.before_job()
+            with suppress(Error):
+                connection.ensure_connection()
+            self.after_job()
+
+    @contextmanager
+    def reserve_for_process(self, run: Run, timeout_s: float) -> Iterator[bool]:
+        """Count an isolated job against the default database's budget. Yield false if there is no room."""
+        if connections[DEFAULT_DB_ALIAS].vendor != "postgresql":
+            yield True
+            return
+        with self._pools[DEFAULT_DB_ALIAS].budget.reserve(CONNECTIONS_PER_PROCESS, run, timeout_s) as granted:
+            yield granted
+
+    def _create(self, alias: str) -> Any:
+        return self._bind(self._create_connection(alias))
+
+    def _bind(self, connection: Any) -> Any:
+        if connection.vendor != "postgresql":
+            connection._belay_binding = Binding(connection)
+            return connection
+        # A project without PostgreSQL may have no libpq.
+        from django_belay.db.job_connections.pool import Pool
+        from django_belay.db.job_connections.postgres import PostgresBinding
+
+        alias = connection.alias
+        pool = self._pools.get(alias) or self._pools.setdefault(alias, Pool(self._budget(alias)))
+        connection._belay_binding = PostgresBinding(
+            connection, pool, lambda: hasattr(self._thread, "runs_jobs")
+        )
+        return connection
+
+    def _budget(self, alias: str) -> Budget:
+        servers = {
+            name: (one["ENGINE"], one["HOST"], one["PORT"]) for name, one in connections.settings.items()
+        }
+        return Budget(
+            alias,
+            shares=self._processes * list(servers.values()).count(servers[alias]),
+            configured=conf.get().job_connections,
+            pool_size=django_pool_size(connections.settings[alias]),
+            logs=self._logs_budget,
+        )
+
+
+def prepare_to_fork() -> None:
+    """Close the connections that importing the project opened, so that no two processes share a socket."""
+    caches.close_all()
+    connections.close_all()
+    for alias, database in connections.settings.items():
+        if pool := database["OPTIONS"].get("pool"):
+            connection = connections[alias]
+            connection.close_pool()  # type: ignore[attr-defined]
+            if connection.vendor == "postgresql":
+                # A process that runs one job opens connections on demand.
+                sizes = {"min_size": 0, "max_size": django_pool_size(database)}
+                database["OPTIONS"] = {**database["OPTIONS"], "pool": sizes if pool is True else pool | sizes}

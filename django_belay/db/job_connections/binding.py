@@ -1,0 +1,67 @@
+"""Ties a Django connection to the attempt that uses it, so that stopping the attempt stops its SQL."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from django_belay.engine.run import Resource, Run, active_run
+
+
+class Binding:
+    """Wraps methods of one ``DatabaseWrapper`` instance. Its class is unchanged, for signal senders."""
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+        self.run: Run | None = None
+        self._ensure_connection = connection.ensure_connection
+        connection.ensure_connection = self._use
+
+    def _use(self) -> None:
+        # Django calls ensure_connection() for every cursor.
+        run = active_run()
+        if run is not None:
+            if run.is_abandoned:
+                run.check()
+            if run is not self.run:
+                self.run = run
+                run.resources[self] = _Use(self, run)
+        self._ensure_connection()
+
+    def release(self) -> None:
+        """Prepare the connection for the next job."""
+        self.run = None
+        self.connection.close_if_unusable_or_obsolete()
+
+    def cancel_query(self, driver_connection: Any) -> None:
+        """Cancel the running statement, from another thread."""
+        if self.connection.vendor == "sqlite":
+            driver_connection.interrupt()
+
+    def revoke(self, driver_connection: Any) -> None:
+        """Release the locks of an abandoned attempt, from another thread."""
+        if self.connection.vendor == "sqlite":
+            self.connection.needs_rollback = self.connection.in_atomic_block
+            driver_connection.rollback()
+
+
+@dataclass
+class _Use(Resource):
+    """An attempt's use of a connection. It has no effect once another attempt uses the connection."""
+
+    binding: Binding
+    run: Run
+
+    def stop(self) -> None:
+        self._apply(self.binding.cancel_query)
+
+    def revoke(self) -> None:
+        self._apply(self.binding.revoke)
+
+    def _apply(self, action: Any) -> None:
+        connection = self.binding.connection
+        driver_connection = connection.connection
+        if driver_connection is not None and self.binding.run is self.run:
+            with suppress(connection.Database.Error, OSError):  # The job may have just closed it.
+                action(driver_connection)

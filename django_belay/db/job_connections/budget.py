@@ -1,0 +1,164 @@
+"""Limits the connections that the jobs of one process hold to one database."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+from django_belay.engine.run import Run
+from django_belay.logs import get_logger
+
+logger = get_logger("django_belay.connections")
+
+#: The fraction of a server's connections that the jobs of one worker may hold.
+WORKER_SHARE = 0.5
+#: Jobs open no further connections once this fraction is in use, counting all clients.
+HIGH_WATER = 0.8
+#: A process may always hold this many, so that it makes progress on a busy server.
+MINIMUM = 2
+#: The capacity of a server with default settings, assumed until the real one is known.
+DEFAULT_CAPACITY = 97
+
+_CHECK_S = 0.2
+_WARNING_INTERVAL_S = 60.0
+
+
+class Budget:
+    """Grants connections in the order in which jobs ask for them.
+
+    Args:
+        shares: The number of processes and aliases that divide this worker's part of the server.
+        configured: The ``JOB_CONNECTIONS`` setting, which replaces the derived limit and the high-water mark.
+        pool_size: The size of Django's pool, if the database has one.
+    """
+
+    def __init__(
+        self, alias: str, *, shares: int, configured: int | None, pool_size: int | None, logs: bool
+    ) -> None:
+        self._alias = alias
+        self._shares = shares
+        self._configured = configured
+        self._pool_size = pool_size or math.inf
+        self._must_log = logs
+        self._limit = self._limit_for(DEFAULT_CAPACITY)
+        self._lock = threading.Lock()
+        self._waiters: deque[threading.Event] = deque()
+        self.in_use = 0
+        self._reserved = 0
+        # When the server was last full, and how many connections this process held then.
+        self._full_at = -math.inf
+        self._held_when_full = 0
+
+    def set_capacity(self, capacity: int | None) -> None:
+        """Derive the limit from the server's capacity, which is ``None`` behind a pooler."""
+        self._limit = self._limit_for(capacity)
+        must_log, self._must_log = self._must_log, False
+        if not must_log:
+            return
+        if self._pool_size < self._limit:
+            reason = "the size of Django's pool"
+        elif self._configured:
+            reason = "JOB_CONNECTIONS"
+        else:
+            reason = "a pooler limits them" if capacity is None else f"the server allows {capacity}"
+        limit = min(self._limit, self._pool_size)
+        logger.info(
+            "Connection budget for database %r: %s connections for the jobs of this process (%s).",
+            self._alias,
+            "unlimited" if limit == math.inf else limit,
+            reason,
+        )
+
+    def allows_usage(self, usage: float) -> bool:
+        """Return whether to keep a new connection when this fraction of the server's is in use."""
+        return usage <= HIGH_WATER or self.in_use <= MINIMUM or bool(self._configured)
+
+    def note_full(self) -> None:
+        """Lower the limit to the connections in use. It then grows by one per second."""
+        now = time.monotonic()
+        previous, self._full_at, self._held_when_full = self._full_at, now, self.in_use + self._reserved
+        if now - previous > _WARNING_INTERVAL_S:
+            logger.warning("Database %r has few connections left; jobs are waiting for one.", self._alias)
+
+    def acquire(self, run: Run | None, *, wait: bool) -> None:
+        """Count one connection. With ``wait``, first wait for room or until the run is interrupted."""
+
+        def take() -> bool:
+            granted = not wait or (self._has_room(1) and self.in_use < self._pool_size)
+            self.in_use += granted
+            return granted
+
+        with self._lock:
+            if not (wait and self._waiters) and take():
+                return
+        with run.timeout_paused() if run else nullcontext():
+            if not self._wait(take, run, math.inf) and run:
+                run.check()
+
+    def release(self) -> None:
+        with self._lock:
+            self.in_use -= 1
+            self._wake_next()
+
+    @contextmanager
+    def reserve(self, count: int, run: Run, timeout_s: float) -> Iterator[bool]:
+        """Count the connections of another process. Yield whether there was room in time."""
+
+        def take() -> bool:
+            granted = self._has_room(count)
+            self._reserved += count * granted
+            return granted
+
+        granted = self._wait(take, run, timeout_s)
+        try:
+            yield granted
+        finally:
+            with self._lock:
+                self._reserved -= count * granted
+                self._wake_next()
+
+    def _limit_for(self, capacity: int | None) -> float:
+        if self._configured or capacity is None:
+            return self._configured or math.inf
+        return max(MINIMUM, int(capacity * WORKER_SHARE / self._shares))
+
+    def _has_room(self, count: int) -> bool:
+        held = self.in_use + self._reserved
+        recovering = self._held_when_full + time.monotonic() - self._full_at
+        return not held or held + count <= min(self._limit, recovering)
+
+    def _wait(self, take: Callable[[], bool], run: Run | None, timeout_s: float) -> bool:
+        """Call ``take`` whenever the caller is first in line. Return false on timeout or interruption."""
+        deadline, turn = time.monotonic() + timeout_s, threading.Event()
+        with self._lock:
+            self._waiters.append(turn)
+        try:
+            while not (run and run.pending) and time.monotonic() < deadline:
+                with self._lock:
+                    if self._waiters[0] is turn and take():
+                        return True
+                    turn.clear()
+                turn.wait(_CHECK_S)
+            return False
+        finally:
+            with self._lock:
+                self._waiters.remove(turn)
+                self._wake_next()
+
+    def _wake_next(self) -> None:
+        if self._waiters:
+            self._waiters[0].set()
+
+
+def django_pool_size(database: Mapping[str, Any]) -> int | None:
+    """Return the maximum size of Django's pool for an entry of ``DATABASES``, if it has a pool."""
+    pool = database["OPTIONS"].get("pool")
+    if not pool:
+        return None
+    options = {} if pool is True else pool
+    return options.get("max_size") or options.get("min_size", 4)

@@ -1,0 +1,208 @@
+"""Keeps PostgreSQL connections open between jobs and resets their sessions.
+
+psycopg's pool does not suit this: it connects in background threads with fixed parameters, whereas the
+project's database backend must open each connection, in the job's thread.
+"""
+
+from __future__ import annotations
+
+import os
+import selectors
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import psycopg
+from psycopg import pq, sql
+
+from django_belay.db.job_connections.budget import Budget
+from django_belay.engine.loop import Loop
+from django_belay.storage.postgres.pooler import is_pooled
+
+IDLE_S = 5.0
+#: Connections are replaced regularly, so that a failover, new credentials and other workers' demand apply.
+LIFETIME_S = 60.0
+RESET_TIMEOUT_S = 5.0
+#: Limits how far a burst of jobs can overshoot before it sees that the server is full.
+CONCURRENT_CONNECTS = 4
+
+# Each connection limit that applies to this session, and its current use.
+_LIMITS = """
+    SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int,
+           (SELECT sum(numbackends) FROM pg_stat_database)
+    UNION ALL
+    SELECT datconnlimit, pg_stat_get_db_numbackends(oid)
+      FROM pg_database WHERE datname = current_database() AND datconnlimit > 0
+    UNION ALL
+    SELECT rolconnlimit, (SELECT count(*) FROM pg_stat_get_activity(NULL) WHERE usesysid = pg_roles.oid)
+      FROM pg_roles WHERE rolname = session_user AND rolconnlimit > 0
+"""
+# Makes the server cancel a query whose process was killed.
+_WATCH_CLIENT = sql.SQL("SET client_connection_check_interval = 500")
+# Like DISCARD ALL, but psycopg's prepared statements stay. Returns a row if the job ran PREPARE itself.
+_RESET = sql.SQL("""
+    CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP;
+    DISCARD SEQUENCES; {watch_client}; SET TIME ZONE {time_zone};
+    SELECT pg_advisory_unlock_all(); SELECT FROM pg_prepared_statement() WHERE from_sql
+""")
+
+
+class ServerFull(psycopg.OperationalError):
+    """A new connection would use the headroom that is left for other clients."""
+
+
+@dataclass(slots=True)
+class Session:
+    """A connection, with what is needed to decide whether it can be reused."""
+
+    connection: psycopg.Connection[Any]
+    target: dict[str, Any]
+    client_state: tuple[Any, ...]
+    opened_at: float
+    idle_since: float = 0.0
+
+
+class Pool:
+    """The idle connections and the budget of one database alias.
+
+    Attributes:
+        is_direct: Whether the sessions are PostgreSQL's own, or ``None`` before the first connection. Behind a
+            transaction pooler, a reset would reach another client's session.
+    """
+
+    def __init__(self, budget: Budget) -> None:
+        self.budget = budget
+        self.is_direct: bool | None = None
+        self.process_id = os.getpid()
+        self._idle: deque[Session] = deque()
+        self._lock = threading.Lock()
+        self._connecting = threading.Semaphore(CONCURRENT_CONNECTS)
+        self._closer: Loop | None = None
+        self._forked_at = 0.0
+        os.register_at_fork(after_in_parent=self._note_fork)
+
+    def get(self, params: dict[str, Any]) -> Session:
+        """Return an idle session that was opened with these parameters, or open one."""
+        # Some backends generate a password or an adapter context for every connection.
+        target = {name: params[name] for name in params.keys() - {"password", "context", "cursor_factory"}}
+        while session := self._take_idle():
+            if session.target == target and finish_reset(session.connection):
+                return session
+            session.connection.close()
+        if self.is_direct is False:
+            connection = psycopg.connect(**params)
+        else:
+            connection = self._connect_within_budget(params)
+        return Session(connection, target, _client_state(connection), time.monotonic())
+
+    def put(self, session: Session, time_zone: str) -> bool:
+        """Keep a session for the next job. Return false if the caller must close it instead."""
+        connection, now = session.connection, time.monotonic()
+        if (
+            session.opened_at < max(now - LIFETIME_S, self._forked_at)
+            or connection.pgconn.transaction_status != pq.TransactionStatus.IDLE
+            or _client_state(connection) != session.client_state
+        ):
+            return False
+        if connection.isolation_level is not None:
+            connection.isolation_level = None
+        if self.is_direct and not start_reset(connection, time_zone):
+            return False
+        session.idle_since = now
+        with self._lock:
+            if self._closer is None:
+                self._closer = Loop("connections", self._close_idle, interval_s=1.0)
+                self._closer.start()
+            self._idle.append(session)
+        return True
+
+    def inspect(self, connection: psycopg.Connection[Any]) -> float:
+        """Read the server's capacity into the budget, and return the fraction that is in use."""
+        limits: list[tuple[int, int]] = []
+        autocommit, connection.autocommit = connection.autocommit, True
+        try:
+            if not is_pooled(connection):
+                connection.execute(_WATCH_CLIENT)
+                limits = connection.execute(_LIMITS).fetchall()
+        except psycopg.Error:  # Treat a server that only resembles PostgreSQL like a pooler.
+            if connection.closed:
+                raise
+        connection.autocommit = autocommit
+        self.is_direct = bool(limits)
+        self.budget.set_capacity(min((capacity for capacity, _ in limits), default=None))
+        return max((used / capacity for capacity, used in limits), default=0.0)
+
+    def _connect_within_budget(self, params: dict[str, Any]) -> psycopg.Connection[Any]:
+        with self._connecting:
+            connection = psycopg.connect(**params)
+            if not self.budget.allows_usage(self.inspect(connection)):
+                connection.close()
+                raise ServerFull
+            return connection
+
+    def _take_idle(self) -> Session | None:
+        with self._lock:  # Newest first, so that surplus connections reach IDLE_S.
+            return self._idle.pop() if self._idle else None
+
+    def _close_idle(self) -> None:
+        with self._lock:
+            while self._idle and self._idle[0].idle_since < time.monotonic() - IDLE_S:
+                connection = self._idle.popleft().connection
+                with suppress(psycopg.Error):  # With unread data, the server would log a connection reset.
+                    connection.pgconn.consume_input()
+                connection.close()
+
+    def _note_fork(self) -> None:
+        """Stop reusing current connections: the forked process may use the one that its job had."""
+        self._forked_at = time.monotonic()
+
+
+def start_reset(connection: psycopg.Connection[Any], time_zone: str) -> bool:
+    """Send the reset without waiting for its result. Return whether it was sent."""
+    try:
+        connection.pgconn.send_query(_reset_query(time_zone))
+    except psycopg.Error:
+        return False
+    return True
+
+
+def finish_reset(connection: psycopg.Connection[Any]) -> bool:
+    """Read the result of a reset, if one was sent. Return whether the session is clean and alive."""
+    pgconn, last = connection.pgconn, None
+    try:
+        while True:
+            while pgconn.is_busy():
+                pgconn.consume_input()
+                if pgconn.is_busy() and not _wait_readable(pgconn.socket):
+                    return False
+            if (result := pgconn.get_result()) is None:
+                break
+            last = result
+        # A server that has closed the session sends a message and then the end of the stream.
+        pgconn.consume_input()
+        pgconn.consume_input()
+    except psycopg.Error:
+        return False
+    return last is None or (last.status == pq.ExecStatus.TUPLES_OK and not last.ntuples)
+
+
+@cache
+def _reset_query(time_zone: str) -> bytes:
+    # Setting Django's time zone here saves it a round trip for each job.
+    return _RESET.format(watch_client=_WATCH_CLIENT, time_zone=time_zone or sql.DEFAULT).as_bytes(None)
+
+
+def _wait_readable(socket: int) -> bool:
+    with selectors.DefaultSelector() as selector:
+        selector.register(socket, selectors.EVENT_READ)
+        return bool(selector.select(RESET_TIMEOUT_S))
+
+
+def _client_state(connection: psycopg.Connection[Any]) -> tuple[Any, ...]:
+    """Return the attributes that a job can change on the client side, where a reset does not reach."""
+    handlers = len(connection._notice_handlers) + len(connection._notify_handlers)
+    return connection.read_only, connection.deferrable, connection.row_factory, handlers

@@ -1,0 +1,191 @@
+"""Gives a job's PostgreSQL connection a place in the budget and a reused session.
+
+To Django, every job opens a new connection and closes it, so the backend's setup and ``connection_created``
+receivers run for each job. Only the driver's ``connect()`` and ``close()`` are replaced.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from typing import Any
+
+import psycopg
+from psycopg.pq import TransactionStatus
+from psycopg_pool import PoolTimeout
+
+from django_belay.db.job_connections.binding import Binding
+from django_belay.db.job_connections.pool import Pool, ServerFull, Session, finish_reset, start_reset
+from django_belay.engine.run import Run, active_run
+
+CANCEL_TIMEOUT_S = 2.0
+RETRY_S = 0.2
+# libpq reports no SQLSTATE for a failed connection. The last message is PgBouncer's.
+_SERVER_FULL = (
+    "too many clients",
+    "too many connections",
+    "remaining connection slots",
+    "no more connections",
+)
+
+
+class PostgresBinding(Binding):
+    """A binding whose connection waits for the budget and returns to a pool after the job."""
+
+    def __init__(self, connection: Any, pool: Pool, is_job_thread: Callable[[], bool]) -> None:
+        super().__init__(connection)
+        self._pool = pool
+        self._is_job_thread = is_job_thread
+        self._session: Session | None = None
+        self._is_counted = False
+        self._is_connecting = False
+        self._is_releasing = False
+        self._named_cursors = 0
+        # Keeps the job's thread from closing the connection while another thread cancels or revokes it.
+        self._lock = threading.RLock()
+        self._django_close, connection._close = connection._close, self._close
+        connection.Database = _Driver(connection.Database, self._connect_driver)
+        self._django_connect, connection.connect = connection.connect, self._connect
+
+    def release(self) -> None:
+        if self._is_counted:
+            self._is_releasing = True
+            try:
+                self.connection.close()
+            finally:
+                self._is_releasing = False
+        super().release()
+
+    def cancel_query(self, driver_connection: Any) -> None:
+        with self._lock:
+            if driver_connection.pgconn.transaction_status == TransactionStatus.ACTIVE:
+                driver_connection.cancel_safe(timeout=CANCEL_TIMEOUT_S)
+
+    def revoke(self, driver_connection: Any) -> None:
+        with self._lock:
+            if self._is_counted and (django_pool := self.connection.pool):  # It won't get this one back.
+                django_pool.resize(django_pool.min_size, django_pool.max_size + 1)
+            self._uncount()
+            # Closing the connection would free memory that the blocked thread may be using.
+            with socket.socket(fileno=os.dup(driver_connection.fileno())) as duplicate:
+                duplicate.shutdown(socket.SHUT_RDWR)
+
+    def _connect(self) -> None:
+        if self._is_forked() or not self._is_job_thread():
+            self._django_connect()
+            return
+        run = active_run()
+        with run.uninterrupted() if run else nullcontext():
+            while not self._try_connect(run):
+                self._pool.budget.note_full()
+                with run.timeout_paused() if run else nullcontext():
+                    time.sleep(RETRY_S)
+                if run:
+                    run.check()
+
+    def _try_connect(self, run: Run | None) -> bool:
+        """Connect within the budget. Return false if the server has no room."""
+        self._uncount()  # Job code may call connect() on an open connection.
+        # A job that holds a connection does not wait for a second one: two such jobs could deadlock.
+        bindings = [one for one in list(run.resources) if isinstance(one, PostgresBinding)] if run else []
+        self._pool.budget.acquire(run, wait=not any(binding._is_counted for binding in bindings))
+        self._is_counted = self._is_connecting = True
+        self._named_cursors = self.connection._named_cursor_idx
+        try:
+            self._django_connect()
+            if self._pool.is_direct is None:  # Django's pool or a custom backend opened it.
+                self._pool.inspect(self.connection.connection)
+        except BaseException as error:
+            self.connection.close()
+            self._uncount()
+            if not self._is_shortage(error):
+                raise
+            return False
+        finally:
+            self._is_connecting = False
+        return True
+
+    def _is_shortage(self, error: BaseException) -> bool:
+        if isinstance(error, PoolTimeout):  # The pool also times out if the server is unreachable.
+            return bool(self._pool.budget.in_use)
+        return isinstance(error, ServerFull) or any(text in str(error) for text in _SERVER_FULL)
+
+    def _connect_driver(self, *args: Any, **params: Any) -> Any:
+        if args or not self._is_connecting:  # A job that calls get_new_connection() owns the result.
+            return psycopg.connect(*args, **params)
+        self._session = self._pool.get(params)
+        return self._session.connection
+
+    def _close(self) -> None:
+        if self._is_forked():
+            # Closing would end the session of the job that forked this process.
+            self._is_counted = False
+            return
+        run = active_run()
+        with run.uninterrupted() if run else nullcontext(), self._lock:
+            session, self._session = self._session, None
+            try:
+                with suppress(psycopg.Error):  # An interruption can leave a query running.
+                    self.cancel_query(self.connection.connection)
+                if self._is_counted and self.connection.pool:
+                    self._clean_for_djangos_pool(self.connection.connection)
+                if not (session and self._keep(session)):
+                    self._django_close()
+            finally:
+                self._uncount()
+
+    def _keep(self, session: Session) -> bool:
+        """Return the session to the pool if the job is over and left it reusable."""
+        # Behind a pooler, sessions cannot be reset, so they are reused only if the project asks for it.
+        is_wanted = self._pool.is_direct or self.connection.settings_dict["CONN_MAX_AGE"] != 0
+        return (
+            self._is_releasing
+            and is_wanted
+            and self._is_reusable()
+            and self._pool.put(session, self.connection.timezone_name)
+        )
+
+    def _is_reusable(self) -> bool:
+        return (
+            not (self.run and self.run.is_interrupted)
+            and self.connection.connection.pgconn.transaction_status == TransactionStatus.IDLE
+            # An unfinished QuerySet.iterator() sends CLOSE whenever it is garbage collected.
+            and self.connection._named_cursor_idx == self._named_cursors
+        )
+
+    def _clean_for_djangos_pool(self, driver_connection: Any) -> None:
+        """Reset the session, or close it so that Django's pool replaces it."""
+        if self._is_reusable():
+            if not self._pool.is_direct:
+                return
+            if start_reset(driver_connection, self.connection.timezone_name) and finish_reset(
+                driver_connection
+            ):
+                with suppress(psycopg.Error):
+                    driver_connection.autocommit = True
+                    self.connection._configure_connection(driver_connection)
+                    return
+        driver_connection.close()
+
+    def _uncount(self) -> None:
+        if self._is_counted:
+            self._is_counted = False
+            self._pool.budget.release()
+
+    def _is_forked(self) -> bool:
+        return os.getpid() != self._pool.process_id
+
+
+class _Driver:
+    """The driver module with another ``connect()``."""
+
+    def __init__(self, module: Any, connect: Callable[..., Any]) -> None:
+        self._module = module
+        self.connect = connect
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._module, name)
