@@ -39,12 +39,12 @@ def why_not_started(options: conf.JournalOptions) -> str | None:
 
 def start_detached(place: Place) -> None:
     """Start ``belay_journal serve`` in a session of its own; returns at once."""
-    command = [sys.executable, "-P", "-m", "django", "belay_journal", "serve", str(place.directory)]
+    command = [sys.executable, "-P", "-m", "django_belay.management", "belay_journal", "serve"]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
     log = place.open_log()
     try:
         process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-            [*command, "--idle-exit", str(IDLE_EXIT_S)],
+            [*command, str(place.directory), "--idle-exit", str(IDLE_EXIT_S)],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

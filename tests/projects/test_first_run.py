@@ -168,3 +168,20 @@ def test_jobs_that_workers_do_not_import_are_reported(stock):
 
     stock.write("config/settings.py", settings + 'BELAY = {"AUTODISCOVER": "jobs"}')
     assert set(reported()) == {*reasons, "shop.tasks", "package.tasks.mail"}
+
+
+def test_enqueue_starts_the_journal_owner_with_django_configurations(stock):
+    manage = (stock.path / "manage.py").read_text()
+    stock.write("manage.py", manage.replace("django.core.management", "configurations.management"))
+    stock.write(
+        "config/settings.py",
+        """
+        from configurations import Configuration
+
+        class Development(Configuration):
+            INSTALLED_APPS = ["django_belay", "shop"]
+            DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+        """,
+    )
+    stock.environment["DJANGO_CONFIGURATION"] = "Development"
+    assert stock.manage("belay_enqueue", "shop.add", "--input", '{"a": 1, "b": 2}').stdout.endswith("ready\n")
