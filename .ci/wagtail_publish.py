@@ -81,7 +81,7 @@ def check(browser: Client) -> None:
 
 def main() -> None:
     require(Path(django_belay.__file__).is_relative_to(sys.prefix), "the installed wheel is not in use")
-    call_command("check", tags=["belay"], fail_level="WARNING")
+    call_command("check", tags=["belay", "urls"], fail_level="WARNING")
     try:
         browser = Client()
         browser.force_login(User.objects.create_superuser("editor"))

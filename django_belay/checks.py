@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 from django.apps import AppConfig
@@ -16,7 +17,6 @@ from django.conf import settings
 from django.core import checks
 from django.db import connections, router
 from django.db.models import ForeignObjectRel
-from django.urls import get_resolver
 
 from django_belay import _default_journal, _discovery, conf
 from django_belay._cron_job import build_job, settings_entries
@@ -44,7 +44,6 @@ def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> lis
     if found.journal is not None:
         messages += _journal(found.journal, is_default=found.is_default_journal)
     messages += _sqlite_transactions(found)
-    messages += _undiscovered(found)
     messages += _paths(found)
     for definition in registry:
         messages += _job(definition, found)
@@ -71,6 +70,14 @@ def check_belay_deployment(
     if found.is_default_journal:
         messages += check_default_durability(found.journal)
     return messages
+
+
+@checks.register(checks.Tags.urls)
+def check_discovery(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> list[checks.CheckMessage]:
+    """Report jobs that workers do not import. Not tagged "belay": workers must not load the URLconf."""
+    if isinstance(urlconf := getattr(settings, "ROOT_URLCONF", None), str) and urlconf:
+        import_module(urlconf)  # registers the jobs that views import; checks run in any order
+    return list(_undiscovered(conf.get_for_checks()))
 
 
 def _journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[checks.CheckMessage]:
@@ -102,8 +109,6 @@ def _sqlite_transactions(found: conf.Settings) -> Iterator[checks.CheckMessage]:
 
 
 def _undiscovered(found: conf.Settings) -> Iterator[checks.CheckMessage]:
-    if getattr(settings, "ROOT_URLCONF", None):
-        _ = get_resolver().urlconf_module  # registers the jobs that views import; checks run in any order
     loaded_by_worker = {path.rpartition(".")[0] for path in (*found.middleware, *found.meta)}
     for module in _discovery.find_undiscovered():
         if (error := _discovery.import_errors.get(module)) is not None:
