@@ -313,9 +313,10 @@ class WorkflowHandle:
         ]
         # Dependents first: the end of what they wait for would release or doom them otherwise.
         ids = dependencies_first(members)[::-1]
-        return storage_for_client().storage.cancel_many(
+        cancelled = storage_for_client().storage.cancel_many(
             ids, reason=reason or "cancelled", now=conf.clock().now()
         )
+        return control.report_cancelled(cancelled)
 
     def _retry_failed(self, cancelled: bool) -> list[Controlled]:
         rows = self._rows()
