@@ -25,7 +25,7 @@ def reuse_metric_files() -> None:
     name = _ProcessName(directory)
     os.register_at_fork(after_in_child=name.forget)
     atexit.register(name.remove_gauges)
-    values.ValueClass = values.MultiProcessValue(name.get)
+    values.ValueClass = values.MultiProcessValue(name.get)  # type: ignore[no-untyped-call]
     remove_dead_gauges()
 
 
@@ -95,4 +95,4 @@ def _acquire(directory: Path, name: str) -> int:
 def _remove_gauges(directory: Path, name: str) -> None:
     from prometheus_client.multiprocess import mark_process_dead
 
-    mark_process_dead(name, str(directory))
+    mark_process_dead(name, str(directory))  # type: ignore[no-untyped-call]

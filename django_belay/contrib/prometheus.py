@@ -47,7 +47,7 @@ def metrics(request: HttpRequest, *, token: str | None = None, multiprocess: boo
     registry = CollectorRegistry()
     registry.register(BelayCollector())
     if multiprocess:
-        MultiProcessCollector(registry)
+        MultiProcessCollector(registry)  # type: ignore[no-untyped-call]
         remove_dead_gauges()
     return HttpResponse(encode(registry), content_type=content_type)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
@@ -24,6 +24,10 @@ from django_belay.registry import registry
 if TYPE_CHECKING:
     from sentry_sdk import Scope
     from sentry_sdk._types import Event, Hint
+
+# Scopes by the identity of the claimed row. Another thread reports the timeout of a job that is blocked in a
+# system call, and needs that job's tags and breadcrumbs.
+_running: dict[int, Scope] = {}
 
 
 def add_hooks(hooks: Hooks) -> Hooks:
@@ -52,6 +56,7 @@ def report_worker_errors() -> None:
     get_logger("django_belay").addHandler(EventHandler(level=logging.ERROR))
     scope = sentry_sdk.get_global_scope()
     scope.add_event_processor(_drop_duplicate)
+    scope.add_event_processor(_label_worker_error)
     scope.add_event_processor(_remove_engine_variables)
 
 
@@ -64,10 +69,14 @@ def _is_initialized() -> bool:
 def _attempt_scope(startup: Scope, job: Job) -> Iterator[None]:
     from sentry_sdk.scope import use_isolation_scope
 
-    with use_isolation_scope(startup.fork()) as scope:
-        scope.set_new_propagation_context()
-        _describe(scope, job)
-        yield
+    scope = startup.fork()
+    scope.set_new_propagation_context()
+    _describe(scope, job)
+    try:
+        with use_isolation_scope(_running.setdefault(id(job), scope)):
+            yield
+    finally:
+        _running.pop(id(job), None)
 
 
 def _capture_failure(job: Job, outcome: Outcome, error: BaseException) -> None:
@@ -83,8 +92,8 @@ def _capture_failure(job: Job, outcome: Outcome, error: BaseException) -> None:
 
 def _describe(scope: Scope, job: Job) -> None:
     scope.set_transaction_name(job.kind, source="task")
-    for name, value in job_facts(job).items():
-        scope.set_tag(name.replace("_", ".", 1), str(value))
+    for name, value in _tags(job_facts(job)).items():
+        scope.set_tag(name, value)
     definition = registry.find(job.kind)  # a chunk can mix rows from before and after encryption was enabled
     if is_encrypted(job.input) or (definition is not None and definition.options.encrypted):
         scope.add_event_processor(_remove_plaintext)
@@ -112,8 +121,20 @@ def _drop_duplicate(event: Event, hint: Hint) -> Event | None:
         if getattr(record, "belay_outcome", None) in ("failed", "retry") or hasattr(record, "_belay_sent"):
             return None
         record._belay_sent = True
+    return event
+
+
+def _label_worker_error(event: Event, hint: Hint) -> Event:
+    """Tag the event of one of this package's log records with the job that the record is about."""
+    if event.get("logger", "").startswith("django_belay"):
+        event.setdefault("tags", {}).update(_tags(event.get("extra", {})))
         _prevent_attached_stack(event)
     return event
+
+
+def _tags(fields: Mapping[str, Any]) -> dict[str, str]:
+    names = ("job_id", "kind", "queue", "attempt")
+    return {f"belay.{name}": str(fields[f"belay_{name}"]) for name in names if f"belay_{name}" in fields}
 
 
 def _remove_engine_variables(event: Event, hint: Hint) -> Event:
@@ -153,4 +174,5 @@ def _frames(event: Event) -> Iterator[dict[str, Any]]:
 
 
 def _values(event: Any, name: str) -> list[dict[str, Any]]:
-    return (event.get(name) or {}).get("values", [])
+    values: list[dict[str, Any]] = (event.get(name) or {}).get("values", [])
+    return values

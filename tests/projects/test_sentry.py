@@ -1,0 +1,199 @@
+"""A worker reports to Sentry with no configuration beyond ``sentry_sdk.init()``."""
+
+import json
+
+import django
+
+TASKS = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
+SETTINGS = """
+    import json, logging, sentry_sdk
+    from sentry_sdk.integrations.logging import LoggingIntegration
+
+    TASKS = {"default": {"BACKEND": "django_belay.tasks_backend.BelayBackend"}}
+
+    class ToFile(sentry_sdk.transport.Transport):
+        pending = []
+
+        def capture_envelope(self, envelope):
+            if event := envelope.get_event():
+                self.pending.append(event)
+
+        def flush(self, timeout, callback=None):  # a process that exits without flushing loses its events
+            while self.pending:
+                with open("events", "ab", buffering=0) as file:
+                    file.write(json.dumps(self.pending.pop(0)).encode() + b"\\n")
+
+    sentry_sdk.init(transport=ToFile(), integrations=[%s])
+    sentry_sdk.set_tag("site", "shop")
+"""
+# The default of sentry-sdk 2, and the source of duplicates.
+LOG_EVENTS = "LoggingIntegration(event_level=logging.ERROR)"
+JOBS = """
+    import asyncio, sentry_sdk
+    from django_belay import Chunk
+
+    def mark(name):
+        sentry_sdk.set_tag(f"set_by_{name}", "yes")
+        sentry_sdk.add_breadcrumb(category="shop", message=name)
+
+    def decline(name, card=""):
+        mark(name)
+        if card:
+            subprocess.run(["true", card])
+        raise ValueError(f"declined {card}")
+
+    @job
+    def succeeds(ctx):
+        mark("succeeds")
+        ctx.sleep("nap", 0.01)
+
+    @job(max_attempts=2, backoff=[0])
+    def retried(): decline("retried")
+
+    @job
+    def gives_up(ctx):
+        mark("gives_up")
+        ctx.fail("declined")
+
+    @job(timeout=0.3)
+    def slow():
+        mark("slow")
+        wait_for("never")
+
+    @job(timeout=0.3)
+    def blocked():
+        mark("blocked")
+        os.read(os.pipe()[0], 1)
+
+    @job(timeout=0.3)
+    async def slow_async():
+        mark("slow_async")
+        await asyncio.Event().wait()
+
+    @job(queue="items", chunk=Chunk(size=2, gather=30))
+    def items(ctx, items):
+        mark("items")
+        ctx.fail_item(1, ValueError("declined"))
+
+    @job(isolation="process")
+    def killed(): os.kill(os.getpid(), signal.SIGKILL)
+
+    @job(encrypted=True)
+    def sync(card): decline("sync", card)
+
+    @job(encrypted=True)
+    async def coroutine(card): decline("coroutine", card)
+
+    @job(encrypted=True, isolation="process")
+    def isolated(card): decline("isolated", card)
+
+    @job(encrypted=True, queue="chunks", chunk=Chunk(size=2, gather=30))
+    def chunk(items): decline("chunk", items[0]["card"])
+
+    @job(encrypted=True)
+    def message(card):
+        mark("message")
+        sentry_sdk.capture_message("suspicious card")
+"""
+
+
+def events(project):
+    file = project.path / "events"
+    return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+
+
+def summary(event):
+    exceptions = event.get("exception", {}).get("values", [{}])
+    return event.get("transaction", "").rpartition(".")[2], event["level"], exceptions[-1].get("type", "")
+
+
+def test_each_failure_is_one_event_with_the_scope_of_its_job(project):
+    project.write(
+        "shop/tasks.py",
+        f"""
+        from {TASKS} import task
+        from shop.jobs import decline
+
+        @task
+        def django_task(): decline("django_task")
+        """,
+    )
+    project.create(
+        JOBS,
+        SETTINGS % LOG_EVENTS,
+        MAX_ATTEMPTS=1,
+        SHUTDOWN_GRACE=2,
+        ENCRYPTION_KEYS=[b"k" * 32],
+        QUEUES={"default": 4, "items": 2, "chunks": 2},
+        PROCESSES=1,
+    )
+    failed_item = project.python("""
+        from shop.tasks import django_task
+        for function in (succeeds, retried, gives_up, blocked, slow, slow_async, killed, django_task, items):
+            function.enqueue()
+        print(items.enqueue().id)
+        for function in (sync, coroutine, isolated, chunk, chunk, message):
+            function.enqueue(card="card-number")
+    """)
+    project.work()
+
+    found = events(project)
+    assert sorted(map(summary, found)) == [
+        ("blocked", "error", "Timeout"),
+        ("chunk", "error", "ValueError"),
+        ("coroutine", "error", "ValueError"),
+        ("django_task", "error", "ValueError"),
+        ("gives_up", "error", "Fail"),
+        ("isolated", "error", "ValueError"),
+        ("items", "error", "ValueError"),
+        ("killed", "error", "ProcessDied"),
+        ("message", "info", ""),
+        ("retried", "error", "ValueError"),
+        ("retried", "warning", "ValueError"),
+        ("slow", "error", "Timeout"),
+        ("slow_async", "error", "Timeout"),
+        ("sync", "error", "ValueError"),
+    ]
+    for event in found:
+        name, tags = summary(event)[0], event["tags"]
+        own = [] if name == "killed" else [name]
+        crumbs = event["breadcrumbs"]["values"]
+        assert [tag.removeprefix("set_by_") for tag in tags if tag.startswith("set_by_")] == own
+        assert [crumb["message"] for crumb in crumbs if crumb.get("category") == "shop"] == own
+        assert (tags["site"], tags["belay.kind"]) == ("shop", event["transaction"])
+        assert (tags["belay.job_id"] == failed_item) == (name == "items")
+        assert "card-number" not in json.dumps(event), name
+        assert "k" * 32 not in json.dumps(event), name
+    assert len({event["contexts"]["trace"]["trace_id"] for event in found}) == len(found)
+
+
+def test_failures_and_crashes_are_reported_with_the_default_integrations(project):
+    project.create(
+        """
+        @job(isolation="process")
+        def fails(): raise ValueError("declined")
+
+        @job
+        def crashes():
+            wait_for("crash")
+            os._exit(3)
+        """,
+        SETTINGS % "",
+        SWEEP_INTERVAL=0.2,
+        LEASE_TTL=3,
+        MAX_ATTEMPTS=1,
+        PROCESSES=1,
+    )
+    project.python("fails.enqueue(); crashes.enqueue()")
+    worker = project.start_worker()
+    project.until(lambda: events(project) and project.sql("SELECT 1 FROM belay_jobs WHERE state = 'failed'"))
+    project.write("crash")
+    project.until(lambda: not project.sql("SELECT 1 FROM belay_jobs WHERE state != 'failed'"))
+    worker.terminate()
+    project.until(lambda: worker.poll() is not None)
+
+    failure, crash, reclaim = events(project)
+    assert failure["exception"]["values"][-1]["value"] == "declined"
+    assert failure["exception"]["values"][-1]["mechanism"]["handled"] is False
+    assert "exit code" in crash["logentry"]["message"]
+    assert reclaim["tags"]["belay.kind"] == "shop.crashes"
