@@ -40,6 +40,7 @@ def open_connection(alias: str, defaults: Mapping[str, Any], **overrides: Any) -
             wrapper.close()
             raise
     wrapper.connection = None
+    _detach(opened)
     return opened
 
 
@@ -62,6 +63,13 @@ def driver_connection(wrapper: BaseDatabaseWrapper) -> psycopg.Connection[Any]:
     wrapper.cursor().close()
     connection: psycopg.Connection[Any] = wrapper.connection
     return connection
+
+
+def _detach(connection: Any) -> None:
+    """Remove a connection of django-db-connection-pool from its SQLAlchemy pool, which jobs need."""
+    if hasattr(connection, "detach"):
+        connection.info = {}  # detach() copies this dict, which the backend has replaced with psycopg's info
+        connection.detach()
 
 
 @contextmanager
