@@ -13,6 +13,7 @@ from django_belay import _waiting
 from django_belay.contrib.sse import event_stream
 from django_belay.exceptions import ResultTimeout
 from django_belay.streams import stream_events
+from django_belay.workflows import Workflow
 from tests.app import jobs
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres, pytest.mark.urls(__name__)]
@@ -71,6 +72,16 @@ def test_wait_returns_the_connections_it_checks_out(name, monkeypatch):
     connection.close()
     with pytest.raises(ResultTimeout):
         WAITS[name](job)
+    assert connection.connection is None
+
+
+def test_workflow_wait_returns_the_connections_it_checks_out():
+    flow = Workflow("single")
+    flow.add("only", jobs.echo, 1)
+    handle = flow.enqueue()
+    connection.close()
+    with pytest.raises(ResultTimeout):
+        handle.wait(timeout=0.02)
     assert connection.connection is None
 
 

@@ -1,6 +1,8 @@
 """Common PostgreSQL setups: execute wrappers, custom backends, restricted roles and replicas."""
 
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -80,6 +82,24 @@ def test_django_tenants_backend_with_a_renamed_public_schema(project):
     project.python("add.enqueue(); connection.close(); add.enqueue()")
     project.work()
     assert project.sql("SELECT state FROM shared.belay_jobs") == [("succeeded",)] * 2
+
+
+def test_test_database_without_migrations(project):
+    project.create(JOBS, 'DATABASES["default"]["TEST"] = {"MIGRATE": False}', migrate=False)
+    tests = """
+        from django.test import TestCase
+        from shop.jobs import add
+
+        class Tests(TestCase):
+            def test_enqueue(self):
+                self.assertEqual(add.enqueue().state, "ready")
+    """
+    project.write("shop/tests.py", tests)
+    assert "Ran 1 test" in project.manage("test", "--noinput", "shop").stderr
+    project.create(JOBS, migrate=False)
+    command = [sys.executable, "-m", "pytest", "--ds=settings", "--no-migrations", "shop/tests.py"]
+    done = subprocess.run(command, cwd=project.path, env=project.environment, capture_output=True, text=True)
+    assert "1 passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_documented_grants_suffice_with_all_tables_published(project):
