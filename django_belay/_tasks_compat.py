@@ -92,7 +92,7 @@ def task_exception(cls: type[Exception], message: str) -> Exception:
     """Return an instance of ``cls`` that the backport's equivalent class catches too."""
     backport = sys.modules.get("django_tasks.exceptions")
     other = getattr(backport, cls.__name__, None) or getattr(backport, f"{cls.__name__}Error", cls)
-    return cls(message) if other is cls else _common_subclass(cls, other)(message)
+    return cls(message) if other is cls else _common_subclass(cls, other)(message)  # type: ignore[arg-type]
 
 
 @cache

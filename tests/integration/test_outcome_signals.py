@@ -121,3 +121,9 @@ def test_nothing_is_read_or_awaited_without_receivers(monkeypatch):
     monkeypatch.setattr("django_belay._run_signals.storage_for_client", lambda: reads.append(1))
     assert handle.cancel().done
     assert reads == []
+
+
+def test_workflow_cancellation_reports_each_member_once(finished):
+    handle, _ = enqueue_workflow(a="", b="a")
+    handle.cancel()
+    assert finished == cancelled(*"ab")

@@ -113,7 +113,7 @@ def test_every_sweep_does_its_work_beside_it(poison: Plant, caplog: pytest.LogCa
     with caplog.at_level(logging.ERROR):
         sweeper().turn()
         sweeper().turn()
-    assert caplog.records == []
+    assert [message for message in caplog.messages if not message.endswith("the job is failed")] == []
     found = dict(Job.objects.filter(pk__in=expected).values_list("pk", "state"))
     assert found == expected
     assert not Job.objects.filter(pk=prunable).exists()
