@@ -33,6 +33,8 @@ def replay_apart(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mapping[str, J
         Those facts, or ``refused`` alone with the reason. A process that takes longer is killed with all
         that it started.
     """
+    if not hasattr(os, "killpg"):
+        return {REFUSED: "replaying from the admin needs a POSIX system; use manage.py belay_replay"}
     open_standard_files()
     with tempfile.TemporaryFile() as answer:
         process = subprocess.Popen(  # noqa: S603 - our own interpreter and module

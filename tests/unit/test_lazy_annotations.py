@@ -49,9 +49,8 @@ LAZY = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14"
 def shop(request, monkeypatch):
     module = ModuleType("annotated")
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    for name, value in vars(registry).items():  # leave no jobs registered
-        if isinstance(value, dict):
-            monkeypatch.setattr(registry, name, dict(value))
+    monkeypatch.setattr(registry, "_by_kind", {})
+    monkeypatch.setattr(registry, "on_register", None)
     exec(request.param + SOURCE, vars(module))
     return module
 
