@@ -95,10 +95,8 @@ def _stuck(worker: Worker, figures: Figures) -> Alarm:
 def _lost_threads(worker: Worker) -> Alarm:
     count = worker.facts["stuck"]
     text = ngettext(
-        "%(count)s job of worker %(worker)s does not end after its timeout and holds its thread. The worker "
-        "replaces the process once half of its threads are lost.",
-        "%(count)s jobs of worker %(worker)s do not end after their timeout and hold their threads. The worker "
-        "replaces the process once half of its threads are lost.",
+        "%(count)s job of worker %(worker)s does not end after its timeout and holds its thread.",
+        "%(count)s jobs of worker %(worker)s do not end after their timeout and hold their threads.",
         count if type(count) is int else 2,
     )
     said = text % {"count": count, "worker": legible(worker.node.incarnation)}

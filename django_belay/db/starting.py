@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from django.conf import ENVIRONMENT_VARIABLE
 
 from django_belay import conf
+from django_belay.engine.spawn import child_environment
 
 if TYPE_CHECKING:  # a project on PostgreSQL comes by here, too
     from django_belay.storage.journal.serving.place import Place
@@ -40,7 +41,6 @@ def why_not_started(options: conf.JournalOptions) -> str | None:
 def start_detached(place: Place) -> None:
     """Start ``belay_journal serve`` in a session of its own; returns at once."""
     command = [sys.executable, "-P", "-m", "django_belay.management", "belay_journal", "serve"]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
     log = place.open_log()
     try:
         process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
@@ -49,7 +49,7 @@ def start_detached(place: Place) -> None:
             stdout=log,
             stderr=log,
             start_new_session=True,
-            env=environment,
+            env=child_environment(),
         )
     finally:
         os.close(log)

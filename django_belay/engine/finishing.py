@@ -68,7 +68,7 @@ class Finisher:
         stored = iter(self.submit(acks, is_wanted))
         if is_wanted:
             for result, ack in zip(results, decided, strict=True):
-                self._report(result, ack and next(stored, None), duration_s)
+                self._report(result, next(stored, None) if ack else None, duration_s)
             call_hook(self._hooks.after_job)
         return acks
 

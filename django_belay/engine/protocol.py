@@ -57,7 +57,7 @@ class Channel:
     """One end of the pair. Any thread may send; one thread receives."""
 
     def __init__(self, end: socket.socket) -> None:
-        end.setblocking(True)  # A socket that was created under gevent is not.
+        end.setblocking(True)  # gevent creates non-blocking sockets.
         self._socket = end
         self._sending = threading.Lock()
         self._buffer = bytearray()

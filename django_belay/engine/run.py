@@ -261,8 +261,8 @@ class Run:
         return resources
 
     def _deliver(self, reason: Interruption) -> None:
-        # Nothing is sent to a greenlet, which is not a thread. It stops at its next engine call.
-        self._sent = bool(_set_async_exc(ctypes.c_ulong(self._thread_id), ctypes.py_object(reason)))
+        self._sent = True
+        _set_async_exc(ctypes.c_ulong(self._thread_id), ctypes.py_object(reason))
 
     def _is_forked(self) -> bool:
         return os.getpid() != self._process_id

@@ -14,6 +14,9 @@ import psutil
 from django_belay.engine.programs import MARKER_VARIABLE, new_marker
 from django_belay.engine.protocol import Channel
 
+#: Tells a child process that the project replaces threads with greenlets.
+GEVENT_VARIABLE = "BELAY_PARENT_USES_GEVENT"
+
 _LAST_STANDARD_FILE = 2
 _SWITCH_S = 0.0005
 
@@ -35,14 +38,18 @@ def spawn(arguments: Sequence[str]) -> tuple[MarkedProcess, Channel]:
             [sys.executable, "-P", *arguments, str(theirs.fileno())],
             pass_fds=[theirs.fileno()],
             stdin=subprocess.DEVNULL,
-            env={
-                **os.environ,
-                MARKER_VARIABLE: marker,
-                "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path),
-            },
+            env={**child_environment(), MARKER_VARIABLE: marker},
         )
     process.marker = marker
     return process, Channel(ours)
+
+
+def child_environment() -> dict[str, str]:
+    """Return the environment of a Python process that loads the same project as this one."""
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
+    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+        environment[GEVENT_VARIABLE] = "1"
+    return environment
 
 
 def begin_service() -> None:

@@ -452,10 +452,10 @@ class Supervisor:
         )
 
     def _end_loops(self) -> None:
-        if self._listener is not None:
-            self._listener.close()
         for loop in self._loops:
             loop.stop()
+        if self._listener is not None:  # After its loop has stopped, which would spin on a closed listener.
+            self._listener.close()
         for loop in self._loops:
             loop.join(1.0)
 

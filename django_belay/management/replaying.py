@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from django_belay._interpreter import python
 from django_belay.contract.job import JSON
-from django_belay.engine.spawn import open_standard_files
+from django_belay.engine.spawn import child_environment, open_standard_files
 from django_belay.management.startup import setup_django
 
 TIMEOUT_S: Final = 30.0
@@ -43,7 +43,7 @@ def replay_apart(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mapping[str, J
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             start_new_session=True,
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)},
+            env=child_environment(),
         )
         try:
             status = process.wait(timeout_s)

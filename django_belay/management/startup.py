@@ -3,14 +3,30 @@
 from __future__ import annotations
 
 import os
-from importlib import import_module
 from importlib.util import find_spec
 
 import django
+
+from django_belay.engine.spawn import GEVENT_VARIABLE
 
 
 def setup_django() -> None:
     """Call ``django.setup()``, with the settings importer of django-configurations if the project uses it."""
     if os.environ.get("DJANGO_CONFIGURATION") and find_spec("configurations"):
-        import_module("configurations.importer").install()
+        from configurations import importer
+
+        importer.install()
+    if os.environ.get(GEVENT_VARIABLE):
+        _prevent_monkey_patching()
     django.setup()
+
+
+def _prevent_monkey_patching() -> None:
+    """Keep real threads: timeouts interrupt them, and the event loop needs one to itself."""
+    from gevent import events
+
+    def refuse(event: object) -> None:
+        if isinstance(event, events.GeventWillPatchAllEvent | events.GeventWillPatchModuleEvent):
+            raise events.DoNotPatch
+
+    events.subscribers.append(refuse)

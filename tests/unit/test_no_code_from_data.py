@@ -27,6 +27,7 @@ PICKLED = {
     "engine/isolated_run.py:<module>": "a worker's end of the socket pair to a job's own process",
     "engine/isolation.py:<module>": "the same: these jobs have all that their worker has",
     "engine/job_process.py:<module>": "the other end",
+    "engine/programs.py:<module>": "only records the ids of processes that jobs start",
 }
 UNSAFE_CALLS = {"eval", "exec", "__import__", "system", "popen"}
 IMPORTERS = {
@@ -43,11 +44,15 @@ IMPORTS = {
     "testing/__init__.py:__getattr__": "names of the package's own table",
     "db/__init__.py:_backend": "one of two modules of the package",
     "apps.py:_is_made_from_ours": "TASKS of the settings",
+    "checks.py:check_discovery": "ROOT_URLCONF of the settings",
+    "_discovery.py:import_tasks_modules": "the tasks module of installed apps",
     "conf.py:load": "dotted paths of the settings",
 }
 SQL = {
     "admin/listed.py:_among": "one of two texts of the module",
     "admin/listed.py:_run": "a column's name and direction, both of the module",
+    "db/job_connections/pool.py:inspect": "a constant of the module",
+    "db/postgres.py:_run": "files of the package, with positional placeholders",
     "inspection/base.py:_has_tables": "a text of the function",
     "inspection/base.py:get_new_connection": "files of the package",
     "management/printing.py:execute": "runs a command, no statement",
@@ -178,6 +183,7 @@ def test_every_logger_keeps_values_in_their_line() -> None:
     assert places(lambda _, node: _called(node) == "getLogger") == {
         "logs.py:get_logger", "engine/context.py:log", "engine/chunk_context.py:log",
         "storage/postgres/pool.py:<module>",  # psycopg's, made quieter
+        "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
         "testing/_isolation.py:<module>", "testing/postgres.py:<module>",
     }  # fmt: skip
 

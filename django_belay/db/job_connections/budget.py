@@ -160,5 +160,5 @@ def django_pool_size(database: Mapping[str, Any]) -> int | None:
     pool = database["OPTIONS"].get("pool")
     if not pool:
         return None
-    options = {} if pool is True else pool
+    options: dict[str, int] = {} if pool is True else pool
     return options.get("max_size") or options.get("min_size", 4)

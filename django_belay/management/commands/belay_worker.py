@@ -128,7 +128,7 @@ def describe_kinds(*, limit: int | None) -> str:
     """List the registered job kinds for the startup message."""
     kinds = sorted(definition.kind for definition in registry)
     if not kinds:
-        return "No jobs are registered. Define them in the jobs.py module of an installed app."
+        return "No jobs are registered. Define them in the jobs.py or tasks.py of an installed app."
     shown = kinds[:limit]
     rest = f" and {len(kinds) - len(shown)} more (-v 2 lists all)" if shown != kinds else ""
     return f"Job kinds: {', '.join(shown)}{rest}"

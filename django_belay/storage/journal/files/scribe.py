@@ -184,6 +184,7 @@ def main() -> None:
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     with socket.socket(fileno=int(sys.argv[1])) as connection:
+        connection.setblocking(True)  # gevent creates non-blocking sockets.
         serve(connection)
 
 

@@ -1,0 +1,236 @@
+"""A stopped attempt frees its slot, and its queries and programs stop with it."""
+
+import os
+import signal
+from textwrap import dedent
+
+import psutil
+import pytest
+
+both_storages = pytest.mark.parametrize("storage", ["postgres", "journal"])
+FAST = {"BACKOFF": [0.1], "SWEEP_INTERVAL": 0.2, "QUEUES": {"default": 30, "chunks": 10}}
+SLEEPING = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
+
+# One job of each type, each calling body(name, how, attempt).
+EVERY_TYPE = """
+from asgiref.sync import sync_to_async
+from django_belay import Chunk
+
+@job(**OPTIONS)
+def plain(ctx, how: str):
+    return body(f"plain-{how}", how, ctx.attempt)
+
+@job(**OPTIONS)
+async def awaited(ctx, how: str):
+    return await sync_to_async(body)(f"awaited-{how}", how, ctx.attempt)
+
+@job(**OPTIONS, isolation="process")
+def isolated(ctx, how: str):
+    return body(f"isolated-{how}", how, ctx.attempt)
+
+@job(**OPTIONS, queue="chunks", chunk=Chunk(size=2, gather=0))
+def chunked(ctx, items: list[dict]):
+    how = items[0]["how"]
+    return [body(f"chunked-{how}", how, ctx.jobs[0].attempt)] * len(items)
+
+def enqueue_all(how):
+    for kind in plain, awaited, isolated, chunked:
+        kind.enqueue(how=how)
+"""
+
+
+def create(project, body, options, **belay):
+    project.create(f"OPTIONS = {options!r}\n{dedent(body)}{EVERY_TYPE}", **{**FAST, **belay})
+
+
+def is_running(pid):
+    try:
+        return psutil.Process(int(pid)).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def assert_retried_after_a_timeout(jobs, count):
+    assert [(job["state"], job["result"]) for job in jobs] == [("succeeded", "alone")] * count, jobs
+    assert all("Timeout" in job["errors"][0] for job in jobs), jobs
+
+
+@both_storages
+def test_blocked_jobs_time_out_and_release_their_slots_and_locks(project):
+    body = """
+        import socket
+
+        def body(name, how, attempt):
+            query("SELECT pg_advisory_lock(hashtext(%s))", name)
+            if attempt == 1:
+                ours, silent = socket.socketpair()
+                ours.recv(1)
+            return "alone"
+
+        @job(queue="other", max_attempts=1)
+        def bystander():  # Keeps the first process alive.
+            wait_for("go")
+    """
+    queues = {"default": 3, "chunks": 1, "other": 1}
+    create(project, body, {"timeout": 2, "max_attempts": 2}, SHUTDOWN_GRACE=0.5, QUEUES=queues)
+    project.python("bystander.enqueue(); enqueue_all('recv')")
+    worker = project.start_worker("--until-empty", "-v2")
+    project.until(lambda: project.log().count("succeeded after") == 4)
+    project.write("go")
+    assert worker.wait(60) == 0
+    bystander, *jobs = project.jobs()
+    assert bystander["state"] == "succeeded"
+    assert_retried_after_a_timeout(jobs, 4)
+
+
+def test_a_timeout_cancels_the_running_query(project):
+    body = """
+        def body(name, how, attempt):
+            query("SELECT pg_advisory_xact_lock(hashtext(%s)), pg_sleep(%s)", name, 600 * (attempt == 1))
+            return "alone"
+    """
+    create(project, body, {"timeout": 2, "max_attempts": 2}, SHUTDOWN_GRACE=600)
+    project.python("enqueue_all('query')")
+    project.work()
+    assert_retried_after_a_timeout(project.jobs(), 4)
+
+
+@pytest.mark.parametrize("storage", ["journal"])
+def test_a_stopped_job_releases_an_sqlite_database(project):
+    project.create(
+        """
+        @job(timeout=1, max_attempts=1)
+        def write(then: str):
+            with transaction.atomic():
+                query("CREATE TABLE notes (text)")
+                if then == "query":
+                    query("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n")
+                elif then == "block":
+                    time.sleep(600)
+        """,
+        'DATABASES["default"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "db"}',
+        migrate=False,
+        QUEUES={"default": 1},
+        SHUTDOWN_GRACE=1,
+    )
+    project.python("for then in 'query', 'block', 'commit': write.enqueue(then)")
+    assert project.work().count("abandoning") == 1
+    assert [job["state"] for job in project.jobs()] == ["failed", "failed", "succeeded"]
+
+
+def test_programs_are_gone_before_the_next_attempt(project):
+    body = """
+        import multiprocessing, psutil
+
+        def body(name, how, attempt):
+            if attempt > 1:
+                pid = int(Path(name).read_text())
+                return "alone" if not psutil.pid_exists(pid) or psutil.Process(pid).status() == "zombie" else pid
+            script = f"trap '' TERM; sleep 100 & echo $! > {name}"
+            if how == "run":
+                subprocess.run(f"{script}; wait", shell=True, env={}, timeout=100)
+            elif how == "orphan":
+                subprocess.run(script, shell=True, capture_output=True)
+            elif how == "system":
+                os.system(f"{script}; wait")
+            else:
+                process = multiprocessing.get_context("spawn").Process(target=time.sleep, args=[100])
+                process.start()
+                Path(name).write_text(str(process.pid))
+                process.join()
+
+        @job(max_attempts=1)
+        def neighbor():
+            subprocess.run(["sleep", "4"], check=True)
+    """
+    create(project, body, {"timeout": 2, "max_attempts": 2}, SHUTDOWN_GRACE=600)
+    project.python("""
+        neighbor.enqueue()
+        enqueue_all("run")
+        plain.enqueue_many([{"how": how} for how in ("orphan", "system", "multiprocessing")])
+    """)
+    project.work()
+    neighbor, *jobs = project.jobs()
+    assert neighbor["state"] == "succeeded"
+    assert_retried_after_a_timeout(jobs, 7)
+
+
+@pytest.mark.parametrize("reason", ["shutdown", "crash", "lost lease"])
+def test_queries_and_programs_stop_for_other_reasons_than_a_timeout(project, reason):
+    body = """
+        def body(name, how, attempt):
+            note(subprocess.Popen(["sleep", "600"]).pid)
+            query("SELECT pg_sleep(600)")
+    """
+    create(project, body, {"max_attempts": 1}, SHUTDOWN_GRACE=0.2, LEASE_TTL=3)
+    project.python("enqueue_all('both')")
+    worker = project.start_worker()
+    project.until(lambda: len(project.sql(SLEEPING) or ()) == 4)
+    if reason == "shutdown":
+        worker.terminate()
+    elif reason == "crash":
+        os.kill(psutil.Process(worker.pid).children()[0].pid, signal.SIGKILL)
+    else:
+        project.sql("UPDATE belay_jobs SET leased_by = 'other', lease_until = now() + interval '1 hour'")
+    project.until(lambda: not project.sql(SLEEPING) and not any(map(is_running, project.notes())))
+
+
+def test_programs_get_default_signal_handlers(project):
+    body = """
+        def body(name, how, attempt):
+            program = subprocess.Popen(["sleep", "10"])
+            program.send_signal(signal.SIGINT)
+            return program.wait()
+    """
+    create(project, body, {"max_attempts": 1})
+    project.python("enqueue_all('signal')")
+    project.work()
+    assert [job["result"] for job in project.jobs()] == [-signal.SIGINT] * 4
+
+
+@both_storages
+def test_a_crashing_job_does_not_use_up_the_attempts_of_its_neighbors(project):
+    body = """
+        def body(name, how, attempt):
+            if how == "crash":
+                while len(Path("notes").read_text().split()) < 4 * attempt:
+                    time.sleep(0.02)
+                Path(f"crash-{attempt}").touch()
+                os.kill(os.getpid(), signal.SIGKILL)
+            note(name)
+            wait_for("crash-2")
+            time.sleep(0.3)
+    """
+    create(project, body, {"max_attempts": 2}, LEASE_TTL=2)
+    project.write("notes")
+    project.python("plain.enqueue('crash'); enqueue_all('wait')")
+    project.work()
+    culprit, *neighbors = project.jobs()
+    assert "killed by SIGKILL" in culprit["errors"][-1]
+    assert [job["state"] for job in neighbors] == ["succeeded"] * 4
+
+
+def test_an_isolated_process_exits_like_an_interpreter(project):
+    project.create(
+        """
+        import atexit, ctypes, tempfile, threading
+
+        shared = tempfile.TemporaryDirectory(dir=".")
+        unclosed = open("unclosed", "a")
+
+        @job(isolation="process", max_attempts=1)
+        def talk():
+            assert os.path.isdir(shared.name)
+            print("from Python")
+            ctypes.CDLL(None).puts(b"from C")
+            unclosed.write("x")
+            atexit.register(note, "atexit")
+            threading.Timer(0.2, note, ["thread"]).start()
+        """,
+        QUEUES={"default": 1},
+    )
+    project.python("talk.enqueue_many([{}] * 2)")
+    log = project.work()
+    assert (log.count("from Python"), log.count("from C")) == (2, 2)
+    assert project.notes() == ["thread", "atexit"] * 2
+    assert (project.path / "unclosed").read_text() == "xx"
