@@ -32,11 +32,13 @@ from django_belay._tasks_result import (
 from django_belay.contract import envelope
 from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.inputs import InputCodec
+from django_belay.contract.inputs_signature import read_signature
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import ATTEMPT_STEP
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
 from django_belay.engine.context import JobContext
+from django_belay.engine.runner import snooze_for_newer_code
 from django_belay.exceptions import StorageError
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import NewStep
@@ -103,7 +105,15 @@ def _run(task: AnyTask, ctx: JobContext, args: Sequence[Any], kwargs: Mapping[st
     for signal in task_signals("task_started"):
         signal.send_robust(sender=type(_backend(result.backend)), task_result=result)
     leading = (BelayTaskContext(task_result=result, job=ctx),) if task.takes_context else ()
-    value = task.call(*leading, *args, **kwargs)  # runs a coroutine to its end
+    try:
+        value = task.call(*leading, *args, **kwargs)  # runs a coroutine to its end
+    except TypeError:
+        # Checked only now, because a decorator may consume arguments that the signature lacks.
+        try:
+            read_signature(task.func).bind_partial(*leading, *args, **kwargs)
+        except TypeError as error:
+            snooze_for_newer_code(ctx._services, ctx.job, error)
+        raise
     try:
         return to_json(value)
     except (TypeError, ValueError) as error:

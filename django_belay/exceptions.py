@@ -89,9 +89,11 @@ class InvalidInput(EnqueueError):
 
     Attributes:
         path: Where the offending value stands, such as ``input.order.lines[3]``.
+        has_unknown_name: Whether the input has an argument or a field that this code does not define.
     """
 
-    def __init__(self, message: str, *, path: str = "") -> None:
+    def __init__(self, message: str, *, path: str = "", has_unknown_name: bool = False) -> None:
+        self.has_unknown_name = has_unknown_name
         self.path = path
         super().__init__(f"{path}: {message}" if path else message)
 

@@ -232,7 +232,7 @@ class InputCodec:
         problems = f"{name_problems(found, allowed, self.required)}; {self._describe()}"
         if (self.required - found.keys()) & {"ctx", "context"}:
             problems += "; the context of a job is its first parameter, called ctx"
-        raise InvalidInput(problems, path=path)
+        raise InvalidInput(problems, path=path, has_unknown_name=not found.keys() <= set(allowed))
 
     def _describe(self) -> str:
         return f"{_name(self._function)} takes {self.describe_arguments() or 'no arguments'}"

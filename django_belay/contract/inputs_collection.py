@@ -171,7 +171,8 @@ def _check_names(
     if not all(isinstance(key, str) for key in found):
         raise JsonError(f"has keys that are not str, expected {name}")
     raise JsonError(
-        f"{name_problems(found, members, required)}; expected {name} of {', '.join(members) or 'no members'}"
+        f"{name_problems(found, members, required)}; expected {name} of {', '.join(members) or 'no members'}",
+        has_unknown_name=not found.keys() <= members.keys(),
     )
 
 

@@ -69,7 +69,8 @@ class JsonError(BelayError, ValueError):
         path: Where, below the value asked about, such as ``.lines[3].name``.
     """
 
-    def __init__(self, message: str, path: str = "") -> None:
+    def __init__(self, message: str, path: str = "", *, has_unknown_name: bool = False) -> None:
+        self.has_unknown_name = has_unknown_name
         self.message = message
         self.path = path
         super().__init__(message, path)
@@ -86,7 +87,7 @@ class JsonError(BelayError, ValueError):
 
     def as_invalid_input(self, root: str) -> InvalidInput:
         """The error for who enqueues, with a path from ``root``, such as ``input.lines[3]``."""
-        return InvalidInput(self.message, path=root + self.short_path)
+        return InvalidInput(self.message, path=root + self.short_path, has_unknown_name=self.has_unknown_name)
 
     def inside(self, part: str | int) -> JsonError:
         """The same error, seen from the container that holds the value under ``part``."""

@@ -14,7 +14,7 @@ from django_belay.engine.middleware import with_middleware
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook
-from django_belay.exceptions import LeaseLost
+from django_belay.exceptions import LeaseLost, Snooze
 from django_belay.storage.base import Ack
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class ChunkRunner:
             definition = member.definition
             fields = self._runner.decode_input(member)
             return Result(fields if definition.item_type is None else definition.item_type(**fields))
-        except Exception as error:
+        except (Exception, Snooze) as error:
             return error
 
     def _call(self, run: ChunkRun, good: Sequence[tuple[Run, Any]]) -> list[Ending]:

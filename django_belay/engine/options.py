@@ -75,6 +75,7 @@ class WorkerOptions:
     backoff: Backoff | None = None
     middleware: tuple[Middleware, ...] = ()
     meta_sources: tuple[MetaSource, ...] = ()
+    new_argument_wait: timedelta = timedelta(hours=1)
     logs_every_job: bool = False
     node_name: str = "node"
     encryption_keys: tuple[Key, ...] = field(default=(), repr=False)

@@ -15,7 +15,7 @@ from typing import Any
 from asgiref.sync import async_to_sync
 
 from django_belay.contract.backoff import unknown_kind_delay
-from django_belay.contract.encryption import plain
+from django_belay.contract.encryption import is_encrypted, plain
 from django_belay.contract.erasure import refuse_erased
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import Job, Lease
@@ -42,7 +42,9 @@ from django_belay.exceptions import (
     BelayError,
     Cancel,
     Interrupt,
+    InvalidInput,
     Park,
+    Snooze,
 )
 from django_belay.registry import JobDefinition
 from django_belay.storage.base import Ack
@@ -174,7 +176,12 @@ class Runner:
     def decode_input(self, run: Run) -> dict[str, Any]:
         """Decrypt a job's input and convert it to keyword arguments."""
         refuse_erased(run.job.id, run.job.input)
-        return run.definition.codec.decode(plain(run.job.input, self._services.options.encryption_keys))
+        try:
+            return run.definition.codec.decode(plain(run.job.input, self._services.options.encryption_keys))
+        except InvalidInput as error:
+            if error.has_unknown_name:
+                snooze_for_newer_code(self._services, run.job, error)
+            raise
 
     def _put_back(self, job: Job, *, now: datetime) -> Ack:
         delay = unknown_kind_delay(now - job.inserted_at)
@@ -186,6 +193,24 @@ class Runner:
             extra=job_facts(job),
         )
         return Ack(lease=Lease.of(job), outcome=Snoozed(until=now + delay))
+
+
+def snooze_for_newer_code(services: Services, job: Job, error: Exception) -> None:
+    """Snooze a recent job that has an unknown argument, because a deployment may be in progress."""
+    now = services.clock.now()
+    age = max(now - job.inserted_at, timedelta(0))
+    if age >= services.options.new_argument_wait:
+        return
+    delay = unknown_kind_delay(age)
+    worker_log.warning(
+        "Job %s (%s) has an argument that this worker's code does not accept; snoozing it for %.0f s: %s",
+        job.id,
+        job.kind,
+        delay.total_seconds(),
+        "its input is encrypted" if is_encrypted(job.input) else error,
+        extra=job_facts(job),
+    )
+    raise Snooze(now + delay)
 
 
 def unreadable(job: Job, error: BaseException, *, now: datetime) -> Ack:

@@ -172,7 +172,9 @@ class _Drain:
             clock=self._clock,
             registry=registry,
             # Middleware sees what it sees in a worker; the connection's guard is around it.
-            options=replace(options, middleware=(_guarded, *options.middleware)),
+            options=replace(
+                options, middleware=(_guarded, *options.middleware), new_argument_wait=timedelta(0)
+            ),
             hooks=replace(signal_hooks(), attempt_failed=self._failed),
         )
         self._services.queues.apply(self._storage.list_queues())

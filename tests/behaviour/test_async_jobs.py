@@ -291,6 +291,29 @@ def test_a_lost_loop_takes_its_other_jobs_along(make_child: MakeChild) -> None:
         go.set()
 
 
+def test_synchronous_middleware_surrounds_an_async_job_and_its_timeout(make_child: MakeChild) -> None:
+    seen: list[str] = []
+
+    def handler(context: Any, call_next: Any) -> Any:
+        try:
+            return call_next(context)
+        finally:
+            seen.append("after")
+
+    async def job() -> None:
+        try:
+            await asyncio.sleep(2 * DEADLINE_S)
+        finally:
+            seen.append("job")
+
+    child = make_child(job, {"timeout": 0.5}, middleware=(handler, handler))
+    job_id = child.add(max_attempts=1)
+    child.start()
+    eventually(lambda: child.state(job_id) == "failed")
+    assert seen == ["job", "after", "after"]
+    assert child.bench.storage.get_job(job_id).errors[0]["type"].endswith("Timeout")
+
+
 def test_middleware_gets_an_awaitable(make_child: MakeChild) -> None:
     seen: list[str] = []
 
