@@ -135,7 +135,7 @@ LESSONS: Final[dict[str, tuple[Lesson, ...]]] = {
         Lesson(
             12,
             "Memory and connections grew with every job that used the ORM.",
-            "Jobs share a fixed number of threads, and each thread has one connection.",
+            "Jobs share a limited number of threads and connections.",
             ("tests/integration/test_worker_rude_jobs.py::test_many_jobs_share_few_threads_and_connections",),
         ),
         Lesson(
@@ -628,7 +628,7 @@ LESSONS: Final[dict[str, tuple[Lesson, ...]]] = {
         Lesson(
             73,
             "A job was shown as cancelled while its code still ran.",
-            'It is "running" until its code has stopped or its lease is given up.',
+            'It is "running" until its code has stopped or its thread is abandoned after a timeout.',
             (
                 "tests/behaviour/test_cancel.py::test_8_6_a_running_job_is_asked_to_stop",
                 "tests/integration/test_worker.py::test_a_stuck_thread_times_out_and_its_process_is_replaced",
