@@ -97,7 +97,7 @@ class Finisher:
         try:
             return judge(result.error, job, options, now=now, default_backoff=backoff)
         except BaseException as failure:
-            worker_log.exception("job %s: its failure could not be judged", job.id)
+            worker_log.exception("job %s: its failure could not be classified", job.id)
             return Failed(error=describe(failure, job, now=now))
 
     def _report(self, result: AttemptResult, stored: Stored | None, duration_s: float) -> None:
@@ -153,7 +153,7 @@ def _log_end(
     elif worker_log.isEnabledFor(level):
         worker_log.log(
             level,
-            "job %s (%s) ended: %s after %.3f s",
+            "job %s (%s) finished: %s after %.3f s",
             job.id,
             job.kind,
             outcome_name(outcome),

@@ -6,7 +6,7 @@ import inspect
 import threading
 from collections.abc import Callable
 from functools import cache, partial
-from types import CodeType
+from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import async_to_sync, sync_to_async
@@ -66,11 +66,15 @@ def is_async_capable(handler: Middleware) -> bool:
         return bool(handler.async_capable)
     if isinstance(handler, partial):
         return is_async_capable(handler.func)
-    return _uses_coroutines(handler if inspect.isroutine(handler) else type(handler).__call__)
+    if inspect.isroutine(handler):
+        return _uses_coroutines(
+            getattr(handler, "__func__", handler), type(getattr(handler, "__self__", None))
+        )
+    return _uses_coroutines(type(handler).__call__, type(handler))
 
 
 @cache
-def _uses_coroutines(function: Callable[..., Any]) -> bool:
+def _uses_coroutines(function: Callable[..., Any], owner: type) -> bool:
     """Return whether a function is async, defines or names an async function, or tests for awaitables."""
     if inspect.iscoroutinefunction(function):
         return True
@@ -79,8 +83,11 @@ def _uses_coroutines(function: Callable[..., Any]) -> bool:
         return False
     code, named = function.__code__, inspect.getclosurevars(function)
     codes = [code, *(constant for constant in code.co_consts if isinstance(constant, CodeType))]
+    values = [*named.globals.values(), *named.nonlocals.values()]
+    namespaces = [owner, *(value for value in values if issubclass(type(value), type | ModuleType))]
+    values += [inspect.getattr_static(space, name, None) for space in namespaces for name in code.co_names]
     return (
         any(one.co_flags & inspect.CO_COROUTINE for one in codes)
-        or any(map(inspect.iscoroutinefunction, [*named.globals.values(), *named.nonlocals.values()]))
+        or any(type(value) is FunctionType and inspect.iscoroutinefunction(value) for value in values)
         or not {"asyncio", "isawaitable", "iscoroutine"}.isdisjoint(code.co_names)
     )

@@ -15,7 +15,7 @@ from django_belay.engine.rows import RowMaker
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import BelayError, Unavailable
-from django_belay.storage.base import Ack
+from django_belay.storage.base import Ack, inherit_meta
 
 
 def on_failure_of(services: Services, kind: str) -> str | None:
@@ -31,7 +31,7 @@ def follow_ups(
     if (on_failure := on_failure_of(services, kind)) is None:
         return ()
     try:
-        return (_follow_up(services, job_id, kind, meta, on_failure, error),)
+        return tuple(inherit_meta([_follow_up(services, job_id, kind, on_failure, error)], meta))
     except Exception as why:  # a callable key of that job is user code
         facts = {"belay_job_id": job_id, "belay_kind": kind}
         said = f"{type(why).__name__}: {why}"
@@ -39,8 +39,8 @@ def follow_ups(
         return ()
 
 
-def _follow_up(services: Services, job_id: int, kind: str, meta: JSON, on_failure: str, error: str) -> NewJob:
-    """Its key makes it one however often it is asked for.
+def _follow_up(services: Services, job_id: int, kind: str, on_failure: str, error: str) -> NewJob:
+    """Build the job with a unique key, so that it is inserted only once.
 
     It gets as input as many of ``job_id``, ``kind`` and ``error`` as its signature takes.
     """
@@ -48,10 +48,9 @@ def _follow_up(services: Services, job_id: int, kind: str, meta: JSON, on_failur
     facts = {"job_id": job_id, "kind": kind, "error": error}
     parameters = definition.codec.parameters
     value: dict[str, Any] = {name: fact for name, fact in facts.items() if name in parameters}
-    inherited = meta if isinstance(meta, dict) else {}
     rows = RowMaker(
         definition.kind,
-        replace(definition.options, unique=None, meta={**inherited, **definition.options.meta}),
+        replace(definition.options, unique=None),
         limits=services.options,
         meta_sources=(),
         now=services.clock.now(),
@@ -66,7 +65,7 @@ def _follow_up(services: Services, job_id: int, kind: str, meta: JSON, on_failur
 
 
 def plain_failure(services: Services, ack: Ack, error: Exception) -> Ack:
-    """What is written of an end that the storage refuses, for its result's size say.
+    """Return a failure ack for an outcome that the storage rejected, such as an oversized result.
 
     A refused failure loses what was to follow it, since that may be what is refused.
     """

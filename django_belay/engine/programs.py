@@ -12,15 +12,16 @@ import secrets
 import shlex
 import subprocess
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from multiprocessing.process import BaseProcess
 from typing import Any, cast
 
 import psutil
 
-from django_belay.engine.run import Resource, active_run
+from django_belay.engine.run import Resource, Run, active_run, current_run
 
 MARKER_VARIABLE = "BELAY_STARTED_BY"
 #: The time between SIGTERM and SIGKILL.
@@ -44,13 +45,14 @@ class Programs(Resource):
     def __init__(self) -> None:
         self.marker = new_marker()
         self._started: list[psutil.Process] = []
+        self._executor_processes: list[psutil.Process] = []
         self._to_stop: set[psutil.Process] = set()
 
-    def add(self, pid: int | None) -> None:
+    def add(self, pid: int | None, *, in_executor: bool = False) -> None:
         if len(self._started) % _PRUNE_EVERY == 0:
             self._started = list(filter(_is_running, self._started))
         with suppress(psutil.Error):
-            self._started.append(psutil.Process(pid))
+            (self._executor_processes if in_executor else self._started).append(psutil.Process(pid))
 
     def prepare_to_stop(self) -> None:
         self._to_stop = _find(self.marker, [*self._started, *self._to_stop])
@@ -66,10 +68,15 @@ class Programs(Resource):
             time.sleep(0.01)
         _kill(processes)
 
+    def revoke(self) -> None:
+        # Jobs may share a ProcessPoolExecutor, which this breaks. The worker process is about to be replaced.
+        _kill(_find(self.marker, self._executor_processes))
+
 
 def track_programs() -> None:
     """Attribute programs started with ``subprocess``, ``multiprocessing`` or ``os.system()`` to their job."""
     popen_init, process_start, os_system = subprocess.Popen.__init__, BaseProcess.start, os.system
+    executor_submit = ThreadPoolExecutor.submit
 
     @wraps(popen_init)
     def init(self: Any, *args: Any, **kwargs: Any) -> None:
@@ -82,9 +89,16 @@ def track_programs() -> None:
 
     @wraps(process_start)
     def start(self: BaseProcess) -> None:
+        module = getattr(getattr(self, "_target", None), "__module__", None)
         process_start(self)
         if programs := _current_programs():
-            programs.add(self.pid)
+            programs.add(self.pid, in_executor=module == "concurrent.futures.process")
+
+    @wraps(executor_submit)
+    def submit(self: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if (run := active_run()) is None:
+            return executor_submit(self, function, *args, **kwargs)
+        return executor_submit(self, partial(_call_in_run, run, function), *args, **kwargs)
 
     @wraps(os_system)
     def system(command: Any) -> int:
@@ -95,7 +109,16 @@ def track_programs() -> None:
 
     subprocess.Popen.__init__ = init  # type: ignore[method-assign]
     BaseProcess.start = start  # type: ignore[method-assign]
+    ThreadPoolExecutor.submit = submit  # type: ignore[method-assign]
     os.system = system
+
+
+def _call_in_run(run: Run, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    token = current_run.set(run)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        current_run.reset(token)
 
 
 def _current_programs() -> Programs | None:

@@ -198,7 +198,7 @@ class Sweeper:
             sweeper_log.warning("Could not report the reclaim of job %s: %s", reclaimed.job_id, error)
         sweeper_log.log(
             logging.ERROR if has_failed else logging.WARNING,
-            "job %s (%s): the lease of %s ran out; the job is %s",
+            "job %s (%s): the lease held by %s expired; the job is %s",
             reclaimed.job_id,
             reclaimed.kind,
             reclaimed.leased_by or "nobody",

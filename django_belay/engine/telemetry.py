@@ -53,7 +53,7 @@ class Hooks:
     Attributes:
         before_job: Called in a job's thread before the job starts.
         after_job: Called in a thread after it has run job code or signal receivers.
-        thread_ended: Called last in a thread that ran jobs.
+        thread_ended: Closes the calling thread's connections.
         job_finished: Called after the ack, with the stored outcome (``None`` if nothing was stored) and the
             duration. ``sys.exception()`` is the exception that ended the attempt.
         wants_outcome: Whether to call ``job_finished`` for a kind. If so, the job's thread waits for the ack.

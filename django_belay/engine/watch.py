@@ -42,7 +42,7 @@ class Watch:
 
     def add(self, run: Run, timeout_s: float) -> None:
         """Watch a run that starts now."""
-        deadline = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s - run.waited_s  # _overdue() adds all waits.
         with self._changed:
             if len(self._due) >= self._most:
                 self._due = [entry for entry in self._due if not entry[3].has_ended]

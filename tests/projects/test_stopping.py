@@ -131,6 +131,10 @@ def test_programs_are_gone_before_the_next_attempt(project):
                 subprocess.run(f"{script}; wait", shell=True, env={}, timeout=100)
             elif how == "orphan":
                 subprocess.run(script, shell=True, capture_output=True)
+            elif how == "threads":
+                from concurrent.futures import ThreadPoolExecutor
+                with ThreadPoolExecutor() as threads:
+                    threads.submit(subprocess.run, f"{script}; wait", shell=True)
             elif how == "system":
                 os.system(f"{script}; wait")
             else:
@@ -147,12 +151,40 @@ def test_programs_are_gone_before_the_next_attempt(project):
     project.python("""
         neighbor.enqueue()
         enqueue_all("run")
-        plain.enqueue_many([{"how": how} for how in ("orphan", "system", "multiprocessing")])
+        plain.enqueue_many([{"how": how} for how in ("orphan", "system", "threads", "multiprocessing")])
     """)
     project.work()
     neighbor, *jobs = project.jobs()
     assert neighbor["state"] == "succeeded"
-    assert_retried_after_a_timeout(jobs, 7)
+    assert_retried_after_a_timeout(jobs, 8)
+
+
+def test_a_timeout_spares_cleanup_queries_and_a_shared_process_pool(project):
+    project.create(
+        """
+        import multiprocessing
+        from concurrent.futures import ProcessPoolExecutor
+
+        shared = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
+
+        @job(timeout=0.3, max_attempts=1)
+        def slow():
+            try:
+                shared.submit(abs, -1)
+                query("SELECT 1")
+                wait_for("never")
+            finally:
+                note(query("SELECT 1, pg_sleep(0.05)"))
+
+        @job(max_attempts=1)
+        def last():
+            note(shared.submit(abs, -2).result())
+        """,
+        QUEUES={"default": 1},
+    )
+    project.python("slow.enqueue_many([{}] * 5); last.enqueue()")
+    project.work()
+    assert project.notes() == ["1"] * 5 + ["2"]
 
 
 @pytest.mark.parametrize("reason", ["shutdown", "crash", "lost lease"])

@@ -15,18 +15,20 @@ class Binding:
     def __init__(self, connection: Any) -> None:
         self.connection = connection
         self.run: Run | None = None
+        self.cursors = 0
         self._ensure_connection = connection.ensure_connection
-        connection.ensure_connection = self._use
+        connection.ensure_connection = self._bind_and_connect
 
-    def _use(self) -> None:
+    def _bind_and_connect(self) -> None:
         # Django calls ensure_connection() for every cursor.
+        self.cursors += 1
         run = active_run()
         if run is not None:
             if run.is_abandoned:
                 run.check()
             if run is not self.run:
                 self.run = run
-                run.resources[self] = _Use(self, run)
+                run.resources[self] = _ConnectionResource(self, run)
         self._ensure_connection()
 
     def release(self) -> None:
@@ -47,14 +49,19 @@ class Binding:
 
 
 @dataclass
-class _Use(Resource):
+class _ConnectionResource(Resource):
     """An attempt's use of a connection. It has no effect once another attempt uses the connection."""
 
     binding: Binding
     run: Run
+    cursors_before_stop: int = 0
+
+    def prepare_to_stop(self) -> None:
+        self.cursors_before_stop = self.binding.cursors
 
     def stop(self) -> None:
-        self._apply(self.binding.cancel_query)
+        if self.binding.cursors == self.cursors_before_stop:  # A later query is the job's cleanup.
+            self._apply(self.binding.cancel_query)
 
     def revoke(self) -> None:
         self._apply(self.binding.revoke)

@@ -25,6 +25,7 @@ MINIMUM = 2
 DEFAULT_CAPACITY = 97
 
 _CHECK_S = 0.2
+_LONG_WAIT_S = 10.0
 _WARNING_INTERVAL_S = 60.0
 
 
@@ -50,6 +51,7 @@ class Budget:
         self._waiters: deque[threading.Event] = deque()
         self.in_use = 0
         self._reserved = 0
+        self._warned_at = -math.inf
         # When the server was last full, and how many connections this process held then.
         self._full_at = -math.inf
         self._held_when_full = 0
@@ -80,18 +82,19 @@ class Budget:
 
     def note_full(self) -> None:
         """Lower the limit to the connections in use. It then grows by one per second."""
-        now = time.monotonic()
-        previous, self._full_at, self._held_when_full = self._full_at, now, self.in_use + self._reserved
-        if now - previous > _WARNING_INTERVAL_S:
-            logger.warning("Database %r has few connections left; jobs are waiting for one.", self._alias)
+        self._full_at, self._held_when_full = time.monotonic(), self.in_use + self._reserved
+        self._warn("Database %r has few connections left; jobs are waiting for one.")
 
     def acquire(self, run: Run | None, *, wait: bool) -> None:
         """Count one connection. With ``wait``, first wait for room or until the run is interrupted."""
 
         def take() -> bool:
-            granted = not wait or (self._has_room(1) and self.in_use < self._pool_size)
-            self.in_use += granted
-            return granted
+            if wait and not (
+                self._is_below_minimum() or (self._has_room(1) and self.in_use < self._pool_size)
+            ):
+                return False
+            self.in_use += 1
+            return True
 
         with self._lock:
             if not (wait and self._waiters) and take():
@@ -111,7 +114,8 @@ class Budget:
 
         def take() -> bool:
             granted = self._has_room(count)
-            self._reserved += count * granted
+            if granted:
+                self._reserved += count
             return granted
 
         granted = self._wait(take, run, timeout_s)
@@ -119,13 +123,18 @@ class Budget:
             yield granted
         finally:
             with self._lock:
-                self._reserved -= count * granted
+                if granted:
+                    self._reserved -= count
                 self._wake_next()
 
     def _limit_for(self, capacity: int | None) -> float:
         if self._configured or capacity is None:
             return self._configured or math.inf
         return max(MINIMUM, int(capacity * WORKER_SHARE / self._shares))
+
+    def _is_below_minimum(self) -> bool:
+        """Return whether a job may connect whatever isolated jobs have reserved."""
+        return self.in_use < min(MINIMUM, self._limit, self._pool_size)
 
     def _has_room(self, count: int) -> bool:
         held = self.in_use + self._reserved
@@ -134,21 +143,28 @@ class Budget:
 
     def _wait(self, take: Callable[[], bool], run: Run | None, timeout_s: float) -> bool:
         """Call ``take`` whenever the caller is first in line. Return false on timeout or interruption."""
-        deadline, turn = time.monotonic() + timeout_s, threading.Event()
+        started, turn = time.monotonic(), threading.Event()
         with self._lock:
             self._waiters.append(turn)
         try:
-            while not (run and run.pending) and time.monotonic() < deadline:
+            while not (run and run.pending) and time.monotonic() - started < timeout_s:
                 with self._lock:
-                    if self._waiters[0] is turn and take():
+                    if (self._waiters[0] is turn or self._is_below_minimum()) and take():
                         return True
                     turn.clear()
                 turn.wait(_CHECK_S)
+                if time.monotonic() - started > _LONG_WAIT_S:
+                    self._warn("The connection budget for database %r is used up; jobs are waiting.")
             return False
         finally:
             with self._lock:
                 self._waiters.remove(turn)
                 self._wake_next()
+
+    def _warn(self, message: str) -> None:
+        if time.monotonic() - self._warned_at > _WARNING_INTERVAL_S:
+            self._warned_at = time.monotonic()
+            logger.warning(message, self._alias)
 
     def _wake_next(self) -> None:
         if self._waiters:

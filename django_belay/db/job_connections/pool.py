@@ -6,12 +6,12 @@ project's database backend must open each connection, in the job's thread.
 
 from __future__ import annotations
 
+import atexit
 import os
 import selectors
 import threading
 import time
 from collections import deque
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -72,11 +72,13 @@ class Pool:
     Attributes:
         is_direct: Whether the sessions are PostgreSQL's own, or ``None`` before the first connection. Behind a
             transaction pooler, a reset would reach another client's session.
+        holders: The bindings that have a connection now.
     """
 
     def __init__(self, budget: Budget) -> None:
         self.budget = budget
         self.is_direct: bool | None = None
+        self.holders: set[object] = set()
         self.process_id = os.getpid()
         self._idle: deque[Session] = deque()
         self._lock = threading.Lock()
@@ -117,6 +119,7 @@ class Pool:
             if self._closer is None:
                 self._closer = Loop("connections", self._close_idle, interval_s=1.0)
                 self._closer.start()
+                atexit.register(self._close_idle, 0.0)
             self._idle.append(session)
         return True
 
@@ -148,12 +151,13 @@ class Pool:
         with self._lock:  # Newest first, so that surplus connections reach IDLE_S.
             return self._idle.pop() if self._idle else None
 
-    def _close_idle(self) -> None:
+    def _close_idle(self, idle_s: float = IDLE_S) -> None:
+        if os.getpid() != self.process_id:
+            return
         with self._lock:
-            while self._idle and self._idle[0].idle_since < time.monotonic() - IDLE_S:
+            while self._idle and self._idle[0].idle_since < time.monotonic() - idle_s:
                 connection = self._idle.popleft().connection
-                with suppress(psycopg.Error):  # With unread data, the server would log a connection reset.
-                    connection.pgconn.consume_input()
+                finish_reset(connection)  # With unread data, the server would log a lost connection.
                 connection.close()
 
     def _note_fork(self) -> None:

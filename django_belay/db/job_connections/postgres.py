@@ -69,7 +69,7 @@ class PostgresBinding(Binding):
         with self._lock:
             if self._is_counted and (django_pool := self.connection.pool):  # It won't get this one back.
                 django_pool.resize(django_pool.min_size, django_pool.max_size + 1)
-            self._uncount()
+            self._release_budget()
             # Closing the connection would free memory that the blocked thread may be using.
             with socket.socket(fileno=os.dup(driver_connection.fileno())) as duplicate:
                 duplicate.shutdown(socket.SHUT_RDWR)
@@ -89,29 +89,31 @@ class PostgresBinding(Binding):
 
     def _try_connect(self, run: Run | None) -> bool:
         """Connect within the budget. Return false if the server has no room."""
-        self._uncount()  # Job code may call connect() on an open connection.
+        self._release_budget()  # Job code may call connect() on an open connection.
         # A job that holds a connection does not wait for a second one: two such jobs could deadlock.
         bindings = [one for one in list(run.resources) if isinstance(one, PostgresBinding)] if run else []
         self._pool.budget.acquire(run, wait=not any(binding._is_counted for binding in bindings))
         self._is_counted = self._is_connecting = True
         self._named_cursors = self.connection._named_cursor_idx
         try:
-            self._django_connect()
+            with run.timeout_paused() if run and self.connection.pool else nullcontext():
+                self._django_connect()
             if self._pool.is_direct is None:  # Django's pool or a custom backend opened it.
                 self._pool.inspect(self.connection.connection)
         except BaseException as error:
             self.connection.close()
-            self._uncount()
+            self._release_budget()
             if not self._is_shortage(error):
                 raise
             return False
         finally:
             self._is_connecting = False
+        self._pool.holders.add(self)
         return True
 
     def _is_shortage(self, error: BaseException) -> bool:
         if isinstance(error, PoolTimeout):  # The pool also times out if the server is unreachable.
-            return bool(self._pool.budget.in_use)
+            return bool(self._pool.holders)
         return isinstance(error, ServerFull) or any(text in str(error) for text in _SERVER_FULL)
 
     def _connect_driver(self, *args: Any, **params: Any) -> Any:
@@ -132,11 +134,11 @@ class PostgresBinding(Binding):
                 with suppress(psycopg.Error):  # An interruption can leave a query running.
                     self.cancel_query(self.connection.connection)
                 if self._is_counted and self.connection.pool:
-                    self._clean_for_djangos_pool(self.connection.connection)
+                    self._reset_for_django_pool(self.connection.connection)
                 if not (session and self._keep(session)):
                     self._django_close()
             finally:
-                self._uncount()
+                self._release_budget()
 
     def _keep(self, session: Session) -> bool:
         """Return the session to the pool if the job is over and left it reusable."""
@@ -157,7 +159,7 @@ class PostgresBinding(Binding):
             and self.connection._named_cursor_idx == self._named_cursors
         )
 
-    def _clean_for_djangos_pool(self, driver_connection: Any) -> None:
+    def _reset_for_django_pool(self, driver_connection: Any) -> None:
         """Reset the session, or close it so that Django's pool replaces it."""
         if self._is_reusable():
             if not self._pool.is_direct:
@@ -171,9 +173,10 @@ class PostgresBinding(Binding):
                     return
         driver_connection.close()
 
-    def _uncount(self) -> None:
+    def _release_budget(self) -> None:
         if self._is_counted:
             self._is_counted = False
+            self._pool.holders.discard(self)
             self._pool.budget.release()
 
     def _is_forked(self) -> bool:

@@ -1,0 +1,14 @@
+import threading
+
+from django_belay.db.job_connections.budget import Budget
+from tests.unit.engine.making import make_run
+
+
+def test_isolated_jobs_cannot_take_all_connections_from_other_jobs():
+    budget = Budget("default", shares=1, configured=2, pool_size=None, logs=False)
+    with budget.reserve(2, make_run(), 5) as first, budget.reserve(2, make_run(), 0.01) as second:
+        assert (first, second) == (True, False)
+        job = threading.Thread(target=lambda: budget.acquire(None, wait=True), daemon=True)
+        job.start()
+        job.join(5)
+        assert budget.in_use == 1
