@@ -17,6 +17,7 @@ from django_belay.engine.async_context import AsyncJobContext
 from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.blocking import BlockingCalls
 from django_belay.engine.context import JobContext
+from django_belay.engine.default_executor import DefaultExecutor
 from django_belay.engine.run import current_run
 from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
@@ -45,6 +46,7 @@ class AsyncExecutor:
         self._blocking = BlockingCalls(
             min(services.options.concurrency, MAX_BLOCKING_THREADS), services.hooks
         )
+        self._default_executor = DefaultExecutor(services.hooks)
         self._taken: deque[AsyncRun] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -64,6 +66,7 @@ class AsyncExecutor:
         """
         if self._taken and self._loop is None:
             self._loop = asyncio.new_event_loop()
+            self._loop.set_default_executor(self._default_executor)
         if self._loop is not None and self._thread is None:
             thread = threading.Thread(target=self._serve, name="belay-event-loop", daemon=True)
             thread.start()
@@ -171,6 +174,8 @@ class AsyncExecutor:
             run.leave()
             _forget_cancellations()
             await awaited.end_steps()
+            if run.is_interrupted:
+                await self._default_executor.wait_for(run)
 
 
 def _forget_cancellations() -> None:

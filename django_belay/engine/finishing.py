@@ -24,7 +24,7 @@ from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_facts, lease_log, outcome_name, worker_log
 from django_belay.engine.verdict import describe, judge
-from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown
+from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown, Timeout
 from django_belay.storage.base import Ack
 
 #: Writes acks. If its second argument is true, it waits and returns what each ack stored.
@@ -94,6 +94,9 @@ class Finisher:
                 result.error = error
         job, now = result.run.job, self._services.clock.now()
         options, backoff = result.run.definition.options, self._services.options.backoff
+        if type(result.error) is Timeout and not result.error.args and options.timeout:
+            # An exception that is sent to a thread cannot have arguments.
+            result.error.args = (f"The job exceeded its timeout of {options.timeout:g} s.",)
         try:
             return judge(result.error, job, options, now=now, default_backoff=backoff)
         except BaseException as failure:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import shlex
 import subprocess
 import time
 from collections.abc import Callable, Iterable
@@ -102,10 +101,10 @@ def track_programs() -> None:
 
     @wraps(os_system)
     def system(command: Any) -> int:
-        if programs := _current_programs():
-            shell = ["env", f"{MARKER_VARIABLE}={programs.marker}", "/bin/sh", "-c", os.fsdecode(command)]
-            command = f"exec {shlex.join(shell)}"
-        return os_system(command)
+        if active_run() is None:
+            return os_system(command)
+        code = subprocess.call(os.fspath(command), shell=True, close_fds=False)  # noqa: S602 - as os.system()
+        return code << 8 if code >= 0 else -code  # A wait status.
 
     subprocess.Popen.__init__ = init  # type: ignore[method-assign]
     BaseProcess.start = start  # type: ignore[method-assign]

@@ -38,10 +38,20 @@ def spawn(arguments: Sequence[str]) -> tuple[MarkedProcess, Channel]:
             [sys.executable, "-P", *arguments, str(theirs.fileno())],
             pass_fds=[theirs.fileno()],
             stdin=subprocess.DEVNULL,
+            # Ctrl-C reaches the terminal's foreground process group. It must not kill the programs of jobs.
+            process_group=0 if _has_terminal() else None,
             env={**child_environment(), MARKER_VARIABLE: marker},
         )
     process.marker = marker
     return process, Channel(ours)
+
+
+def _has_terminal() -> bool:
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY))
+    except OSError:
+        return False
+    return True
 
 
 def child_environment() -> dict[str, str]:

@@ -133,7 +133,7 @@ class Supervisor:
         self._selector.register(self._wake_in, selectors.EVENT_READ, None)
         if not self._await_schema():
             return self._exit_code
-        worker_log.info(
+        worker_log.debug(
             "worker starts: queues %s, %d processes of %d threads",
             ", ".join(self._options.queues),
             self._options.processes,
@@ -496,7 +496,7 @@ class Supervisor:
     def _heed_signals(self) -> None:
         if self._signals and not self._is_stopping():
             text = stop_text(len(self._held), self._options.shutdown_grace_s)
-            worker_log.info("%s", text)
+            worker_log.debug("%s", text)
             self._say(text)
             self._begin_stop()
 

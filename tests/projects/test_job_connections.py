@@ -184,3 +184,25 @@ def test_isolated_jobs_do_not_share_a_pooled_connection(project):
     project.python("backend.enqueue_many([{}] * 3)")
     project.work()
     assert len({job["result"] for job in project.jobs()} - {None}) == 3
+
+
+def test_a_job_gets_a_working_connection_from_djangos_pool(project):
+    project.create(
+        """
+        import asyncio
+
+        @job(max_attempts=1)
+        async def in_thread():
+            await asyncio.to_thread(query, "SELECT 1")
+
+        @job(max_attempts=1)
+        def backend():
+            return query("SELECT pg_backend_pid()")
+        """,
+        POOL,
+        QUEUES={"default": 1},
+    )
+    project.start_worker()
+    first = project.python("in_thread.enqueue(); print(backend.enqueue().result(timeout=60))")
+    project.sql("SELECT pg_terminate_backend(%s, 5000)", first)
+    assert project.python("print(backend.enqueue().result(timeout=60))") != first

@@ -52,7 +52,7 @@ def is_running(pid):
 
 def assert_retried_after_a_timeout(jobs, count):
     assert [(job["state"], job["result"]) for job in jobs] == [("succeeded", "alone")] * count, jobs
-    assert all("Timeout" in job["errors"][0] for job in jobs), jobs
+    assert all("timeout of 2 s" in job["errors"][0] for job in jobs), jobs
 
 
 @both_storages
@@ -81,6 +81,48 @@ def test_blocked_jobs_time_out_and_release_their_slots_and_locks(project):
     bystander, *jobs = project.jobs()
     assert bystander["state"] == "succeeded"
     assert_retried_after_a_timeout(jobs, 4)
+
+
+def test_blocked_to_thread_calls_do_not_starve_other_async_jobs(project):
+    project.create(
+        """
+        import asyncio
+
+        @job(timeout=1, max_attempts=1)
+        async def blocked():
+            await asyncio.gather(*(asyncio.to_thread(time.sleep, 600) for _ in range(32)))
+
+        @job(timeout=10, max_attempts=1)
+        async def healthy():
+            await asyncio.sleep(0.5)
+            await asyncio.to_thread(note, "ran")
+        """,
+        SHUTDOWN_GRACE=0.5,
+    )
+    project.python("blocked.enqueue(); healthy.enqueue()")
+    project.work()
+    assert project.notes() == ["ran"]
+
+
+def test_ctrl_c_in_a_terminal_lets_the_programs_of_jobs_finish(project):
+    project.create("""
+        @job(max_attempts=1)
+        def convert():
+            note(os.system("echo started >> notes; until [ -e go ]; do sleep 0.1; done; exit 3"))
+    """)
+    project.python("convert.enqueue()")
+    keyboard, terminal = os.openpty()
+    # The first terminal that a session leader opens becomes its controlling terminal.
+    manage = (project.path / "manage.py").read_text()
+    project.write("manage.py", f"terminal = open({os.ttyname(terminal)!r})\n{manage}")
+    with open(keyboard, "wb", buffering=0) as keys, open(terminal):
+        worker = project.start_worker()
+        project.until(project.notes)
+        keys.write(b"\x03")
+        project.until(lambda: "stopping" in project.log())
+        project.write("go")
+        assert worker.wait(60) == 0
+    assert project.notes() == ["started", str(3 << 8)]
 
 
 def test_a_timeout_cancels_the_running_query(project):

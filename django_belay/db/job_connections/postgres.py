@@ -50,6 +50,7 @@ class PostgresBinding(Binding):
         self._django_close, connection._close = connection._close, self._close
         connection.Database = _Driver(connection.Database, self._connect_driver)
         self._django_connect, connection.connect = connection.connect, self._connect
+        self._django_open, connection.get_new_connection = connection.get_new_connection, self._open
 
     def release(self) -> None:
         if self._is_counted:
@@ -115,6 +116,15 @@ class PostgresBinding(Binding):
         if isinstance(error, PoolTimeout):  # The pool also times out if the server is unreachable.
             return bool(self._pool.holders)
         return isinstance(error, ServerFull) or any(text in str(error) for text in _SERVER_FULL)
+
+    def _open(self, params: dict[str, Any]) -> Any:
+        """Skip connections in Django's pool that the server has closed, as after a restart."""
+        while True:
+            opened = self._django_open(params)
+            if not self.connection.pool or finish_reset(opened):
+                return opened
+            opened.close()
+            self.connection.pool.putconn(opened)
 
     def _connect_driver(self, *args: Any, **params: Any) -> Any:
         if args or not self._is_connecting:  # A job that calls get_new_connection() owns the result.
