@@ -134,7 +134,7 @@ def test_an_input_that_does_not_fit_spoils_no_other(make_child: MakeChild) -> No
         return [item.number for item in items]
 
     child: Supervised = make_child(job, {"chunk": Chunk(size=2, gather=5.0)})
-    bad = child.add(input={"numbers": 1}, max_attempts=1)
+    bad = child.add(input={"number": "one"}, max_attempts=1)
     good = child.add(input={"number": 7})
     child.start()
     ended(child, [bad, good])

@@ -390,7 +390,7 @@ def test_async_functions_run_to_their_end(bench: Workbench) -> None:
 
 
 def test_input_that_does_not_fit_is_an_error_of_the_attempt(bench: Workbench) -> None:
-    row = bench.run_once(lambda ctx, n: n, input={"m": 1})
+    row = bench.run_once(lambda ctx, n: n, input={})
     assert row.state == "ready"
     assert "n" in row.errors[0]["error"]
 

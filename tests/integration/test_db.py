@@ -75,8 +75,8 @@ def test_the_workers_pool_follows_the_options() -> None:
         session.close()
 
 
-def test_a_database_of_another_kind_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    postgres._client_storage.cache_clear()
+def test_a_database_of_another_kind_is_refused(monkeypatch: pytest.MonkeyPatch, settings) -> None:
+    settings.BELAY = {"STORAGE": {"BACKEND": "django_belay.storage.postgres"}}
     monkeypatch.setattr(connection, "vendor", "sqlite")
     with pytest.raises(ConfigurationError, match="PostgreSQL"):
         jobs.echo.enqueue(1)

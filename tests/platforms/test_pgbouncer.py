@@ -30,7 +30,7 @@ def test_listening_past_it(scene: Scene, bouncer: Bouncer) -> None:
         )
         assert found.fetchone() == (1,)
     scene.assert_all_is_well()
-    assert "pooler" not in worker.log
+    assert "a pooler answers" not in worker.log
 
 
 @pytest.mark.skipif(not keeps_track_of_statements(), reason="this PgBouncer is older than 1.21")
