@@ -12,20 +12,24 @@ answer     ``!Qi``: a token and the wait status its process ended with
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import gc
+import io
 import os
 import selectors
 import signal
 import socket
 import struct
-import sys
 import weakref
-from typing import Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 REQUEST: Final = struct.Struct("!cQ")
 ANSWER: Final = struct.Struct("!Qi")
 RUN: Final = b"r"
 KILL: Final = b"k"
+_BUFFERED_FILES: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
 
 def serve(control: socket.socket) -> socket.socket | None:
@@ -37,14 +41,21 @@ def serve(control: socket.socket) -> socket.socket | None:
     """
     # Finalizers created so far, such as those of temporary directories, belong to the server.
     inherited = [finalizer for finalizer in weakref.finalize._registry if finalizer.atexit]  # type: ignore[attr-defined]
-    # Every forked process would write buffered output again.
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(Exception):
-            stream.flush()
+    files = weakref.WeakSet(one for one in gc.get_objects() if type(one) in _BUFFERED_FILES)
+    _flush(files)  # Otherwise every forked process would write the buffered data again.
+    # Collecting the project's objects at each exit is slow. Frozen files need an explicit flush instead.
+    gc.freeze()
+    atexit.register(_flush, files)
     job_socket = ForkServer(control).serve()
     for finalizer in inherited:
         finalizer.atexit = job_socket is None
     return job_socket
+
+
+def _flush(files: Iterable[Any]) -> None:
+    for file in files:
+        with contextlib.suppress(OSError, ValueError):  # It may be closed.
+            file.flush()
 
 
 class ForkServer:

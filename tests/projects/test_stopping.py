@@ -290,14 +290,16 @@ def test_an_isolated_process_exits_like_an_interpreter(project):
         import atexit, ctypes, tempfile, threading
 
         shared = tempfile.TemporaryDirectory(dir=".")
-        unclosed = open("unclosed", "a")
+
+        class Report:
+            file = open("unclosed", "a")
 
         @job(isolation="process", max_attempts=1)
         def talk():
             assert os.path.isdir(shared.name)
             print("from Python")
             ctypes.CDLL(None).puts(b"from C")
-            unclosed.write("x")
+            Report.file.write("x")
             atexit.register(note, "atexit")
             threading.Timer(0.2, note, ["thread"]).start()
         """,
