@@ -66,11 +66,10 @@ def is_async_capable(handler: Middleware) -> bool:
         return bool(handler.async_capable)
     if isinstance(handler, partial):
         return is_async_capable(handler.func)
-    if inspect.isroutine(handler):
-        return _uses_coroutines(
-            getattr(handler, "__func__", handler), type(getattr(handler, "__self__", None))
-        )
-    return _uses_coroutines(type(handler).__call__, type(handler))
+    instance = getattr(handler, "__self__", handler)
+    owner: Any = type(instance)
+    function = getattr(handler, "__func__", handler) if inspect.isroutine(handler) else owner.__call__
+    return _uses_coroutines(function, owner)
 
 
 @cache

@@ -75,7 +75,7 @@ class Programs(Resource):
 def track_programs() -> None:
     """Attribute programs started with ``subprocess``, ``multiprocessing`` or ``os.system()`` to their job."""
     popen_init, process_start, os_system = subprocess.Popen.__init__, BaseProcess.start, os.system
-    executor_submit = ThreadPoolExecutor.submit
+    executor_submit: Callable[..., Any] = ThreadPoolExecutor.submit
 
     @wraps(popen_init)
     def init(self: Any, *args: Any, **kwargs: Any) -> None:
@@ -108,7 +108,7 @@ def track_programs() -> None:
 
     subprocess.Popen.__init__ = init  # type: ignore[method-assign]
     BaseProcess.start = start  # type: ignore[method-assign]
-    ThreadPoolExecutor.submit = submit  # type: ignore[method-assign]
+    ThreadPoolExecutor.submit = submit  # type: ignore[method-assign, assignment]
     os.system = system
 
 
