@@ -9,8 +9,8 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from django_belay._instants import zoned
-from django_belay._setting import as_seconds, nearest
+from django_belay._api.timezones import zoned
+from django_belay.conf._reader import as_seconds, nearest
 from django_belay.contract.json_value import check_json
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, InvalidInput

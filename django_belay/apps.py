@@ -20,21 +20,25 @@ class BelayConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        from django_belay import _discovery, checks, conf, routers  # noqa: F401 - importing checks registers them
+        from django_belay import (
+            conf,
+            routers,
+        )
+        from django_belay._api import discovery
 
         pre_migrate.connect(_create_tables, sender=self)
         # read() never raises: what is wrong with the setting is for the checks to report.
         found, _problems = conf.read(getattr(settings, "BELAY", {}))
         if found.journal is not None:
             routers.install()
-        _discovery.track_startup()
+        discovery.track_startup()
         if found.autodiscover:
             autodiscover_modules(found.autodiscover)
         if _has_tasks():
             # A worker runs tasks that it knows by their @task, never by a name that a row holds.
             autodiscover_modules("tasks")
         if found.autodiscover_tasks:
-            _discovery.import_tasks_modules()
+            discovery.import_tasks_modules()
 
 
 def _create_tables(**kwargs: Any) -> None:

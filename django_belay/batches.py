@@ -12,19 +12,10 @@ from typing import Any, Final
 
 from asgiref.sync import sync_to_async
 
-from django_belay import _control as control
 from django_belay import conf
-from django_belay._calls import AnyCall, as_call
-from django_belay._enqueue import CallMaker
-from django_belay._twins import twin
-from django_belay._workflow import (
-    WorkflowHandle,
-    WorkflowStatus,
-    check_text,
-    insert_members,
-    member_name,
-    new_id,
-)
+from django_belay._api import control
+from django_belay._api.async_wrappers import twin
+from django_belay._api.enqueue import CallMaker
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.state import State, is_terminal
@@ -35,6 +26,15 @@ from django_belay.exceptions import InvalidInput, InvalidWorkflow, WorkflowNotFo
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
 from django_belay.storage.base import Controlled
+from django_belay.workflows._calls import AnyCall, as_call
+from django_belay.workflows._handle import (
+    WorkflowHandle,
+    WorkflowStatus,
+    check_text,
+    insert_members,
+    member_name,
+    new_id,
+)
 
 __all__ = ["ON_COMPLETE", "Batch", "BatchHandle", "BatchProgress", "aget", "get"]
 

@@ -16,9 +16,8 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django_belay import conf
-from django_belay._control import check_text, report_cancelled
-from django_belay._operate import check_move, instant_of
-from django_belay._twins import twin, twin_of_iterator
+from django_belay._api.async_wrappers import twin, twin_of_iterator
+from django_belay._api.control import check_move, check_text, instant_of, report_cancelled
 from django_belay.client import job_filter
 from django_belay.contract.state import INCOMPLETE, STATES, TERMINAL, State, sources
 from django_belay.db import storage_for_client

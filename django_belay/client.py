@@ -13,27 +13,32 @@ from typing import Any
 
 from asgiref.sync import sync_to_async
 
-from django_belay import _enqueue, conf
-from django_belay._control import (
+from django_belay import conf
+from django_belay._api import enqueue
+from django_belay._api.async_wrappers import twin
+from django_belay._api.control import (
     cancel,
     check_id,
     check_number,
     check_text,
     clear_signal,
+    erase_payload,
+    freeze,
     get_events,
     get_row,
     get_steps,
+    move,
+    reschedule,
     retry,
     signal,
     signals,
     steer,
+    unfreeze,
 )
-from django_belay._instants import zoned
-from django_belay._operate import erase_payload, freeze, move, reschedule, unfreeze
+from django_belay._api.replay import replay
+from django_belay._api.results import aawait_result, await_result
+from django_belay._api.timezones import zoned
 from django_belay._options import OF_THE_ROW, check_name, merge
-from django_belay._replay import replay
-from django_belay._twins import twin
-from django_belay._waiting import aawait_result, await_result
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.state import STATES, State
@@ -120,11 +125,11 @@ def enqueue_job(
     where = f"enqueue_job({kind!r})"
     if definition is not None:
         merged = merge(definition.options, options, where=where, allowed=OF_THE_ROW)
-        job = _enqueue.CallMaker(definition, merged, now).make((), definition.codec.decode(given))
+        job = enqueue.CallMaker(definition, merged, now).make((), definition.codec.decode(given))
     else:
         merged = merge(JobOptions(), options, where=where, allowed=OF_THE_ROW)
-        job = _enqueue.row_maker(kind, merged, now=now).make(*_encode_foreign(given))
-    return JobHandle.of_insertion(_enqueue.insert_one(job, now))
+        job = enqueue.row_maker(kind, merged, now=now).make(*_encode_foreign(given))
+    return JobHandle.of_insertion(enqueue.insert_one(job, now))
 
 
 def _encode_foreign(given: Mapping[str, JSON]) -> tuple[dict[str, JSON], bytes]:

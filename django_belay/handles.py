@@ -10,10 +10,9 @@ from typing import TypeVar
 
 from asgiref.sync import sync_to_async
 
-from django_belay import _control as control
-from django_belay import _operate as operate
-from django_belay import _replay as replaying
-from django_belay import _waiting as waiting
+from django_belay._api import control, results
+from django_belay._api import control as operate
+from django_belay._api import replay as replaying
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.money import to_dollars
@@ -148,7 +147,7 @@ class JobHandle:
             ResultTimeout: It has not ended in time; it goes on.
             JobNotFound: It is gone.
         """
-        return waiting.await_result(self.id, timeout=timeout)
+        return results.await_result(self.id, timeout=timeout)
 
     def cancel(
         self, reason: str = "", *, tree: bool = False, join: bool = False
@@ -222,7 +221,7 @@ class JobHandle:
 
     async def aresult(self, timeout: float | None = None) -> JSON:
         """As :meth:`result`, without holding a thread."""
-        return await waiting.aawait_result(self.id, timeout=timeout)
+        return await results.aawait_result(self.id, timeout=timeout)
 
     async def acancel(
         self, reason: str = "", *, tree: bool = False, join: bool = False

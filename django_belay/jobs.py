@@ -13,8 +13,9 @@ from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_belay import _enqueue, conf
-from django_belay._chunk_items import chunk_items
+from django_belay import conf
+from django_belay._api import enqueue as _enqueue
+from django_belay._api.chunk_items import chunk_items
 from django_belay._options import OF_THE_CODE, OF_THE_ROW, check_name, merge
 from django_belay.contract.inputs import InputCodec
 from django_belay.contract.inputs_signature import read_signature

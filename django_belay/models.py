@@ -14,8 +14,8 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
-from django_belay import _control as control
 from django_belay import conf
+from django_belay._api import control
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars

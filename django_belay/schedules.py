@@ -17,11 +17,12 @@ from datetime import datetime
 from itertools import islice
 from typing import Any, Literal
 
-from django_belay import _enqueue, conf
-from django_belay._cron_job import build_job, settings_entries
-from django_belay._instants import zoned
+from django_belay import conf
+from django_belay._api import enqueue
+from django_belay._api.async_wrappers import twin
+from django_belay._api.cron_job import build_job, settings_entries
+from django_belay._api.timezones import zoned
 from django_belay._options import check_name
-from django_belay._twins import twin
 from django_belay.contract.cron import parse_schedule
 from django_belay.contract.cron_due import CATCH_UP, CatchUp
 from django_belay.contract.encryption import is_encrypted, plain
@@ -243,7 +244,7 @@ def run_now(name: str) -> JobHandle:
     """
     now = _now()
     job = build_job(_Entries.read().find(name), now)
-    return JobHandle.of_insertion(_enqueue.insert_one(replace(job, cron_name=name), now))
+    return JobHandle.of_insertion(enqueue.insert_one(replace(job, cron_name=name), now))
 
 
 def make_scheduler(storage: Storage, *, clock: Clock | None = None) -> Scheduler:

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 from asgiref.sync import sync_to_async
 
-from django_belay import _control as control
-from django_belay._hints import ResultHint
-from django_belay._polling import check_seconds
+from django_belay._api import control
+from django_belay._api.listener import ResultHint
+from django_belay._api.results import check_seconds
 from django_belay.contract.job import Event
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client

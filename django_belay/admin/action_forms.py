@@ -15,7 +15,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_belay import queues
-from django_belay._control import MAX_TEXT, check_key, check_payload
+from django_belay._api.control import MAX_TEXT, check_key, check_payload
 from django_belay.contract.job import JSON
 from django_belay.contract.names import STEER_SIGNAL, is_reserved, job_scope
 from django_belay.exceptions import EnqueueError

@@ -10,7 +10,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_belay import conf
-from django_belay._instants import as_projects
+from django_belay._api.timezones import as_projects
 from django_belay.contract.job import JSON
 from django_belay.contract.wait_record import instant_of
 from django_belay.fields import EARLIEST, LATEST

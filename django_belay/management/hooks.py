@@ -12,7 +12,7 @@ from functools import partial
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db import connections
 
-from django_belay._run_signals import signal_hooks
+from django_belay._api.run_signals import signal_hooks
 from django_belay.contrib import sentry
 from django_belay.db.job_connections import JobConnections
 from django_belay.engine.telemetry import Hooks

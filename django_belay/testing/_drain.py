@@ -13,7 +13,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 
 from django_belay import conf, queues
-from django_belay._run_signals import signal_hooks
+from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried
 from django_belay.contract.state import State

@@ -8,7 +8,8 @@ from datetime import datetime
 from typing import Any
 from unittest import mock
 
-from django_belay import _enqueue, conf
+from django_belay import conf
+from django_belay._api import enqueue
 from django_belay.contract.job import NewJob
 from django_belay.db import Insertion
 from django_belay.db.client_storage import Then
@@ -29,14 +30,14 @@ def run_inline(*, raise_failures: bool = True) -> Iterator[None]:
         raise_failures: ``enqueue()`` raises what the job raised. Otherwise it ends or is
             retried later, as in production.
     """
-    announce = _enqueue.announce
+    announce = enqueue.announce
 
     def announce_and_run(jobs: Sequence[NewJob], inserted: Sequence[Inserted]) -> Any:
         announce(jobs, inserted)
         if not is_draining():
             drain(raise_failures=raise_failures)
 
-    with mock.patch.object(_enqueue, "announce", announce_and_run), _inserted_at_once():
+    with mock.patch.object(enqueue, "announce", announce_and_run), _inserted_at_once():
         yield
 
 

@@ -9,7 +9,7 @@ from datetime import datetime
 from inspect import iscoroutinefunction
 from typing import Any
 
-from django_belay._chunk_items import chunk_items
+from django_belay._api.chunk_items import chunk_items
 from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import Job, NewJob
 from django_belay.engine.options import WorkerOptions

@@ -9,7 +9,7 @@ from django.core.handlers.asgi import ASGIHandler
 from django.db import connection, transaction
 from django.urls import path
 
-from django_belay import _waiting
+from django_belay._api import results
 from django_belay.contrib.sse import event_stream
 from django_belay.exceptions import ResultTimeout
 from django_belay.streams import stream_events
@@ -67,7 +67,7 @@ WAITS = {
 
 @pytest.mark.parametrize("name", WAITS)
 def test_wait_returns_the_connections_it_checks_out(name, monkeypatch):
-    monkeypatch.setattr(_waiting, "HINTS_AFTER_S", 0)
+    monkeypatch.setattr(results, "HINTS_AFTER_S", 0)
     job = jobs.echo.enqueue(1)
     connection.close()
     with pytest.raises(ResultTimeout):

@@ -118,7 +118,7 @@ def test_a_journaled_step_makes_no_object() -> None:
 
 def test_the_error_of_a_task_imports_nothing() -> None:
     """``exception_class`` is a name in the row's errors."""
-    from django_belay._tasks_result import error_of
+    from django_belay.tasks_backend._result import error_of
 
     for path in (f"{MODULE}.Reached", MODULE, "os.system", "sys.modules", "", ".", "no.such.Thing"):
         with pytest.raises(ValueError, match="no exception"):

@@ -20,18 +20,6 @@ from django.utils import timezone
 pytest.importorskip("django.tasks" if django.VERSION >= (6, 0) else "django_tasks")
 
 from django_belay import client, replay
-from django_belay._tasks_compat import (
-    InvalidTask,
-    Task,
-    TaskResult,
-    TaskResultDoesNotExist,
-    TaskResultStatus,
-    task_backends,
-    task_enqueued,
-    task_finished,
-    task_started,
-)
-from django_belay._tasks_result import result_of
 from django_belay.apps import _has_tasks
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.money import Budget
@@ -47,6 +35,18 @@ from django_belay.exceptions import (
 from django_belay.jobs import job
 from django_belay.registry import registry
 from django_belay.tasks_backend import BelayBackend, BelayTask, UnstorableResult
+from django_belay.tasks_backend._compat import (
+    InvalidTask,
+    Task,
+    TaskResult,
+    TaskResultDoesNotExist,
+    TaskResultStatus,
+    task_backends,
+    task_enqueued,
+    task_finished,
+    task_started,
+)
+from django_belay.tasks_backend._result import result_of
 from django_belay.testing import (
     SimClock,
     assert_enqueued,

@@ -10,7 +10,7 @@ import pytest
 
 pytest.importorskip("django.tasks" if django.VERSION >= (6, 0) else "django_tasks")
 
-from django_belay._tasks_compat import TaskResultStatus
+from django_belay.tasks_backend._compat import TaskResultStatus
 from tests.app import tasks
 from tests.integration.workers import Site, Worker, worker_site
 

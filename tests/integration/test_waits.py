@@ -12,7 +12,8 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connections, transaction
 
-from django_belay import _hints, _waiting
+from django_belay._api import listener as _hints
+from django_belay._api import results as _waiting
 from django_belay.contract.outcome import Succeeded
 from django_belay.exceptions import ConfigurationError
 from django_belay.storage.postgres.listen import PostgresListener

@@ -10,7 +10,7 @@ from django.contrib.auth.models import Group
 from django.db import transaction
 
 from django_belay import db
-from django_belay._run_signals import signal_hooks
+from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Lease
 from django_belay.contract.money import Cost
 from django_belay.engine.context import JobContext

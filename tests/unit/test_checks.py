@@ -14,7 +14,8 @@ from django.db import ConnectionHandler
 from django.test import override_settings
 
 import django_belay
-from django_belay import _cron_job, checks, job, registry
+from django_belay import checks, job, registry
+from django_belay._api import cron_job
 from django_belay.checks import check_belay
 from django_belay.databases import with_belay_index
 from django_belay.registry import Chunk, Registry
@@ -24,7 +25,7 @@ from django_belay.registry import Chunk, Registry
 def empty_registry(monkeypatch: pytest.MonkeyPatch) -> Registry:
     """A registry that the test fills."""
     fresh = Registry()
-    for module in (registry, checks, _cron_job):
+    for module in (registry, checks, cron_job):
         monkeypatch.setattr(module, "registry", fresh)
     monkeypatch.setattr("django_belay.jobs.registry", fresh)
     return fresh

@@ -5,7 +5,8 @@ import os
 import pytest
 from django.db import ConnectionHandler
 
-from django_belay import _default_journal, checks, conf
+from django_belay import checks, conf
+from django_belay.conf import _default_journal
 from django_belay.storage.journal.files import filesystem
 
 

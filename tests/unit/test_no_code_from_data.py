@@ -44,9 +44,9 @@ IMPORTS = {
     "testing/__init__.py:__getattr__": "names of the package's own table",
     "db/__init__.py:_backend": "one of two modules of the package",
     "apps.py:_is_made_from_ours": "TASKS of the settings",
-    "checks.py:check_discovery": "ROOT_URLCONF of the settings",
-    "_discovery.py:import_tasks_modules": "the tasks module of installed apps",
-    "conf.py:load": "dotted paths of the settings",
+    "checks/__init__.py:check_discovery": "ROOT_URLCONF of the settings",
+    "_api/discovery.py:import_tasks_modules": "the tasks module of installed apps",
+    "conf/__init__.py:load": "dotted paths of the settings",
 }
 SQL = {
     "admin/listed.py:_among": "one of two texts of the module",

@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
 from django_belay import conf, db
-from django_belay._run_signals import signal_hooks
+from django_belay._api.run_signals import signal_hooks
 from django_belay.contrib.sentry import report_worker_errors
 from django_belay.engine.loop import Loop
 from django_belay.engine.services import Services

@@ -16,10 +16,16 @@ from typing import Any, Self
 from django.conf import settings
 from django.core import checks
 
-from django_belay import _enqueue, client, conf
-from django_belay._instants import as_projects
+from django_belay import client, conf
+from django_belay._api import enqueue as _enqueue
+from django_belay._api.timezones import as_projects
 from django_belay._options import merge
-from django_belay._tasks_compat import (
+from django_belay.contract.job import JSON
+from django_belay.contract.money import Budget
+from django_belay.exceptions import ConfigurationError, JobNotFound
+from django_belay.registry import BackoffOption, JobOptions, Unique, registry
+from django_belay.storage.base import Inserted
+from django_belay.tasks_backend._compat import (
     AnyResult,
     AnyTask,
     BaseTaskBackend,
@@ -34,13 +40,8 @@ from django_belay._tasks_compat import (
     task_signals,
     to_json,
 )
-from django_belay._tasks_result import META_BACKEND, amend, flip_priority, result_of
-from django_belay._tasks_run import BelayTaskContext, UnstorableResult, find_task, register
-from django_belay.contract.job import JSON
-from django_belay.contract.money import Budget
-from django_belay.exceptions import ConfigurationError, JobNotFound
-from django_belay.registry import BackoffOption, JobOptions, Unique, registry
-from django_belay.storage.base import Inserted
+from django_belay.tasks_backend._result import META_BACKEND, amend, flip_priority, result_of
+from django_belay.tasks_backend._run import BelayTaskContext, UnstorableResult, find_task, register
 
 __all__ = ["BelayBackend", "BelayTask", "BelayTaskContext", "UnstorableResult"]
 

@@ -18,9 +18,11 @@ from django.core import checks
 from django.db import connections, router
 from django.db.models import ForeignObjectRel
 
-from django_belay import _default_journal, _discovery, conf
-from django_belay._cron_job import build_job, settings_entries
-from django_belay._setting import Problem
+from django_belay import conf
+from django_belay._api import discovery
+from django_belay._api.cron_job import build_job, settings_entries
+from django_belay.conf import _default_journal
+from django_belay.conf._reader import Problem
 from django_belay.contract.cron import find_zone, parse_schedule
 from django_belay.contract.masking import mask_secrets
 from django_belay.databases import ENGINE, INDEX, ROUTER
@@ -64,7 +66,7 @@ def check_belay_deployment(
     found, _problems = conf.read(getattr(settings, "BELAY", {}))
     if found.journal is None or not _default_journal.is_supported():
         return []
-    from django_belay._journal_checks import check_default_durability, check_window
+    from django_belay.checks._journal import check_default_durability, check_window
 
     messages = list(check_window(found.journal))
     if found.is_default_journal:
@@ -88,7 +90,7 @@ def _journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[chec
             id="belay.E023",
         )
         return
-    from django_belay._journal_checks import check_journal  # cannot be imported on Windows
+    from django_belay.checks._journal import check_journal  # cannot be imported on Windows
 
     yield from check_journal(journal, is_default=is_default)
     yield from _journal_index(journal)
@@ -110,8 +112,8 @@ def _sqlite_transactions(found: conf.Settings) -> Iterator[checks.CheckMessage]:
 
 def _undiscovered(found: conf.Settings) -> Iterator[checks.CheckMessage]:
     loaded_by_worker = {path.rpartition(".")[0] for path in (*found.middleware, *found.meta)}
-    for module in _discovery.find_undiscovered():
-        if (error := _discovery.import_errors.get(module)) is not None:
+    for module in discovery.find_undiscovered():
+        if (error := discovery.import_errors.get(module)) is not None:
             reason = mask_secrets(f"importing it at startup raised {type(error).__name__}: {error}")
             hint = "Fix the error, or delete the module if it is unused."
         elif module in loaded_by_worker:

@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import Any
 
 from django_belay import conf
-from django_belay._enqueue import row_maker
+from django_belay._api.enqueue import row_maker
 from django_belay._options import check_name, merge
 from django_belay.contract.encryption import is_encrypted, plain
 from django_belay.contract.job import NewJob

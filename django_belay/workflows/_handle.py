@@ -12,11 +12,11 @@ from uuid import uuid4
 
 from asgiref.sync import sync_to_async
 
-from django_belay import _control as control
-from django_belay import _enqueue, conf
-from django_belay import _waiting as waiting
+from django_belay import conf
+from django_belay._api import control, enqueue
+from django_belay._api import results as waiting
+from django_belay._api.results import pauses
 from django_belay._options import check_name
-from django_belay._polling import pauses
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.names import workflow_scope
@@ -66,7 +66,7 @@ def insert_members(rows: Sequence[NewJob], *, workflow_id: str) -> Insertion:
     Contract: §5.1, §8.3.
     """
     _check_keys(rows)
-    return _enqueue.insert_many(rows, conf.clock().now(), workflow_id=workflow_id)
+    return enqueue.insert_many(rows, conf.clock().now(), workflow_id=workflow_id)
 
 
 def _check_keys(rows: Sequence[NewJob]) -> None:

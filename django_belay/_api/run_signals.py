@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from django_belay import signals
-from django_belay._enqueue import announce
+from django_belay._api.enqueue import announce
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Succeeded
 from django_belay.contract.state import State

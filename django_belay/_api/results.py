@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator
+
 from asgiref.sync import sync_to_async
 
-from django_belay._control import check_id, get_row
-from django_belay._hints import AsyncResultHint, ResultHint
-from django_belay._polling import pauses
+from django_belay._api.control import check_id, get_row
+from django_belay._api.listener import AsyncResultHint, ResultHint
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.job_error import job_error
 from django_belay.contract.state import is_terminal
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
-from django_belay.exceptions import ConfigurationError, JobNotFound, ResultTimeout
+from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
 
 FIRST_POLL_S = 0.005
 LAST_POLL_S = 0.2
@@ -130,3 +132,33 @@ def _too_late(job_id: int, timeout: float | None) -> ResultTimeout:
     return ResultTimeout(
         f"job {job_id} had not ended after {timeout:g} s; it goes on. {advice}", job_id=job_id
     )
+
+
+def check_seconds(name: str, value: float | None, *, least: float = 0.0) -> float | None:
+    """Seconds of at least ``least``, or ``None``.
+
+    Raises:
+        InvalidInput: It is neither.
+    """
+    if value is None:
+        return None
+    if isinstance(value, bool) or not isinstance(value, int | float) or not value >= least:
+        raise InvalidInput(f"is {value!r:.60}; give seconds from {least:g} on, or None", path=name)
+    return float(value)
+
+
+def pauses(timeout: float | None, *, first_s: float, last_s: float) -> Iterator[float]:
+    """How long to wait after each poll: ``first_s`` doubling to ``last_s``; ends after ``timeout``.
+
+    The last pause is 0, so that the caller polls once more at the deadline.
+    """
+    limit = check_seconds("timeout", timeout)
+    deadline = None if limit is None else time.monotonic() + limit
+    pause = first_s
+    while True:
+        left = None if deadline is None else deadline - time.monotonic()
+        if left is not None and left <= 0:
+            yield 0.0
+            return
+        yield pause if left is None else min(pause, left)
+        pause = min(pause * 2, last_s)

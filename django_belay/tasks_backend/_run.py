@@ -12,23 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from django_belay import conf
-from django_belay._instants import as_projects
-from django_belay._run_signals import task_listeners
-from django_belay._tasks_compat import (
-    AnyResult,
-    AnyTask,
-    BaseTaskBackend,
-    TaskContext,
-    task_backends,
-    task_signals,
-    to_json,
-)
-from django_belay._tasks_result import (
-    amend,
-    result_of,
-    status_of,
-    worker_id,
-)
+from django_belay._api.run_signals import task_listeners
+from django_belay._api.timezones import as_projects
 from django_belay.contract import envelope
 from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.inputs import InputCodec
@@ -42,6 +27,16 @@ from django_belay.engine.runner import snooze_for_newer_code
 from django_belay.exceptions import StorageError
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import NewStep
+from django_belay.tasks_backend._compat import (
+    AnyResult,
+    AnyTask,
+    BaseTaskBackend,
+    TaskContext,
+    task_backends,
+    task_signals,
+    to_json,
+)
+from django_belay.tasks_backend._result import amend, result_of, status_of, worker_id
 
 _tasks: dict[str, AnyTask] = {}
 _thread = threading.local()

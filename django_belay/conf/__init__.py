@@ -17,8 +17,8 @@ from django.conf import settings
 from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
-from django_belay import _default_journal
-from django_belay._setting import Problem, Section, as_seconds
+from django_belay.conf import _default_journal
+from django_belay.conf._reader import Problem, Section, as_seconds
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import Limits, Partition
 from django_belay.contract.cron_due import CATCH_UP, CatchUp

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, TypeAlias
 
-from django_belay import _enqueue, conf
+from django_belay import conf
+from django_belay._api import enqueue
 from django_belay._options import OF_THE_ROW, check_name, merge
 from django_belay.contract.inputs_signature import read_signature
 from django_belay.contract.job import JSON, NewJob
@@ -35,7 +36,7 @@ class Call:
 
     def row(self, now: datetime, *, path: str) -> NewJob:
         """The row to insert, its input checked."""
-        maker = _enqueue.CallMaker(self.job.definition, self.job.options, now)
+        maker = enqueue.CallMaker(self.job.definition, self.job.options, now)
         return maker.make(self.args, self.kwargs, path)
 
 
@@ -55,7 +56,7 @@ class ForeignCall:
         """The row to insert, its input checked."""
         value = dict(self.input)
         data = dump_jsonb(value, path=path, max_depth=conf.get().max_depth)
-        return _enqueue.row_maker(self.kind, self.options, now=now).make(value, data, path=path)
+        return enqueue.row_maker(self.kind, self.options, now=now).make(value, data, path=path)
 
 
 AnyCall: TypeAlias = Call | ForeignCall

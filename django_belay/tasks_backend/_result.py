@@ -9,13 +9,13 @@ from datetime import datetime
 from typing import Any
 
 from django_belay import conf
-from django_belay._instants import as_projects
-from django_belay._tasks_compat import AnyResult, AnyTask, TaskError, TaskResult, TaskResultStatus
+from django_belay._api.timezones import as_projects
 from django_belay.contract import envelope
 from django_belay.contract.encryption import plain
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import ATTEMPT_STEP
 from django_belay.contract.state import State
+from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskError, TaskResult, TaskResultStatus
 
 #: In ``meta``: the alias under ``TASKS`` that the task was enqueued through.
 META_BACKEND = "task_backend"

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from django.db import connections, transaction
 
 from django_belay import conf
-from django_belay._control import check_id, get_row
+from django_belay._api.control import check_id, get_row
 from django_belay.contract.erasure import refuse_erased
 from django_belay.db import storage_for_client
 from django_belay.engine.replay import Replay

@@ -13,14 +13,14 @@ from typing import Any
 from asgiref.sync import sync_to_async
 
 from django_belay import conf
-from django_belay._calls import AnyCall, Call, ForeignCall, as_call, call, call_kind
-from django_belay._twins import twin
-from django_belay._workflow import WorkflowHandle, WorkflowStatus, check_text, insert_members, new_id
+from django_belay._api.async_wrappers import twin
 from django_belay.contract.job import NewJob
 from django_belay.contract.workflow_graph import check_ignore, topological_order
 from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidWorkflow, WorkflowNotFound
 from django_belay.jobs import JobFunction
+from django_belay.workflows._calls import AnyCall, Call, ForeignCall, as_call, call, call_kind
+from django_belay.workflows._handle import WorkflowHandle, WorkflowStatus, check_text, insert_members, new_id
 
 __all__ = [
     "Call",

@@ -11,7 +11,8 @@ from django.conf import settings
 from django.core import checks
 from django.db import connections
 
-from django_belay import _default_journal, conf
+from django_belay import conf
+from django_belay.conf import _default_journal
 from django_belay.contract.masking import mask_secrets
 from django_belay.db.starting import why_not_started
 from django_belay.exceptions import JournalError
