@@ -18,7 +18,7 @@ from django_belay._api import enqueue as _enqueue
 from django_belay._api.chunk_items import chunk_items
 from django_belay._options import OF_THE_CODE, OF_THE_ROW, check_name, merge
 from django_belay.contract.inputs import InputCodec
-from django_belay.contract.inputs_signature import read_signature
+from django_belay.contract.inputs.signatures import read_signature
 from django_belay.db import CallersTransaction
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ConfigurationError, InvalidInput

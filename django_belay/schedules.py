@@ -24,7 +24,7 @@ from django_belay._api.cron_job import build_job, settings_entries
 from django_belay._api.timezones import zoned
 from django_belay._options import check_name
 from django_belay.contract.cron import parse_schedule
-from django_belay.contract.cron_due import CATCH_UP, CatchUp
+from django_belay.contract.cron.due import CATCH_UP, CatchUp
 from django_belay.contract.encryption import is_encrypted, plain
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import json_text, loads

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django_belay.contract.inputs import InputCodec
-from django_belay.contract.inputs_signature import read_signature, resolve_annotation
+from django_belay.contract.inputs.signatures import read_signature, resolve_annotation
 from django_belay.exceptions import ConfigurationError
 
 

@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy as _
 from django_belay import queues, schedules
 from django_belay._options import INT4
 from django_belay.contract.cron import find_zone, parse_schedule
-from django_belay.contract.cron_due import CATCH_UP
+from django_belay.contract.cron.due import CATCH_UP
 from django_belay.contract.encryption import is_encrypted
 from django_belay.exceptions import BelayError, InvalidInput, PayloadTooLarge
 from django_belay.registry import registry

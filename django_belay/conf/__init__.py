@@ -21,7 +21,7 @@ from django_belay.conf import _default_journal
 from django_belay.conf._reader import Problem, Section, as_seconds
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import Limits, Partition
-from django_belay.contract.cron_due import CATCH_UP, CatchUp
+from django_belay.contract.cron.due import CATCH_UP, CatchUp
 from django_belay.contract.envelope import MAX_STEP_BYTES
 from django_belay.contract.json_value import MAX_DEPTH
 from django_belay.contract.notification import NotifyMode, PokePolicy

@@ -14,7 +14,7 @@ from typing import Any
 
 from django_belay.contract import etf
 from django_belay.contract.etf import DEFAULT_LIMITS, Limits
-from django_belay.contract.json_form import json_form
+from django_belay.contract.json_encoding import json_form
 from django_belay.contract.json_value import MAX_DEPTH, JsonError, Rules, dump_with, loads
 from django_belay.exceptions import BelayError, StepTooLarge
 
@@ -64,7 +64,7 @@ def encode(value: Any, *, limit: int | None = None) -> bytes:
     """Encode a step's value or a job's result.
 
     Besides JSON it takes datetime, date, time, timedelta, UUID, Decimal, Enum,
-    dataclasses and sets, in the forms of :mod:`~django_belay.contract.json_form`. Tuples
+    dataclasses and sets, in the forms of :mod:`~django_belay.contract.json_encoding`. Tuples
     become arrays. Whoever decodes the bytes gets these forms, not the Python types.
 
     Args:

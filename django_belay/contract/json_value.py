@@ -205,7 +205,7 @@ def _write(value: Any) -> bytes:
 # -- the exact walk: explains, and converts -----------------------------------
 
 
-#: What :mod:`~django_belay.contract.json_form` adds to JSON.
+#: What :mod:`~django_belay.contract.json_encoding` adds to JSON.
 FORMED = "datetime, date, time, timedelta, UUID, Decimal, Enum, dataclasses and sets"
 
 

@@ -10,9 +10,9 @@ from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from queue import Empty, SimpleQueue
 
+from django_belay.contract.backoff import Patience
 from django_belay.contract.job import Lease, LeaseKey
 from django_belay.contract.outcome import Outcome
-from django_belay.contract.patience import Patience
 from django_belay.engine.clock import Clock
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import Contended, StorageError, Unavailable

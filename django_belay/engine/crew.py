@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
-from django_belay.contract.patience import Patience
+from django_belay.contract.backoff import Patience
 from django_belay.engine.protocol import Channel, ChannelClosed, Message
 from django_belay.engine.spawn import MarkedProcess
 from django_belay.engine.telemetry import worker_log

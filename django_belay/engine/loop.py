@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Callable
 
-from django_belay.contract.patience import Patience
+from django_belay.contract.backoff import Patience
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import Unavailable
 

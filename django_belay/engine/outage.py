@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TypeVar
 
-from django_belay.contract.patience import Patience
+from django_belay.contract.backoff import Patience
 from django_belay.engine.run import Run
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import Unavailable

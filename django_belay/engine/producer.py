@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 
+from django_belay.contract.backoff import Patience, spread
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Snoozed
-from django_belay.contract.patience import Patience, spread
 from django_belay.engine.acks import Acknowledger
 from django_belay.engine.adaptive import AdaptiveLimits
 from django_belay.engine.executor import Executor

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from typing import TypeAlias
 
 from django_belay.contract.cron import parse_schedule
-from django_belay.contract.cron_due import CATCH_UP, CatchUp, due_slots
+from django_belay.contract.cron.due import CATCH_UP, CatchUp, due_slots
 from django_belay.contract.job import NewJob
 from django_belay.engine.clock import Clock
 from django_belay.engine.schedule_edits import ScheduleEdits

@@ -17,7 +17,7 @@ from django_belay._api.timezones import as_projects
 from django_belay.contract import envelope
 from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.inputs import InputCodec
-from django_belay.contract.inputs_signature import read_signature
+from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import ATTEMPT_STEP
 from django_belay.contract.state import State, is_terminal

@@ -9,7 +9,7 @@ from typing import Any
 
 from django_belay import conf
 from django_belay.contract.encryption import is_encrypted, plain
-from django_belay.contract.inputs_signature import read_signature
+from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.job import Job
 from django_belay.db import storage_for_client
 from django_belay.exceptions import BelayError, InvalidInput

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 from django_belay import conf
 from django_belay._api import enqueue
 from django_belay._options import OF_THE_ROW, check_name, merge
-from django_belay.contract.inputs_signature import read_signature
+from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.exceptions import ConfigurationError, InvalidInput

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import schedules
-from django_belay.contract.cron_due import CATCH_UP
+from django_belay.contract.cron.due import CATCH_UP
 from django_belay.exceptions import BelayError
 from django_belay.handles import JobHandle
 from django_belay.management import report

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import psycopg
 
+from django_belay.contract.backoff import Patience
 from django_belay.contract.names import channel
 from django_belay.contract.notification import Hint, decode_hint
-from django_belay.contract.patience import Patience
 from django_belay.logs import get_logger
 from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pooler import is_pooled

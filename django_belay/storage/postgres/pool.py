@@ -14,7 +14,7 @@ import psycopg
 from psycopg import errors as pg
 from psycopg_pool import ConnectionPool, PoolTimeout
 
-from django_belay.contract.patience import Patience
+from django_belay.contract.backoff import Patience
 from django_belay.exceptions import Unavailable
 from django_belay.logs import get_logger
 from django_belay.storage.postgres.bounded import BoundedConnection

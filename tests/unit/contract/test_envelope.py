@@ -26,7 +26,7 @@ from django_belay.contract.envelope import (
     is_etf,
 )
 from django_belay.contract.etf import Limits
-from django_belay.contract.json_form import format_duration, parse_duration
+from django_belay.contract.json_encoding import format_duration, parse_duration
 from django_belay.exceptions import BelayError, StepTooLarge
 
 PID = bytes.fromhex("83586400016e0000005e0000000000000000")

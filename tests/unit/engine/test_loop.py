@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from django_belay.contract.patience import Patience
+from django_belay.contract.backoff import Patience
 from django_belay.engine.loop import Loop
 from django_belay.engine.protocol import Channel, ChannelClosed, Message
 from django_belay.engine.slots import Slots

@@ -7,8 +7,8 @@ import threading
 import time
 from typing import Final
 
+from django_belay.contract.backoff import Patience
 from django_belay.contract.notification import Hint
-from django_belay.contract.patience import Patience
 from django_belay.exceptions import StorageError
 from django_belay.logs import get_logger
 

@@ -15,7 +15,7 @@ from operator import or_
 from typing import Any, Literal
 from uuid import UUID
 
-from django_belay.contract.json_form import enum_form, format_duration, is_enum_by_value, parse_duration
+from django_belay.contract.json_encoding import enum_form, format_duration, is_enum_by_value, parse_duration
 from django_belay.contract.json_value import JsonError, plain_float
 
 JsonKind = Literal["null", "bool", "int", "float", "str", "array", "object"]

@@ -21,8 +21,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from django_belay.contract.etf_container import Container, Map, ProperList, Tuple
-from django_belay.contract.etf_leaf import EtfError, Leaves, NoJsonView, Tag
+from django_belay.contract.etf.containers import Container, Map, ProperList, Tuple
+from django_belay.contract.etf.scalars import EtfError, Leaves, NoJsonView, Tag
 from django_belay.contract.json_value import MAX_DEPTH
 
 __all__ = ["DEFAULT_LIMITS", "VERSION", "EtfError", "Limits", "NoJsonView", "loads"]

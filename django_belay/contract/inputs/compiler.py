@@ -13,7 +13,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any
 
-from django_belay.contract.inputs_collection import (
+from django_belay.contract.inputs.containers import (
     dataclass_codec,
     dict_codec,
     integer_key_codec,
@@ -24,7 +24,7 @@ from django_belay.contract.inputs_collection import (
     typed_dict_codec,
     union_codec,
 )
-from django_belay.contract.inputs_type import ANY, NONE, SCALARS, TypeCodec, enum_codec, literal_codec
+from django_belay.contract.inputs.scalars import ANY, NONE, SCALARS, TypeCodec, enum_codec, literal_codec
 from django_belay.exceptions import ConfigurationError
 
 _LISTS = (

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.inputs_collection import name_problems
-from django_belay.contract.inputs_compile import Compiler, allow_default
-from django_belay.contract.inputs_signature import read_signature, resolve_annotation
-from django_belay.contract.inputs_type import ANY, TypeCodec, misfit
+from django_belay.contract.inputs.compiler import Compiler, allow_default
+from django_belay.contract.inputs.containers import name_problems
+from django_belay.contract.inputs.scalars import ANY, TypeCodec, misfit
+from django_belay.contract.inputs.signatures import read_signature, resolve_annotation
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb
 from django_belay.exceptions import ConfigurationError, InvalidInput
 

@@ -26,7 +26,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from django_belay.contract import cron_walk
+from django_belay.contract.cron import wall_clock
 from django_belay.exceptions import InvalidCron
 
 NICKNAMES = {
@@ -98,12 +98,12 @@ class Schedule:
 
     def after(self, instant: datetime) -> Iterator[datetime]:
         """Slots later than an instant, in order."""
-        walk = cron_walk.fixed_after if self.is_fixed else cron_walk.real_after
+        walk = wall_clock.fixed_after if self.is_fixed else wall_clock.real_after
         return walk(self.spelled, self.zone, instant)
 
     def until(self, instant: datetime) -> Iterator[datetime]:
         """Slots not later than an instant, newest first."""
-        walk = cron_walk.fixed_until if self.is_fixed else cron_walk.real_until
+        walk = wall_clock.fixed_until if self.is_fixed else wall_clock.real_until
         return walk(self.spelled, self.zone, instant)
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from django_belay.contract.inputs_type import KINDS, TypeCodec, misfit
-from django_belay.contract.json_form import set_form
+from django_belay.contract.inputs.scalars import KINDS, TypeCodec, misfit
+from django_belay.contract.json_encoding import set_form
 from django_belay.contract.json_value import JsonError
 
 

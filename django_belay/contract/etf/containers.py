@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from django_belay.contract.etf_leaf import ATOM_TAGS, EtfError, Leaves, Tag
-from django_belay.contract.etf_struct import struct_text
+from django_belay.contract.etf.scalars import ATOM_TAGS, EtfError, Leaves, Tag
+from django_belay.contract.etf.structs import struct_text
 
 _KEY_KINDS: Final[dict[int, str]] = {
     **dict.fromkeys(ATOM_TAGS, "atom"),
