@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from django_belay.client import aget as aget_job
     from django_belay.client import get as get_job
     from django_belay.deferred import Deferred
-    from django_belay.engine.async_context import AsyncJobContext
-    from django_belay.engine.chunk_context import ChunkContext
-    from django_belay.engine.context import JobContext
+    from django_belay.engine.context.async_context import AsyncJobContext
+    from django_belay.engine.context.chunk_context import ChunkContext
+    from django_belay.engine.context.sync_context import JobContext
     from django_belay.jobs import JobFunction, job
     from django_belay.workflows import Workflow
 
@@ -63,11 +63,11 @@ __all__ = [
 
 # Loaded at first use, so that a process that only wants a version or an error loads no driver.
 _LAZY = {
-    "AsyncJobContext": ("django_belay.engine.async_context", "AsyncJobContext"),
+    "AsyncJobContext": ("django_belay.engine.context.async_context", "AsyncJobContext"),
     "Batch": ("django_belay.batches", "Batch"),
-    "ChunkContext": ("django_belay.engine.chunk_context", "ChunkContext"),
+    "ChunkContext": ("django_belay.engine.context.chunk_context", "ChunkContext"),
     "Deferred": ("django_belay.deferred", "Deferred"),
-    "JobContext": ("django_belay.engine.context", "JobContext"),
+    "JobContext": ("django_belay.engine.context.sync_context", "JobContext"),
     "JobFunction": ("django_belay.jobs", "JobFunction"),
     "JobHandle": ("django_belay.client", "JobHandle"),
     "Workflow": ("django_belay.workflows", "Workflow"),

@@ -26,8 +26,8 @@ from django_belay.handles import EnqueueReport, JobHandle
 from django_belay.registry import Chunk, JobDefinition, JobOptions, registry
 
 if TYPE_CHECKING:
-    from django_belay.engine.async_context import AsyncJobContext
-    from django_belay.engine.context import JobContext
+    from django_belay.engine.context.async_context import AsyncJobContext
+    from django_belay.engine.context.sync_context import JobContext
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -30,8 +30,8 @@ from django_belay.contract.job import JSON
 from django_belay.contract.json_value import json_text, loads
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
-from django_belay.engine.schedule_edits import record_edit
-from django_belay.engine.scheduler import Scheduler, merge_entries
+from django_belay.engine.supervisor.schedule_edits import record_edit
+from django_belay.engine.supervisor.scheduler import Scheduler, merge_entries
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction

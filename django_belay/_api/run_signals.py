@@ -11,10 +11,10 @@ from django_belay.contract.outcome import Succeeded
 from django_belay.contract.state import State
 from django_belay.db import storage_for_client
 from django_belay.db.transactions import find_callers_transaction
-from django_belay.engine.acks import Stored
-from django_belay.engine.context import JobContext
-from django_belay.engine.doomed import find_doomed
+from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.execution.doomed import find_doomed
 from django_belay.engine.telemetry import Hooks, call_hook, outcome_name
+from django_belay.engine.worker.acks import Stored
 from django_belay.storage.base import JobFilter
 
 #: The tasks backend's callbacks by kind, called with the job, its stored state and its encoded result.

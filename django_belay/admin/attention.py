@@ -13,7 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay import conf
-from django_belay.engine.sweeper import OLD_TRANSACTION_S
+from django_belay.engine.supervisor.sweeper import OLD_TRANSACTION_S
 
 from .address import jobs_url, page_url
 from .amount import number, span

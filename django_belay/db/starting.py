@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from django.conf import ENVIRONMENT_VARIABLE
 
 from django_belay import conf
-from django_belay.engine.spawn import child_environment
+from django_belay.engine.launcher import child_environment
 
 if TYPE_CHECKING:  # a project on PostgreSQL comes by here, too
     from django_belay.storage.journal.serving.place import Place

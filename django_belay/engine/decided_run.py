@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from django_belay.contract.job import Lease
-from django_belay.engine.gather import ChunkRun
+from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.run import Run
 from django_belay.registry import JobOptions
 

@@ -13,7 +13,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.state import State
 
 if TYPE_CHECKING:
-    from django_belay.engine.context import JobContext
+    from django_belay.engine.context.sync_context import JobContext
 
 Backoff: TypeAlias = Callable[[int], float | timedelta] | Sequence[float]
 CallNext: TypeAlias = Callable[["JobContext"], Any]

@@ -17,11 +17,11 @@ from django_belay.contract.job import JSON, Job, Lease, Standing, Step
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, await_step, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
-from django_belay.engine.context import JobContext
+from django_belay.engine.context.steps import Journaled, Steps, check_step_name, refuse_foreign
+from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import Run
-from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
-from django_belay.engine.steps import Journaled, Steps, check_step_name, refuse_foreign
 from django_belay.exceptions import (
     BudgetStop,
     Cancel,

@@ -24,9 +24,9 @@ from django_belay.contract.outcome import (
 from django_belay.logs import get_logger
 
 if TYPE_CHECKING:
-    from django_belay.engine.acks import Stored
-    from django_belay.engine.context import JobContext
+    from django_belay.engine.context.sync_context import JobContext
     from django_belay.engine.run import Run
+    from django_belay.engine.worker.acks import Stored
     from django_belay.storage.base import Inserted
 
 

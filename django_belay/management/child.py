@@ -21,11 +21,11 @@ from types import FrameType
 from typing import Any
 
 from django_belay.contrib._prometheus_files import reuse_metric_files
-from django_belay.engine.crew import EXIT_CONFIG
+from django_belay.engine.ipc import Channel
+from django_belay.engine.launcher import ignore_signal, open_standard_files
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.programs import MARKER_VARIABLE, kill_programs, track_programs
-from django_belay.engine.protocol import Channel
-from django_belay.engine.spawn import ignore_signal, open_standard_files
+from django_belay.engine.supervisor.process_pool import EXIT_CONFIG
 from django_belay.logs import get_logger
 from django_belay.management.startup import setup_django
 from django_belay.management.worker_logging import configure_logging, logs_every_job
@@ -97,9 +97,9 @@ def load_project(overrides: Overrides) -> None:
 def _run(channel: Channel, overrides: Overrides) -> int:
     from django_belay import conf, db
     from django_belay.db.job_connections import JobConnections
-    from django_belay.engine.child import Child, new_incarnation
+    from django_belay.engine.launcher import reset_signals_in_forks, spawn
     from django_belay.engine.services import Services
-    from django_belay.engine.spawn import reset_signals_in_forks, spawn
+    from django_belay.engine.worker.process import Child, new_incarnation
     from django_belay.management.hooks import worker_hooks
     from django_belay.registry import registry
 

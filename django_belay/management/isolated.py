@@ -9,8 +9,8 @@ import signal
 import socket
 import sys
 
-from django_belay.engine.forkserver import serve
-from django_belay.engine.spawn import ignore_signal
+from django_belay.engine.launcher import ignore_signal
+from django_belay.engine.worker.forkserver import serve
 from django_belay.management.child import Overrides, load_project
 
 # A job's own thread, and the one that obeys interrupts.
@@ -27,8 +27,8 @@ def main(arguments: list[str]) -> int:
 
     from django_belay import conf, db
     from django_belay.db.job_connections import JobConnections, prepare_to_fork
-    from django_belay.engine.job_process import run_job
     from django_belay.engine.services import Services
+    from django_belay.engine.worker.job_process import run_job
     from django_belay.management.hooks import worker_hooks
     from django_belay.registry import registry
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from django_belay._interpreter import python
 from django_belay.contract.job import JSON
-from django_belay.engine.spawn import child_environment, open_standard_files
+from django_belay.engine.launcher import child_environment, open_standard_files
 from django_belay.management.startup import setup_django
 
 TIMEOUT_S: Final = 30.0

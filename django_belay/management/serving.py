@@ -11,7 +11,7 @@ from pathlib import Path
 
 from django_belay import conf
 from django_belay.db import reaching
-from django_belay.engine.spawn import begin_service
+from django_belay.engine.launcher import begin_service
 from django_belay.exceptions import ConfigurationError, JournalLocked
 from django_belay.storage.journal.serving.place import Place
 

@@ -7,7 +7,7 @@ from importlib.util import find_spec
 
 import django
 
-from django_belay.engine.spawn import GEVENT_VARIABLE
+from django_belay.engine.launcher import GEVENT_VARIABLE
 
 
 def setup_django() -> None:

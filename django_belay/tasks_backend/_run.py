@@ -22,8 +22,8 @@ from django_belay.contract.job import Job, Step
 from django_belay.contract.names import ATTEMPT_STEP
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
-from django_belay.engine.context import JobContext
-from django_belay.engine.runner import snooze_for_newer_code
+from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.execution.runner import snooze_for_newer_code
 from django_belay.exceptions import StorageError
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import NewStep

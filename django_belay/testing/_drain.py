@@ -18,16 +18,16 @@ from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried
 from django_belay.contract.state import State
 from django_belay.db import storage_for_client
-from django_belay.engine.acks import Stored
-from django_belay.engine.child import new_incarnation
 from django_belay.engine.clock import Clock
-from django_belay.engine.context import JobContext
-from django_belay.engine.on_failure import plain_failure
+from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.execution.on_failure import plain_failure
+from django_belay.engine.execution.runner import Runner, unreadable
 from django_belay.engine.run import Run
-from django_belay.engine.runner import Runner, unreadable
 from django_belay.engine.services import Services
-from django_belay.engine.sweeper import Sweeper
+from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import outcome_name
+from django_belay.engine.worker.acks import Stored
+from django_belay.engine.worker.process import new_incarnation
 from django_belay.exceptions import ConfigurationError, Interrupt, JobFailed, Unavailable
 from django_belay.queues import QueueInfo
 from django_belay.registry import registry

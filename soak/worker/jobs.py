@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 from django_belay import Cost, job
-from django_belay.engine.context import JobContext
+from django_belay.engine.context.sync_context import JobContext
 
 from .effects import note
 

@@ -12,9 +12,9 @@ from typing import Any
 from django_belay._api.chunk_items import chunk_items
 from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import Job, NewJob
+from django_belay.engine.execution.runner import Runner
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.run import Run
-from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import Hooks
 from django_belay.registry import JobDefinition, JobOptions, Registry

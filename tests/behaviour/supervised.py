@@ -9,9 +9,9 @@ from collections.abc import Callable
 from typing import Any
 
 from django_belay.contract.job import NewJob
-from django_belay.engine.child import Child
-from django_belay.engine.protocol import Channel, Message
+from django_belay.engine.ipc import Channel, Message
 from django_belay.engine.queue_table import rows_to_json
+from django_belay.engine.worker.process import Child
 from tests.behaviour.running import Workbench
 
 DEADLINE_S = 20.0

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from django_belay.contract import envelope
-from django_belay.engine.async_context import AsyncJobContext
+from django_belay.engine.context.async_context import AsyncJobContext
 from django_belay.engine.options import QueueOptions
 from django_belay.exceptions import Timeout
 from tests.behaviour.running import Workbench

@@ -11,9 +11,9 @@ import psycopg
 import pytest
 
 from django_belay.contract.job import NewJob
-from django_belay.engine.renewal import HeldLeases, Renewer
-from django_belay.engine.scheduler import Scheduler
-from django_belay.engine.sweeper import Sweeper
+from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
+from django_belay.engine.supervisor.scheduler import Scheduler
+from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import CronRow, NodeRow, Storage
 from django_belay.storage.postgres import pool
@@ -54,7 +54,7 @@ def client(make_postgres_store: Callable[..., PostgresStore]) -> PostgresStore:
 def test_an_outage_of_any_length_ends_no_worker(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_belay.engine.producer.Patience.next_s", lambda _: 0.0005)
+    monkeypatch.setattr("django_belay.engine.worker.producer.Patience.next_s", lambda _: 0.0005)
     child = make_child(lambda: 1)
     job_id = child.add()
     asked, claim = 0, child.bench.storage.claim

@@ -307,7 +307,7 @@ def test_the_grace_is_real_time(make_child: MakeChild, monkeypatch: pytest.Monke
     job_id = one.add()
     one.start()
     eventually(lambda: one.state(job_id) == "running")
-    monkeypatch.setattr("django_belay.engine.child.time.sleep", lambda seconds: sleep(seconds * 25))
+    monkeypatch.setattr("django_belay.engine.worker.process.time.sleep", lambda seconds: sleep(seconds * 25))
     one.channel.send({"t": "stop", "grace": 0.5})
     row = one.bench.storage.get_job
     before = time.monotonic()

@@ -12,8 +12,8 @@ import pytest
 from django_belay.contract import envelope
 from django_belay.contract.encryption import encrypt, plain
 from django_belay.contract.money import Budget, Cost
-from django_belay.engine.async_context import AsyncJobContext
-from django_belay.engine.context import JobContext
+from django_belay.engine.context.async_context import AsyncJobContext
+from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.run import Run
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import LeaseLost

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from django_belay.contract.job import Lease
-from django_belay.engine import producer
 from django_belay.engine.options import QueueOptions
+from django_belay.engine.worker import producer
 from django_belay.exceptions import Contended, Unavailable
 from django_belay.storage.base import Claimed, ClaimRound, Demand
 from tests.behaviour.supervised import DEADLINE_S, MakeChild, eventually

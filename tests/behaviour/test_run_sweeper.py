@@ -13,9 +13,9 @@ import pytest
 
 from django_belay.contract import envelope
 from django_belay.contract.job import Lease
-from django_belay.engine import sweeper
-from django_belay.engine.supervisor import Supervisor, WorkPlan
-from django_belay.engine.sweeper import Sweeper
+from django_belay.engine.supervisor import sweeper
+from django_belay.engine.supervisor.main import Supervisor, WorkPlan
+from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import JobFilter, Storage
 from django_belay.storage.postgres.store import PostgresStore
@@ -194,7 +194,7 @@ class Monotonic:
 @pytest.fixture
 def time_of_sweeper(monkeypatch: pytest.MonkeyPatch) -> Monotonic:
     found = Monotonic()
-    monkeypatch.setattr("django_belay.engine.sweeper.time", found)
+    monkeypatch.setattr("django_belay.engine.supervisor.sweeper.time", found)
     return found
 
 

@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from django_belay.contract.job import NewJob
-from django_belay.engine.scheduler import Fired, Scheduler, merge_entries
+from django_belay.engine.supervisor.scheduler import Fired, Scheduler, merge_entries
 from django_belay.exceptions import Contended, InvalidCron, Unavailable
 from django_belay.storage.base import CronRow, JobFilter, Storage
 from django_belay.storage.postgres.store import PostgresStore

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_belay.contract.job import NewJob, Signal
-from django_belay.engine.scheduler import Scheduler
+from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.storage.base import CronRow, Inserted
 from django_belay.testing.clock import SimClock
 

@@ -11,7 +11,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.names import spawn_key
 from django_belay.contract.outcome import Succeeded
-from django_belay.engine.context import JobContext
+from django_belay.engine.context.sync_context import JobContext
 from django_belay.exceptions import ChildrenFailed, JobCancelled, JobFailed
 from django_belay.registry import JobOptions, Unique
 from django_belay.storage.base import Ack, ClaimRound, Demand, NewStep, Storage
@@ -112,7 +112,7 @@ def test_8_4_a_crash_between_insert_and_journal_spawns_nothing_twice(
     bench: Workbench, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also when the insert was a part of the children only."""
-    monkeypatch.setattr("django_belay.engine.children.CHUNK", 4)
+    monkeypatch.setattr("django_belay.engine.context.child_jobs.CHUNK", 4)
     parent = parent_of(bench, lambda ctx: ctx.map_children("fan", "double", inputs(10)))
     insert, chunks = bench.storage.insert_jobs, []
 

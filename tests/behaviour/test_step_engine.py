@@ -8,7 +8,7 @@ import pytest
 
 from django_belay.contract import envelope
 from django_belay.contract.money import Cost
-from django_belay.engine.context import JobContext
+from django_belay.engine.context.sync_context import JobContext
 from django_belay.exceptions import StepTooLarge, Unavailable
 from django_belay.storage.base import NewStep, Storage
 from django_belay.testing.clock import SimClock

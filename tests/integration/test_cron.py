@@ -21,7 +21,7 @@ from django_belay.contract.encryption import decrypt, is_encrypted
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Succeeded
 from django_belay.db import storage_for_client
-from django_belay.engine.scheduler import Scheduler
+from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.exceptions import InvalidCron, InvalidInput, PayloadTooLarge, UnknownKind
 from django_belay.registry import registry
 from django_belay.storage.base import Ack, CronRow

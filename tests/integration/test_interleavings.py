@@ -22,9 +22,9 @@ from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import NewJob
 from django_belay.db import storage_for_worker
 from django_belay.engine.clock import SystemClock
-from django_belay.engine.context import JobContext
+from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import Run
-from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.exceptions import Contended
 from django_belay.models import Job

@@ -28,7 +28,7 @@ from django_belay.contrib.prometheus import metrics
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import SystemClock
 from django_belay.engine.services import Services
-from django_belay.engine.sweeper import Sweeper
+from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.exceptions import BelayError
 from django_belay.models import Cron, Event, Job, Queue, RateWindow, Signal, Step
 from django_belay.registry import registry

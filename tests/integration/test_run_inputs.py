@@ -11,8 +11,8 @@ from django.utils import timezone
 
 from django_belay import conf
 from django_belay.client import JobHandle
+from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import Run
-from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.exceptions import JobFailed
 from django_belay.registry import registry

@@ -13,7 +13,7 @@ from django_belay import db
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Lease
 from django_belay.contract.money import Cost
-from django_belay.engine.context import JobContext
+from django_belay.engine.context.sync_context import JobContext
 from django_belay.storage.base import NewStep
 from django_belay.testing.clock import SimClock
 from tests.behaviour.running import Workbench

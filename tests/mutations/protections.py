@@ -71,7 +71,7 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "supervisor renewal (rule 16)",
-        "engine/renewal.py",
+        "engine/supervisor/renewal.py",
         "for start in range(0, len(held), BATCH):",
         "for start in ():",
         "tests/integration/test_worker.py::test_busy_interpreter_does_not_lose_its_lease",
@@ -127,7 +127,7 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "budget looked at before a step (§8.2)",
-        "engine/steps.py",
+        "engine/context/steps.py",
         "if standing.over_budget:",
         "if False:",
         "tests/behaviour/test_step_engine.py::test_a_crash_after_the_crossing_step_executes_no_further_one",

@@ -25,8 +25,8 @@ UNSAFE_MODULES = {
 #: Its connections pickle what they send.
 PICKLED = {
     "engine/isolated_run.py:<module>": "a worker's end of the socket pair to a job's own process",
-    "engine/isolation.py:<module>": "the same: these jobs have all that their worker has",
-    "engine/job_process.py:<module>": "the other end",
+    "engine/worker/isolation.py:<module>": "the same: these jobs have all that their worker has",
+    "engine/worker/job_process.py:<module>": "the other end",
     "engine/programs.py:<module>": "only records the ids of processes that jobs start",
 }
 UNSAFE_CALLS = {"eval", "exec", "__import__", "system", "popen"}
@@ -181,7 +181,7 @@ def test_formatted_sql_is_seen(text: str, is_caught: bool) -> None:
 def test_every_logger_keeps_values_in_their_line() -> None:
     """As ``django_belay.logs`` makes them; a job's own is the project's."""
     assert places(lambda _, node: _called(node) == "getLogger") == {
-        "logs.py:get_logger", "engine/context.py:log", "engine/chunk_context.py:log",
+        "logs.py:get_logger", "engine/context/sync_context.py:log", "engine/context/chunk_context.py:log",
         "storage/postgres/pool.py:<module>",  # psycopg's, made quieter
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
         "testing/_isolation.py:<module>", "testing/postgres.py:<module>",

@@ -14,7 +14,7 @@ from django_belay._api.run_signals import signal_hooks
 from django_belay.contrib.sentry import report_worker_errors
 from django_belay.engine.loop import Loop
 from django_belay.engine.services import Services
-from django_belay.engine.sweeper import Sweeper
+from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import sweeper_log
 from django_belay.exceptions import SchemaError, Unavailable
 from django_belay.management import report

@@ -13,11 +13,11 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from django_belay import conf, db, schedules
 from django_belay.contrib import sentry
+from django_belay.engine.launcher import begin_service, spawn
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.services import Services
-from django_belay.engine.spawn import begin_service, spawn
-from django_belay.engine.supervisor import Supervisor, WorkPlan
+from django_belay.engine.supervisor.main import Supervisor, WorkPlan
 from django_belay.exceptions import BelayError
 from django_belay.management.child import Overrides
 from django_belay.management.hooks import supervisor_hooks

@@ -10,7 +10,7 @@ import pytest
 
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Succeeded
-from django_belay.engine.acks import Acknowledger
+from django_belay.engine.worker.acks import Acknowledger
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
 from django_belay.testing.clock import SimClock

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from django_belay.engine.crew import Crew
-from django_belay.engine.protocol import Channel
+from django_belay.engine.ipc import Channel
+from django_belay.engine.supervisor.process_pool import Crew
 
 # Ends only when it is killed, or when the test is gone.
 NEVER_READY = "import sys; sys.stdin.read()"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_belay.engine.gather import ChunkRun, Gatherer
+from django_belay.engine.chunk_run import ChunkRun, Gatherer
 from django_belay.engine.run import Run
 from django_belay.exceptions import LeaseLost
 from django_belay.registry import Chunk

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from django_belay.engine.crew import Member
-from django_belay.engine.supervisor import last_turn
+from django_belay.engine.supervisor.main import last_turn
+from django_belay.engine.supervisor.process_pool import Member
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 import pytest
 
 from django_belay.contract.backoff import Patience
+from django_belay.engine.ipc import Channel, ChannelClosed, Message
 from django_belay.engine.loop import Loop
-from django_belay.engine.protocol import Channel, ChannelClosed, Message
-from django_belay.engine.slots import Slots
 from django_belay.engine.telemetry import worker_log
+from django_belay.engine.worker.slots import Slots
 from django_belay.exceptions import Unavailable
 
 

@@ -3,7 +3,7 @@ from functools import partial
 
 import pytest
 
-from django_belay.engine.middleware import is_async_capable
+from django_belay.engine.execution.middleware import is_async_capable
 
 
 async def timed(awaitable):

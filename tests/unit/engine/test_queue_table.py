@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from django_belay.contract.admission import Limits, Rate
-from django_belay.engine.adaptive import AdaptiveLimits
 from django_belay.engine.options import QueueOptions, WorkerOptions
 from django_belay.engine.queue_table import QueueTable, rows_from_json, rows_to_json
+from django_belay.engine.worker.adaptive import AdaptiveLimits
 from django_belay.storage.base import QueueRow
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from django_belay.contract.job import Lease, LeaseKey
-from django_belay.engine.renewal import HeldLeases, Renewer
+from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
 from django_belay.storage.base import Renewal
 from django_belay.testing.clock import SimClock
 

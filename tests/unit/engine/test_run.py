@@ -16,7 +16,7 @@ import pytest
 
 from django_belay.engine.isolated_run import IsolatedRun
 from django_belay.engine.run import Run
-from django_belay.engine.watch import Watch
+from django_belay.engine.worker.timeouts import Watch
 from django_belay.exceptions import LeaseLost, Timeout
 from tests.unit.engine.making import NOW, make_definition, make_job, make_run
 

@@ -12,13 +12,13 @@ ROOT = Path(__file__).resolve().parents[3]
 
 CHILD = """
 import os, socket, sys
-from django_belay.engine.protocol import Channel
+from django_belay.engine.ipc import Channel
 os.fstat(0), os.fstat(1), os.fstat(2)
 Channel(socket.socket(fileno=int(sys.argv[1]))).send({"t": "ready"})
 """
 SUPERVISOR = f"""
 import sys
-from django_belay.engine.spawn import spawn
+from django_belay.engine.launcher import spawn
 process, channel = spawn(["-c", {CHILD!r}])
 sys.exit(3 if channel.receive() == [{{"t": "ready"}}] and process.wait() == 0 else 1)
 """

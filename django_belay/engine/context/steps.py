@@ -13,7 +13,7 @@ from django_belay.contract.job import Standing, Step
 from django_belay.contract.money import Cost, to_dollars
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
-from django_belay.engine.outage import persist
+from django_belay.engine.context.outage import persist
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_facts, worker_log

@@ -17,11 +17,11 @@ from django_belay.contract.job import JSON, NewJob, Step
 from django_belay.contract.job_error import job_error
 from django_belay.contract.state import is_terminal
 from django_belay.contract.wait_record import wait_record
-from django_belay.engine.outage import persist
+from django_belay.engine.context.outage import persist
+from django_belay.engine.context.steps import Steps
 from django_belay.engine.rows import ChildRows, Spawnable, inserting
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.steps import Steps
 from django_belay.engine.telemetry import call_hook, job_facts, worker_log
 from django_belay.exceptions import (
     ChildrenFailed,

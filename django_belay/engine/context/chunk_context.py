@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Any, NoReturn, TypeAlias
 
 from django_belay.contract.job import JSON, Job
-from django_belay.engine.debits import Debits
+from django_belay.engine.context.debits import Debits
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_facts

@@ -9,20 +9,20 @@ from queue import SimpleQueue
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import Lease, LeaseKey
 from django_belay.contract.outcome import Failed
-from django_belay.engine.acks import Acknowledger
-from django_belay.engine.async_executor import AsyncExecutor
 from django_belay.engine.async_run import AsyncRun
+from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.decided_run import DecidedRun
-from django_belay.engine.gather import ChunkRun
+from django_belay.engine.execution.runner import Runner
 from django_belay.engine.isolated_run import IsolatedRun
-from django_belay.engine.isolation import Isolation
-from django_belay.engine.leases import LeaseBook
 from django_belay.engine.run import Interruption, Run
-from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
-from django_belay.engine.slots import Slots
 from django_belay.engine.telemetry import call_hook, worker_log
-from django_belay.engine.watch import RESEND_S, Watch
+from django_belay.engine.worker.acks import Acknowledger
+from django_belay.engine.worker.async_executor import AsyncExecutor
+from django_belay.engine.worker.isolation import Isolation
+from django_belay.engine.worker.leases import LeaseBook
+from django_belay.engine.worker.slots import Slots
+from django_belay.engine.worker.timeouts import RESEND_S, Watch
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack
 

@@ -13,13 +13,13 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from queue import SimpleQueue
 
-from django_belay.engine.acks import Stored
-from django_belay.engine.gather import ChunkRun
-from django_belay.engine.isolation import Assignment
+from django_belay.engine.chunk_run import ChunkRun
+from django_belay.engine.execution.runner import Runner
+from django_belay.engine.launcher import reset_signals_in_forks
 from django_belay.engine.run import Interruption, Run
-from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
-from django_belay.engine.spawn import reset_signals_in_forks
+from django_belay.engine.worker.acks import Stored
+from django_belay.engine.worker.isolation import Assignment
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack
 

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 
 import psutil
 
+from django_belay.engine.ipc import Channel
 from django_belay.engine.programs import MARKER_VARIABLE, new_marker
-from django_belay.engine.protocol import Channel
 
 #: Tells a child process that the project replaces threads with greenlets.
 GEVENT_VARIABLE = "BELAY_PARENT_USES_GEVENT"

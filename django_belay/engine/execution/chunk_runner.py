@@ -6,11 +6,11 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from django_belay.engine.chunk_context import ChunkContext, Ending, Result
-from django_belay.engine.context import JobContext
-from django_belay.engine.finishing import AttemptResult
-from django_belay.engine.gather import ChunkRun
-from django_belay.engine.middleware import with_middleware
+from django_belay.engine.chunk_run import ChunkRun
+from django_belay.engine.context.chunk_context import ChunkContext, Ending, Result
+from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.execution.finishing import AttemptResult
+from django_belay.engine.execution.middleware import with_middleware
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook
@@ -18,7 +18,7 @@ from django_belay.exceptions import LeaseLost, Snooze
 from django_belay.storage.base import Ack
 
 if TYPE_CHECKING:
-    from django_belay.engine.runner import Runner
+    from django_belay.engine.execution.runner import Runner
 
 
 class ChunkRunner:

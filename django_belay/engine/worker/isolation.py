@@ -22,15 +22,15 @@ from multiprocessing.connection import Connection
 
 from django_belay.contract.job import Job
 from django_belay.engine.decided_run import DecidedRun
-from django_belay.engine.forkserver import ANSWER, KILL, REQUEST, RUN
+from django_belay.engine.execution.runner import Runner
+from django_belay.engine.ipc import Channel
 from django_belay.engine.isolated_run import IsolatedRun
-from django_belay.engine.protocol import Channel
 from django_belay.engine.queue_table import QueueState
 from django_belay.engine.run import Run
-from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
-from django_belay.engine.watch import Watch
+from django_belay.engine.worker.forkserver import ANSWER, KILL, REQUEST, RUN
+from django_belay.engine.worker.timeouts import Watch
 from django_belay.exceptions import BelayError, LeaseLost, Shutdown, Snooze, Timeout
 from django_belay.storage.base import Ack
 

@@ -14,10 +14,10 @@ from typing import Any, NoReturn, Protocol, TypeVar
 from asgiref.sync import sync_to_async
 
 from django_belay.contract.job import JSON, Job
-from django_belay.engine.blocking import carried
-from django_belay.engine.context import JobContext
+from django_belay.engine.context.blocking import carried
+from django_belay.engine.context.steps import CostOption
+from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.rows import Spawnable
-from django_belay.engine.steps import CostOption
 from django_belay.exceptions import LeaseLost
 
 T = TypeVar("T")

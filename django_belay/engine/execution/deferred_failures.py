@@ -13,7 +13,7 @@ from datetime import timedelta
 
 from django_belay.contract.job import Job, Signal
 from django_belay.contract.names import ON_FAILURE_SCOPE
-from django_belay.engine.on_failure import follow_ups, on_failure_of
+from django_belay.engine.execution.on_failure import follow_ups, on_failure_of
 from django_belay.engine.services import Services
 from django_belay.exceptions import JobNotFound, NotSupportedByProfile
 

@@ -20,16 +20,16 @@ from typing import Any
 
 from django_belay.contract.job import Lease
 from django_belay.contract.notification import Poke
-from django_belay.engine.crew import CannotStart, Crew, Member, Spawn
+from django_belay.engine.ipc import ChannelClosed, Message
+from django_belay.engine.launcher import rss_bytes
 from django_belay.engine.loop import Loop
 from django_belay.engine.programs import kill_programs
-from django_belay.engine.protocol import ChannelClosed, Message
 from django_belay.engine.queue_table import rows_to_json
-from django_belay.engine.renewal import HeldLeases, Renewer
 from django_belay.engine.services import Services
-from django_belay.engine.sources import Sources
-from django_belay.engine.spawn import rss_bytes
-from django_belay.engine.sweeper import Sweeper
+from django_belay.engine.supervisor.autoreload import Sources
+from django_belay.engine.supervisor.process_pool import CannotStart, Crew, Member, Spawn
+from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
+from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import cron_log, lease_log, notify_log, sweeper_log, worker_log
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import Listener, NodeRow

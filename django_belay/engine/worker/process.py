@@ -13,21 +13,21 @@ from functools import partial
 from typing import Any
 
 from django_belay.contract.job import Lease, LeaseKey
-from django_belay.engine.acks import Acknowledger
-from django_belay.engine.executor import Executor
-from django_belay.engine.isolation import Isolation, Spawn
-from django_belay.engine.leases import LeaseBook
+from django_belay.engine.execution.on_failure import plain_failure
+from django_belay.engine.execution.runner import Runner
+from django_belay.engine.ipc import Channel, ChannelClosed, Message
 from django_belay.engine.loop import Loop
-from django_belay.engine.on_failure import plain_failure
-from django_belay.engine.producer import Producer
-from django_belay.engine.protocol import Channel, ChannelClosed, Message
 from django_belay.engine.queue_table import rows_from_json
 from django_belay.engine.run import Run
-from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
-from django_belay.engine.slots import Slots
 from django_belay.engine.telemetry import lease_log, worker_log
-from django_belay.engine.watch import Watch
+from django_belay.engine.worker.acks import Acknowledger
+from django_belay.engine.worker.executor import Executor
+from django_belay.engine.worker.isolation import Isolation, Spawn
+from django_belay.engine.worker.leases import LeaseBook
+from django_belay.engine.worker.producer import Producer
+from django_belay.engine.worker.slots import Slots
+from django_belay.engine.worker.timeouts import Watch
 from django_belay.exceptions import LeaseLost, Shutdown, StorageError, Unavailable
 from django_belay.logs import Verbatim
 from django_belay.storage.base import AckGroupError, QueueRow

@@ -14,7 +14,7 @@ from django_belay.contract.cron import parse_schedule
 from django_belay.contract.cron.due import CATCH_UP, CatchUp, due_slots
 from django_belay.contract.job import NewJob
 from django_belay.engine.clock import Clock
-from django_belay.engine.schedule_edits import ScheduleEdits
+from django_belay.engine.supervisor.schedule_edits import ScheduleEdits
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, Unavailable
 from django_belay.storage.base import CronRow, Inserted, Storage

@@ -12,21 +12,21 @@ from datetime import datetime, timedelta
 from django_belay.contract.backoff import Patience, spread
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Snoozed
-from django_belay.engine.acks import Acknowledger
-from django_belay.engine.adaptive import AdaptiveLimits
-from django_belay.engine.executor import Executor
-from django_belay.engine.fairness import in_turn, rooms_of, share_slots
-from django_belay.engine.gather import Gatherer
+from django_belay.engine.chunk_run import Gatherer
+from django_belay.engine.execution.runner import Runner, unreadable
 from django_belay.engine.isolated_run import IsolatedRun
-from django_belay.engine.isolation import START_S
-from django_belay.engine.leases import LeaseBook
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.run import Run
-from django_belay.engine.runner import Runner, unreadable
 from django_belay.engine.services import Services
-from django_belay.engine.slots import Slots
 from django_belay.engine.telemetry import worker_log
-from django_belay.engine.watch import Watch
+from django_belay.engine.worker.acks import Acknowledger
+from django_belay.engine.worker.adaptive import AdaptiveLimits
+from django_belay.engine.worker.executor import Executor
+from django_belay.engine.worker.fairness import in_turn, rooms_of, share_slots
+from django_belay.engine.worker.isolation import START_S
+from django_belay.engine.worker.leases import LeaseBook
+from django_belay.engine.worker.slots import Slots
+from django_belay.engine.worker.timeouts import Watch
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django_belay.contract.admission import MAX_COUNT, Rate
 from django_belay.contract.names import resource_bucket
-from django_belay.engine.outage import persist
+from django_belay.engine.context.outage import persist
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_facts, worker_log

@@ -13,15 +13,15 @@ from contextlib import AsyncExitStack, suppress
 from contextvars import Context
 from typing import Any
 
-from django_belay.engine.async_context import AsyncJobContext
 from django_belay.engine.async_run import AsyncRun
-from django_belay.engine.blocking import BlockingCalls
-from django_belay.engine.context import JobContext
-from django_belay.engine.default_executor import DefaultExecutor
+from django_belay.engine.context.async_context import AsyncJobContext
+from django_belay.engine.context.blocking import BlockingCalls
+from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import current_run
-from django_belay.engine.runner import Runner
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
+from django_belay.engine.worker.default_executor import DefaultExecutor
 from django_belay.storage.base import Ack
 
 MAX_BLOCKING_THREADS = 8

@@ -13,14 +13,14 @@ from functools import partial
 
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Retried
-from django_belay.engine.acks import Stored
 from django_belay.engine.clock import Clock
-from django_belay.engine.deferred_failures import defer_failure, enqueue_deferred
-from django_belay.engine.on_failure import follow_ups
+from django_belay.engine.execution.deferred_failures import defer_failure, enqueue_deferred
+from django_belay.engine.execution.on_failure import follow_ups
+from django_belay.engine.execution.outcomes import default_delay
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_facts, sweeper_log
-from django_belay.engine.verdict import default_delay
+from django_belay.engine.worker.acks import Stored
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import Applied, Reclaimed, Storage
 

@@ -19,10 +19,10 @@ from django_belay.contract.job import JSON, Signal, Step
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.outcome import iso
 from django_belay.contract.wait_record import instant_of, wait_record
-from django_belay.engine.outage import persist
+from django_belay.engine.context.outage import persist
+from django_belay.engine.context.steps import Steps
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.steps import Steps
 from django_belay.exceptions import ForeignReservedStep, LeaseLost, Park, SignalTimeout, Snooze
 
 T = TypeVar("T")

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import async_to_sync, sync_to_async
 
-from django_belay.engine.blocking import carried
+from django_belay.engine.context.blocking import carried
 from django_belay.engine.options import CallNext, Middleware
 
 if TYPE_CHECKING:
-    from django_belay.engine.context import JobContext
+    from django_belay.engine.context.sync_context import JobContext
 
 
 def with_middleware(

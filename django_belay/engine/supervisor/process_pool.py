@@ -10,8 +10,8 @@ from datetime import datetime
 from typing import Any, Literal
 
 from django_belay.contract.backoff import Patience
-from django_belay.engine.protocol import Channel, ChannelClosed, Message
-from django_belay.engine.spawn import MarkedProcess
+from django_belay.engine.ipc import Channel, ChannelClosed, Message
+from django_belay.engine.launcher import MarkedProcess
 from django_belay.engine.telemetry import worker_log
 
 #: What a child exits with when its settings do not fit: trying again does not help.

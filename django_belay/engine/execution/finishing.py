@@ -18,12 +18,12 @@ from django_belay.contract.outcome import (
     Retried,
     Succeeded,
 )
-from django_belay.engine.acks import Stored
-from django_belay.engine.on_failure import follow_ups
+from django_belay.engine.execution.on_failure import follow_ups
+from django_belay.engine.execution.outcomes import describe, judge
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_facts, lease_log, outcome_name, worker_log
-from django_belay.engine.verdict import describe, judge
+from django_belay.engine.worker.acks import Stored
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown, Timeout
 from django_belay.storage.base import Ack
 

@@ -12,15 +12,15 @@ import orjson
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.names import STEER_SIGNAL
-from django_belay.engine.children import Children
-from django_belay.engine.debits import Debits
-from django_belay.engine.outage import persist
+from django_belay.engine.context.child_jobs import Children
+from django_belay.engine.context.debits import Debits
+from django_belay.engine.context.outage import persist
+from django_belay.engine.context.steps import CostOption, Steps, check_step_name
+from django_belay.engine.context.waits import Waits, as_timeout, check_scope, check_signal_name
 from django_belay.engine.rows import Spawnable
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.steps import CostOption, Steps, check_step_name
 from django_belay.engine.telemetry import job_facts
-from django_belay.engine.waits import Waits, as_timeout, check_scope, check_signal_name
 from django_belay.exceptions import (
     Cancel,
     Fail,

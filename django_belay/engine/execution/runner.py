@@ -25,19 +25,19 @@ from django_belay.contract.outcome import (
     Failed,
     Snoozed,
 )
-from django_belay.engine.async_context import AsyncJobContext, call_sync
 from django_belay.engine.async_run import AsyncRun
-from django_belay.engine.chunk_runner import ChunkRunner
-from django_belay.engine.context import JobContext
+from django_belay.engine.chunk_run import ChunkRun
+from django_belay.engine.context.async_context import AsyncJobContext, call_sync
+from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.decided_run import DecidedRun
-from django_belay.engine.finishing import AttemptResult, Finisher, Submit
-from django_belay.engine.gather import ChunkRun
+from django_belay.engine.execution.chunk_runner import ChunkRunner
+from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
+from django_belay.engine.execution.middleware import call_async_job, with_middleware
+from django_belay.engine.execution.outcomes import awaiting, describe
 from django_belay.engine.isolated_run import IsolatedRun
-from django_belay.engine.middleware import call_async_job, with_middleware
 from django_belay.engine.run import Run, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_facts, worker_log
-from django_belay.engine.verdict import awaiting, describe
 from django_belay.exceptions import (
     BelayError,
     Cancel,
