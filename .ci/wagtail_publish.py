@@ -18,7 +18,7 @@ from django.test import Client
 from wagtail.models import Page, Site
 
 import django_belay
-from django_belay.db import starting
+from django_belay.db import journal_connection
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 
@@ -88,7 +88,7 @@ def main() -> None:
         with connection.execute_wrapper(forbid_indexing):
             check(browser)
     finally:
-        for journal_owner in starting.started:
+        for journal_owner in journal_connection.started:
             journal_owner.terminate()
             journal_owner.wait(TIMEOUT_S)
     sys.stdout.write(

@@ -59,11 +59,11 @@ class JournalDoor:
         """The client; a new one after the store was written anew, which has another id."""
         if self._storage is None:
             from django_belay import conf
-            from django_belay.db import reaching
+            from django_belay.db import journal_connection
 
             options = conf.get().journal
             assert options is not None
-            self._storage = reaching.remote_store(options)
+            self._storage = journal_connection.remote_store(options)
         return self._storage
 
     def _do(self, work: Callable[[Any], T], *, for_s: float = 120.0) -> T:
@@ -176,7 +176,7 @@ class JournalDoor:
 
     def owner(self) -> int | None:
         """The process that owns the store, as its socket tells it."""
-        from django_belay.storage.journal.serving.place import Place
+        from django_belay.storage.journal.rpc.directory import Place
 
         return Place(self.directory).find_owner()
 

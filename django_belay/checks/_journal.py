@@ -14,10 +14,10 @@ from django.db import connections
 from django_belay import conf
 from django_belay.conf import _default_journal
 from django_belay.contract.masking import mask_secrets
-from django_belay.db.starting import why_not_started
+from django_belay.db.journal_connection import why_not_started
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.filesystem import check_place
-from django_belay.storage.journal.serving.user import ROOT, is_trusted
+from django_belay.storage.journal.rpc.peer_credentials import ROOT, is_trusted
 
 PATH = 'BELAY["STORAGE"]["OPTIONS"]'
 

@@ -18,13 +18,13 @@ from django.core.signals import setting_changed
 from django_belay import conf
 from django_belay.contract.job import NewJob
 from django_belay.contract.workflow_graph import id_taken
-from django_belay.db import scratch
+from django_belay.db import temporary_journal
 from django_belay.db.client_storage import Insertion, Then
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
 from django_belay.exceptions import ConfigurationError
 from django_belay.storage.base import Inserted, Storage
-from django_belay.storage.journal.serving.remote import check_members
+from django_belay.storage.journal.rpc.client import check_members
 
 
 class JournalStorage(Storage, Protocol):
@@ -128,7 +128,7 @@ class JournalClient:
 
     def is_tests_own(self, job_id: int) -> bool:
         """All jobs of a test are in a journal of its process."""
-        return scratch.is_wanted() and self.session.is_in_tests_transaction()
+        return temporary_journal.is_wanted() and self.session.is_in_tests_transaction()
 
     def catch_up(self) -> None:
         """In a ``TestCase``, whose transaction never commits: do what the code under test has committed.
@@ -157,7 +157,7 @@ def _summary(jobs: Sequence[NewJob]) -> str:
 
 
 def storage_for_client() -> JournalClient:
-    """The journal of the settings; in tests one of their own (see :mod:`django_belay.db.scratch`)."""
+    """The journal of the settings; in tests one of their own (see :mod:`django_belay.db.temporary_journal`)."""
     found = _client_storage()
     found.catch_up()
     return found
@@ -165,26 +165,28 @@ def storage_for_client() -> JournalClient:
 
 def storage_for_worker(*, pool_size: int, application_name: str) -> Storage:
     """A storage that talks to the store's owner, for the caller to close."""
-    if scratch.is_wanted():
-        found: Storage = scratch.unclosed()
+    if temporary_journal.is_wanted():
+        found: Storage = temporary_journal.unclosed()
         return found
-    from django_belay.db import reaching
+    from django_belay.db import journal_connection
 
-    remote: Storage = reaching.remote_store(_options(), connections=pool_size, after_s=reaching.SUPERVISOR_S)
+    remote: Storage = journal_connection.remote_store(
+        _options(), connections=pool_size, after_s=journal_connection.SUPERVISOR_S
+    )
     return remote
 
 
 @contextmanager
 def storage_for_supervisor(*, pool_size: int, application_name: str) -> Iterator[Storage]:
     """The store itself while the supervisor lives, or its owner's where there is one."""
-    if scratch.is_wanted():
+    if temporary_journal.is_wanted():
         raise ConfigurationError(
             "a worker's processes do not see the journal that a test has to itself: run its jobs with "
             "django_belay.testing.drain()"
         )
-    from django_belay.db import reaching
+    from django_belay.db import journal_connection
 
-    store: Any = reaching.SupervisedStore(_options())
+    store: Any = journal_connection.SupervisedStore(_options())
     try:
         yield store
     finally:
@@ -197,18 +199,20 @@ def _client_storage() -> JournalClient:
 
 
 def _find_storage() -> JournalStorage:
-    return scratch.store() if scratch.is_wanted() else _store_of_this_process()
+    return temporary_journal.store() if temporary_journal.is_wanted() else _store_of_this_process()
 
 
 @lru_cache(maxsize=1)
 def _store_of_this_process() -> JournalStorage:
     """What all threads share; how the owner is reached is decided once."""
-    from django_belay.db import reaching, starting
+    from django_belay.db import journal_connection
 
     options = _options()
-    is_startable = starting.why_not_started(options) is None
+    is_startable = journal_connection.why_not_started(options) is None
     store: JournalStorage = (
-        reaching.remote_store(options) if is_startable else cast(Any, reaching.MomentaryOwner(options))
+        journal_connection.remote_store(options)
+        if is_startable
+        else cast(Any, journal_connection.MomentaryOwner(options))
     )
     return store
 

@@ -59,13 +59,13 @@ class DatabaseWrapper(base.DatabaseWrapper):
     @property
     def path(self) -> Path:
         """The index's file; in tests that of the tests' own journal."""
-        from django_belay.db import scratch, storage_for_client
+        from django_belay.db import storage_for_client, temporary_journal
 
-        if not scratch.is_wanted():
+        if not temporary_journal.is_wanted():
             return Path(self.settings_dict["NAME"])
         if conf.get_for_checks().journal is not None:
             storage_for_client()  # applies the writes of atomic() blocks that exited inside a TestCase
-        return scratch.index()
+        return temporary_journal.index()
 
     def get_connection_params(self) -> dict[str, Any]:
         params: dict[str, Any] = super().get_connection_params()

@@ -16,7 +16,7 @@ from django_belay.db import storage_for_client
 from django_belay.inspection.connection import index_connection
 from django_belay.storage.journal.index.rows import instant_text
 from django_belay.storage.journal.index.statements import statement
-from django_belay.storage.journal.store.instants import floor_ms
+from django_belay.storage.journal.store.timestamps import floor_ms
 
 #: Ends of each outcome that are read at most; some 30 ms of PostgreSQL's time.
 MOST_ENDS: Final = 20_000

@@ -11,8 +11,8 @@ from typing import Final
 from django_belay import conf
 from django_belay.exceptions import JournalLocked
 from django_belay.storage import transfer_file
+from django_belay.storage.transfer import Row, Transferable
 from django_belay.storage.transfer_file import Progress, TransferError
-from django_belay.storage.transferring import Row, Transferable
 
 #: A worker that has not been heard of for so long is no more.
 ALIVE: Final = timedelta(seconds=60)
@@ -112,16 +112,16 @@ def _rows_of_settings(*, is_importing: bool) -> Iterator[Transferable]:
         with _postgres_rows() as rows:
             yield rows
         return
-    from django_belay.db import reaching
-    from django_belay.storage.journal.store.transferring import JournalRows
+    from django_belay.db import journal_connection
+    from django_belay.storage.journal.store.transfer import JournalRows
 
     if options.profile == "strict" and is_importing:
         raise TransferError(
             "a strict journal cannot take rows as they are: import into one of profile 'belay'"
         )
-    place = reaching.place_of(options)
+    place = journal_connection.place_of(options)
     try:
-        owner = reaching.open_owner(place, options, wait_s=reaching.WAIT_S)
+        owner = journal_connection.open_owner(place, options, wait_s=journal_connection.WAIT_S)
     except JournalLocked as error:
         raise TransferError(
             f"the journal {place.directory} is served by another process: stop workers and "
@@ -141,7 +141,7 @@ def _rows_of_settings(*, is_importing: bool) -> Iterator[Transferable]:
 @contextmanager
 def _postgres_rows() -> Iterator[Transferable]:
     from django_belay.db.postgres import DjangoSession
-    from django_belay.storage.postgres.transferring import PostgresRows
+    from django_belay.storage.postgres.transfer import PostgresRows
 
     session = DjangoSession(conf.get().postgres.database)
     with session.transaction() as transaction:

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from django_belay import conf
-from django_belay.db import reaching
+from django_belay.db import journal_connection
 from django_belay.engine.launcher import begin_service
 from django_belay.exceptions import ConfigurationError, JournalLocked
-from django_belay.storage.journal.serving.place import Place
+from django_belay.storage.journal.rpc.directory import Place
 
 #: How long an owner that is dead, or handing over, is waited for.
 WAIT_S = 2.0
@@ -41,10 +41,10 @@ def serve(directory: str | None, *, idle_exit_s: float | None, say: Callable[[st
             f'BELAY["STORAGE"]["BACKEND"] is {conf.get().backend!r}: there is no journal to serve; '
             f"name {conf.JOURNAL!r} with a directory"
         )
-    place = Place(Path(directory)) if directory else reaching.place_of(options)
+    place = Place(Path(directory)) if directory else journal_connection.place_of(options)
     stop = _stopped_by_signals()
     try:
-        owner = reaching.open_owner(place, options, wait_s=WAIT_S, idle_exit_s=idle_exit_s)
+        owner = journal_connection.open_owner(place, options, wait_s=WAIT_S, idle_exit_s=idle_exit_s)
     except JournalLocked:
         say(f"the journal {place.directory} is served already")
         return False

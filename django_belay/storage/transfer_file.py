@@ -2,7 +2,7 @@
 
 The first says what it is and how many rows of each table follow, the last that this was all, with a
 SHA-256 of every line before it. Tables follow one another as in
-:data:`~django_belay.storage.transferring.TABLES`.
+:data:`~django_belay.storage.transfer.TABLES`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from django_belay.exceptions import StorageError
-from django_belay.storage.transferring import TABLES, Row, Transferable
+from django_belay.storage.transfer import TABLES, Row, Transferable
 
 FORMAT: Final = "django_belay rows"
 VERSION: Final = 1

@@ -44,7 +44,7 @@ class BelayTestMixin(unittest.TestCase):
         try:
             return super().run(result)
         finally:
-            if (scratch := sys.modules.get("django_belay.db.scratch")) is not None:
+            if (scratch := sys.modules.get("django_belay.db.temporary_journal")) is not None:
                 scratch.finish_test()
 
     def drain(

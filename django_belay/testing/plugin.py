@@ -25,7 +25,7 @@ _DATABASE = frozenset(
 def belay_own_journal() -> Iterator[None]:
     """Discard what the test wrote to the temporary journal."""
     yield
-    if (scratch := sys.modules.get("django_belay.db.scratch")) is not None:
+    if (scratch := sys.modules.get("django_belay.db.temporary_journal")) is not None:
         scratch.finish_test()
 
 

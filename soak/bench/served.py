@@ -56,7 +56,7 @@ def journal_site(directory: Path, durability: str, concurrency: int) -> Iterator
 
 
 def _end_owner(directory: Path) -> None:
-    from django_belay.storage.journal.serving.place import Place
+    from django_belay.storage.journal.rpc.directory import Place
 
     if (pid := Place(directory).find_owner()) is not None:
         with suppress(ProcessLookupError):
@@ -175,9 +175,9 @@ class Owned:
     """A directory with a process that serves it, watched from here."""
 
     def __init__(self, directory: Path) -> None:
-        from django_belay.storage.journal.serving.dialing import Dialer
-        from django_belay.storage.journal.serving.place import Place
-        from django_belay.storage.journal.serving.remote import RemoteStore
+        from django_belay.storage.journal.rpc.client import RemoteStore
+        from django_belay.storage.journal.rpc.connector import Dialer
+        from django_belay.storage.journal.rpc.directory import Place
 
         self.place = Place(directory)
         begin = time.perf_counter()

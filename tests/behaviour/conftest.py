@@ -21,7 +21,7 @@ from django_belay.storage.base import Storage
 from django_belay.storage.journal.files.initialise import initialise
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession

@@ -9,8 +9,8 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from django_belay.storage.journal.serving.remote import RemoteStore
-from django_belay.storage.journal.serving.server import Server
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.server import Server
 from django_belay.storage.journal.store.store import JournalStore
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from django_belay.exceptions import JobNotFound, StorageError
 from django_belay.storage.base import NewStep
-from django_belay.storage.postgres import combining
+from django_belay.storage.postgres import coalescing
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.driving import add
@@ -119,7 +119,7 @@ def test_a_row_that_is_held_keeps_no_other_job_from_its_steps(
 ) -> None:
     """An operator looks at some rows; the others go on, and these once he lets go."""
     ids = add(combined, clock, THREADS)
-    held = ids[: combining.WIDTH + 2]
+    held = ids[: coalescing.WIDTH + 2]
     done = threading.Semaphore(0)
 
     def work(number: int) -> None:

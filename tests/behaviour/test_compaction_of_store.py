@@ -17,8 +17,8 @@ from django_belay.exceptions import JobNotFound, JournalError
 from django_belay.storage.base import JobFilter, NewStep
 from django_belay.storage.journal.files.compaction import CompactionReport, compact
 from django_belay.storage.journal.format.manifest import Retention
-from django_belay.storage.journal.store.instants import floor_ms
 from django_belay.storage.journal.store.store import JournalStore
+from django_belay.storage.journal.store.timestamps import floor_ms
 from django_belay.testing.clock import SimClock
 from tests.behaviour.driving import add, claim, end, running
 

@@ -21,12 +21,12 @@ import pytest
 from django_belay.contract.job import NewJob
 from django_belay.exceptions import Unavailable
 from django_belay.storage.journal.files import filesystem
-from django_belay.storage.journal.serving import peer, server
-from django_belay.storage.journal.serving.frames import REQUEST_BYTES, FrameReader, frame
-from django_belay.storage.journal.serving.handshake import PROTOCOL, USUAL, say_hello
-from django_belay.storage.journal.serving.operations import OPERATIONS
-from django_belay.storage.journal.serving.remote import RemoteStore
-from django_belay.storage.journal.store import answered
+from django_belay.storage.journal.rpc import peer, server
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.frames import REQUEST_BYTES, FrameReader, frame
+from django_belay.storage.journal.rpc.handshake import PROTOCOL, USUAL, say_hello
+from django_belay.storage.journal.rpc.operations import OPERATIONS
+from django_belay.storage.journal.store import responses
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.driving import add, claim, running
@@ -264,14 +264,14 @@ def test_a_full_disk_does_not_end_the_owner_when_it_forgets_idle_clients(
 ) -> None:
     [job] = add(well, clock)
     well.append_event(job, "long ago", now=datetime(2020, 1, 1, tzinfo=UTC))
-    [key] = serving.store.memory.table(answered.TABLE)
+    [key] = serving.store.memory.table(responses.TABLE)
     monkeypatch.setattr(filesystem, "_LOOK_AGAIN_S", 0.0)
     with monkeypatch.context() as full:
         full.setattr(filesystem.os, "fstatvfs", lambda fd: SimpleNamespace(f_bavail=9, f_frsize=4096))
         serving.server._desk.forget_idle()
-        assert key in serving.store.memory.table(answered.TABLE)
+        assert key in serving.store.memory.table(responses.TABLE)
     serving.server._desk.forget_idle()
-    assert key not in serving.store.memory.table(answered.TABLE)
+    assert key not in serving.store.memory.table(responses.TABLE)
 
 
 def test_a_hundred_that_come_and_go_leave_nothing(

@@ -7,15 +7,15 @@ import pytest
 from django_belay.contract.job import NewJob
 from django_belay.exceptions import StorageError
 from django_belay.storage.base import JobFilter
-from django_belay.storage.journal.serving import line, remote
-from django_belay.storage.journal.serving.frames import MAX_VALUES, TooMuch, frame
-from django_belay.storage.journal.serving.remote import RemoteStore, check_members
+from django_belay.storage.journal.rpc import client, connection
+from django_belay.storage.journal.rpc.client import RemoteStore, check_members
+from django_belay.storage.journal.rpc.frames import MAX_VALUES, TooMuch, frame
 from django_belay.testing.clock import SimClock
 
 
 @pytest.fixture(autouse=True)
 def small_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (line, remote):
+    for module in (connection, client):
         monkeypatch.setattr(module, "REQUEST_BYTES", 4000)
 
 

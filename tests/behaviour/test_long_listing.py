@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_belay.storage.base import JobFilter, Storage
-from django_belay.storage.journal.store import reading
+from django_belay.storage.journal.store import read
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.driving import add, end, running
@@ -14,12 +14,12 @@ from tests.behaviour.driving import add, end, running
 def test_one_look_reads_no_more_than_its_share(
     journal_store: JournalStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reading, "_LOOK", 2 * (reading._READING + 1))
+    monkeypatch.setattr(read, "_LOOK", 2 * (read._READING + 1))
     jobs = running(journal_store, clock, 5)
     for job in jobs:
         end(journal_store, clock, job)
     look = journal_store.look_at_jobs(JobFilter(kind="none"), limit=9)
-    assert look == reading.Look(jobs=[], before_id=jobs[3].id)
+    assert look == read.Look(jobs=[], before_id=jobs[3].id)
 
 
 @pytest.mark.parametrize("storage", ["journal", "remote"])
@@ -38,7 +38,7 @@ def test_many_looks_find_what_one_would(
     storage: str, jobs: JobFilter, found: list[int],
 ) -> None:  # fmt: skip
     store: Storage = request.getfixturevalue(f"{storage}_store")
-    monkeypatch.setattr(reading, "_LOOK", 1)
+    monkeypatch.setattr(read, "_LOOK", 1)
     ids = []
     for number in range(6):
         kind = "odd" if number % 2 else "even"

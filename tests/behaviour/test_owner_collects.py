@@ -12,7 +12,7 @@ import pytest
 
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import JobFilter
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.driving import end, running

@@ -13,10 +13,10 @@ from django_belay.contract.envelope import MAX_JOURNAL_RESULT_BYTES
 from django_belay.contract.job import JSON, Job, Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
 from django_belay.storage.base import Ack, JobFilter, NewStep
-from django_belay.storage.journal.serving import codec
-from django_belay.storage.journal.serving.desk import Desk, Request
-from django_belay.storage.journal.serving.operations import OPERATIONS
-from django_belay.storage.journal.store import answered
+from django_belay.storage.journal.rpc import codec
+from django_belay.storage.journal.rpc.dispatcher import Desk, Request
+from django_belay.storage.journal.rpc.operations import OPERATIONS
+from django_belay.storage.journal.store import responses
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.driving import ack_of, add, claim, end, running, wait
@@ -179,18 +179,18 @@ def test_the_answer_to_another_request_is_not_taken_for_it(owned: Owned, clock: 
 def test_a_core_job_leaves_no_answer(owned: Owned, clock: SimClock) -> None:
     [run] = running(owned.store, clock)
     owned.ask(1, "ack", ack_of(run), now=clock.now())
-    assert not owned.store.memory.table(answered.TABLE)
+    assert not owned.store.memory.table(responses.TABLE)
 
 
 def test_answers_of_idle_clients_are_forgotten(owned: Owned, clock: SimClock) -> None:
     [old, new] = add(owned.store, clock, 2)
     owned.ask(1, "append_event", old, 1, now=clock.now())
-    clock.advance(answered.IDLE_MS / 1000)
+    clock.advance(responses.IDLE_MS / 1000)
     owned.ask(2, "append_event", new, 2, now=clock.now())
     clock.advance(1)
-    assert answered.idle_keys(owned.store.memory.table(answered.TABLE), now_ms=_ms(clock)) == []
-    clock.advance(answered.IDLE_MS / 1000)
-    assert len(answered.idle_keys(owned.store.memory.table(answered.TABLE), now_ms=_ms(clock))) == 1
+    assert responses.idle_keys(owned.store.memory.table(responses.TABLE), now_ms=_ms(clock)) == []
+    clock.advance(responses.IDLE_MS / 1000)
+    assert len(responses.idle_keys(owned.store.memory.table(responses.TABLE), now_ms=_ms(clock))) == 1
 
 
 def _ms(clock: SimClock) -> int:

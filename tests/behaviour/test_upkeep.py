@@ -16,10 +16,17 @@ import pytest
 from django_belay.contract.state import State
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
-from django_belay.storage.journal.serving import upkeep
-from django_belay.storage.journal.serving.upkeep import Figures, Policy, Upkeep, find_reason, measure, recheck
-from django_belay.storage.journal.store.instants import floor_ms
+from django_belay.storage.journal.rpc import maintenance
+from django_belay.storage.journal.rpc.maintenance import (
+    Figures,
+    Policy,
+    Upkeep,
+    find_reason,
+    measure,
+    recheck,
+)
 from django_belay.storage.journal.store.store import JournalStore
+from django_belay.storage.journal.store.timestamps import floor_ms
 from django_belay.testing.clock import SimClock
 from tests.behaviour.driving import add, end, running
 
@@ -31,7 +38,7 @@ QUIET = Figures(base_bytes=100 * 2**20, tail_bytes=99 * 2**20, sealed=255, jobs=
 
 @pytest.fixture(autouse=True)
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upkeep, "_LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(maintenance, "_LOOK_EVERY_S", 0.01)
 
 
 _made: list[Upkeep] = []
@@ -139,7 +146,7 @@ def test_failed_compaction_is_told_and_tried_again_later(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     failures: list[BaseException] = []
-    monkeypatch.setattr(upkeep, "free_bytes", lambda journal: 1_000)
+    monkeypatch.setattr(maintenance, "free_bytes", lambda journal: 1_000)
     looking = make(journal_store, clock, failed=failures.append)
     add(journal_store, clock)
     looking.start()
@@ -147,7 +154,7 @@ def test_failed_compaction_is_told_and_tried_again_later(
     assert failures == []
     assert "free space" in looking.facts()["failure"]
     until(lambda: "the store is as it was" in caplog.text)
-    monkeypatch.setattr(upkeep, "free_bytes", lambda journal: 10**12)
+    monkeypatch.setattr(maintenance, "free_bytes", lambda journal: 10**12)
     until(lambda: looking.facts().get("kept_records") == 1)
     looking.stop()
 
@@ -192,7 +199,7 @@ def test_little_room_is_told_once_and_so_is_its_end(
         asked += 1
         return room
 
-    monkeypatch.setattr(upkeep, "free_bytes", free)
+    monkeypatch.setattr(maintenance, "free_bytes", free)
     looking = make(journal_store, clock, policy=Policy(enabled=False))
     looking.start()
     until(lambda: asked > 5)

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.files.pen import ScribePen
+from django_belay.storage.journal.files.writer import ScribePen
 from django_belay.storage.journal.format.definition import define_job
 from django_belay.storage.journal.format.event_v1 import Inserted
 from django_belay.storage.journal.format.extension import Operation, encode_body

@@ -18,10 +18,10 @@ from pathlib import Path
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Succeeded
 from django_belay.storage.base import Ack, Applied, ClaimRound, Demand, NewStep
-from django_belay.storage.journal.serving.dialing import Dialer
-from django_belay.storage.journal.serving.handshake import USUAL, Terms
-from django_belay.storage.journal.serving.place import Place
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.connector import Dialer
+from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.handshake import USUAL, Terms
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVE = Path(__file__).with_name("serve_owner.py")

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, TypeAlias
 
-from django_belay.storage.journal.files.fail import Step
+from django_belay.storage.journal.files.failpoints import Step
 
 Variant: TypeAlias = Literal["kill", "cut", "torn", "zeros"]
 VARIANTS: tuple[Variant, ...] = ("kill", "cut", "torn", "zeros")

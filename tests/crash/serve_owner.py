@@ -24,10 +24,10 @@ from pathlib import Path
 from typing import Any
 
 from django_belay.exceptions import JournalLocked
-from django_belay.storage.journal.serving import upkeep
-from django_belay.storage.journal.serving.owner import Owner, OwnerOptions, Progress
-from django_belay.storage.journal.serving.place import Place
-from django_belay.storage.journal.serving.upkeep import Policy
+from django_belay.storage.journal.rpc import maintenance
+from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.maintenance import Policy
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions, Progress
 
 
 def main() -> None:
@@ -72,7 +72,7 @@ def compacting(told: dict[str, Any]) -> dict[str, Any]:
     """Compactions one after the other."""
     if "compact" not in told:
         return {}
-    upkeep._LOOK_EVERY_S = 0.01  # type: ignore[misc]
+    maintenance._LOOK_EVERY_S = 0.01  # type: ignore[misc]
     kept = timedelta(hours=told["compact"])
     return {
         "retention": {"succeeded": kept, "failed": kept, "cancelled": kept},

@@ -15,8 +15,8 @@ from django_belay.storage.base import Ack, ClaimRound, Demand, JobFilter, Storag
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.format.pair import Payload, encode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
-from django_belay.storage.journal.serving.owner import Owner, OwnerOptions
-from django_belay.storage.journal.serving.place import Place
+from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
 OPTIONS = OwnerOptions(durability="write", validated_filesystem=True)
 NOW = datetime(2026, 6, 1, tzinfo=UTC)

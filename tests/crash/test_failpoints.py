@@ -18,9 +18,9 @@ import pytest
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal import files
-from django_belay.storage.journal.files import fail
+from django_belay.storage.journal.files import failpoints
+from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.copy import CopyOptions, backup, restore
 from django_belay.storage.journal.files.initialise import initialise
 from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
@@ -68,7 +68,7 @@ def passed(tmp_path: Path) -> set[str]:
     """The points passed by initialisation, appends, rotation, compactions, copies, salvage, opening."""
     base = os.path.realpath(tmp_path)
     store, history, recorder = f"{base}/store", History(seed=1), Recorder()
-    with fail.arm(recorder):
+    with failpoints.arm(recorder):
         initialise(store, now_ms=1, retention=INFINITY, durability="sync", validated_filesystem=True)
         with open_journal(store, SYNC) as journal:
             for _ in range(40):
@@ -132,12 +132,12 @@ def test_a_call_that_fails_is_refused_by_name_and_spoils_no_source(
     want = inspect(f"{origin}/store")
     shutil.copytree(origin, base)
     count = Recorder()
-    with fail.arm(count):
+    with failpoints.arm(count):
         ACTS[name](base)
     for at, point in enumerate(count.points):
         shutil.rmtree(base)
         shutil.copytree(origin, base)
-        with fail.arm(Recorder(OSError(number, "injected"), at)), pytest.raises(JournalError) as caught:
+        with failpoints.arm(Recorder(OSError(number, "injected"), at)), pytest.raises(JournalError) as caught:
             ACTS[name](base)
         assert caught.value.refusal == errno.errorcode[number].lower(), point
         assert caught.value.path, point

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from django.core.management import call_command
 
-from django_belay.storage.journal.serving.dialing import Dialer
-from django_belay.storage.journal.serving.place import Place
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.connector import Dialer
+from django_belay.storage.journal.rpc.directory import Place
 
 from .owners import ROOT
 from .test_owners import add, until

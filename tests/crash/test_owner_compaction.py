@@ -14,12 +14,12 @@ from django_belay.contract.job import JSON
 from django_belay.contract.state import State
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import JobFilter, NewStep, Storage
-from django_belay.storage.journal.serving import upkeep
-from django_belay.storage.journal.serving.dialing import Dialer
-from django_belay.storage.journal.serving.owner import Owner, OwnerOptions
-from django_belay.storage.journal.serving.place import Place
-from django_belay.storage.journal.serving.remote import RemoteStore
-from django_belay.storage.journal.serving.upkeep import Policy
+from django_belay.storage.journal.rpc import maintenance
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.connector import Dialer
+from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.maintenance import Policy
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 from django_belay.testing.clock import SimClock
 from tests.behaviour.driving import add, claim, end, running
 
@@ -48,7 +48,7 @@ def place(tmp_path: Path) -> Place:
 
 @pytest.fixture
 def owner(place: Place, clock: SimClock, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
-    monkeypatch.setattr(upkeep, "_LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(maintenance, "_LOOK_EVERY_S", 0.01)
     with open_owner(place, clock) as owner:
         owner.start()
         yield owner

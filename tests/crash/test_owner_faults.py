@@ -24,13 +24,13 @@ from django_belay.contract.job import NewJob
 from django_belay.exceptions import JournalError, JournalFull, StorageError, Unavailable
 from django_belay.storage.base import ClaimRound, Demand, JobFilter, Storage
 from django_belay.storage.journal.files import filesystem
-from django_belay.storage.journal.files.pen import ScribePen
 from django_belay.storage.journal.files.salvage import salvage
-from django_belay.storage.journal.serving import owner
-from django_belay.storage.journal.serving.dialing import Dialer
-from django_belay.storage.journal.serving.owner import Owner, OwnerOptions
-from django_belay.storage.journal.serving.place import Place
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.files.writer import ScribePen
+from django_belay.storage.journal.rpc import owner
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.connector import Dialer
+from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
 from .owners import ROOT, Owners, owners_of
 from .test_owners import add, ids, scribe_of, until
@@ -241,13 +241,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from django_belay.storage.base import JobFilter
 from django_belay.storage.journal.files import filesystem
-from django_belay.storage.journal.files.pen import ScribePen
+from django_belay.storage.journal.files.writer import ScribePen
 from django_belay.storage.journal.files.salvage import salvage
-from django_belay.storage.journal.serving import owner
-from django_belay.storage.journal.serving.dialing import Dialer
-from django_belay.storage.journal.serving.owner import Owner, OwnerOptions
-from django_belay.storage.journal.serving.place import Place
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.rpc import owner
+from django_belay.storage.journal.rpc.connector import Dialer
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
+from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.client import RemoteStore
 
 os.setgid(65534), os.setuid(65534)
 place = Place(Path(sys.argv[1]))
@@ -403,12 +403,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from django_belay.contract.job import NewJob
 from django_belay.storage.journal.files import filesystem
-from django_belay.storage.journal.files.pen import ScribePen
+from django_belay.storage.journal.files.writer import ScribePen
 from django_belay.storage.journal.files.salvage import salvage
-from django_belay.storage.journal.serving import owner
-from django_belay.storage.journal.serving.dialing import Dialer
-from django_belay.storage.journal.serving.place import Place
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.rpc import owner
+from django_belay.storage.journal.rpc.connector import Dialer
+from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.client import RemoteStore
 
 dialer = Dialer(Place(Path(sys.argv[1])), start=None)
 dialled = []

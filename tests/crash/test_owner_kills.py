@@ -17,8 +17,8 @@ import pytest
 from django_belay.contract.job import NewJob
 from django_belay.storage.base import JobFilter
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
-from django_belay.storage.journal.serving.place import Place
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.directory import Place
 from django_belay.storage.journal.store.store import JournalStore
 from tests.unit.journal import by_hand
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from django_belay.exceptions import Unavailable
-from django_belay.storage.journal.serving.dialing import Dialer
-from django_belay.storage.journal.serving.handshake import Terms
-from django_belay.storage.journal.serving.owner import Owner, OwnerOptions
-from django_belay.storage.journal.serving.place import Place
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.connector import Dialer
+from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.handshake import Terms
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
 from .owners import owners_of
 from .test_owners import add, until

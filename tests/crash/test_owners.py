@@ -24,9 +24,9 @@ from django_belay.storage.journal.files.journal import JournalOptions, open_jour
 from django_belay.storage.journal.format.definition import define_job
 from django_belay.storage.journal.format.event_v1 import Inserted
 from django_belay.storage.journal.format.manifest import INFINITY
-from django_belay.storage.journal.serving.owner import Owner, OwnerOptions
-from django_belay.storage.journal.serving.place import Place
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
 from .owners import Owners, owners_of
 

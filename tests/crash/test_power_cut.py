@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.files import fail
+from django_belay.storage.journal.files import failpoints
+from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.copy import CopyOptions, backup, restore
 from django_belay.storage.journal.files.initialise import initialise
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.ownership import acquire
@@ -141,7 +141,7 @@ def check_one(run: Run, number: int, variant: Variant, place: str, base: str) ->
 def test_append_and_rotation(base: str) -> None:
     path, history = new_store(base)
     run = Run(path)
-    with open_journal(path, SYNC) as journal, fail.arm(run.recorder):
+    with open_journal(path, SYNC) as journal, failpoints.arm(run.recorder):
         run.acknowledge(journal)
         for _ in range(14):
             journal.append([history.draw(journal.state)])
@@ -156,7 +156,7 @@ def test_append_and_rotation(base: str) -> None:
 def test_compaction(base: str) -> None:
     path, history = new_store(base, records=12)
     run = Run(path)
-    with open_journal(path, SYNC) as journal, fail.arm(run.recorder):
+    with open_journal(path, SYNC) as journal, failpoints.arm(run.recorder):
         run.acknowledge(journal)
         calls = []
 
@@ -181,7 +181,7 @@ def test_activation_after_every_point_of_a_compaction(base: str) -> None:
     """Whatever a kill leaves, the next owner goes on and cleans up only what it may."""
     path, history = new_store(base, records=12)
     run = Run(path)
-    with open_journal(path, SYNC) as journal, fail.arm(run.recorder):
+    with open_journal(path, SYNC) as journal, failpoints.arm(run.recorder):
         compact(journal, now_ms=history.now, retention=INFINITY)
         want = comparable(view(journal.state))
     for number in range(len(run.recorder.steps) + 1):
@@ -207,7 +207,7 @@ EXPECTED_INIT = {
 def test_initialisation_has_no_half_state(base: str) -> None:
     run = Run(f"{base}/store")
     run.disk = Disk(base)
-    with fail.arm(run.recorder):
+    with failpoints.arm(run.recorder):
         initialise(f"{base}/store", now_ms=1, retention=INFINITY, durability="write")
     assert {"init.mkdir", "init.lock.create", "init.marker.rename", "init.generation.rename",
             "init.current.rename", "init.current.fsync_dir"} <= set(run.recorder.points)  # fmt: skip
@@ -238,7 +238,7 @@ def test_copies_are_whole_or_without_authority(base: str, restoring: bool) -> No
     options = CopyOptions(durability="sync", validated_filesystem=True)
     backup(path, f"{base}/first", f"{base}/first.json", options)
     run = Run(base)
-    with fail.arm(run.recorder):
+    with failpoints.arm(run.recorder):
         if restoring:
             restore(f"{base}/first", f"{base}/copy", f"{base}/copy.json", f"{base}/first.json", options)
         else:
@@ -310,13 +310,13 @@ def test_failing_system_calls_lose_nothing(base: str, scenario: Any, number: int
     path, _ = new_store(base, records=60)
     shutil.copytree(path, f"{base}/fresh")
     count = Recorder()
-    with fail.arm(count):
+    with failpoints.arm(count):
         scenario(path, History(seed=4), lambda journal: None)
     for at in range(len(count.points)):
         shutil.rmtree(path)
         shutil.copytree(f"{base}/fresh", path)
         views: list[dict[str, Any]] = [opened(path)]
-        with fail.arm(Recorder(OSError(number, "injected"), at)):
+        with failpoints.arm(Recorder(OSError(number, "injected"), at)):
             try:
                 scenario(path, History(seed=4), noting(views))
             except JournalError as error:
@@ -345,7 +345,7 @@ def test_a_salvaged_store_is_whole_or_without_authority(base: str) -> None:
     with last.open("ab") as file:
         file.write(b"TAY\x00\x01torn")
     run = Run(base)
-    with fail.arm(run.recorder):
+    with failpoints.arm(run.recorder):
         salvage(path, f"{base}/saved", durability="sync", validated_filesystem=True)
     rename = 1 + [step.point for step in run.recorder.steps].index("salvage.current.rename")
     for number in range(len(run.recorder.steps) + 1):
@@ -370,7 +370,7 @@ def test_activation_of_a_sealed_highest_segment(base: str) -> None:
         journal.tail.rotate()
     sorted(Path(path).glob("epochs/e-*/segments/*.tay"))[-1].unlink()
     run = Run(path)
-    with fail.arm(run.recorder), open_journal(path, SYNC) as journal:
+    with failpoints.arm(run.recorder), open_journal(path, SYNC) as journal:
         run.acknowledge(journal)
         journal.append([history.draw(journal.state)])
         run.acknowledge(journal)

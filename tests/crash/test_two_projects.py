@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from django_belay.storage.journal.serving.place import Place
+from django_belay.storage.journal.rpc.directory import Place
 
 from .owners import ROOT
 from .test_owners import until

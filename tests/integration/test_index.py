@@ -19,7 +19,7 @@ from django.utils import timezone
 
 from django_belay import models
 from django_belay.contract.outcome import Failed, Succeeded
-from django_belay.db import scratch
+from django_belay.db import temporary_journal
 from django_belay.inspection import waiting
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
@@ -223,9 +223,9 @@ def index_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
     path = tmp_path / "index.sqlite3"
     database = connections["belay"]
     monkeypatch.setitem(database.settings_dict, "NAME", str(path))
-    scratch.use(False)
+    temporary_journal.use(False)
     yield path
-    scratch.use(True)
+    temporary_journal.use(True)
 
 
 @on_the_journal

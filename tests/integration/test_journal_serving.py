@@ -18,9 +18,9 @@ from django.core.management import call_command
 from django.db import transaction
 
 from django_belay import client, conf
-from django_belay.db.reaching import SupervisedStore
+from django_belay.db.journal_connection import SupervisedStore
 from django_belay.exceptions import JobNotFound
-from django_belay.storage.journal.serving import dialing
+from django_belay.storage.journal.rpc import connector
 from tests.app import worker_jobs as jobs
 from tests.integration.looking import count, get_row
 from tests.integration.workers import ROOT, Site, StartWorker, eventually, owner_pid
@@ -85,7 +85,7 @@ def test_a_worker_takes_over_from_a_killed_worker_that_owned_the_journal(
 def test_a_supervisor_takes_over_as_soon_as_the_scribe_of_a_killed_owner_lets_go(
     site: Site, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dialing, "RESTART_S", 60.0)  # no second try
+    monkeypatch.setattr(connector, "RESTART_S", 60.0)  # no second try
     jobs.marks.enqueue(name="m")
     killed = owner_pid(directory)
     assert killed is not None

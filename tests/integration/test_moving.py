@@ -23,7 +23,7 @@ from django_belay.contract.outcome import Cancelled, Failed, Retried, Succeeded
 from django_belay.db import storage_for_client
 from django_belay.storage import transfer_file
 from django_belay.storage.base import NewStep
-from django_belay.storage.transferring import INSTANTS, TABLES
+from django_belay.storage.transfer import INSTANTS, TABLES
 from tests.app import jobs
 from tests.integration.poison import plant_job
 from tests.integration.worker import claim, end, park, run
@@ -271,7 +271,7 @@ def test_an_export_is_for_its_user_alone(tmp_path: Path, umask: int) -> None:
 def test_half_an_import_is_opened_by_nobody(
     tmp_path: Path, on_the_journal: Callable[[], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from django_belay.storage.journal.store.transferring import JournalRows
+    from django_belay.storage.journal.store.transfer import JournalRows
 
     for number in range(3):
         jobs.echo.enqueue(number)
@@ -290,7 +290,7 @@ def test_half_an_import_is_opened_by_nobody(
 
 
 def test_a_failed_import_leaves_postgresql_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from django_belay.storage.postgres.transferring import PostgresRows
+    from django_belay.storage.postgres.transfer import PostgresRows
 
     jobs.echo.enqueue(1)
     file = tmp_path / "file"

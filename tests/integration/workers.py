@@ -17,9 +17,9 @@ from django.conf import settings
 from django.db import connections
 from django.test import override_settings
 
-from django_belay.db import scratch
+from django_belay.db import temporary_journal
 from django_belay.exceptions import Unavailable
-from django_belay.storage.journal.serving.place import Place
+from django_belay.storage.journal.rpc.directory import Place
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -188,11 +188,11 @@ def journal_site(path: Path) -> Iterator[dict[str, Any]]:
     options = {**belay["STORAGE"]["OPTIONS"], "directory": str(directory)}
     storage = {"STORAGE": {**belay["STORAGE"], "OPTIONS": options}}
     with override_settings(BELAY={**belay, **storage}):
-        scratch.use(False)
+        temporary_journal.use(False)
         try:
             yield storage
         finally:
-            scratch.use(True)
+            temporary_journal.use(True)
             end_owner(directory)
 
 

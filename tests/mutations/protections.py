@@ -85,14 +85,14 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "group fsync (storage contract)",
-        "storage/journal/files/pen.py",
+        "storage/journal/files/writer.py",
         "        if sync:\n            disk.fsync(file",
         "        if False:\n            disk.fsync(file",
         "tests/crash/test_power_cut.py::test_append_and_rotation",
     ),
     Protection(
         "scribe (mapping page)",
-        "storage/journal/files/pen.py",
+        "storage/journal/files/writer.py",
         "start_new_session=True",
         "start_new_session=False",
         "tests/unit/journal/test_scribe.py::test_signals_of_the_group_do_not_stop_it",

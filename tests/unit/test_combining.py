@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from django_belay.storage.postgres import combining
-from django_belay.storage.postgres.combining import Combiner
+from django_belay.storage.postgres import coalescing
+from django_belay.storage.postgres.coalescing import Combiner
 
 
 class Server:
@@ -74,7 +74,7 @@ def piled(server: Server, numbers: Sequence[int], key: Any = lambda n: n) -> tup
     """A crowd whose questions wait behind slow statements, as many as may be on their way."""
     combiner: Combiner[int, int] = Combiner(server.one, server.many, key=key)
     crowd = Crowd(combiner)
-    for number in range(combining.WIDTH):
+    for number in range(coalescing.WIDTH):
         crowd.ask(1001 + number)
         assert server.arrived.acquire(timeout=20)
     for number in numbers:
@@ -93,15 +93,15 @@ def test_a_question_alone_is_asked_alone(server: Server) -> None:
 
 def test_what_piles_up_is_asked_together(server: Server) -> None:
     crowd, _ = piled(server, range(10))
-    server.go.release(combining.WIDTH + 1)
+    server.go.release(coalescing.WIDTH + 1)
     crowd.join()
     assert {n: crowd.answers[n] for n in range(10)} == {n: n * n for n in range(10)}
-    assert [len(numbers) for numbers in server.statements] == [*[1] * combining.WIDTH, 10]
+    assert [len(numbers) for numbers in server.statements] == [*[1] * coalescing.WIDTH, 10]
 
 
 def test_each_gets_its_own_error(server: Server) -> None:
     crowd, _ = piled(server, [-1, 2, -3])
-    server.go.release(combining.WIDTH + 1)
+    server.go.release(coalescing.WIDTH + 1)
     crowd.join()
     assert [crowd.answers[n] for n in (-1, 2, -3)] == ["LookupError('-1')", 4, "LookupError('-3')"]
 
@@ -119,17 +119,17 @@ def test_questions_of_one_key_are_never_together(server: Server) -> None:
     crowd, _ = piled(server, [1, 3, 2], key=lambda n: n % 2)
     server.go.release(10)
     crowd.join()
-    assert sorted(len(numbers) for numbers in server.statements[combining.WIDTH :]) == [1, 2]
+    assert sorted(len(numbers) for numbers in server.statements[coalescing.WIDTH :]) == [1, 2]
     assert {n: crowd.answers[n] for n in (1, 2, 3)} == {1: 1, 2: 4, 3: 9}
 
 
 def test_a_statement_holds_a_bounded_number(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(combining, "MOST", 4)
+    monkeypatch.setattr(coalescing, "MOST", 4)
     crowd, _ = piled(server, range(10))
     server.go.release(20)
     crowd.join()
     assert max(map(len, server.statements)) == 4
-    assert len(crowd.answers) == 10 + combining.WIDTH
+    assert len(crowd.answers) == 10 + coalescing.WIDTH
 
 
 def test_a_slow_statement_holds_up_no_others(server: Server) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from django_belay import conf
 from django_belay.contract.job import NewJob
-from django_belay.db.reaching import MomentaryOwner, SupervisedStore, place_of
+from django_belay.db.journal_connection import MomentaryOwner, SupervisedStore, place_of
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import JobFilter
 

@@ -20,19 +20,19 @@ from django_belay.exceptions import BelayError, ConfigurationError, JournalError
 from django_belay.management.bar import Bar
 from django_belay.management.printing import PrintingCommand
 from django_belay.management.report import printable, refusal
+from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.copy import CopyOptions, backup, restore
+from django_belay.storage.journal.files.diagnosis import look_at, look_at_denied
 from django_belay.storage.journal.files.disk import io_error
-from django_belay.storage.journal.files.foreign import look_at, look_at_denied
 from django_belay.storage.journal.files.initialise import initialise
 from django_belay.storage.journal.files.inspection import inspect, refusal_as_json
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.recovery import Progress
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.describe import KINDS, describe, is_kind
+from django_belay.storage.journal.format.errors import advised, explained
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, MAX_HOURS, Retention
-from django_belay.storage.journal.format.refusal import advised, explained
 from django_belay.storage.journal.store.retention import prune_at_rest
 
 REFUSED = 1

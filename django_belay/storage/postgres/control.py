@@ -13,7 +13,7 @@ from django_belay.contract.state import sources
 from django_belay.contract.wait_record import recorded_wait
 from django_belay.exceptions import Conflict
 from django_belay.storage.base import Controlled
-from django_belay.storage.postgres import hints
+from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, look
 from django_belay.storage.postgres.grouping import chunks
 from django_belay.storage.postgres.session import Session, Transaction, atomically
@@ -243,7 +243,7 @@ def _change(
     if after is None:
         return Controlled.refused(job_id, before)
     if is_due and after in ("ready", "awaiting"):
-        hints.send(session.run, poke=poke, queues=[queue], now=now)
+        notify.send(session.run, poke=poke, queues=[queue], now=now)
     return Controlled(job_id=job_id, state=after)
 
 

@@ -10,7 +10,7 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.notification import PokePolicy
 from django_belay.exceptions import Conflict
 from django_belay.storage.base import Inserted
-from django_belay.storage.postgres import hints
+from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Run, Session, Transaction, atomically
 
@@ -83,7 +83,7 @@ def _insert(run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: date
 
 
 def _params(jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime) -> dict[str, Any]:
-    payloads = hints.payloads(pokes)
+    payloads = notify.payloads(pokes)
     return {
         "rows": json_text([_row(job) for job in jobs]),
         "poked": list(payloads),

@@ -11,8 +11,8 @@ from django_belay.contract import names
 from django_belay.contract.job import JSON, Lease, Signal
 from django_belay.contract.notification import PokePolicy
 from django_belay.exceptions import JobNotFound
-from django_belay.storage.postgres import hints
-from django_belay.storage.postgres.combining import Combiner
+from django_belay.storage.postgres import notify
+from django_belay.storage.postgres.coalescing import Combiner
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Run, Session, Transaction, atomically
@@ -142,7 +142,7 @@ def _wake_params(scope: str, name: str, now: datetime) -> dict[str, Any]:
 
 
 def _announce(run: Run, woken: Sequence[tuple[Any, ...]], *, poke: PokePolicy, now: datetime) -> list[int]:
-    hints.send(run, poke=poke, queues={queue for _, queue in woken}, now=now)
+    notify.send(run, poke=poke, queues={queue for _, queue in woken}, now=now)
     return sorted(job_id for job_id, _ in woken)
 
 

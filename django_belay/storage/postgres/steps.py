@@ -10,7 +10,7 @@ from typing import Any
 from django_belay.contract.job import Standing, Step
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import NewStep, StepWritten
-from django_belay.storage.postgres.combining import Alone, Combiner
+from django_belay.storage.postgres.coalescing import Alone, Combiner
 from django_belay.storage.postgres.session import Session
 
 

@@ -47,9 +47,9 @@ from django_belay.storage.postgres import (
     control,
     events,
     insert,
-    maintenance,
     read,
     reclaim,
+    reconcile,
     runtime,
     schema,
     signals,
@@ -94,7 +94,7 @@ class PostgresStore:
         self._journals = steps.journals(session) if combines else None
         self._looks = signals.looks(session) if combines else None
         self._pruned = pruning.Cursors()
-        self._settled = maintenance.Rotation()
+        self._settled = reconcile.Rotation()
 
     @property
     def capabilities(self) -> Capabilities:
@@ -334,15 +334,13 @@ class PostgresStore:
         return pruning.prune_nodes(self.session, older_than=older_than)
 
     def resettle_parents(self, *, now: datetime, limit: int = 500) -> int:
-        return maintenance.resettle_parents(self.session, poke=self.poke, now=now, limit=limit)
+        return reconcile.resettle_parents(self.session, poke=self.poke, now=now, limit=limit)
 
     def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:
-        return maintenance.resettle_signals(self.session, poke=self.poke, now=now, limit=limit)
+        return reconcile.resettle_signals(self.session, poke=self.poke, now=now, limit=limit)
 
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
-        return maintenance.resettle_workflows(
-            self.session, self._settled, poke=self.poke, now=now, limit=limit
-        )
+        return reconcile.resettle_workflows(self.session, self._settled, poke=self.poke, now=now, limit=limit)
 
     # -- runtime rows
 

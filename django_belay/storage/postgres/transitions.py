@@ -17,7 +17,7 @@ from django_belay.contract import names
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Awaiting, Changes
 from django_belay.contract.state import is_terminal
-from django_belay.storage.postgres import hints, settling
+from django_belay.storage.postgres import notify, settlement
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows, look
 from django_belay.storage.postgres.deliveries import Delivery, deliver
 from django_belay.storage.postgres.grouping import AllContended
@@ -94,7 +94,7 @@ def carry_out(
         wait_ms=wait_ms,
     )
     changes = _decide(intents, rows, present)
-    done = Done(rows, changes, settling.settled(foreseen, rows, changes, now=now))
+    done = Done(rows, changes, settlement.settled(foreseen, rows, changes, now=now))
     apply(transaction, {**done.changes, **done.settled})
     _announce(transaction, done, poke=poke, now=now)
     return done
@@ -123,16 +123,16 @@ def _foresee(
     workflows: Collection[str],
     *,
     wait_ms: int | None,
-) -> settling.Foreseen:
+) -> settlement.Foreseen:
     members = [intent for intent in intents if intent.workflow_id is not None]
     if not members and not workflows:
-        return settling.Foreseen()
+        return settlement.Foreseen()
     touched = {*(str(intent.workflow_id) for intent in members), *workflows}
     with _needed_by_all(len(touched) == 1 and len(members) == len(intents)):
         lock(transaction, workflows=touched, wait_ms=wait_ms)
     rows = look(transaction, [intent.job_id for intent in members]) if members else {}
     changes = _decide(members, rows, frozenset())
-    return settling.foresee(transaction, rows, changes, workflows=workflows)
+    return settlement.foresee(transaction, rows, changes, workflows=workflows)
 
 
 @contextmanager
@@ -174,7 +174,7 @@ def _announce(transaction: Transaction, done: Done, *, poke: PokePolicy, now: da
         woken = deliver(transaction, [Delivery.of_children(parent) for parent in sorted(parents)], now=now)
         done.woken = [job_id for job_id, _ in woken]
         queues |= {queue for _, queue in woken}
-    hints.send(transaction.run, poke=poke, queues=queues, ended=ended, now=now)
+    notify.send(transaction.run, poke=poke, queues=queues, ended=ended, now=now)
 
 
 def is_due(row: JobRow, change: Changes, now: datetime) -> bool:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from django.conf import settings
 
-from django_belay.db import starting
-from django_belay.storage.journal.serving.place import Place
+from django_belay.db import journal_connection
+from django_belay.storage.journal.rpc.directory import Place
 
 
 def journal() -> Path | None:
@@ -31,5 +31,5 @@ def end_owner(*, but: int | None) -> None:
     if pid is not None and pid != but:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
-    for process in starting.started:  # one may have been started just now, and serve nobody yet
+    for process in journal_connection.started:  # one may have been started just now, and serve nobody yet
         process.terminate()

@@ -13,7 +13,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
-from django_belay.storage.journal.files import fail
+from django_belay.storage.journal.files import failpoints
 from django_belay.storage.journal.format.value import encode_value
 
 from .fixtures import by_name, load
@@ -146,7 +146,7 @@ def test_a_failing_system_call_is_reported_like_any_refusal(
     def fail(*args: object, **options: object) -> None:
         raise PermissionError(errno.EACCES, "Permission denied")
 
-    monkeypatch.setattr("django_belay.management.commands.belay_journal.inspect", fail)
+    monkeypatch.setattr("django_belay.management.commands.belay_journal.inspect", failpoints)
     code, report = run_json("verify", base)
     assert (code, report["refusal"], report["kind"]) == (1, "eacces", "io")
 
@@ -161,7 +161,7 @@ class Full:
         if name == self.point:
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    def after(self, step: fail.Step) -> None:
+    def after(self, step: failpoints.Step) -> None:
         return
 
 
@@ -183,7 +183,7 @@ def test_a_full_disk_names_what_is_full_and_what_was_left(
     base: str, words: tuple[str, ...], point: str, path: str, left: list[str]
 ) -> None:
     init(base)
-    with fail.arm(Full(point)):
+    with failpoints.arm(Full(point)):
         code, report = run_json(*(word.format(b=base) for word in words), "--durability", "write")
     assert (code, report["refusal"], report["path"]) == (1, "enospc", path.format(b=base))
     assert "free space on that file system" in report["message"]

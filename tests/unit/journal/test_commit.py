@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.files import fail
+from django_belay.storage.journal.files import failpoints
 from django_belay.storage.journal.files.initialise import initialise
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.format.event_v1 import Inserted
@@ -62,7 +62,7 @@ class Gate(Recorder):
 @contextmanager
 def gated() -> Iterator[Gate]:
     gate = Gate()
-    with fail.arm(gate):
+    with failpoints.arm(gate):
         try:
             yield gate
         finally:

@@ -14,8 +14,8 @@ import pytest
 
 from django_belay.exceptions import JournalError, UnsupportedFormat
 from django_belay.storage.journal.files import disk
+from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.copy import CopyOptions, backup, restore
 from django_belay.storage.journal.files.initialise import initialise
 from django_belay.storage.journal.files.inspection import inspect, verify
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal

@@ -15,9 +15,9 @@ import pytest
 
 from django_belay.exceptions import Unavailable
 from django_belay.storage.journal.files import layout
-from django_belay.storage.journal.serving import dialing
-from django_belay.storage.journal.serving.dialing import Dialer
-from django_belay.storage.journal.serving.place import Place, Word
+from django_belay.storage.journal.rpc import connector
+from django_belay.storage.journal.rpc.connector import Dialer
+from django_belay.storage.journal.rpc.directory import Place, Word
 
 
 @pytest.fixture
@@ -148,7 +148,7 @@ def test_who_is_slow_at_it_leaves_the_start_to_others_for_a_while(
 def test_owner_that_does_not_come_up_is_started_again_later(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dialing, "RESTART_S", 0.05)
+    monkeypatch.setattr(connector, "RESTART_S", 0.05)
     started: list[int] = []
     place.prepare()
     place.log.write_text("Traceback\nConfigurationError: no such setting\n")
@@ -162,9 +162,9 @@ def test_others_do_not_wait_as_long_as_the_one_who_could_not_start(
     place: Place, serve: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tried = threading.Event()
-    monkeypatch.setattr(dialing, "RESTART_S", 60.0)
+    monkeypatch.setattr(connector, "RESTART_S", 60.0)
     unlucky = Dialer(place, start=tried.set)  # tries again in a minute
-    monkeypatch.setattr(dialing, "RESTART_S", 0.1)
+    monkeypatch.setattr(connector, "RESTART_S", 0.1)
     waiting = threading.Thread(target=lambda: unlucky(30.0).close())
     waiting.start()
     tried.wait()
@@ -175,7 +175,7 @@ def test_others_do_not_wait_as_long_as_the_one_who_could_not_start(
 def test_starter_that_was_stopped_is_not_waited_for_for_ever(
     place: Place, serve: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dialing, "LONGEST_START_S", 0.3)
+    monkeypatch.setattr(connector, "LONGEST_START_S", 0.3)
     with place.starting():  # another process, which does not go on
         dialer = Dialer(place, start=serve)
         with pytest.raises(Unavailable):
@@ -187,8 +187,8 @@ _FORKING = """
 import os, signal, sys, threading
 from pathlib import Path
 from django_belay.storage.journal.files import layout
-from django_belay.storage.journal.serving import dialing
-from django_belay.storage.journal.serving.place import Place
+from django_belay.storage.journal.rpc import dialing
+from django_belay.storage.journal.rpc.directory import Place
 
 dialing.RESTART_S = 0.1
 place, parent = Place(Path(sys.argv[1])), os.getpid()

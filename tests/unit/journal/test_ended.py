@@ -7,8 +7,8 @@ from array import array
 
 import pytest
 
-from django_belay.storage.journal.store import view
-from django_belay.storage.journal.store.view import View
+from django_belay.storage.journal.store import indexes
+from django_belay.storage.journal.store.indexes import View
 
 
 @pytest.mark.parametrize("count", [0, 1, 7, 8, 100])
@@ -16,7 +16,7 @@ from django_belay.storage.journal.store.view import View
 def test_they_are_sorted_however_far_they_are_apart(
     monkeypatch: pytest.MonkeyPatch, count: int, spread: int
 ) -> None:
-    monkeypatch.setattr(view, "_PIECE", 8)
+    monkeypatch.setattr(indexes, "_PIECE", 8)
     rng = random.Random(count)
     pairs = [(job_id + rng.randrange(spread), job_id) for job_id in range(count)]
     found = View()

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from django_belay.exceptions import JournalError, JournalFull, JournalLocked
-from django_belay.storage.journal.files import fail
+from django_belay.storage.journal.files import failpoints
 from django_belay.storage.journal.files.initialise import initialise
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.files.pen import ScribePen
+from django_belay.storage.journal.files.writer import ScribePen
 from django_belay.storage.journal.format.event_v1 import Inserted, Started
 from django_belay.storage.journal.format.extension import Frame, Operation, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY
@@ -172,7 +172,7 @@ def test_decisions_see_the_state_nobody_else_can_change_meanwhile(root: str) -> 
 def test_failed_write_refuses_everything_afterwards_and_the_store_opens_again(root: str) -> None:
     journal = own(root)
     journal.append([insertion(1)])
-    with fail.arm(Recorder(OSError(errno.EIO, "injected"), 0)):
+    with failpoints.arm(Recorder(OSError(errno.EIO, "injected"), 0)):
         with pytest.raises(JournalError) as caught:
             journal.append([insertion(2, 2)])
         assert caught.value.refusal == "eio"
@@ -203,7 +203,7 @@ def test_waiting_threads_learn_that_the_write_failed(root: str) -> None:
         except JournalError as error:
             seen.append(error.refusal)
 
-    with fail.arm(Hold()):
+    with failpoints.arm(Hold()):
         first = threading.Thread(target=append, args=(1,))
         first.start()
         entered.wait()

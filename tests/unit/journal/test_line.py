@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import socket
 
-from django_belay.storage.journal.serving.handshake import USUAL
-from django_belay.storage.journal.serving.line import Lines
+from django_belay.storage.journal.rpc.connection import Lines
+from django_belay.storage.journal.rpc.handshake import USUAL
 
 
 def test_threads_of_a_forked_child_find_no_line_of_its_parent() -> None:

@@ -16,10 +16,10 @@ import pytest
 from django_belay.exceptions import ConfigurationError, JournalError, Unavailable
 from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.format.manifest import Retention
-from django_belay.storage.journal.serving import place as place_module
-from django_belay.storage.journal.serving.dialing import Dialer
-from django_belay.storage.journal.serving.place import Place, Word
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.rpc import directory
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.connector import Dialer
+from django_belay.storage.journal.rpc.directory import Place, Word
 
 ROOT = Path(__file__).resolve().parents[3]
 DAY = Retention(unit="hours", amount=24)
@@ -137,8 +137,8 @@ def short() -> Iterator[Path]:
 def test_address_that_fits_nowhere_is_refused_by_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(place_module, "_DESCRIPTORS", "/nowhere")
-    monkeypatch.setattr(place_module, "_LONGEST_ADDRESS", 10)
+    monkeypatch.setattr(directory, "_DESCRIPTORS", "/nowhere")
+    monkeypatch.setattr(directory, "_LONGEST_ADDRESS", 10)
     with pytest.raises(Unavailable, match="XDG_RUNTIME_DIR"):
         Place(tmp_path).listen()
 
@@ -149,7 +149,7 @@ def test_socket_is_found_however_deep_the_directory(
 ) -> None:
     place = Place(tmp_path.joinpath(*["a-directory-with-a-long-name"] * 6))
     if by == "path":
-        monkeypatch.setattr(place_module, "_DESCRIPTORS", "/nowhere")
+        monkeypatch.setattr(directory, "_DESCRIPTORS", "/nowhere")
         monkeypatch.setenv("XDG_RUNTIME_DIR", str(place.directory))  # itself too deep: another is taken
         monkeypatch.setattr(tempfile, "tempdir", str(short))
     with place.listen() as listener:
@@ -207,7 +207,7 @@ def test_word_of_a_killed_process_counts_for_nothing(place: Place) -> None:
     place.prepare()
     code = (
         "import sys, time; from pathlib import Path\n"
-        "from django_belay.storage.journal.serving.place import Place, Word\n"
+        "from django_belay.storage.journal.rpc.directory import Place, Word\n"
         "word = Word(Place(Path(sys.argv[1]))); word.tell('reading the store'); print(flush=True); time.sleep(60)"
     )
     with subprocess.Popen(
@@ -223,7 +223,7 @@ def test_word_of_a_killed_process_counts_for_nothing(place: Place) -> None:
 
 
 def test_grown_log_is_kept_once_and_begun_anew(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(place_module, "LOG_BYTES", 10)
+    monkeypatch.setattr(directory, "LOG_BYTES", 10)
     for text in (b"first, long enough\n", b"second, long enough\n", b"third\n"):
         fd = place.open_log()
         os.write(fd, text)

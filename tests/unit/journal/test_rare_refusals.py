@@ -15,18 +15,18 @@ import pytest
 from crc32c import crc32c
 
 from django_belay.exceptions import JournalError, JournalFull
+from django_belay.storage.journal.files import backup as copy_module
 from django_belay.storage.journal.files import base as base_module
 from django_belay.storage.journal.files import catalog as catalog_module
 from django_belay.storage.journal.files import compaction as compaction_module
-from django_belay.storage.journal.files import copy as copy_module
 from django_belay.storage.journal.files import delta as delta_module
-from django_belay.storage.journal.files import fail, layout, scribe
+from django_belay.storage.journal.files import failpoints, layout, writer_process
 from django_belay.storage.journal.files import journal as journal_module
 from django_belay.storage.journal.files import tail as tail_module
+from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.base import BaseWriter
 from django_belay.storage.journal.files.catalog import decode_catalog
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.copy import CopyOptions, backup, restore
 from django_belay.storage.journal.files.filesystem import Room
 from django_belay.storage.journal.files.initialise import initialise
 from django_belay.storage.journal.files.inspection import inspect
@@ -260,7 +260,7 @@ def test_tail_that_begins_elsewhere(root: Path) -> None:
 
 
 def test_file_system_without_the_rename_it_needs(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scribe, "rename_noreplace", lambda *names: None)
+    monkeypatch.setattr(writer_process, "rename_noreplace", lambda *names: None)
     assert reason(open_journal, str(root), OPTIONS) == "rename_noreplace_unsupported"
 
 
@@ -441,10 +441,10 @@ def test_unknown_outcome_is_settled_by_opening_again(root: Path, point: str) -> 
     want = journal.state.count_states()
     count = Recorder()
     shutil.copytree(root, root.with_name("trial"))
-    with open_journal(str(root.with_name("trial")), OPTIONS) as trial, fail.arm(count):
+    with open_journal(str(root.with_name("trial")), OPTIONS) as trial, failpoints.arm(count):
         compact(trial, now_ms=1, retention=INFINITY)
     at = count.points.index(point)
-    with fail.arm(Recorder(OSError(errno.EIO, "injected"), at)):
+    with failpoints.arm(Recorder(OSError(errno.EIO, "injected"), at)):
         assert reason(compact, journal, now_ms=1, retention=INFINITY) == "unknown_publication_outcome"
     assert reason(journal.submit, []) in ("mutation_not_admitted", "poisoned")
     journal.close()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from django_belay.storage.journal.files import fail
+from django_belay.storage.journal.files import failpoints
 from django_belay.storage.journal.files.authority import read_authority
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.disk import open_path
@@ -95,13 +95,13 @@ def test_a_pointer_that_changed_defers_it(root: Path) -> None:
 def test_it_resumes_after_a_failure_at_any_step(root: Path) -> None:
     count = Recorder()
     shutil.copytree(root, root.with_name("trial"))
-    with fail.arm(count):
+    with failpoints.arm(count):
         assert reclaim(root.with_name("trial"))
     shutil.copytree(root, root.with_name("fresh"))
     for at in range(len(count.points)):
         shutil.rmtree(root)
         shutil.copytree(root.with_name("fresh"), root)
-        with fail.arm(Recorder(OSError(5, "injected"), at)):
+        with failpoints.arm(Recorder(OSError(5, "injected"), at)):
             assert not reclaim(root)
         assert reclaim(root)
         assert len(list((root / "epochs").iterdir())) == 1

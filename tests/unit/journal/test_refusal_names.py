@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from django_belay.storage import journal
-from django_belay.storage.journal.format.refusal import refuse
+from django_belay.storage.journal.format.errors import refuse
 
 PACKAGE = Path(journal.__path__[0])
 TESTS = Path(__file__).resolve().parents[2]

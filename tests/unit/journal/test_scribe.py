@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.files import scribe
+from django_belay.storage.journal.files import writer_process
 from django_belay.storage.journal.files.initialise import initialise
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
-from django_belay.storage.journal.files.pen import ScribePen
 from django_belay.storage.journal.files.tail import cut_at_pages
+from django_belay.storage.journal.files.writer import ScribePen
 from django_belay.storage.journal.format.manifest import INFINITY
 
 from .history import History
@@ -95,12 +95,12 @@ def test_append_refuses_another_end_and_a_short_write(
 ) -> None:
     fd = os.open(tmp_path / "f", os.O_RDWR | os.O_CREAT)
     try:
-        assert scribe.append(fd, 0, b"abcdef", [3, 3], sync=True) == 6
-        with pytest.raises(scribe.WriteMismatch):
-            scribe.append(fd, 5, b"x", [1], sync=False)
+        assert writer_process.append(fd, 0, b"abcdef", [3, 3], sync=True) == 6
+        with pytest.raises(writer_process.WriteMismatch):
+            writer_process.append(fd, 5, b"x", [1], sync=False)
         monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: len(data) - 1)
         with pytest.raises(OSError) as caught:  # noqa: PT011  # the errno is what is asserted
-            scribe.append(fd, 6, b"xyz", [3], sync=False)
+            writer_process.append(fd, 6, b"xyz", [3], sync=False)
         assert caught.value.errno == errno.ENOSPC
     finally:
         os.close(fd)
@@ -111,8 +111,8 @@ def test_what_was_not_really_written_is_noticed(tmp_path: Path, monkeypatch: pyt
     real = os.pwrite
     try:
         monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: real(fd, bytes(len(data)), offset))
-        with pytest.raises(scribe.WriteMismatch):
-            scribe.append(fd, 0, b"abc", [3], sync=False)
+        with pytest.raises(writer_process.WriteMismatch):
+            writer_process.append(fd, 0, b"abc", [3], sync=False)
     finally:
         os.close(fd)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from django_belay.storage import journal
-from django_belay.storage.journal.files import scribe
+from django_belay.storage.journal.files import writer_process
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="simulates other platforms on Linux")
 F_FULLFSYNC = 51
@@ -36,8 +36,8 @@ def test_rename_without_renameat2_never_replaces(tmp_path, directory, monkeypatc
     create(tmp_path / "old")
     create(tmp_path / "taken")
     with pytest.raises(FileExistsError):
-        scribe.rename_noreplace(directory, "old", directory, "taken")
-    scribe.rename_noreplace(directory, "old", directory, "new")
+        writer_process.rename_noreplace(directory, "old", directory, "taken")
+    writer_process.rename_noreplace(directory, "old", directory, "new")
     assert sorted(os.listdir(tmp_path)) == ["new", "taken"]
 
 
@@ -45,7 +45,7 @@ def test_rename_without_renameat2_on_an_unknown_architecture(directory, monkeypa
     monkeypatch.setattr(ctypes, "CDLL", Musl)
     monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", "", "", "", "vax")))
     with pytest.raises(OSError, match=r"no renameat2.*vax"):
-        scribe.rename_noreplace(directory, "old", directory, "new")
+        writer_process.rename_noreplace(directory, "old", directory, "new")
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_append_uses_fullfsync(tmp_path, monkeypatch, failure, expected):
     monkeypatch.setattr(os, "fsync", lambda fd: calls.append("fsync"))
     with (tmp_path / "segment").open("w+b") as file:
         try:
-            scribe.append(file.fileno(), 0, b"data", [4], sync=True)
+            writer_process.append(file.fileno(), 0, b"data", [4], sync=True)
         except OSError as error:
             calls.append(errno.errorcode[error.errno])
     assert calls == expected

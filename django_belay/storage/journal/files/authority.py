@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from django_belay.exceptions import JournalError
+from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.limits import MAX_MANIFEST_BYTES
 from django_belay.storage.journal.format.manifest import Manifest, decode_manifest
 from django_belay.storage.journal.format.metadata import (
@@ -19,7 +20,6 @@ from django_belay.storage.journal.format.metadata import (
     decode_current,
     decode_marker,
 )
-from django_belay.storage.journal.format.refusal import located, refuse
 
 from . import disk, layout
 from .disk import Directory

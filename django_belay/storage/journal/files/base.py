@@ -9,10 +9,10 @@ from typing import Final
 
 from crc32c import crc32c
 
+from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES
 from django_belay.storage.journal.format.manifest import BaseSegment
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES, frame
-from django_belay.storage.journal.format.refusal import refuse
 from django_belay.storage.journal.format.segment import (
     FOOTER_BYTES,
     HEADER_BYTES,

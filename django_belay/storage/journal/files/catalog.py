@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.refusal import located, refuse
+from django_belay.storage.journal.format.errors import located, refuse
 
 from . import disk
 from .disk import Directory

@@ -19,11 +19,11 @@ from itertools import chain
 from typing import Any, Final
 
 from django_belay.exceptions import JournalError, JournalFull
+from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.manifest import Manifest, Retention, SourceSegment, encode_manifest
 from django_belay.storage.journal.format.metadata import Current
 from django_belay.storage.journal.format.pair import decode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
-from django_belay.storage.journal.format.refusal import located, refuse
 from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.segment import (
     SegmentHeader,

@@ -12,6 +12,7 @@ from typing import TypeAlias
 from crc32c import crc32c
 
 from django_belay.exceptions import JournalError
+from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import Frame, Operation, Row
 from django_belay.storage.journal.format.limits import MAX_ACTIVE_BYTES
@@ -19,7 +20,6 @@ from django_belay.storage.journal.format.manifest import Manifest
 from django_belay.storage.journal.format.mutation import PREFIX, decode_mutation
 from django_belay.storage.journal.format.pair import decode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES, frame
-from django_belay.storage.journal.format.refusal import located, refuse
 from django_belay.storage.journal.format.segment import HEADER_BYTES
 from django_belay.storage.journal.format.snapshot import decode_snapshot
 from django_belay.storage.journal.state.finished import location

@@ -14,10 +14,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.refusal import located, refuse
+from django_belay.storage.journal.format.errors import located, refuse
 
-from . import fail, scribe
-from .fail import Step
+from . import failpoints, writer_process
+from .failpoints import Step
 
 DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 # A directory on the way to a store is often one that may be passed through and not listed.
@@ -55,7 +55,7 @@ class File:
 
 def io_error(error: OSError, path: str) -> JournalError:
     """A system call's failure as a refusal; its name is that of the errno, such as ``enoent``."""
-    if error.errno == scribe.MISMATCH:
+    if error.errno == writer_process.MISMATCH:
         return located(refuse("io", "write_mismatch"), path=path)
     name = errno.errorcode.get(error.errno or 0, "EIO").lower()
     return located(refuse("io", name, error.strerror or ""), path=path)
@@ -115,32 +115,32 @@ def read_exactly(fd: int, offset: int, size: int) -> bytes:
 
 def create(directory: Directory, name: str, point: str) -> File:
     """Create a file exclusively, mode 0600."""
-    fail.point(point)
-    file = File(fd=scribe.create(directory.fd, name), path=directory.child(name))
-    fail.done(Step(action="create", point=point, path=file.path))
+    failpoints.point(point)
+    file = File(fd=writer_process.create(directory.fd, name), path=directory.child(name))
+    failpoints.done(Step(action="create", point=point, path=file.path))
     return file
 
 
 def write(file: File, offset: int, data: bytes, point: str, *, cuts: list[int] | None = None) -> None:
     """Write at the exact end of a file and read it back; nothing is retried."""
-    fail.point(point)
-    scribe.append(file.fd, offset, data, cuts or [len(data)], sync=False)
-    if fail.watched():
-        fail.done(Step(action="write", point=point, path=file.path, offset=offset, data=data))
+    failpoints.point(point)
+    writer_process.append(file.fd, offset, data, cuts or [len(data)], sync=False)
+    if failpoints.watched():
+        failpoints.done(Step(action="write", point=point, path=file.path, offset=offset, data=data))
 
 
 def fsync(file: File, point: str) -> None:
     """Make a file's bytes durable."""
-    fail.point(point)
-    scribe.fsync(file.fd)
-    fail.done(Step(action="fsync", point=point, path=file.path))
+    failpoints.point(point)
+    writer_process.fsync(file.fd)
+    failpoints.done(Step(action="fsync", point=point, path=file.path))
 
 
 def fsync_dir(directory: Directory, point: str) -> None:
     """Make a directory's entries durable."""
-    fail.point(point)
-    scribe.fsync(directory.fd)
-    fail.done(Step(action="fsync_dir", point=point, path=directory.path))
+    failpoints.point(point)
+    writer_process.fsync(directory.fd)
+    failpoints.done(Step(action="fsync_dir", point=point, path=directory.path))
 
 
 def fsync_ancestors(path: str, point: str) -> None:
@@ -159,38 +159,42 @@ def fsync_ancestors(path: str, point: str) -> None:
 
 def mkdir(directory: Directory, name: str, point: str) -> Directory:
     """Make a directory, mode 0700, and open it."""
-    fail.point(point)
+    failpoints.point(point)
     os.mkdir(name, 0o700, dir_fd=directory.fd)
-    fail.done(Step(action="mkdir", point=point, path=directory.child(name)))
+    failpoints.done(Step(action="mkdir", point=point, path=directory.child(name)))
     return open_directory(name, within=directory)
 
 
 def rename_new(directory: Directory, old: str, new: str, point: str) -> None:
     """Rename inside a directory; the new name must be free."""
-    fail.point(point)
-    scribe.rename_noreplace(directory.fd, old, directory.fd, new)
-    fail.done(Step(action="rename", point=point, path=directory.child(old), target=directory.child(new)))
+    failpoints.point(point)
+    writer_process.rename_noreplace(directory.fd, old, directory.fd, new)
+    failpoints.done(
+        Step(action="rename", point=point, path=directory.child(old), target=directory.child(new))
+    )
 
 
 def replace(directory: Directory, old: str, new: str, point: str) -> None:
     """Rename over an existing name, atomically."""
-    fail.point(point)
+    failpoints.point(point)
     os.rename(old, new, src_dir_fd=directory.fd, dst_dir_fd=directory.fd)
-    fail.done(Step(action="replace", point=point, path=directory.child(old), target=directory.child(new)))
+    failpoints.done(
+        Step(action="replace", point=point, path=directory.child(old), target=directory.child(new))
+    )
 
 
 def unlink(directory: Directory, name: str, point: str) -> None:
     """Remove a file."""
-    fail.point(point)
+    failpoints.point(point)
     os.unlink(name, dir_fd=directory.fd)
-    fail.done(Step(action="unlink", point=point, path=directory.child(name)))
+    failpoints.done(Step(action="unlink", point=point, path=directory.child(name)))
 
 
 def rmdir(directory: Directory, name: str, point: str) -> None:
     """Remove an empty directory."""
-    fail.point(point)
+    failpoints.point(point)
     os.rmdir(name, dir_fd=directory.fd)
-    fail.done(Step(action="rmdir", point=point, path=directory.child(name)))
+    failpoints.done(Step(action="rmdir", point=point, path=directory.child(name)))
 
 
 def write_new(directory: Directory, name: str, data: bytes, prefix: str) -> None:

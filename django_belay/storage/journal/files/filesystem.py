@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
 from django_belay.exceptions import JournalFull
-from django_belay.storage.journal.format.refusal import located, refuse
+from django_belay.storage.journal.format.errors import located, refuse
 
 from . import disk, layout
 from .disk import Directory

@@ -8,9 +8,9 @@ import re
 from typing import Final
 
 from django_belay.exceptions import JournalError
+from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.manifest import Retention, encode_manifest, first_manifest
 from django_belay.storage.journal.format.metadata import Current, encode_current, encode_marker
-from django_belay.storage.journal.format.refusal import located, refuse
 from django_belay.storage.journal.format.segment import SegmentHeader, encode_header, segment_name
 
 from . import disk, layout

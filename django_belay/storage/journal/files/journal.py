@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, Self
 
 from django_belay.exceptions import JournalError, JournalLocked
+from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.extension import Frame
 from django_belay.storage.journal.format.limits import MAX_U64
 from django_belay.storage.journal.format.pair import Payload, encode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
-from django_belay.storage.journal.format.refusal import located, refuse
 from django_belay.storage.journal.format.segment import FOOTER_BYTES, HEADER_BYTES
 from django_belay.storage.journal.state.finished import location
 from django_belay.storage.journal.state.store_state import StoreState
@@ -29,10 +29,10 @@ from .authority import Authority, recheck_authority
 from .commit import GroupCommit, Told
 from .filesystem import RESERVE_BYTES, Durability, Room, check_durable
 from .ownership import Ownership, acquire
-from .pen import InlinePen, Pen, ScribePen
 from .reclaim import reclaim_predecessor
 from .recovery import Progress, ReadBudgets, Recovered, check_unchanged, recover, revalidate
 from .tail import ROTATION_TARGET_BYTES, Position, Run, Tail, create_successor
+from .writer import InlinePen, Pen, ScribePen
 
 # A switch that takes longer will not end any more.
 _LONGEST_SWITCH_S: Final = 30.0

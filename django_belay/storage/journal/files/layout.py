@@ -10,8 +10,8 @@ from itertools import islice
 from typing import Final
 
 from django_belay.storage.journal.format.domain import ZERO_ID
+from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.limits import MAX_U64
-from django_belay.storage.journal.format.refusal import located, refuse
 from django_belay.storage.journal.format.segment import HEADER_BYTES, segment_id_of
 
 from .disk import Directory, entry_stat, is_single_file

@@ -7,9 +7,9 @@ import fcntl
 import os
 import stat
 
-from django_belay.storage.journal.format.refusal import located, refuse
+from django_belay.storage.journal.format.errors import located, refuse
 
-from . import disk, forked, layout, scribe
+from . import disk, forked, layout, writer_process
 from .disk import Directory, File
 
 
@@ -42,7 +42,7 @@ class Ownership:
     def check_noreplace(self) -> None:
         """Refuse a file system without the atomic rename that publication needs."""
         try:
-            scribe.rename_noreplace(self.root.fd, layout.LOCK, self.root.fd, layout.LOCK)
+            writer_process.rename_noreplace(self.root.fd, layout.LOCK, self.root.fd, layout.LOCK)
         except OSError as error:
             if error.errno == errno.EEXIST:
                 return

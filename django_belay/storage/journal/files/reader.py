@@ -9,12 +9,12 @@ from collections import OrderedDict
 from typing import Any, Final
 
 from django_belay.storage.journal.format.definition import JobDefinition
+from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.event_v1 import Inserted
 from django_belay.storage.journal.format.event_v2 import ResultRecorded, decode_event_v2
 from django_belay.storage.journal.format.extension import decode_extension
 from django_belay.storage.journal.format.mutation import decode_mutation
 from django_belay.storage.journal.format.record import Decoded, Incomplete, Record, decode_record
-from django_belay.storage.journal.format.refusal import located, refuse
 from django_belay.storage.journal.format.segment import segment_name
 from django_belay.storage.journal.format.snapshot import decode_snapshot
 from django_belay.storage.journal.state.finished import place

@@ -14,10 +14,10 @@ from typing import Final, TypeAlias
 from crc32c import crc32c
 
 from django_belay.exceptions import JournalError
+from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.limits import MAX_PAYLOAD_BYTES, READING, ValueLimits
 from django_belay.storage.journal.format.manifest import BaseSegment, Manifest
 from django_belay.storage.journal.format.pair import Place, decode_payload
-from django_belay.storage.journal.format.refusal import located, refuse
 from django_belay.storage.journal.format.scan import CHUNK_BYTES, SegmentScan, SegmentSummary
 from django_belay.storage.journal.format.segment import check_topology, segment_name
 from django_belay.storage.journal.state.store_state import StoreState

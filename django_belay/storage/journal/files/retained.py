@@ -11,12 +11,12 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any, Final, NamedTuple, Protocol
 
+from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.event_v2 import encode_event_v2
 from django_belay.storage.journal.format.extension import Row, TableRows, encode_body
 from django_belay.storage.journal.format.limits import MAX_TIME
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.pair import encode_payload
-from django_belay.storage.journal.format.refusal import refuse
 from django_belay.storage.journal.format.snapshot import TERMINAL, Job
 from django_belay.storage.journal.state import finished
 from django_belay.storage.journal.state.rows import TERMINAL as TERMINAL_STATES

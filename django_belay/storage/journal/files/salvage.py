@@ -17,11 +17,11 @@ from typing import Final
 from crc32c import crc32c
 
 from django_belay.exceptions import CorruptRecord, JournalError
+from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.manifest import BaseSegment, Manifest, encode_manifest
 from django_belay.storage.journal.format.metadata import Current, encode_marker
 from django_belay.storage.journal.format.pair import decode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
-from django_belay.storage.journal.format.refusal import located, refuse
 from django_belay.storage.journal.format.scan import Scanned, SegmentScan
 from django_belay.storage.journal.format.segment import (
     HEADER_BYTES,
@@ -41,10 +41,10 @@ from .filesystem import Durability, Room, check_place
 from .initialise import make_root, publish_current
 from .inspection import Summary, inspect
 from .ownership import absolute, acquire, create_lock
-from .pen import InlinePen
 from .reader import SegmentReader
 from .recovery import PROGRESS_RECORDS, Progress
 from .tail import ROTATION_TARGET_BYTES, Position, Run, Tail
+from .writer import InlinePen
 
 _BATCH_RECORDS: Final = 1024
 _BATCH_BYTES: Final = 1 << 20

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 from crc32c import crc32c
 
 from django_belay.exceptions import JournalError
+from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES, MAX_SEGMENT_RECORDS, MAX_U64
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES, frame
-from django_belay.storage.journal.format.refusal import located, refuse
 from django_belay.storage.journal.format.scan import CHUNK_BYTES
 from django_belay.storage.journal.format.segment import (
     FOOTER_BYTES,
@@ -31,8 +31,8 @@ from django_belay.storage.journal.state.finished import location
 
 from . import disk, layout
 from .disk import Directory, File
-from .pen import Pen
-from .scribe import PAGE_BYTES
+from .writer import Pen
+from .writer_process import PAGE_BYTES
 
 ROTATION_TARGET_BYTES: Final = 67_108_864
 

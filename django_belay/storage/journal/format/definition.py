@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from .domain import is_attempt, is_key, is_optional_time, is_timeout
+from .errors import refuse
 from .limits import INSERTING, MAX_INSERT_ARGS_BYTES, ValueLimits
-from .refusal import refuse
 from .template import Template, map_of, text
 from .value import Value, decode_value_at, encode_value, holds_opaque
 

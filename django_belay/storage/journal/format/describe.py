@@ -8,6 +8,7 @@ from dataclasses import fields, is_dataclass
 from typing import Any, Final
 
 from .definition import JobDefinition
+from .errors import refuse
 from .event_v1 import decode_event_v1
 from .event_v2 import decode_event_v2
 from .extension import decode_extension
@@ -15,7 +16,6 @@ from .manifest import decode_manifest
 from .metadata import decode_current, decode_marker
 from .mutation import decode_mutation
 from .record import Incomplete, decode_record
-from .refusal import refuse
 from .scan import SegmentScan
 from .snapshot import decode_snapshot
 from .value import decode_value

@@ -12,8 +12,8 @@ from typing import Any, ClassVar, Final, TypeAlias
 
 from .definition import JobDefinition, definition_of
 from .domain import is_attempt, is_id, is_seq, is_time
+from .errors import refuse
 from .limits import READING, ValueLimits
-from .refusal import refuse
 from .value import Value, decode_value, encode_value
 
 COMPLETED: Final = 0

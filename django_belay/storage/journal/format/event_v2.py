@@ -15,8 +15,8 @@ from typing import Any, ClassVar, Final, Literal, TypeAlias
 from django_belay.exceptions import JournalError
 
 from .domain import ID_BYTES, is_id, is_key, is_name, is_optional_time, is_seq, is_time, is_u64
+from .errors import refuse
 from .limits import READING, ValueLimits
-from .refusal import refuse
 from .template import Template, map_of, text
 from .value import Value, decode_value, decode_value_at, encode_value, holds_opaque
 

@@ -13,8 +13,8 @@ from math import isfinite
 from typing import Any, ClassVar, Final, Literal, TypeAlias
 
 from .domain import is_id, is_key, is_name, is_time, is_u64
+from .errors import refuse
 from .limits import READING, ValueLimits
-from .refusal import refuse
 from .value import Value, decode_value, encode_value
 
 SCHEMA: Final = 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from .refusal import refuse
+from .errors import refuse
 
 MAX_U64: Final = 2**64 - 1
 MAX_TIME: Final = 2**63 - 1

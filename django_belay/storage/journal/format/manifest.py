@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias, cast
 
 from .domain import is_id, is_seq, is_time, is_u64
+from .errors import refuse
 from .limits import MAX_MANIFEST_BYTES, MAX_SEALED_BYTES, ValueLimits
 from .metadata import check_crc, check_length, sealed
-from .refusal import refuse
 from .value import Value, decode_value, encode_value
 
 HEAD: Final = struct.Struct(">4sB3sI")

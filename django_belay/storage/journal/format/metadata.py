@@ -15,7 +15,7 @@ from typing import Final
 from crc32c import crc32c
 
 from .domain import ZERO_ID, is_id
-from .refusal import refuse
+from .errors import refuse
 
 MARKER: Final = struct.Struct(">4sB3s16sI")
 CURRENT: Final = struct.Struct(">4sB3s16s16s32sI")

@@ -19,6 +19,7 @@ from typing import Final
 
 from .definition import match_definition
 from .domain import ZERO_ID, is_seq
+from .errors import refuse
 from .event_v1 import (
     BODY_KEYS,
     Available,
@@ -33,7 +34,6 @@ from .event_v1 import (
     event_from_fields,
 )
 from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, MAX_U64, READING, ValueLimits
-from .refusal import refuse
 from .template import Template, map_of, text
 from .value import Value, decode_value, encode_value
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final, Literal, TypeAlias
 
 from . import event_v1, event_v2, extension
+from .errors import refuse
 from .event_v1 import JobEvent
 from .event_v2 import EventV2, decode_event_v2, encode_event_v2
 from .extension import Extension, decode_extension, encode_extension
 from .limits import READING, ValueLimits
 from .mutation import decode_mutation, encode_mutation
-from .refusal import refuse
 from .snapshot import Job, decode_snapshot, encode_snapshot
 
 Place: TypeAlias = Literal["base", "tail"]

@@ -24,8 +24,8 @@ from typing import Final, Literal
 
 from crc32c import crc32c
 
+from .errors import refuse
 from .limits import MAX_PAYLOAD_BYTES, MAX_U64
-from .refusal import refuse
 
 MAGIC: Final = b"TAY\x00"
 HEADER: Final = struct.Struct(">4sBBBBQII")

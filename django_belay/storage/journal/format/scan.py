@@ -10,10 +10,10 @@ from crc32c import crc32c
 
 from django_belay.exceptions import JournalError
 
+from .errors import located, refuse
 from .limits import MAX_ACTIVE_BYTES, MAX_PAYLOAD_BYTES, MAX_SEALED_BYTES, MAX_SEGMENT_RECORDS
 from .record import CRC, HEADER, MAGIC, OVERHEAD_BYTES, Incomplete, decode_record
 from .record import HEADER_BYTES as RECORD_HEADER_BYTES
-from .refusal import located, refuse
 from .segment import (
     FOOTER_BYTES,
     FOOTER_MAGIC,

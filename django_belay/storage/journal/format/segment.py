@@ -44,8 +44,8 @@ from typing import Final
 from crc32c import crc32c
 
 from .domain import ZERO_ID
+from .errors import refuse
 from .limits import MAX_SEGMENT_RECORDS, MAX_U64
-from .refusal import refuse
 
 HEADER_MAGIC: Final = b"TAYS"
 FOOTER_MAGIC: Final = b"TAYF"

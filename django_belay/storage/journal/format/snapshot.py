@@ -20,9 +20,9 @@ from typing import Final, Literal, TypeAlias
 
 from .definition import JobDefinition, definition_of, match_definition
 from .domain import is_id, is_optional_time, is_seq, is_time
+from .errors import refuse
 from .event_v1 import diagnostic_of, diagnostic_value
 from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, READING, ValueLimits
-from .refusal import refuse
 from .template import Template, map_of, text
 from .value import Value, decode_value, encode_value
 

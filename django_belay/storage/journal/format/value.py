@@ -21,8 +21,8 @@ from __future__ import annotations
 import struct
 from typing import Final, TypeAlias
 
+from .errors import refuse
 from .limits import MAX_PAYLOAD_BYTES, MAX_U64, READING, ValueLimits
-from .refusal import refuse
 
 Value: TypeAlias = "bool | int | float | str | bytes | list[Value] | dict[str, Value] | None"
 

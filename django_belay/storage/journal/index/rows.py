@@ -7,8 +7,8 @@ from functools import lru_cache
 from typing import Any, Final
 
 from django_belay.contract.json_value import JsonError, json_text
-from django_belay.storage.journal.store.instants import to_instant
 from django_belay.storage.journal.store.row import Row, unpack
+from django_belay.storage.journal.store.timestamps import to_instant
 
 #: Milliseconds of the first and the last instant that the models show (``fields.EARLIEST``, ``LATEST``).
 EARLIEST_MS: Final = -62_135_424_000_000

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from django_belay.storage.journal.format.refusal import refuse
+from django_belay.storage.journal.format.errors import refuse
 
 _BOUNDS: Final = ((0, 59), (0, 23), (1, 31), (1, 12), (0, 7))
 _DAYS_SEARCHED: Final = 5 * 366

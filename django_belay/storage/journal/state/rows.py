@@ -19,8 +19,8 @@ from typing import Any, Final
 import orjson
 
 from django_belay.storage.journal.format.domain import is_id, is_seq
+from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.extension import TABLES, Operation, Row, TableRows, decode_body
-from django_belay.storage.journal.format.refusal import refuse
 
 TERMINAL: Final = frozenset({"succeeded", "failed", "cancelled"})
 # What decisions ask of a finished job: the rest of its row is read back when somebody looks at it.

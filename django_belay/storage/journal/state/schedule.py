@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
+from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.event_v2 import (
     OccurrenceDelivered,
     ScheduleAdvanced,
@@ -15,7 +16,6 @@ from django_belay.storage.journal.format.event_v2 import (
     ScheduleState,
 )
 from django_belay.storage.journal.format.limits import MAX_U64
-from django_belay.storage.journal.format.refusal import refuse
 
 ScheduleEvent: TypeAlias = (
     ScheduleRegistered

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from django_belay.storage.journal.format import event_v1
 from django_belay.storage.journal.format.definition import JobDefinition
+from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.event_v1 import Inserted, JobEvent
 from django_belay.storage.journal.format.event_v2 import (
     ResultRecorded,
@@ -17,7 +18,6 @@ from django_belay.storage.journal.format.event_v2 import (
 )
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, TableRows
 from django_belay.storage.journal.format.pair import Payload
-from django_belay.storage.journal.format.refusal import refuse
 from django_belay.storage.journal.format.snapshot import TERMINAL, Job
 
 from . import finished, rows

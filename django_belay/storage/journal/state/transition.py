@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NoReturn
 
+from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.event_v1 import (
     COMPLETED,
     DISCARDED,
@@ -19,7 +20,6 @@ from django_belay.storage.journal.format.event_v1 import (
     Started,
 )
 from django_belay.storage.journal.format.limits import MAX_U64
-from django_belay.storage.journal.format.refusal import refuse
 from django_belay.storage.journal.format.snapshot import Job
 
 from .retry import due_window

@@ -12,9 +12,9 @@ from django_belay.contract.outcome import Cancelled, apply_outcome
 from django_belay.contract.state import is_terminal, sources
 from django_belay.storage.base import Controlled
 
-from . import moving
+from . import transitions
 from .row import Row, check_numbers
-from .unit import Unit
+from .transaction import Unit
 
 # -- retry ----------------------------------------------------------------------
 
@@ -36,13 +36,13 @@ def retry(unit: Unit, job_ids: Sequence[int]) -> list[Controlled]:
             _retry(unit, row)
             if row["unique_mode"] == "incomplete" and row["unique_key"] is not None:
                 taken[row["unique_key"]] = job_id
-    moving.conclude(unit)
+    transitions.conclude(unit)
     return [answers.get(job_id) or _controlled(unit, job_id) for job_id in job_ids]
 
 
 def _retry(unit: Unit, row: Row) -> None:
     changes = transition.retry(workflow_id=row["workflow_id"], has_deps=bool(row["wf_deps"]), now=unit.now)
-    moving.change(unit, row, changes)
+    transitions.change(unit, row, changes)
     mine = unit.edit(row)
     mine["cancel_requested"] = False
     mine["max_attempts"] = max(mine["max_attempts"], min(mine["attempt"], 2**31 - 2) + 1)
@@ -72,8 +72,8 @@ def cancel(unit: Unit, job_ids: Sequence[int], *, reason: str) -> list[Controlle
             answers[job_id] = Controlled.refused(job_id, row["state"])
         else:
             outcome = Cancelled(reason=reason)
-            moving.change(unit, row, apply_outcome(outcome, now=unit.now, cancel_requested=False))
-    moving.conclude(unit)
+            transitions.change(unit, row, apply_outcome(outcome, now=unit.now, cancel_requested=False))
+    transitions.conclude(unit)
     return [answers.get(job_id) or _controlled(unit, job_id) for job_id in job_ids]
 
 
@@ -142,10 +142,10 @@ def unfreeze(unit: Unit, job_id: int) -> Controlled:
     row = unit.find(job_id)
     if row is None or row["state"] not in sources("unfreeze"):
         return _skipped(job_id, row)
-    wait = moving.wait_of(unit, row)
-    is_there = wait is not None and moving.is_signal_there(unit, wait)
+    wait = transitions.wait_of(unit, row)
+    is_there = wait is not None and transitions.is_signal_there(unit, wait)
     changes = transition.unfreeze(is_waiting=wait is not None, signal_present=is_there, now=unit.now)
-    moving.change(unit, row, changes)
+    transitions.change(unit, row, changes)
     return _controlled(unit, job_id)
 
 

@@ -24,11 +24,11 @@ from django_belay.storage.journal.format.snapshot import Job as CoreJob
 from django_belay.storage.journal.state import finished
 from django_belay.storage.journal.state.rows import ExtendedJob, FinishedRow
 
-from . import answered, core, strict
+from . import core, responses, strict
 from .ids import IdBook
+from .indexes import View
 from .row import COLUMNS, Row
-from .unit import Unit
-from .view import View
+from .transaction import Unit
 
 #: Told under the owner's lock of what an operation changed: the sequence of its last record (0: none),
 #: rows by id and table rows by table and key, ``None`` for what is gone. It must be quick, must not
@@ -406,7 +406,7 @@ class _Records:
             return
         if self._unit.answer is not None:
             key, row = self._unit.answer
-            tables = {**tables, answered.TABLE: {key: row}}
+            tables = {**tables, responses.TABLE: {key: row}}
         bodies = list(_split(jobs, tables))
         operations: list[Payload] = [
             Operation(

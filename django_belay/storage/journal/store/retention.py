@@ -14,10 +14,10 @@ from django_belay.contract.uniqueness import window_ends_at
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.format.manifest import Retention
 
-from .instants import floor_ms, to_instant
+from .indexes import RETRIABLE
 from .memory import Memory
 from .row import Row
-from .view import RETRIABLE
+from .timestamps import floor_ms, to_instant
 
 
 def prune_jobs(

@@ -16,7 +16,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contract.state import State
 from django_belay.exceptions import StorageError
 
-from .instants import to_instant
+from .timestamps import to_instant
 
 #: Bytes in JSON: text where they are UTF-8, as all but foreign envelopes are.
 Packed: TypeAlias = "str | dict[str, str]"

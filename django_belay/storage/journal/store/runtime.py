@@ -8,9 +8,9 @@ from typing import Any
 from django_belay.contract.job import JSON, NewJob
 from django_belay.storage.base import CronRow, Inserted, QueueRow
 
-from .inserting import Inserter
-from .instants import floor_ms, to_instant
-from .unit import Unit
+from .insert import Inserter
+from .timestamps import floor_ms, to_instant
+from .transaction import Unit
 
 # -- queues
 

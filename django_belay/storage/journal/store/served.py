@@ -11,11 +11,11 @@ from typing import Any, Final, TypeVar
 from django_belay.exceptions import StorageError
 from django_belay.storage.base import Ack, AckResult, Controlled, NewStep, Stale, StepWritten
 
-from . import answered, ending, job_journal
-from .answered import Call
-from .instants import floor_ms
+from . import acks, responses, steps
+from .responses import Call
 from .store import JournalStore
-from .unit import Unit
+from .timestamps import floor_ms
+from .transaction import Unit
 
 #: Ids that one request may reserve.
 MOST_IDS: Final = 100_000
@@ -55,8 +55,8 @@ class ServedStore(JournalStore):
         """Drop those of clients that were idle for an hour."""
 
         def forget(unit: Unit) -> None:
-            for key in answered.idle_keys(self.memory.table(answered.TABLE), now_ms=floor_ms(now)):
-                unit.drop(answered.TABLE, key)
+            for key in responses.idle_keys(self.memory.table(responses.TABLE), now_ms=floor_ms(now)):
+                unit.drop(responses.TABLE, key)
 
         self._apply("forget_answers", now, forget)
 
@@ -70,7 +70,7 @@ class ServedStore(JournalStore):
         key = call.key(part)
         if call.is_resent:
             with self.journal.lock:
-                known = answered.find(self.memory.table(answered.TABLE), key, call.request)
+                known = responses.find(self.memory.table(responses.TABLE), key, call.request)
             if known is not None:
                 told: T = known.answer
                 return told
@@ -78,7 +78,7 @@ class ServedStore(JournalStore):
         def keeping(unit: Unit) -> T:
             answer = operation(unit)
             unit.client, unit.request = call.client, call.request
-            unit.answer = (key, answered.row_of(call.request, answer, at=unit.at))
+            unit.answer = (key, responses.row_of(call.request, answer, at=unit.at))
             return answer
 
         return super()._apply(name, now, keeping)
@@ -87,7 +87,7 @@ class ServedStore(JournalStore):
         """An end that the owner before has written is told by its token."""
         answer = super()._end(unit, ack)
         if isinstance(answer, Stale) and self._is_resent:
-            return ending.find_written(unit, ack) or answer
+            return acks.find_written(unit, ack) or answer
         return answer
 
     def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
@@ -117,7 +117,7 @@ class ServedStore(JournalStore):
 
     def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
         def put(unit: Unit) -> StepWritten:
-            return replace(job_journal.put_step(unit, job_id, step), value=None)  # no answer holds a value
+            return replace(steps.put_step(unit, job_id, step), value=None)  # no answer holds a value
 
         written = self._write("put_step", now, put)
         if written.inserted:

@@ -11,9 +11,9 @@ from django_belay.contract.names import CHILDREN_SIGNAL, job_of_scope, workflow_
 from django_belay.contract.transition import wake
 from django_belay.exceptions import JobNotFound
 
-from . import job_journal, moving
-from .instants import floor_ms, to_instant
-from .unit import Unit
+from . import steps, transitions
+from .timestamps import floor_ms, to_instant
+from .transaction import Unit
 
 
 def find_signal(
@@ -22,7 +22,7 @@ def find_signal(
     """Of the first scope, in the given order, that has one."""
     after = None if newer_than is None else floor_ms(newer_than)
     for scope in scopes:
-        row = unit.table_row("signals", moving.signal_key(scope, name))
+        row = unit.table_row("signals", transitions.signal_key(scope, name))
         if row is not None and (after is None or row["inserted_at"] > after):
             return _signal(row)
     return None
@@ -43,7 +43,7 @@ def check_target(unit: Unit, scope: str, *, to_job: bool) -> None:
 
 def clear(unit: Unit, scope: str, name: str) -> bool:
     """Whether there was one."""
-    key = moving.signal_key(scope, name)
+    key = transitions.signal_key(scope, name)
     if unit.table_row("signals", key) is None:
         return False
     unit.drop("signals", key)
@@ -55,11 +55,11 @@ def clear_in_run(unit: Unit, lease: Lease, scope: str, name: str, *, step: str |
     row = unit.view.open.get(lease.job_id)
     if row is None or row["state"] != "running" or row["leased_by"] != lease.leased_by:
         return None
-    if step is not None and job_journal.find_step(unit, lease.job_id, step) is not None:
+    if step is not None and steps.find_step(unit, lease.job_id, step) is not None:
         return None
     was_there = clear(unit, scope, name)
     if step is not None:
-        job_journal.note_step(unit, lease.job_id, step, b"true" if was_there else b"false")
+        steps.note_step(unit, lease.job_id, step, b"true" if was_there else b"false")
     return was_there
 
 
@@ -72,9 +72,9 @@ def resettle(unit: Unit, *, limit: int) -> int:
     waiting = sorted({job_id for found in unit.view.waiting.values() for job_id in found})
     for job_id in waiting:
         row = unit.view.open[job_id]
-        wait = moving.wait_of(unit, row)
-        if wait is not None and moving.is_signal_there(unit, wait):
-            moving.change(unit, row, wake(unit.now))
+        wait = transitions.wait_of(unit, row)
+        if wait is not None and transitions.is_signal_there(unit, wait):
+            transitions.change(unit, row, wake(unit.now))
             woken += 1
             if woken == limit:
                 break
@@ -90,7 +90,7 @@ def resettle_parents(unit: Unit, *, limit: int) -> int:
             continue
         if row["await_name"] != CHILDREN_SIGNAL:
             continue
-        moving.change(unit, row, wake(unit.now))
+        transitions.change(unit, row, wake(unit.now))
         woken += 1
         if woken == limit:
             break

@@ -48,28 +48,20 @@ from django_belay.storage.base import (
 )
 from django_belay.storage.journal.files.journal import Journal
 
-from . import (
-    claiming,
-    control,
-    ending,
-    job_journal,
-    moving,
-    reading,
-    runtime,
-    signals,
-)
+from . import acks as ending
+from . import claims, control, read, runtime, signals, steps, transitions
 from . import (
     retention as keeping,
 )
-from .claiming import Expired
-from .facts import facts_of
-from .hub import Hub, HubListener
-from .inserting import Inserter
-from .instants import floor_ms
+from .claims import Expired
+from .insert import Inserter
 from .memory import Memory, Observer, Profile
-from .reading import Look
+from .notify import Hub, HubListener
+from .read import Look
 from .row import Row, job_of
-from .unit import Unit
+from .stats import facts_of
+from .timestamps import floor_ms
+from .transaction import Unit
 
 logger = get_logger("django_belay.sweeper")
 
@@ -253,42 +245,42 @@ class JournalStore:
         return self._read(lambda unit: job_of(unit.get(job_id)))
 
     def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
-        return reading.list_jobs(self.look_at_jobs, jobs, limit=limit)
+        return read.list_jobs(self.look_at_jobs, jobs, limit=limit)
 
     def look_at_jobs(self, jobs: JobFilter, *, limit: int) -> Look:
         """A part of :meth:`list_jobs` that keeps nobody waiting for long."""
-        return self._read(lambda unit: reading.look_at_jobs(unit, jobs, limit=limit))
+        return self._read(lambda unit: read.look_at_jobs(unit, jobs, limit=limit))
 
     def find_by_unique_key(self, key: str) -> Job | None:
-        return self._read(lambda unit: reading.find_by_unique_key(unit, key))
+        return self._read(lambda unit: read.find_by_unique_key(unit, key))
 
     def children(self, parent_id: int) -> list[Job]:
-        return self._read(lambda unit: reading.children(unit, parent_id))
+        return self._read(lambda unit: read.children(unit, parent_id))
 
     def has_incomplete_child(self, parent_id: int, *, spawns: Sequence[str] | None = None) -> bool:
-        return self._read(lambda unit: reading.has_incomplete_child(unit, parent_id, spawns=spawns))
+        return self._read(lambda unit: read.has_incomplete_child(unit, parent_id, spawns=spawns))
 
     def find_spawned(self, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
-        return self._read(lambda unit: reading.find_spawned(unit, parent_id, keys))
+        return self._read(lambda unit: read.find_spawned(unit, parent_id, keys))
 
     def child_ends(self, parent_id: int, ids: Sequence[int]) -> list[ChildEnd]:
-        return self._read(lambda unit: reading.child_ends(unit, parent_id, ids))
+        return self._read(lambda unit: read.child_ends(unit, parent_id, ids))
 
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
-        return self._read(lambda unit: reading.has_retry_ahead(unit, queues), now)
+        return self._read(lambda unit: read.has_retry_ahead(unit, queues), now)
 
     def workflow_jobs(self, workflow_id: str) -> list[Job]:
-        return self._read(lambda unit: reading.workflow_jobs(unit, workflow_id))
+        return self._read(lambda unit: read.workflow_jobs(unit, workflow_id))
 
     def workflow_states(self, workflow_id: str) -> list[MemberState]:
-        return self._read(lambda unit: reading.workflow_states(unit, workflow_id))
+        return self._read(lambda unit: read.workflow_states(unit, workflow_id))
 
     def has_open_member(self, workflow_id: str) -> bool:
         workflow = self.memory.view.workflows.get(workflow_id)
         return workflow is not None and workflow.open > 0
 
     def queue_stats(self, *, now: datetime) -> list[QueueStats]:
-        return self._read(reading.queue_stats, now)
+        return self._read(read.queue_stats, now)
 
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:
         self.hub.register_waiter(job_id, until_ms=floor_ms(until), now_ms=floor_ms(now))
@@ -303,21 +295,21 @@ class JournalStore:
         limited: Sequence[str] = (),
         now: datetime,
     ) -> Claimed:
-        return self._write("claim", now, lambda unit: claiming.claim(unit, round_, demands, limited))
+        return self._write("claim", now, lambda unit: claims.claim(unit, round_, demands, limited))
 
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
     ) -> list[Job]:
         return self._write(
-            "claim", now, lambda unit: claiming.claim_limited(unit, round_, demand, limits, local_limit)
+            "claim", now, lambda unit: claims.claim_limited(unit, round_, demand, limits, local_limit)
         )
 
     def find_claimed(self, rounds: Sequence[ClaimRound]) -> list[Lease]:
-        return self._read(lambda unit: claiming.find_claimed(unit, rounds))
+        return self._read(lambda unit: claims.find_claimed(unit, rounds))
 
     def renew_leases(self, leases: Sequence[Lease], *, until: datetime) -> Renewal:
         with self.journal.lock:
-            renewal = self._read(lambda unit: claiming.renew(unit, leases, until))
+            renewal = self._read(lambda unit: claims.renew(unit, leases, until))
             self._tell_of_leases(leases)
         return renewal
 
@@ -333,7 +325,7 @@ class JournalStore:
     def adopt_leases(self, leases: Sequence[Lease]) -> None:
         """Tell an owner that took over whose runs these are."""
         with self.journal.lock:
-            self._read(lambda unit: claiming.adopt(unit, leases))
+            self._read(lambda unit: claims.adopt(unit, leases))
             self._tell_of_leases(leases)
 
     def reclaim_expired(
@@ -348,7 +340,7 @@ class JournalStore:
 
     def find_expired(self, *, now: datetime, limit: int) -> list[Expired]:
         """Whose leases ran out; for a caller that cannot send its functions, see :meth:`reclaim`."""
-        return self._read(lambda unit: claiming.find_expired(unit, limit=limit), now)
+        return self._read(lambda unit: claims.find_expired(unit, limit=limit), now)
 
     def reclaim(
         self,
@@ -394,7 +386,7 @@ class JournalStore:
                 delay = delay_of(row)
                 if delay is None:
                     return None
-                take_back = partial(claiming.reclaim_one, row=row, delay=delay, follow_ups=jobs)
+                take_back = partial(claims.reclaim_one, row=row, delay=delay, follow_ups=jobs)
                 return self._apply("reclaim", now, take_back)
             except Exception as error:
                 logger.warning(
@@ -491,25 +483,25 @@ class JournalStore:
         raise ConfigurationError(ATOMIC_STEP)
 
     def get_standing(self, job_id: int) -> Standing:
-        return self._read(lambda unit: job_journal.standing_of(unit.get(job_id)))
+        return self._read(lambda unit: steps.standing_of(unit.get(job_id)))
 
     def get_steps(self, job_id: int) -> list[Step]:
-        return self._read(lambda unit: job_journal.get_steps(unit, job_id))
+        return self._read(lambda unit: steps.get_steps(unit, job_id))
 
     def get_short_journals(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
-        return self._read(lambda unit: job_journal.get_short_journals(unit, job_ids))
+        return self._read(lambda unit: steps.get_short_journals(unit, job_ids))
 
     def find_step(self, job_id: int, name: str) -> Step | None:
-        return self._read(lambda unit: job_journal.find_step(unit, job_id, name))
+        return self._read(lambda unit: steps.find_step(unit, job_id, name))
 
     def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
-        return self._write("put_step", now, lambda unit: job_journal.put_step(unit, job_id, step))
+        return self._write("put_step", now, lambda unit: steps.put_step(unit, job_id, step))
 
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
-        return self._write("append_event", now, lambda unit: job_journal.append_event(unit, job_id, payload))
+        return self._write("append_event", now, lambda unit: steps.append_event(unit, job_id, payload))
 
     def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
-        return self._read(lambda unit: job_journal.list_events(unit, job_id, after=after, limit=limit))
+        return self._read(lambda unit: steps.list_events(unit, job_id, after=after, limit=limit))
 
     # -- signals
 
@@ -526,7 +518,7 @@ class JournalStore:
     ) -> list[int]:
         def put(unit: Unit) -> list[int]:
             signals.check_target(unit, scope, to_job=to_job)
-            return moving.deliver(unit, scope, name, payload)
+            return transitions.deliver(unit, scope, name, payload)
 
         return self._write("put_signal", now, put)
 
@@ -535,14 +527,14 @@ class JournalStore:
     ) -> None:
         def write(unit: Unit) -> None:
             signals.check_target(unit, scope, to_job=to_job)
-            moving.write_signal(unit, scope, name, payload)
+            transitions.write_signal(unit, scope, name, payload)
 
         self._write("put_signal", now, write)
 
     def wake_awaiting(self, scope: str, name: str, *, now: datetime) -> list[int]:
         def wake(unit: Unit) -> list[int]:
-            is_there = unit.table_row("signals", moving.signal_key(scope, name)) is not None
-            return moving.wake(unit, scope, name) if is_there else []
+            is_there = unit.table_row("signals", transitions.signal_key(scope, name)) is not None
+            return transitions.wake(unit, scope, name) if is_there else []
 
         return self._write("put_signal", now, wake)
 
@@ -562,7 +554,7 @@ class JournalStore:
         self._write(
             "debit_rate",
             now,
-            lambda unit: claiming.debit_rate(unit, bucket, amount=amount, period_s=period_s),
+            lambda unit: claims.debit_rate(unit, bucket, amount=amount, period_s=period_s),
         )
 
     # -- maintenance
@@ -586,9 +578,7 @@ class JournalStore:
         )
 
     def prune_rate(self, *, older_than: datetime) -> int:
-        return self._write(
-            "prune_rate", _now(), lambda unit: claiming.prune_rate(unit, older_than=older_than)
-        )
+        return self._write("prune_rate", _now(), lambda unit: claims.prune_rate(unit, older_than=older_than))
 
     def prune_nodes(self, *, older_than: datetime) -> int:
         old = [name for name, node in self._nodes.items() if node.beat_at < older_than]
@@ -606,7 +596,7 @@ class JournalStore:
         """Nothing is ever left unsettled by this engine; every held member is looked at all the same."""
         changed = 0
         for workflow_id in self._held_workflows()[:limit]:
-            changed += self._write("resettle", now, partial(moving.resettle, workflow_id=workflow_id))
+            changed += self._write("resettle", now, partial(transitions.resettle, workflow_id=workflow_id))
         return changed
 
     def _held_workflows(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""An installation's rows in a journal, whole: see :mod:`django_belay.storage.transferring`."""
+"""An installation's rows in a journal, whole: see :mod:`django_belay.storage.transfer`."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from datetime import datetime
 from typing import Any, Final
 
 from django_belay.exceptions import StorageError
-from django_belay.storage.transferring import INSTANTS, TABLES, Row, instant, plain, row_of
+from django_belay.storage.transfer import INSTANTS, TABLES, Row, instant, plain, row_of
 
-from . import moving, runtime
-from .claiming import rate_key
+from . import runtime, transitions
+from .claims import rate_key
 from .ids import LAST_NUMBER
-from .instants import ceil_ms, floor_ms, to_instant
 from .row import check_numbers, check_payloads, job_of
 from .store import JournalStore
-from .unit import Unit
+from .timestamps import ceil_ms, floor_ms, to_instant
+from .transaction import Unit
 
 #: What is due is rounded up: never early. What has happened is rounded down.
 _DUE: Final = frozenset({"ready_at", "lease_until"})
@@ -124,7 +124,7 @@ def _key(table: str, row: Mapping[str, Any]) -> str:
     if table in ("steps", "events"):
         return f"{row['job_id']}/{row['seq']}"
     if table == "signals":
-        return moving.signal_key(row["scope"], row["name"])
+        return transitions.signal_key(row["scope"], row["name"])
     if table == "rate":
         return rate_key(row["bucket"], row["window_start"])
     name: str = row["name"]

@@ -13,7 +13,7 @@ from django_belay._version import __version__
 from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.store.memory import Profile
 
-from .user import is_trusted, peer_user
+from .peer_credentials import is_trusted, peer_user
 
 #: Raised with every change of what goes over the wire.
 PROTOCOL: Final = 4

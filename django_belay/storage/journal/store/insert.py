@@ -13,11 +13,11 @@ from django_belay.exceptions import Conflict, StorageError
 from django_belay.storage.base import Inserted
 
 from .ids import check_number
-from .instants import floor_ms
-from .reading import workflow_states
+from .indexes import WINDOWED
+from .read import workflow_states
 from .row import Row, check_numbers, check_payloads
-from .unit import Unit
-from .view import WINDOWED
+from .timestamps import floor_ms
+from .transaction import Unit
 
 _TEXTS: Final = ("kind", "queue", "partition_key", "workflow_id", "wf_name", "cron_name", "unique_key")
 

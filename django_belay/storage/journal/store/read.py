@@ -13,9 +13,9 @@ from django_belay.contract.names import spawn_stem
 from django_belay.contract.state import TERMINAL
 from django_belay.storage.base import ChildEnd, JobFilter, MemberState, QueueStats
 
-from .instants import ceil_ms, to_instant
 from .row import Row, job_of, unpack
-from .unit import Unit
+from .timestamps import ceil_ms, to_instant
+from .transaction import Unit
 
 #: What may be looked at before somebody else's turn comes, some 20 ms: jobs, each that has to be read back
 #: counting for many.

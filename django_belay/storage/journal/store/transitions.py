@@ -19,10 +19,10 @@ from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import is_terminal
 from django_belay.contract.wait_record import latest_newer_than, recorded_wait
 
-from .instants import floor_ms
+from .indexes import Workflow, waits_of
 from .row import Row, pack, unpack
-from .unit import Unit
-from .view import Workflow, waits_of
+from .timestamps import floor_ms
+from .transaction import Unit
 
 Decide = Callable[[Row, bool], Changes | None]
 

@@ -11,7 +11,7 @@ from typing import Final
 from django_belay.exceptions import Unavailable
 from django_belay.logs import get_logger
 
-from .place import Place
+from .directory import Place
 
 logger = get_logger("django_belay.journal")
 

@@ -13,7 +13,7 @@ from django_belay.exceptions import StorageError
 from django_belay.logs import get_logger
 
 from .codec import Unreadable, form_of
-from .line import Connection, Lines, Lost
+from .connection import Connection, Lines, Lost
 
 logger = get_logger("django_belay.notify")
 

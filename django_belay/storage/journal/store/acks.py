@@ -11,10 +11,10 @@ from django_belay.contract.outcome import Awaiting, Succeeded, apply_outcome
 from django_belay.exceptions import PayloadTooLarge
 from django_belay.storage.base import Ack, AckResult, Applied, Stale
 
-from . import moving
-from .inserting import Inserter
+from . import transitions
+from .insert import Inserter
 from .row import Row
-from .unit import Unit
+from .transaction import Unit
 
 
 def lone_successes(acks: Sequence[Ack]) -> list[int]:
@@ -51,12 +51,12 @@ def ack(unit: Unit, one: Ack) -> AckResult:
     outcome = one.outcome
     if type(outcome) is Succeeded:
         _check_result(job_id, outcome.result or b"")
-    is_there = isinstance(outcome, Awaiting) and moving.is_signal_there(unit, outcome)
+    is_there = isinstance(outcome, Awaiting) and transitions.is_signal_there(unit, outcome)
     cancel = row["cancel_requested"]
     changes = apply_outcome(outcome, now=unit.now, cancel_requested=cancel, signal_present=is_there)
-    moving.change(unit, row, changes)
+    transitions.change(unit, row, changes)
     if row["workflow_id"] is not None or row["parent_id"] is not None:
-        moving.conclude(unit)
+        transitions.conclude(unit)
     if one.enqueue:
         Inserter(unit).insert(one.enqueue)
     return Applied(job_id, unit.rows[job_id]["state"])

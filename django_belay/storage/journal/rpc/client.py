@@ -46,17 +46,17 @@ from django_belay.storage.base import (
     Storage,
     no_follow_ups,
 )
-from django_belay.storage.journal.store import reading
-from django_belay.storage.journal.store.claiming import Expired
+from django_belay.storage.journal.store import read
+from django_belay.storage.journal.store.claims import Expired
 from django_belay.storage.journal.store.ids import LAST_NUMBER
 from django_belay.storage.journal.store.served import MOST_IDS
 from django_belay.storage.journal.store.store import ATOMIC_STEP, CAPABILITIES, JournalStore
 
+from .connection import Dial, Line, Lines
 from .frames import REQUEST_BYTES, TooMuch, frame
 from .handshake import USUAL, Terms
-from .held import HeldLeases
-from .hints import RemoteListener
-from .line import Dial, Line, Lines
+from .leases import HeldLeases
+from .listener import RemoteListener
 from .operations import OPERATIONS
 
 P = ParamSpec("P")
@@ -184,9 +184,9 @@ class RemoteStore:
         return self._ask(JournalStore.get_job, job_id)
 
     def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
-        return reading.list_jobs(self.look_at_jobs, jobs, limit=limit)
+        return read.list_jobs(self.look_at_jobs, jobs, limit=limit)
 
-    def look_at_jobs(self, jobs: JobFilter, *, limit: int) -> reading.Look:
+    def look_at_jobs(self, jobs: JobFilter, *, limit: int) -> read.Look:
         return self._ask(JournalStore.look_at_jobs, jobs, limit=limit)
 
     def find_by_unique_key(self, key: str) -> Job | None:

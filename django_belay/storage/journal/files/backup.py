@@ -16,13 +16,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from django_belay.storage.journal.format.refusal import located, refuse
+from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.segment import segment_id_of
 
-from . import disk, fail, layout, scribe
+from . import disk, failpoints, layout, writer_process
 from .catalog import Entry, encode_catalog, read_catalog, write_catalog
 from .disk import Directory, File
-from .fail import Step
+from .failpoints import Step
 from .filesystem import Durability, check_durable, filesystem_of
 from .ownership import acquire
 
@@ -306,9 +306,11 @@ def _sync_directories(directory: Directory) -> None:
 
 
 def _rename(parent: Directory, stage: str, name: str) -> None:
-    fail.point("copy.rename")
+    failpoints.point("copy.rename")
     try:
-        scribe.rename_noreplace(parent.fd, stage, parent.fd, name)
+        writer_process.rename_noreplace(parent.fd, stage, parent.fd, name)
     except FileExistsError as error:
         raise located(refuse("argument", "destination_exists"), path=parent.child(name)) from error
-    fail.done(Step(action="rename", point="copy.rename", path=parent.child(stage), target=parent.child(name)))
+    failpoints.done(
+        Step(action="rename", point="copy.rename", path=parent.child(stage), target=parent.child(name))
+    )

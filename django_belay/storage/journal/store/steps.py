@@ -9,9 +9,9 @@ from django_belay.contract.job import JSON, Event, Standing, Step
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import SHORT_JOURNAL_STEPS, SHORT_STEP_BYTES, NewStep, StepWritten
 
-from .instants import to_instant
 from .row import Row, check_numbers, pack, unpack
-from .unit import Unit
+from .timestamps import to_instant
+from .transaction import Unit
 
 
 def standing_of(row: Row) -> Standing:

@@ -21,7 +21,7 @@ from django_belay.logs import get_logger
 from django_belay.storage.journal.store.store import JournalStore
 
 from .codec import Unreadable, form_of
-from .desk import Desk, Request
+from .dispatcher import Desk, Request
 from .frames import ANSWER_BYTES, BadFrame, frame
 from .handshake import (
     Refused,

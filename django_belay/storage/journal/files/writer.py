@@ -15,12 +15,12 @@ from typing import Protocol
 
 from django_belay._interpreter import python
 
-from . import disk, fail, forked, scribe
+from . import disk, failpoints, forked, writer_process
 from .disk import Directory, File
-from .fail import Step
+from .failpoints import Step
 from .ownership import Ownership
 
-_SCRIBE_FILE = scribe.__file__
+_SCRIBE_FILE = writer_process.__file__
 
 
 class Pen(Protocol):
@@ -59,10 +59,12 @@ class InlinePen:
     def append(
         self, file: File, offset: int, data: bytes, cuts: list[int], *, sync: bool, point: str = "append"
     ) -> None:
-        fail.point(f"{point}.write")
-        scribe.append(file.fd, offset, data, cuts, sync=False)
-        if fail.watched():
-            fail.done(Step(action="write", point=f"{point}.write", path=file.path, offset=offset, data=data))
+        failpoints.point(f"{point}.write")
+        writer_process.append(file.fd, offset, data, cuts, sync=False)
+        if failpoints.watched():
+            failpoints.done(
+                Step(action="write", point=f"{point}.write", path=file.path, offset=offset, data=data)
+            )
         if sync:
             disk.fsync(file, f"{point}.fsync")
 
@@ -114,34 +116,34 @@ class ScribePen:
 
     def adopt(self, file: File) -> None:
         with self._lock:
-            head = scribe.MESSAGE.pack(0, ord("A"))
+            head = writer_process.MESSAGE.pack(0, ord("A"))
             socket.send_fds(self._socket, [head], [file.fd])
             self._slots[file.fd] = self._answer()
 
     def append(
         self, file: File, offset: int, data: bytes, cuts: list[int], *, sync: bool, point: str = "append"
     ) -> None:
-        head = scribe.WRITE.pack(self._slots[file.fd], offset, sync, len(cuts))
+        head = writer_process.WRITE.pack(self._slots[file.fd], offset, sync, len(cuts))
         self._call("W", head + struct.pack(f">{len(cuts)}I", *cuts) + data)
 
     def fsync(self, file: File, point: str) -> None:
-        self._call("S", scribe.SLOT.pack(self._slots[file.fd]))
+        self._call("S", writer_process.SLOT.pack(self._slots[file.fd]))
 
     def create(self, directory: Directory, name: str, data: bytes, point: str) -> None:
         self.adopt(File(fd=directory.fd, path=directory.path))
         folder = self._slots[directory.fd]
-        slot = self._call("N", scribe.SLOT.pack(folder) + os.fsencode(name))
-        self._call("W", scribe.WRITE.pack(slot, 0, True, 1) + struct.pack(">I", len(data)) + data)
-        self._call("C", scribe.SLOT.pack(slot))
+        slot = self._call("N", writer_process.SLOT.pack(folder) + os.fsencode(name))
+        self._call("W", writer_process.WRITE.pack(slot, 0, True, 1) + struct.pack(">I", len(data)) + data)
+        self._call("C", writer_process.SLOT.pack(slot))
 
     def rename_new(self, directory: Directory, old: str, new: str, point: str) -> None:
-        folder = scribe.SLOT.pack(self._slots[directory.fd])
+        folder = writer_process.SLOT.pack(self._slots[directory.fd])
         self._call("R", folder + os.fsencode(old) + b"\x00" + os.fsencode(new))
         self._call("S", folder)
         self.release(File(fd=directory.fd, path=directory.path))
 
     def release(self, file: File) -> None:
-        self._call("C", scribe.SLOT.pack(self._slots.pop(file.fd)))
+        self._call("C", writer_process.SLOT.pack(self._slots.pop(file.fd)))
 
     def close(self) -> None:
         forked.let_go(self._socket.fileno())
@@ -150,17 +152,17 @@ class ScribePen:
 
     def _call(self, operation: str, body: bytes) -> int:
         with self._lock:
-            self._socket.sendall(scribe.MESSAGE.pack(len(body), ord(operation)) + body)
+            self._socket.sendall(writer_process.MESSAGE.pack(len(body), ord(operation)) + body)
             return self._answer()
 
     def _answer(self) -> int:
         data = b""
-        while len(data) < scribe.ANSWER.size:
-            part = self._socket.recv(scribe.ANSWER.size - len(data))
+        while len(data) < writer_process.ANSWER.size:
+            part = self._socket.recv(writer_process.ANSWER.size - len(data))
             if not part:
                 raise BrokenPipeError("the scribe is gone")
             data += part
-        number, value = scribe.ANSWER.unpack(data)
+        number, value = writer_process.ANSWER.unpack(data)
         if number:
             raise OSError(number, "the scribe could not write")
         return int(value)

@@ -32,10 +32,10 @@ from django_belay.exceptions import ConfigurationError, StorageError, Unavailabl
 from django_belay.storage.journal.files import disk, forked, layout
 from django_belay.storage.journal.files.filesystem import Durability, check_place
 from django_belay.storage.journal.files.initialise import initialise
-from django_belay.storage.journal.files.scribe import fsync, rename_noreplace
+from django_belay.storage.journal.files.writer_process import fsync, rename_noreplace
 from django_belay.storage.journal.format.manifest import Retention
 
-from .user import ROOT, is_trusted, peer_process, peer_user
+from .peer_credentials import ROOT, is_trusted, peer_process, peer_user
 
 #: A log that has grown beyond this is kept once as ``owner.log.1`` and begun anew.
 LOG_BYTES: Final = 4 * 2**20

@@ -16,12 +16,12 @@ from django_belay.contract.outcome import Changes
 from django_belay.contract.wait_record import recorded_wait
 from django_belay.exceptions import Contended, Unavailable
 from django_belay.logs import get_logger
-from django_belay.storage.postgres import hints
+from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows
 from django_belay.storage.postgres.grouping import chunks, send_grouped, shared_wait
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.session import Session, Transaction, atomically
-from django_belay.storage.postgres.settling import find_unsettled
+from django_belay.storage.postgres.settlement import find_unsettled
 from django_belay.storage.postgres.transitions import Intent, carry_out
 from django_belay.storage.postgres.waits import newer_thans
 
@@ -61,7 +61,7 @@ def _wake_parents(
     still = transaction.run("find_finished_parents", {"ids": list(ids), "limit": len(ids)})
     woken = [row[0] for row in still if row[0] in rows]
     apply(transaction, {job_id: transition.wake(now) for job_id in woken})
-    hints.send(transaction.run, poke=poke, queues={rows[job_id].queue for job_id in woken}, now=now)
+    notify.send(transaction.run, poke=poke, queues={rows[job_id].queue for job_id in woken}, now=now)
     return len(woken)
 
 

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 from django_belay.contract.state import State
 from django_belay.exceptions import JobNotFound
 
-from .instants import ceil_ms, floor_ms
 from .row import Row, check_payloads
+from .timestamps import ceil_ms, floor_ms
 
 if TYPE_CHECKING:
     from .memory import Memory

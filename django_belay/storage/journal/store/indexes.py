@@ -18,7 +18,7 @@ from typing import Any, Final
 from django_belay.contract.names import read_scopes
 from django_belay.contract.state import TERMINAL, State, sources
 
-from .lane import Lane, is_claimable
+from .ready_queue import Lane, is_claimable
 from .row import Row
 
 #: Times and ids that are sorted at one go.

@@ -9,16 +9,16 @@ from typing import Any, Final
 
 from django_belay.exceptions import StorageError
 from django_belay.logs import get_logger
-from django_belay.storage.journal.store.answered import Call
+from django_belay.storage.journal.store.responses import Call
 from django_belay.storage.journal.store.served import ServedStore
 from django_belay.storage.journal.store.store import JournalStore
 
-from .answers import Answers
 from .codec import Unreadable
 from .errors import encode_error
 from .frames import ANSWER_BYTES, frame
 from .handshake import Refused
 from .operations import OPERATIONS, Operation
+from .response_cache import Answers
 
 logger = get_logger("django_belay.journal")
 

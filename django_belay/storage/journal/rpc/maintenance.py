@@ -17,9 +17,9 @@ from django_belay.storage.journal.files.compaction import CompactionReport, comp
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.state import finished
-from django_belay.storage.journal.store.facts import free_bytes
-from django_belay.storage.journal.store.instants import floor_ms
+from django_belay.storage.journal.store.stats import free_bytes
 from django_belay.storage.journal.store.store import JournalStore
+from django_belay.storage.journal.store.timestamps import floor_ms
 
 logger = get_logger("django_belay.journal")
 

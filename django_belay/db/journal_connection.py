@@ -7,6 +7,8 @@ a client owns the store for its own operation and gives it up again.
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -14,17 +16,19 @@ from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+from django.conf import ENVIRONMENT_VARIABLE
 
 from django_belay import conf
-from django_belay.db.starting import starter, why_not_started
+from django_belay.engine.launcher import child_environment
 from django_belay.exceptions import JournalLocked, Unavailable
 from django_belay.storage.journal.index.indexer import start_index
-from django_belay.storage.journal.serving.dialing import Dialer
-from django_belay.storage.journal.serving.handshake import Terms
-from django_belay.storage.journal.serving.owner import Owner, OwnerOptions
-from django_belay.storage.journal.serving.place import Place
-from django_belay.storage.journal.serving.remote import RemoteStore
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.connector import Dialer
+from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.handshake import Terms
+from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 from django_belay.storage.journal.store.store import JournalStore
 
 #: Opening a larger store takes more than a moment: that is not for a web request.
@@ -234,3 +238,51 @@ class SupervisedStore:
         owner = serve_from_here(self._place, self._options)
         if owner is not None:  # else it is served, or will be: the dialer asks again
             self._owner = owner
+
+
+if TYPE_CHECKING:  # a project on PostgreSQL comes by here, too
+    from django_belay.storage.journal.rpc.directory import Place
+
+#: An owner that a client started ends when nobody has been connected for so long.
+IDLE_EXIT_S: Final = 60
+#: What this process has started: it may serve already, or be on its way.
+started: Final[list[subprocess.Popen[bytes]]] = []
+
+
+def why_not_started(options: conf.JournalOptions) -> str | None:
+    """What keeps this process from starting an owner; ``None`` when nothing does."""
+    if not options.auto_serve:
+        return "auto_serve is off"
+    for embedding in ("uwsgi", "mod_wsgi"):
+        if embedding in sys.modules:
+            return f"this interpreter is embedded in {embedding}"
+    if not sys.executable or "python" not in os.path.basename(sys.executable).lower():
+        return f"this process runs no Python of its own (sys.executable is {sys.executable!r})"
+    if not os.environ.get(ENVIRONMENT_VARIABLE):
+        return f"the settings have no module ({ENVIRONMENT_VARIABLE} is not set)"
+    return None
+
+
+def start_detached(place: Place) -> None:
+    """Start ``belay_journal serve`` in a session of its own; returns at once."""
+    command = [sys.executable, "-P", "-m", "django_belay.management", "belay_journal", "serve"]
+    log = place.open_log()
+    try:
+        process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
+            [*command, str(place.directory), "--idle-exit", str(IDLE_EXIT_S)],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+            env=child_environment(),
+        )
+    finally:
+        os.close(log)
+    started.append(process)
+    # It outlives this process, or else ends as its child: somebody must take note of that.
+    threading.Thread(target=process.wait, name="belay-journal-started", daemon=True).start()
+
+
+def starter(place: Place, options: conf.JournalOptions) -> Callable[[], None] | None:
+    """What starts an owner from here, if anything may."""
+    return partial(start_detached, place) if why_not_started(options) is None else None

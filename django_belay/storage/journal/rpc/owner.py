@@ -20,12 +20,12 @@ from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
-from django_belay.storage.journal.store.instants import floor_ms
 from django_belay.storage.journal.store.store import JournalStore
+from django_belay.storage.journal.store.timestamps import floor_ms
 
-from .place import Place, Word
+from .directory import Place, Word
+from .maintenance import Policy, Upkeep, recheck
 from .server import Server
-from .upkeep import Policy, Upkeep, recheck
 
 logger = get_logger("django_belay.journal")
 

@@ -1,4 +1,4 @@
-"""An installation's rows on PostgreSQL, whole: see :mod:`django_belay.storage.transferring`."""
+"""An installation's rows on PostgreSQL, whole: see :mod:`django_belay.storage.transfer`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from django_belay.storage.base import CronRow
 from django_belay.storage.postgres import runtime
 from django_belay.storage.postgres.rows import job_from_row
 from django_belay.storage.postgres.session import Params, Rows, Session, Transaction
-from django_belay.storage.transferring import BYTES, TABLES, Row, instant, plain, row_of, unpacked
+from django_belay.storage.transfer import BYTES, TABLES, Row, instant, plain, row_of, unpacked
 
 #: Jobs that are read at once, with what belongs to them.
 PAGE: Final = 1_000

@@ -21,12 +21,12 @@ from django_belay.contract.outcome import apply_outcome, reclaim_outcome
 from django_belay.logs import get_logger
 from django_belay.storage.base import Claimed, ClaimRound, Demand, Reclaimed, Renewal, inherit_meta
 
-from . import moving
-from .inserting import Inserter
-from .instants import ceil_ms
-from .lane import count_by_key
+from . import transitions
+from .insert import Inserter
+from .ready_queue import count_by_key
 from .row import Row, job_of
-from .unit import Unit
+from .timestamps import ceil_ms
+from .transaction import Unit
 
 logger = get_logger("django_belay.journal")
 
@@ -222,8 +222,10 @@ def reclaim_one(unit: Unit, row: Row, delay: timedelta, follow_ups: Sequence[New
         ready_at=unit.now + delay,
     )
     holder = row["leased_by"]
-    moving.change(unit, row, apply_outcome(outcome, now=unit.now, cancel_requested=row["cancel_requested"]))
-    moving.conclude(unit)
+    transitions.change(
+        unit, row, apply_outcome(outcome, now=unit.now, cancel_requested=row["cancel_requested"])
+    )
+    transitions.conclude(unit)
     state = unit.get(row["id"])["state"]
     if state == "failed" and follow_ups:
         Inserter(unit).insert(inherit_meta(follow_ups, row["meta"]))
