@@ -11,7 +11,7 @@ from django_belay.models import Cron, Job, Overview, Queue
 
 from .cron import CronAdmin
 from .job import JobAdmin
-from .overview import OverviewAdmin
+from .overview.views import OverviewAdmin
 from .queue import QueueAdmin
 
 admin.site.register(Overview, OverviewAdmin)

@@ -22,12 +22,11 @@ from django_belay import conf, schedules
 from django_belay.contract.cron import parse_schedule
 from django_belay.schedules import Schedule
 
-from .address import jobs_url, link, page_url
 from .cron_form import CronForm, explain
-from .deeds import Deed, NamedAdmin
-from .instant import with_distance
+from .formatting import with_distance, with_problem
+from .object_actions import Deed, NamedAdmin
 from .payload import legible
-from .words import with_problem
+from .urls import jobs_url, link, page_url
 
 #: Runs that are shown before a schedule is saved.
 NEXT: Final = 10

@@ -20,9 +20,9 @@ from django_belay.exceptions import BelayError, InvalidInput, PayloadTooLarge
 from django_belay.registry import registry
 from django_belay.schedules import Schedule
 
-from .action_forms import JSONText, Offering
-from .address import NAMELESS
+from .actions.forms import JSONText, Offering
 from .base import may
+from .urls import NAMELESS
 
 _CATCH_UP: Final = {
     "latest": _("run the newest of them"),

@@ -12,7 +12,7 @@ from django.db.models import Max, QuerySet
 from django.http import HttpRequest
 from django.utils import translation
 
-from .listed import SKEW
+from .job_query import SKEW
 
 #: Entries, evenly spread, whose times say where to begin.
 PROBES: Final = 100

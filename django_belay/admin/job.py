@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from .acting import JobActing
+from .actions.views import JobActing
 from .base import DeskAdmin
-from .graph_page import JobGraphs
-from .job_list import JobList
-from .job_page import JobPage
+from .changelist.views import JobList
+from .detail.views import JobPage
+from .graph.views import JobGraphs
 
 
 class JobAdmin(JobActing, JobPage, JobGraphs, JobList, DeskAdmin):

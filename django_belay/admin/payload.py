@@ -17,7 +17,7 @@ from django_belay.contract.envelope import Opaque, decode_or_opaque
 from django_belay.contract.erasure import ERASED
 from django_belay.contract.etf import Limits
 
-from .amount import number
+from .formatting import number
 
 #: Characters of a value that a page shows; the address of the whole value stands beside it.
 MAX_TEXT: Final = 20_000

@@ -18,12 +18,11 @@ from django_belay.contract.queue_opts import QueueOpts
 from django_belay.db import storage_for_client
 from django_belay.queues import QueueInfo
 
-from .address import jobs_url
-from .amount import number
-from .deeds import Deed, NamedAdmin
+from .formatting import ago, number, with_problem
+from .object_actions import Deed, NamedAdmin
 from .payload import legible
 from .queue_form import QueueForm
-from .words import ago, with_problem
+from .urls import jobs_url
 
 
 class NodeForm(forms.Form):

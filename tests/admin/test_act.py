@@ -14,8 +14,8 @@ from django.urls import resolve, reverse
 from django.utils import timezone, translation
 
 from django_belay import client as belay
-from django_belay.admin.acting import actions_for
-from django_belay.admin.actions import ACTIONS
+from django_belay.admin.actions.definitions import ACTIONS
+from django_belay.admin.actions.views import actions_for
 from django_belay.admin.history import entries_since
 from django_belay.contract.outcome import Succeeded
 from django_belay.inspection.waiting import wait_for_index

@@ -16,9 +16,9 @@ from django.urls import reverse
 from django.utils import timezone
 
 from django_belay import client as belay
-from django_belay.admin import action_scope, listed
-from django_belay.admin import run as running
-from django_belay.admin.actions import ACTIONS
+from django_belay.admin import job_query
+from django_belay.admin.actions import progress, scope
+from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Retried, Succeeded
 from django_belay.inspection.waiting import wait_for_index
@@ -39,10 +39,10 @@ def cut(monkeypatch: pytest.MonkeyPatch) -> Cut:
     """Makes batches of so many jobs, one a request."""
 
     def cut_(name: str, piece: int, *, page: int = 500, members: int = 5_000) -> None:
-        monkeypatch.setattr(running, "REQUEST_S", 0.0)
-        monkeypatch.setattr(action_scope, "MEANT", 0)
-        monkeypatch.setattr(running, "PAGE", page)
-        monkeypatch.setattr(running, "MEMBERS", members)
+        monkeypatch.setattr(progress, "REQUEST_S", 0.0)
+        monkeypatch.setattr(scope, "MEANT", 0)
+        monkeypatch.setattr(progress, "PAGE", page)
+        monkeypatch.setattr(progress, "MEMBERS", members)
         monkeypatch.setitem(ACTIONS, name, replace(ACTIONS[name], piece=piece))  # type: ignore[arg-type]
 
     return cut_
@@ -94,8 +94,8 @@ def test_the_lists_menu_takes_all_that_match(admin_client: Client) -> None:
 def test_what_no_index_serves_is_looked_for_part_by_part(
     admin_client: Client, cut: Cut, monkeypatch: pytest.MonkeyPatch, piece: int
 ) -> None:
-    monkeypatch.setattr(listed, "REACH", 2)
-    monkeypatch.setattr(listed, "PICKED", 2)
+    monkeypatch.setattr(job_query, "REACH", 2)
+    monkeypatch.setattr(job_query, "PICKED", 2)
     ids = fail_all(9)
     cut("retry", piece)
     page = act(admin_client, "retry", query="errors=yes&q=value%3D0")
@@ -105,8 +105,8 @@ def test_what_no_index_serves_is_looked_for_part_by_part(
 
 
 def test_a_count_that_ended_early_says_so(admin_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(action_scope, "COUNTED", 2)
-    monkeypatch.setattr(action_scope, "SKIPPED", 1)
+    monkeypatch.setattr(scope, "COUNTED", 2)
+    monkeypatch.setattr(scope, "SKIPPED", 1)
     ids = [*fail_all(3), *jobs.echo.enqueue_many([{"value": n} for n in range(2)]).ids]
     wait_for_index()
     page = act(admin_client, "retry", query="")
@@ -121,7 +121,7 @@ def test_a_count_that_ended_early_says_so(admin_client: Client, monkeypatch: pyt
 def test_what_was_not_searched_is_left_alone_and_told(
     admin_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(action_scope, "COUNTED", 2)
+    monkeypatch.setattr(scope, "COUNTED", 2)
     ids = fail_all(5)
     page = act(admin_client, "retry", query="errors=yes")
     assert "Retry 2 jobs" in text_of(page)

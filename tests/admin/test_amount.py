@@ -7,7 +7,7 @@ from decimal import Decimal
 
 from django.utils import translation
 
-from django_belay.admin.amount import Amount, dollars, number, span, tokens
+from django_belay.admin.formatting import Amount, dollars, number, span, tokens
 
 
 def said(language: str) -> list[str]:

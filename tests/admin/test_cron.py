@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from django_belay import client as belay
 from django_belay import schedules
-from django_belay.admin.address import page_url
+from django_belay.admin.urls import page_url
 from django_belay.exceptions import InvalidCron
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.storage.base import CronRow

@@ -7,7 +7,7 @@ from itertools import combinations, pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_belay.admin.graph import Layout, arrange
+from django_belay.admin.graph.layout import Layout, arrange
 
 
 def crossings(layout: Layout[str]) -> int:

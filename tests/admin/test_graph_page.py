@@ -12,7 +12,7 @@ from django.urls import reverse
 
 from django_belay import Batch, Workflow
 from django_belay import client as belay
-from django_belay.admin import members
+from django_belay.admin.graph import members
 from django_belay.contract.outcome import Failed
 from django_belay.testing import drain
 from tests.app import jobs, story_jobs

@@ -252,7 +252,7 @@ def test_a_transaction_that_keeps_vacuum_from_its_work(
     viewer: Client, postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     beat()
-    monkeypatch.setattr("django_belay.admin.attention.OLD_TRANSACTION_S", 0.0)
+    monkeypatch.setattr("django_belay.admin.overview.alerts.OLD_TRANSACTION_S", 0.0)
     name = connection.settings_dict["NAME"]
     with psycopg.connect(postgres_server.dsn, dbname=name, application_name="the report") as other:
         other.execute("SELECT 1")
@@ -265,6 +265,6 @@ def test_a_storage_that_does_not_answer(viewer: Client, monkeypatch: pytest.Monk
     def away() -> None:
         raise Unavailable("the journal has no owner")
 
-    monkeypatch.setattr("django_belay.admin.overview.read_figures", away)
+    monkeypatch.setattr("django_belay.admin.overview.views.read_figures", away)
     [said] = alarms(viewer)
     assert "the journal has no owner" in said

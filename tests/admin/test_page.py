@@ -17,7 +17,7 @@ from django.utils import translation
 
 from django_belay import client as belay
 from django_belay import conf, queues, schedules
-from django_belay.admin.excerpt import EVENTS, STEPS
+from django_belay.admin.detail.queries import EVENTS, STEPS
 from django_belay.contract import envelope
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.storage.base import NewStep

@@ -11,7 +11,7 @@ from django.contrib.auth.models import Group, Permission, User
 from django.core.management import CommandError, call_command
 from django.db import ProgrammingError
 
-from django_belay.admin.actions import ACTIONS
+from django_belay.admin.actions.definitions import ACTIONS
 
 pytestmark = pytest.mark.django_db
 

@@ -9,8 +9,8 @@ import pytest
 from django.contrib.sessions.models import Session
 
 from django_belay import client, queues, schedules
-from django_belay.admin import run as running
-from django_belay.admin.actions import ACTIONS
+from django_belay.admin.actions import progress
+from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.contract.outcome import Failed
 from tests.app import jobs
 from tests.browser.conftest import Desk
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 @pytest.fixture
 def failed_ids(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Failed jobs, of which a request retries one."""
-    monkeypatch.setattr(running, "REQUEST_S", 0.0)
+    monkeypatch.setattr(progress, "REQUEST_S", 0.0)
     monkeypatch.setitem(ACTIONS, "retry", replace(ACTIONS["retry"], piece=1))  # type: ignore[arg-type]
     ids = list(jobs.echo.enqueue_many([{"value": n} for n in range(5)]).ids)
     for job in claim(take=5):

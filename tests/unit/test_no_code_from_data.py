@@ -49,8 +49,8 @@ IMPORTS = {
     "conf/__init__.py:load": "dotted paths of the settings",
 }
 SQL = {
-    "admin/listed.py:_among": "one of two texts of the module",
-    "admin/listed.py:_run": "a column's name and direction, both of the module",
+    "admin/job_query.py:_among": "one of two texts of the module",
+    "admin/job_query.py:_run": "a column's name and direction, both of the module",
     "db/job_connections/pool.py:inspect": "a constant of the module",
     "db/postgres.py:_run": "files of the package, with positional placeholders",
     "inspection/base.py:_has_tables": "a text of the function",
@@ -191,7 +191,7 @@ def test_every_logger_keeps_values_in_their_line() -> None:
 def test_html_is_made_by_what_escapes() -> None:
     """``format_html`` and templates, in which nothing is declared safe."""
     assert places(lambda _, node: _called(node) in ("mark_safe", "SafeString", "SafeText")) == {
-        "admin/sparkline.py:_path"  # numbers
+        "admin/overview/sparkline.py:_path"  # numbers
     }
     templates = [
         path
