@@ -10,7 +10,7 @@ from django.core.management.base import CommandError, CommandParser, OutputWrapp
 
 from django_belay.contract.json_value import JsonError, loads
 from django_belay.deferred import Deferred
-from django_belay.management import report
+from django_belay.management import output
 
 
 def add_payload(parser: CommandParser) -> None:
@@ -45,7 +45,7 @@ def deliver(
     answer = send(payload)
     woken = [] if isinstance(answer, Deferred) else answer
     if options["format"] != "text":
-        out.write(report.dump({"woken": woken}))
+        out.write(output.dump({"woken": woken}))
     elif woken:
         out.write(f"woke {', '.join(map(str, woken))}")
     else:

@@ -14,7 +14,7 @@ from django_belay import client as belay
 from django_belay.contract.outcome import Succeeded
 from django_belay.databases import INDEX
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.management.replaying import replay_apart
+from django_belay.management.processes.replay import replay_apart
 from django_belay.testing import override_belay
 from tests.admin.acting import act, confirm, signed, text_of, user_with
 from tests.app import jobs

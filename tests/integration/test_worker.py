@@ -289,7 +289,7 @@ def test_worker_that_cannot_start_its_children_ends_with_an_error(
     """They lack what the worker itself has found."""
     (tmp_path / "belay_lacking.py").write_text(
         "import sys\n"
-        "if 'django_belay.management.child' in sys.orig_argv:\n"
+        "if 'django_belay.management.processes.worker' in sys.orig_argv:\n"
         "    raise ImportError('it is not here')\n"
         "def handler(context, call_next):\n"
         "    return call_next(context)\n"

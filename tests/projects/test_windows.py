@@ -23,7 +23,7 @@ USE = """
     from django_belay import bulk, streams
     from django_belay.contrib import health, sse
     from django_belay.exceptions import ResultTimeout
-    from django_belay.management.replaying import replay_apart
+    from django_belay.management.processes.replay import replay_apart
     from django_belay.testing import BelayTestMixin, drain, plugin
 
     call_command("check", databases=["default"])

@@ -162,7 +162,7 @@ def test_a_project_on_postgresql_does_not_load_the_journal() -> None:
     import sys
 
     code = (
-        "import sys, django; django.setup(); import django_belay.management.child; "
+        "import sys, django; django.setup(); import django_belay.management.processes.worker; "
         "assert 'django_belay.storage.journal.store.store' not in sys.modules"
     )
     environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.settings", "BELAY_TEST_STORAGE": ""}

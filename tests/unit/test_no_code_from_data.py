@@ -55,7 +55,7 @@ SQL = {
     "db/postgres.py:_run": "files of the package, with positional placeholders",
     "inspection/base.py:_has_tables": "a text of the function",
     "inspection/base.py:get_new_connection": "files of the package",
-    "management/printing.py:execute": "runs a command, no statement",
+    "management/output.py:execute": "runs a command, no statement",
     "storage/journal/index/file.py:_set_up": "pragmas of the function",
     "storage/journal/index/file.py:make_lookups": "files of the package",
     "storage/journal/index/file.py:make_tables": "names of tables found in the index itself, quoted",

@@ -8,8 +8,8 @@ from typing import Any, Final
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_belay.management.replaying import REFUSED, replay_apart
-from django_belay.management.report import printable
+from django_belay.management.output import printable
+from django_belay.management.processes.replay import REFUSED, replay_apart
 from django_belay.storage.base import Controlled
 
 #: Why a job counts as none that agrees, though it was replayed.

@@ -12,8 +12,8 @@ from django_belay import schedules
 from django_belay.contract.cron.due import CATCH_UP
 from django_belay.exceptions import BelayError
 from django_belay.handles import JobHandle
-from django_belay.management import report
-from django_belay.management.printing import PrintingCommand
+from django_belay.management import output
+from django_belay.management.output import PrintingCommand
 from django_belay.schedules import Schedule
 
 Change: TypeAlias = Callable[[str], object]
@@ -31,7 +31,7 @@ class Command(PrintingCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
-        report.add_format(actions.add_parser("list", help="Every schedule of settings and rows."))
+        output.add_format(actions.add_parser("list", help="Every schedule of settings and rows."))
         _add_put(actions.add_parser("put", help="Set a schedule up, or change it."))
         for name, text in (
             ("pause", "Fire no more slots."),
@@ -44,17 +44,17 @@ class Command(PrintingCommand):
             _add_change(changing)
         coming = actions.add_parser("next", help="The next slots.")
         coming.add_argument("name", metavar="NAME")
-        coming.add_argument("--limit", type=report.at_least_one, default=5, help="How many slots.")
-        report.add_format(coming)
+        coming.add_argument("--limit", type=output.at_least_one, default=5, help="How many slots.")
+        output.add_format(coming)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        with report.command_errors():
+        with output.command_errors():
             getattr(self, f"_{options['action']}")(options)
 
     # -- reporting -----------------------------------------------------------------
 
     def _list(self, options: dict[str, Any]) -> None:
-        report.write_items(
+        output.write_items(
             self.stdout,
             options["format"],
             "schedules",
@@ -69,26 +69,26 @@ class Command(PrintingCommand):
         slots = schedules.next_runs(schedule.name, count=options["limit"])
         if options["format"] == "json":
             facts = {"name": schedule.name, "paused": schedule.paused, "next": slots}
-            self.stdout.write(report.dump(facts))
+            self.stdout.write(output.dump(facts))
             return
         if schedule.paused and options["format"] == "text":
-            self.stdout.write(f"{report.printable(schedule.name)} is paused; resumed, it runs at")
+            self.stdout.write(f"{output.printable(schedule.name)} is paused; resumed, it runs at")
         for slot in slots:
             text = options["format"] == "text"
-            self.stdout.write(report.printable(slot) if text else report.dump({"next": slot}))
+            self.stdout.write(output.printable(slot) if text else output.dump({"next": slot}))
 
     # -- changing ------------------------------------------------------------------
 
     def _put(self, options: dict[str, Any]) -> None:
         row = {name: options[name] for name in ROW_OPTIONS if options[name] is not None}
         if options["meta"] is not None:
-            row["meta"] = report.parse_object("--meta", options["meta"])
+            row["meta"] = output.parse_object("--meta", options["meta"])
         put = schedules.check if options["dry_run"] else schedules.put
         schedule = put(
             options["name"],
             options["expression"],
             options["kind"],
-            report.parse_object("--input", options["input"]),
+            output.parse_object("--input", options["input"]),
             timezone=options["timezone"],
             catch_up=options["catch_up"],
             paused=options["paused"],
@@ -96,9 +96,9 @@ class Command(PrintingCommand):
         )
         if options["format"] == "text":
             what = "would be put" if options["dry_run"] else "put"
-            self.stdout.write(f"{report.printable(schedule.name)} {what}, next {_next(schedule)}")
+            self.stdout.write(f"{output.printable(schedule.name)} {what}, next {_next(schedule)}")
         else:
-            self.stdout.write(report.dump({"dry_run": options["dry_run"], "schedule": _facts(schedule)}))
+            self.stdout.write(output.dump({"dry_run": options["dry_run"], "schedule": _facts(schedule)}))
 
     def _pause(self, options: dict[str, Any]) -> None:
         self._change(options, schedules.pause, skip=lambda one: "paused already" if one.paused else None)
@@ -114,7 +114,7 @@ class Command(PrintingCommand):
 
     def _change(self, options: dict[str, Any], change: Change, *, skip: Skip) -> None:
         names = dict.fromkeys(options["names"])
-        answers = report.write_answers(
+        answers = output.write_answers(
             self.stdout,
             options["format"],
             "schedules",
@@ -125,7 +125,7 @@ class Command(PrintingCommand):
         failed = [answer for answer in answers if answer.has_failed]
         if failed:
             raise CommandError(
-                report.printable("; ".join(f"{answer.name}: {answer.reason}" for answer in failed))
+                output.printable("; ".join(f"{answer.name}: {answer.reason}" for answer in failed))
             )
 
 
@@ -145,7 +145,7 @@ class _Answer:
 
     def line(self) -> str:
         more = f": {self.reason}" if self.reason else f": job {self.job_id}" if self.job_id else ""
-        return report.printable(f"{self.name} {self.what}{more}")
+        return output.printable(f"{self.name} {self.what}{more}")
 
 
 def _answer(name: str, change: Change, skip: Skip, *, is_dry: bool) -> _Answer:
@@ -193,7 +193,7 @@ def _add_put(parser: CommandParser) -> None:
 
 def _add_change(parser: CommandParser) -> None:
     parser.add_argument("--dry-run", action="store_true", help="Only say what would be done.")
-    report.add_format(parser)
+    output.add_format(parser)
 
 
 def _facts(schedule: Schedule) -> dict[str, Any]:
@@ -209,4 +209,4 @@ def _row(schedule: Schedule) -> tuple[object, ...]:
 
 
 def _next(schedule: Schedule) -> str:
-    return "paused" if schedule.paused else report.printable(schedule.next_run)
+    return "paused" if schedule.paused else output.printable(schedule.next_run)

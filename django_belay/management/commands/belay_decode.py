@@ -11,8 +11,7 @@ from django.utils.translation import gettext as _
 
 from django_belay.contract.envelope import EnvelopeError, Opaque, decode, is_etf
 from django_belay.contract.etf import DEFAULT_LIMITS
-from django_belay.management.printing import PrintingCommand
-from django_belay.management.report import dump
+from django_belay.management.output import PrintingCommand, dump
 
 
 class Command(PrintingCommand):

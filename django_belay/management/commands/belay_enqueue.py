@@ -9,8 +9,8 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_belay import client
-from django_belay.management import report
-from django_belay.management.printing import PrintingCommand
+from django_belay.management import output
+from django_belay.management.output import PrintingCommand
 
 
 class Command(PrintingCommand):
@@ -36,28 +36,28 @@ class Command(PrintingCommand):
         )
         parser.add_argument("--meta", metavar="JSON")
         parser.add_argument("--foreign", action="store_true", help="Take a kind that no app here registers.")
-        report.add_format(parser)
+        output.add_format(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
         text = sys.stdin.read() if options["input"] == "-" else options["input"]
-        with report.command_errors():
+        with output.command_errors():
             job = client.enqueue_job(
                 options["kind"],
-                report.parse_object("--input", text),
+                output.parse_object("--input", text),
                 foreign=options["foreign"],
                 **_chosen(options),
             )
         if options["format"] == "text":
             self.stdout.write(f"{job.id} {job.state}{' duplicate' if job.duplicate else ''}")
         else:
-            self.stdout.write(report.dump({"id": job.id, "state": job.state, "duplicate": job.duplicate}))
+            self.stdout.write(output.dump({"id": job.id, "state": job.state, "duplicate": job.duplicate}))
 
 
 def _chosen(options: dict[str, Any]) -> dict[str, Any]:
     names = ("queue", "priority", "max_attempts", "unique")
     chosen = {name: options[name] for name in names if options[name] is not None}
     if options["meta"] is not None:
-        chosen["meta"] = report.parse_object("--meta", options["meta"])
+        chosen["meta"] = output.parse_object("--meta", options["meta"])
     if options["run_after"] is not None:
         chosen["run_after"] = _instant(options["run_after"])
     return chosen
@@ -66,4 +66,4 @@ def _chosen(options: dict[str, Any]) -> dict[str, Any]:
 def _instant(text: str) -> Any:
     if text.isascii() and text.isdigit() and len(text) <= 9:
         return timedelta(seconds=int(text))
-    return report.parse_instant("--run-after", text)
+    return output.parse_instant("--run-after", text)

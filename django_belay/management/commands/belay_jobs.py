@@ -14,8 +14,8 @@ from django_belay.contract.state import INCOMPLETE, TERMINAL, State, sources
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
 from django_belay.handles import JobHandle
-from django_belay.management import report
-from django_belay.management.printing import PrintingCommand
+from django_belay.management import output
+from django_belay.management.output import PrintingCommand
 from django_belay.storage.base import Controlled, JobFilter
 
 COLUMNS = ("id", "state", "kind", "queue", "priority", "attempt", "inserted", "ready", "last error")
@@ -34,27 +34,27 @@ class Command(PrintingCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
         listing = actions.add_parser("list", help="Jobs, newest first.")
-        report.add_filters(listing)
-        listing.add_argument("--limit", type=report.at_least_one, default=50)
+        output.add_filters(listing)
+        listing.add_argument("--limit", type=output.at_least_one, default=50)
         listing.add_argument(
             "--before", type=int, metavar="ID", help="Go on below this id ('next' of a listing)."
         )
-        report.add_format(listing)
+        output.add_format(listing)
         showing = actions.add_parser("show", help="One job with its steps and events.")
         showing.add_argument("id", type=int)
-        report.add_format(showing)
+        output.add_format(showing)
         for name, action in ACTIONS.items():
             changing = actions.add_parser(name, help=f"{action.help} Give ids, or filters.")
             changing.add_argument("ids", type=int, nargs="*", metavar="ID")
-            report.add_filters(changing)
-            changing.add_argument("--limit", type=report.at_least_one, help="At most so many jobs.")
+            output.add_filters(changing)
+            changing.add_argument("--limit", type=output.at_least_one, help="At most so many jobs.")
             changing.add_argument("--dry-run", action="store_true", help="Only say which jobs are meant.")
-            report.add_format(changing)
+            output.add_format(changing)
             for flag, settings in action.flags.items():
                 changing.add_argument(flag, **settings)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        with report.command_errors():
+        with output.command_errors():
             if options["action"] in ACTIONS:
                 self._change(options, ACTIONS[options["action"]])
             else:
@@ -63,39 +63,39 @@ class Command(PrintingCommand):
     # -- reporting -----------------------------------------------------------------
 
     def _list(self, options: dict[str, Any]) -> None:
-        given = report.filters(options)
+        given = output.filters(options)
         limit = min(options["limit"], client.MAX_LISTED)
         jobs = [handle.job for handle in client.list_jobs(**given, before_id=options["before"], limit=limit)]
         cursor = jobs[-1].id if len(jobs) == limit else None
-        report.write_items(
+        output.write_items(
             self.stdout, options["format"], "jobs", jobs,
-            facts=report.job_facts, columns=COLUMNS, row=_row, next=cursor,
+            facts=output.job_facts, columns=COLUMNS, row=_row, next=cursor,
         )  # fmt: skip
         if cursor is not None and options["format"] == "text":
             self.stdout.write(f"more: --before {cursor}")
 
     def _show(self, options: dict[str, Any]) -> None:
         handle = client.get(options["id"])
-        facts = report.job_facts(handle.job)
+        facts = output.job_facts(handle.job)
         steps, events = handle.steps(), handle.events(limit=MOST_EVENTS)
         if options["format"] != "text":
-            self.stdout.write(report.dump({"job": facts, "steps": steps, "events": events}))
+            self.stdout.write(output.dump({"job": facts, "steps": steps, "events": events}))
             return
         for name, value in facts.items():
-            self.stdout.write(f"{name:<18} {report.printable(value)}")
+            self.stdout.write(f"{name:<18} {output.printable(value)}")
         if steps:
             self.stdout.write("\nsteps")
             rows = [(step.seq, step.name, step.usd, step.tokens, step.value) for step in steps]
-            report.write_table(self.stdout, ("seq", "name", "usd", "tokens", "value"), rows)
+            output.write_table(self.stdout, ("seq", "name", "usd", "tokens", "value"), rows)
         if events:
             self.stdout.write("\nevents")
             stream = [(event.seq, event.inserted_at, event.payload) for event in events]
-            report.write_table(self.stdout, ("seq", "at", "payload"), stream)
+            output.write_table(self.stdout, ("seq", "at", "payload"), stream)
 
     # -- changing ------------------------------------------------------------------
 
     def _change(self, options: dict[str, Any], action: Action) -> None:
-        given = report.filters(options)
+        given = output.filters(options)
         if options["ids"] and given:
             raise CommandError("give ids or filters, not both")
         if not options["ids"] and not given:
@@ -106,7 +106,7 @@ class Command(PrintingCommand):
             answers = self._meant(options, action, given)
         else:
             answers = self._by_filter(options, action, given)
-        written = report.write_answers(
+        written = output.write_answers(
             self.stdout, options["format"], "jobs", answers, facts=_Answer.facts, line=_Answer.line
         )
         missing = [answer.id for answer in written if answer.state is None]
@@ -200,7 +200,7 @@ class Action:
 
 
 def _at(options: dict[str, Any]) -> datetime:
-    return report.parse_instant("--at", options["at"])
+    return output.parse_instant("--at", options["at"])
 
 
 ACTIONS = {

@@ -17,9 +17,8 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
-from django_belay.management.bar import Bar
-from django_belay.management.printing import PrintingCommand
-from django_belay.management.report import printable, refusal
+from django_belay.management.output import PrintingCommand, printable, refusal
+from django_belay.management.progress import Bar
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.diagnosis import look_at, look_at_denied
@@ -196,7 +195,7 @@ class Command(PrintingCommand):
         }
 
     def do_serve(self, options: dict[str, Any]) -> dict[str, Any]:
-        from django_belay.management.serving import serve  # forensics needs none of it
+        from django_belay.management.journal_server import serve  # forensics needs none of it
 
         def say(text: str) -> None:
             with suppress(OSError):  # the terminal may be gone; the owner goes on
@@ -209,14 +208,14 @@ class Command(PrintingCommand):
         return {"served": owned}
 
     def do_export(self, options: dict[str, Any]) -> dict[str, Any]:
-        from django_belay.management import moving
+        from django_belay.management import transfer
 
-        return self._move(moving.export, options)
+        return self._move(transfer.export, options)
 
     def do_load(self, options: dict[str, Any]) -> dict[str, Any]:
-        from django_belay.management import moving
+        from django_belay.management import transfer
 
-        return self._move(moving.load, options)
+        return self._move(transfer.load, options)
 
     def _move(self, move: Callable[..., dict[str, int]], options: dict[str, Any]) -> dict[str, Any]:
         path = Path(_absolute(options["file"], "FILE"))

@@ -12,8 +12,7 @@ from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from django_belay import conf
 from django_belay.contract.masking import mask_secrets
 from django_belay.exceptions import BelayError
-from django_belay.management.printing import PrintingCommand
-from django_belay.management.report import command_errors, refusal
+from django_belay.management.output import PrintingCommand, command_errors, refusal
 
 
 class Command(PrintingCommand):

@@ -9,8 +9,8 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import queues
 from django_belay.contract import queue_opts
-from django_belay.management import report
-from django_belay.management.printing import PrintingCommand
+from django_belay.management import output
+from django_belay.management.output import PrintingCommand
 from django_belay.queues import QueueInfo
 
 COLUMNS = ("queue", "paused", "limit", "global limit", "rate", "partition", "set by", "problems")
@@ -24,7 +24,7 @@ class Command(PrintingCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
         listing = actions.add_parser("list", help="Queues of the settings and of the table.")
-        report.add_format(listing)
+        output.add_format(listing)
         putting = self._changing(
             actions, "put", "Set a queue's options; what is not given goes back to the settings."
         )
@@ -49,17 +49,17 @@ class Command(PrintingCommand):
         parser: CommandParser = actions.add_parser(name, help=text)
         parser.add_argument("name", metavar="QUEUE")
         parser.add_argument("--dry-run", action="store_true", help="Only check and say what would be done.")
-        report.add_format(parser)
+        output.add_format(parser)
         return parser
 
     def handle(self, *args: Any, **options: Any) -> None:
-        with report.command_errors():
+        with output.command_errors():
             getattr(self, f"_{options['action']}")(options)
 
     # -- actions -----------------------------------------------------------------------
 
     def _list(self, options: dict[str, Any]) -> None:
-        report.write_items(
+        output.write_items(
             self.stdout, options["format"], "queues", queues.list(), facts=_facts, columns=COLUMNS, row=_row
         )
 
@@ -82,7 +82,7 @@ class Command(PrintingCommand):
         info = queues.get(name)
         if not info.in_settings and info.opts is None:
             # Workers with --queue may serve it; else it is a slip, and the queue that was meant goes on.
-            self.stderr.write(f"neither settings nor a row name queue {report.printable(name)}")
+            self.stderr.write(f"neither settings nor a row name queue {output.printable(name)}")
         if not options["dry_run"]:
             queues.pause(name, node=node)
         self._say(options, "paused" if node is None else f"paused on node {node}")
@@ -101,10 +101,10 @@ class Command(PrintingCommand):
         name = options["name"]
         what = f"would be {what}" if options["dry_run"] else what
         if options["format"] != "text":
-            self.stdout.write(report.dump({"queue": name, "what": what, **facts}))
+            self.stdout.write(output.dump({"queue": name, "what": what, **facts}))
             return
-        told = f": {report.dump(facts['opts'])}" if "opts" in facts else ""
-        self.stdout.write(f"queue {report.printable(name)} {what}{told}")
+        told = f": {output.dump(facts['opts'])}" if "opts" in facts else ""
+        self.stdout.write(f"queue {output.printable(name)} {what}{told}")
 
 
 # -- arguments -------------------------------------------------------------------------
@@ -123,7 +123,7 @@ def _opts(options: dict[str, Any]) -> dict[str, Any]:
         return given
     if given:
         raise CommandError("give --opts or the single flags, not both")
-    return report.parse_object("--opts", options["opts"])
+    return output.parse_object("--opts", options["opts"])
 
 
 def _number(flag: str, text: str) -> int:

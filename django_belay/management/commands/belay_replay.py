@@ -10,8 +10,8 @@ from django.core.management.base import CommandParser
 
 from django_belay import client
 from django_belay.engine.replay import Replay, as_facts
-from django_belay.management import report
-from django_belay.management.printing import PrintingCommand
+from django_belay.management import output
+from django_belay.management.output import PrintingCommand
 
 PARTED = 3
 
@@ -29,11 +29,11 @@ class Command(PrintingCommand):
         parser.add_argument("--format", choices=["text", "json"], default="text")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        with report.command_errors():
+        with output.command_errors():
             found = client.replay(options["id"])
         if options["format"] == "json":
             self.stdout.write(
-                json.dumps(json.loads(report.dump(as_facts(found))), indent=2, ensure_ascii=False)
+                json.dumps(json.loads(output.dump(as_facts(found))), indent=2, ensure_ascii=False)
             )
         else:
             for line in _lines(found):
@@ -43,7 +43,7 @@ class Command(PrintingCommand):
 
 
 def _lines(found: Replay) -> list[str]:
-    lines = [f"job {found.job_id} ({report.printable(found.kind)}), {found.state}"]
+    lines = [f"job {found.job_id} ({output.printable(found.kind)}), {found.state}"]
     lines.append(f"  read     {_names(found.read) or 'no step'}")
     lines.append(f"  {found.ending:<8} {_ending(found)}")
     if found.unread:
@@ -51,7 +51,7 @@ def _lines(found: Replay) -> list[str]:
             f"  unread   {_names(found.unread)}: in the journal, and today's code did not ask for it"
         )
     if found.out_of_order:
-        recorded, read = map(report.printable, found.out_of_order)
+        recorded, read = map(output.printable, found.out_of_order)
         excuse = "" if found.is_ordered else "; steps of an async job may end in any order"
         lines.append(f"  order    the journal has {recorded} where today's code reads {read}{excuse}")
     if found.repeated:
@@ -60,20 +60,20 @@ def _lines(found: Replay) -> list[str]:
         lines.append(f"  end      {found.misfit}, and today's code ends otherwise")
     lines.append("code and journal agree" if found.agrees else "code and journal part ways")
     if found.trace:
-        lines += ["", *map(report.printable, found.trace.rstrip().splitlines())]
+        lines += ["", *map(output.printable, found.trace.rstrip().splitlines())]
     return lines
 
 
 def _ending(found: Replay) -> str:
     if found.blocked is not None:
-        return f"at {report.printable(str(found.blocked))}"
+        return f"at {output.printable(str(found.blocked))}"
     if found.error is not None:
-        return report.printable(found.error)
-    value = report.printable(found.value)
+        return output.printable(found.error)
+    value = output.printable(found.value)
     if found.matches is None:
         return value
     return f"{value}, {'as recorded' if found.matches else 'which is not the recorded result'}"
 
 
 def _names(names: list[str]) -> str:
-    return ", ".join(map(report.printable, names))
+    return ", ".join(map(output.printable, names))

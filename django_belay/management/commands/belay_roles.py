@@ -9,8 +9,8 @@ from django.contrib.auth.models import Group, Permission
 from django.core.management.base import CommandError, CommandParser
 from django.db import OperationalError, ProgrammingError, transaction
 
-from django_belay.management import report
-from django_belay.management.printing import PrintingCommand
+from django_belay.management import output
+from django_belay.management.output import PrintingCommand
 
 VIEWERS: Final = ("view_job", "view_queue", "view_cron")
 OPERATORS: Final = (
@@ -31,7 +31,7 @@ class Command(PrintingCommand):
         parser.add_argument("--viewers", default="belay viewers", metavar="GROUP")
         parser.add_argument("--operators", default="belay operators", metavar="GROUP")
         parser.add_argument("--dry-run", action="store_true", help="Only say what would be done.")
-        report.add_format(parser)
+        output.add_format(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
         if options["viewers"] == options["operators"]:
@@ -58,12 +58,12 @@ class Command(PrintingCommand):
     def _say(self, name: str, added: list[str], options: dict[str, Any]) -> None:
         if options["format"] != "text":
             facts = {"group": name, "added": added, "dry_run": options["dry_run"]}
-            self.stdout.write(report.dump(facts))
+            self.stdout.write(output.dump(facts))
         elif added:
             verb = "would get" if options["dry_run"] else "got"
-            self.stdout.write(f"{report.printable(name)} {verb} {', '.join(added)}")
+            self.stdout.write(f"{output.printable(name)} {verb} {', '.join(added)}")
         else:
-            self.stdout.write(f"{report.printable(name)} has all that it needs")
+            self.stdout.write(f"{output.printable(name)} has all that it needs")
 
 
 def _permissions(codenames: Sequence[str]) -> list[Permission]:

@@ -8,9 +8,9 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import client
 from django_belay.contract.job import Signal
-from django_belay.management import report
+from django_belay.management import output
 from django_belay.management.delivery import add_payload, deliver, target_of
-from django_belay.management.printing import PrintingCommand
+from django_belay.management.output import PrintingCommand
 
 COLUMNS = ("name", "sent", "payload")
 
@@ -33,27 +33,27 @@ class Command(PrintingCommand):
         clearing.add_argument("name")
         clearing.add_argument("--dry-run", action="store_true", help="Only say whether it is there.")
         for action in (sending, listing, clearing):
-            report.add_format(action)
+            output.add_format(action)
 
     def _add_target(self, parser: CommandParser) -> None:
         parser.add_argument("target", metavar="TARGET", help="A job's id, or a scope such as wf:ID.")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        with report.command_errors():
+        with output.command_errors():
             getattr(self, f"_{options['action']}")(target_of(options["target"]), options)
 
     def _send(self, target: int | str, options: dict[str, Any]) -> None:
         deliver(self.stdout, options, lambda payload: client.signal(target, options["name"], payload))
 
     def _list(self, target: int | str, options: dict[str, Any]) -> None:
-        report.write_items(
+        output.write_items(
             self.stdout,
             options["format"],
             "signals",
             client.signals(target),
             facts=_facts,
             columns=COLUMNS,
-            row=lambda signal: (signal.name, signal.inserted_at, report.dump(signal.payload)),
+            row=lambda signal: (signal.name, signal.inserted_at, output.dump(signal.payload)),
         )
 
     def _clear(self, target: int | str, options: dict[str, Any]) -> None:
@@ -66,9 +66,9 @@ class Command(PrintingCommand):
             raise CommandError(f"there is no signal {name!r} in the inbox of {target}")
         what = "would be cleared" if options["dry_run"] else "cleared"
         if options["format"] == "text":
-            self.stdout.write(f"signal {report.printable(name)} of {report.printable(target)} {what}")
+            self.stdout.write(f"signal {output.printable(name)} of {output.printable(target)} {what}")
         else:
-            self.stdout.write(report.dump({"target": target, "name": name, "what": what}))
+            self.stdout.write(output.dump({"target": target, "name": name, "what": what}))
 
 
 def _facts(signal: Signal) -> dict[str, Any]:

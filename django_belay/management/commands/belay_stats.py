@@ -10,8 +10,8 @@ from django.core.management.base import CommandParser
 from django_belay import client, conf
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import standing_of
-from django_belay.management import report
-from django_belay.management.printing import PrintingCommand
+from django_belay.management import output
+from django_belay.management.output import PrintingCommand
 from django_belay.storage.base import QueueStats
 
 COLUMNS = (
@@ -38,10 +38,10 @@ class Command(PrintingCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--queue", help="Only this queue.")
-        report.add_format(parser)
+        output.add_format(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        with report.command_errors():
+        with output.command_errors():
             queues = [queue for queue in client.stats() if options["queue"] in (None, queue.queue)]
             storage, now = storage_for_client().storage, conf.clock().now()
             nodes = [(node, standing_of(node, now=now)) for node in storage.list_nodes()]
@@ -54,14 +54,14 @@ class Command(PrintingCommand):
                 "journal": facts if is_journal else None,
                 "postgres": None if is_journal else facts,
             }
-            self.stdout.write(report.dump(found))
+            self.stdout.write(output.dump(found))
         elif options["format"] == "jsonl":
             for queue in queues:
-                self.stdout.write(report.dump(dataclasses.asdict(queue)))
+                self.stdout.write(output.dump(dataclasses.asdict(queue)))
         else:
             rows = [[_shown(queue, getattr(queue, name)) for name in COLUMNS] for queue in queues]
             if rows:
-                report.write_table(self.stdout, [name.replace("_", " ") for name in COLUMNS], rows)
+                output.write_table(self.stdout, [name.replace("_", " ") for name in COLUMNS], rows)
             else:
                 self.stdout.write(
                     "no jobs that wait, run or have failed; belay_jobs list shows those that ended"
@@ -70,8 +70,8 @@ class Command(PrintingCommand):
             self.stdout.write(f"\n{len(nodes)} worker {processes} seen lately")
             for node, standing in nodes:
                 self.stdout.write(
-                    f"{report.printable(node.incarnation)}  {standing}  claimed {report.printable(node.claimed_at)}  "
-                    f"seen {report.printable(node.beat_at)}"
+                    f"{output.printable(node.incarnation)}  {standing}  claimed {output.printable(node.claimed_at)}  "
+                    f"seen {output.printable(node.beat_at)}"
                 )
             if is_journal:
                 self._write_journal(facts)
@@ -84,7 +84,7 @@ class Command(PrintingCommand):
         self.stdout.write(
             f"\nbelay_jobs: about {facts['rows']:,} rows and {facts['dead_rows']:,} dead ones\n"
             f"  last vacuum: {'none yet' if vacuumed is None else f'{vacuumed:.0f} s ago'}\n"
-            f"  oldest open transaction: {'none' if oldest is None else f'{oldest:.1f} s, {report.printable(whose)}'}"
+            f"  oldest open transaction: {'none' if oldest is None else f'{oldest:.1f} s, {output.printable(whose)}'}"
         )
 
     def _write_journal(self, facts: dict[str, Any]) -> None:

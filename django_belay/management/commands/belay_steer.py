@@ -7,9 +7,9 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_belay import client
-from django_belay.management import report
+from django_belay.management import output
 from django_belay.management.delivery import add_payload, deliver
-from django_belay.management.printing import PrintingCommand
+from django_belay.management.output import PrintingCommand
 
 
 class Command(PrintingCommand):
@@ -20,8 +20,8 @@ class Command(PrintingCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("id", type=int)
         add_payload(parser)
-        report.add_format(parser)
+        output.add_format(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        with report.command_errors():
+        with output.command_errors():
             deliver(self.stdout, options, lambda payload: client.steer(options["id"], payload))

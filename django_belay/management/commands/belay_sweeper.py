@@ -17,7 +17,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import sweeper_log
 from django_belay.exceptions import SchemaError, Unavailable
-from django_belay.management import report
+from django_belay.management import output
 from django_belay.registry import registry
 
 
@@ -31,7 +31,7 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--loop", action="store_true", help="go on until SIGTERM")
         parser.add_argument("--interval", type=float, metavar="S", help="seconds between passes of the loop")
-        report.add_format(parser)
+        output.add_format(parser)
 
     def handle(self, *args: Any, **given: Any) -> None:
         options = conf.worker_options()
@@ -52,12 +52,12 @@ class Command(BaseCommand):
             storage.check_schema()
             changed = sweeper.turn()
         except (SchemaError, Unavailable) as error:
-            raise report.refusal(error) from error
+            raise output.refusal(error) from error
         finally:
             storage.close()
         is_text = given["format"] == "text"
         self.stdout.write(
-            f"one pass: {changed} rows changed" if is_text else report.dump({"changed": changed})
+            f"one pass: {changed} rows changed" if is_text else output.dump({"changed": changed})
         )
 
     def _loop(self, sweeper: Sweeper, interval_s: float) -> None:

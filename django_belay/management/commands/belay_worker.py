@@ -19,9 +19,9 @@ from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.main import Supervisor, WorkPlan
 from django_belay.exceptions import BelayError
-from django_belay.management.child import Overrides
-from django_belay.management.hooks import supervisor_hooks
-from django_belay.management.report import refusal
+from django_belay.management.output import refusal
+from django_belay.management.processes.hooks import supervisor_hooks
+from django_belay.management.processes.worker import Overrides
 from django_belay.management.worker_logging import configure_logging
 from django_belay.registry import registry
 
@@ -151,7 +151,7 @@ def supervise(
             hooks=supervisor_hooks(),
             queues=QueueTable(options, reports=True),
         )
-        arguments = ("-m", "django_belay.management.child", overrides.dumps())
+        arguments = ("-m", "django_belay.management.processes.worker", overrides.dumps())
         scheduler = schedules.make_scheduler(storage, clock=services.clock)
         return Supervisor(services, lambda: spawn(arguments), plan, cron_tick=scheduler.tick, say=say).run()
 

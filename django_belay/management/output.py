@@ -5,15 +5,17 @@ from __future__ import annotations
 import base64
 import dataclasses
 import json
+import os
 import re
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
-from django.core.management.base import CommandError, CommandParser, OutputWrapper
+from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
 from django.utils.dateparse import parse_date, parse_datetime
 from django.utils.timezone import is_naive, make_aware
 
@@ -274,3 +276,22 @@ def write_table(out: OutputWrapper, columns: Sequence[str], rows: Iterable[Seque
     for row in shown:
         line = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
         out.write(line.rstrip())
+
+
+#: What a shell reports of a tool that SIGPIPE ended.
+CUT_OFF: Final = 141
+
+
+class PrintingCommand(BaseCommand):
+    """Ends quietly, as Unix tools do, once nobody reads what it prints: ``belay_jobs list | head``."""
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        try:
+            try:
+                return super().execute(*args, **options)
+            finally:
+                self.stdout.flush()
+        except BrokenPipeError:
+            # What is left in the buffer must go somewhere when the interpreter ends.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), self.stdout.fileno())
+            sys.exit(CUT_OFF)

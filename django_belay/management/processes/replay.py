@@ -1,4 +1,4 @@
-"""A replay in a process of its own: ``python -m django_belay.management.replaying JOB FILE``.
+"""A replay in a process of its own: ``python -m django_belay.management.processes.replay JOB FILE``.
 
 For whoever must not run a job's code itself, such as a web server: it may take long, end the process, or
 change what its neighbours see.
@@ -66,7 +66,7 @@ def main(arguments: list[str]) -> int:
     from django_belay import client
     from django_belay.engine.replay import as_facts
     from django_belay.exceptions import BelayError
-    from django_belay.management import report
+    from django_belay.management import output
 
     facts: Mapping[str, Any]
     try:
@@ -74,7 +74,7 @@ def main(arguments: list[str]) -> int:
     except BelayError as error:
         facts = {REFUSED: str(error)}
     with open(int(arguments[1]), "w", encoding="utf-8") as answer:
-        answer.write(report.dump(facts))
+        answer.write(output.dump(facts))
     return 0
 
 

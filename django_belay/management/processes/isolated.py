@@ -1,4 +1,4 @@
-"""``python -m django_belay.management.isolated OVERRIDES SOCKET``: forks a process for each isolated job.
+"""``python -m django_belay.management.processes.isolated OVERRIDES SOCKET``: forks a process for each isolated job.
 
 Started by a worker's child as a fresh interpreter.
 """
@@ -11,7 +11,7 @@ import sys
 
 from django_belay.engine.launcher import ignore_signal
 from django_belay.engine.worker.forkserver import serve
-from django_belay.management.child import Overrides, load_project
+from django_belay.management.processes.worker import Overrides, load_project
 
 # A job's own thread, and the one that obeys interrupts.
 POOL_SIZE = 2
@@ -29,7 +29,7 @@ def main(arguments: list[str]) -> int:
     from django_belay.db.job_connections import JobConnections, prepare_to_fork
     from django_belay.engine.services import Services
     from django_belay.engine.worker.job_process import run_job
-    from django_belay.management.hooks import worker_hooks
+    from django_belay.management.processes.hooks import worker_hooks
     from django_belay.registry import registry
 
     options = overrides.apply(conf.worker_options())

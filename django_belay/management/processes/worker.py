@@ -1,4 +1,4 @@
-"""``python -m django_belay.management.child OVERRIDES SOCKET``: a worker's process that runs jobs.
+"""``python -m django_belay.management.processes.worker OVERRIDES SOCKET``: a worker's process that runs jobs.
 
 Started by the supervisor as a fresh interpreter; sets Django up and runs the engine's child.
 """
@@ -100,7 +100,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
     from django_belay.engine.launcher import reset_signals_in_forks, spawn
     from django_belay.engine.services import Services
     from django_belay.engine.worker.process import Child, new_incarnation
-    from django_belay.management.hooks import worker_hooks
+    from django_belay.management.processes.hooks import worker_hooks
     from django_belay.registry import registry
 
     options = overrides.apply(conf.worker_options())
@@ -116,7 +116,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         options=options,
         hooks=worker_hooks(job_connections),
     )
-    isolated = ("-m", "django_belay.management.isolated", overrides.dumps())
+    isolated = ("-m", "django_belay.management.processes.isolated", overrides.dumps())
     child = Child(
         services,
         channel,
