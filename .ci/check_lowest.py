@@ -20,8 +20,8 @@ PYTHON = ENVIRONMENT / "bin" / "python"
 EXTRAS = ("binary", "encryption", "opentelemetry", "prometheus", "tasks")
 SELECTION = (
     "tests/unit/contract", "tests/unit/test_checks.py", "tests/unit/journal/test_record.py",
-    "tests/integration/test_enqueue.py", "tests/integration/test_pool.py", "tests/integration/test_listen.py",
-    "tests/integration/test_tasks_backend.py", "tests/integration/test_monitoring.py", "tests/admin/test_list.py",
+    "tests/integration/api/test_enqueue.py", "tests/integration/storage/test_pool.py", "tests/integration/storage/test_listen.py",
+    "tests/integration/api/test_tasks_backend.py", "tests/integration/contrib/test_monitoring.py", "tests/admin/test_changelist.py",
 )  # fmt: skip
 
 

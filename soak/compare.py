@@ -21,9 +21,9 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from django_belay.testing.postgres import SOURCES, find_postgres
 from soak.database import fresh_database
-from tests.behaviour.comparing import World
+from tests.behaviour.backends import worlds
+from tests.behaviour.comparison import World
 from tests.behaviour.histories import machine_of
-from tests.behaviour.worlds import worlds
 
 DATABASE = "belay_compare"
 

@@ -25,7 +25,7 @@ from typing import Any, Final, TypeVar
 from soak.driver.rows import Effect, Entry, Found, Job, NewJob, Step
 from soak.driver.waves import CRON_KIND, CRON_NAME
 from soak.workers import ROOT
-from tests.unit.journal.by_hand import Reader, body_of, read_store
+from tests.unit.journal.reference_codec import Reader, body_of, read_store
 
 T = TypeVar("T")
 

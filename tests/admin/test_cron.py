@@ -19,8 +19,8 @@ from django_belay.exceptions import InvalidCron
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.storage.base import CronRow
 from django_belay.testing import override_belay
-from tests.admin.acting import text_of, user_with
-from tests.integration.worker import storage
+from tests.admin.helpers import text_of, user_with
+from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.django_db
 

@@ -15,8 +15,8 @@ from django_belay import client as belay
 from django_belay.admin.graph import members
 from django_belay.contract.outcome import Failed
 from django_belay.testing import drain
-from tests.app import jobs, story_jobs
-from tests.integration.worker import run
+from tests.app import jobs, timeline_jobs
+from tests.integration.manual_worker import run
 
 pytestmark = pytest.mark.django_db
 
@@ -115,7 +115,7 @@ def test_more_jobs_than_a_picture_has_are_summed_up(
 
 
 def test_a_tree_has_all_generations(admin_client: Client) -> None:
-    job = story_jobs.story.enqueue(title="x")
+    job = timeline_jobs.story.enqueue(title="x")
     drain(with_scheduled=True)
     page = admin_client.get(reverse("admin:belay_job_tree", args=[job.id])).content.decode()
     assert len(boxes(page)) == 3
@@ -124,7 +124,7 @@ def test_a_tree_has_all_generations(admin_client: Client) -> None:
 
 @pytest.mark.postgres
 def test_rows_that_fit_nowhere_break_nothing(admin_client: Client) -> None:
-    from tests.integration.test_foreign_rows import insert
+    from tests.integration.storage.test_foreign_rows import insert
 
     row = {"workflow_id": "odd", "state": "held"}
     insert(**row, wf_name="a", wf_deps=["b"])

@@ -24,7 +24,7 @@ from django_belay.models import Job
 from django_belay.storage.base import CronRow, NodeRow
 from django_belay.testing.postgres import PostgresServer
 from tests.app import jobs
-from tests.integration.worker import claim, end, run, storage
+from tests.integration.manual_worker import claim, end, run, storage
 
 pytestmark = pytest.mark.django_db
 

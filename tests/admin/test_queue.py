@@ -14,8 +14,8 @@ from django.urls import reverse
 from django_belay import queues
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import override_belay
-from tests.admin.acting import choices, text_of, user_with
-from tests.integration.worker import storage
+from tests.admin.helpers import choices, text_of, user_with
+from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.django_db
 

@@ -11,7 +11,7 @@ from django.utils import timezone
 from django_belay.contract.outcome import Succeeded
 from django_belay.storage.base import CronRow
 from tests.app import jobs
-from tests.integration.worker import run, storage
+from tests.integration.manual_worker import run, storage
 
 pytestmark = pytest.mark.django_db
 

@@ -7,14 +7,6 @@ from decimal import Decimal
 from uuid import UUID
 
 from django_belay import Budget, Unique, job
-from tests.app import (  # noqa: F401
-    isolated_jobs,
-    poison_jobs,
-    rude_jobs,
-    story_jobs,
-    waiting_jobs,
-    worker_jobs,
-)
 
 
 @job

@@ -30,9 +30,9 @@ from django_belay.testing.clock import SimClock
 from django_belay.testing.postgres import PostgresServer
 from soak.database import fresh_database
 from tests.behaviour.recovering import RecoveringStore
-from tests.behaviour.running import Workbench
-from tests.behaviour.serving import served
+from tests.behaviour.rpc_server import served
 from tests.behaviour.supervised import MakeChild, Supervised
+from tests.behaviour.workbench import Workbench
 
 
 @pytest.fixture

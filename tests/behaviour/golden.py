@@ -32,7 +32,7 @@ from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.store.memory import Profile
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.driving import LEASE_TTL, ack_of, add, wait
+from tests.behaviour.operations import LEASE_TTL, ack_of, add, wait
 
 FOLDER: Final = Path(__file__).parent.parent / "fixtures" / "journal_history"
 _SCOPES: Final = ("room", "wf:flow")

@@ -28,7 +28,7 @@ from django_belay.contract.outcome import (
 from django_belay.contract.state import STATES
 from django_belay.contract.wait_record import wait_record
 from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
-from tests.behaviour.comparing import Side, World
+from tests.behaviour.comparison import Side, World
 
 MS = timedelta(milliseconds=1)
 LEASE_TTL = timedelta(seconds=30)

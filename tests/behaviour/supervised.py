@@ -12,7 +12,7 @@ from django_belay.contract.job import NewJob
 from django_belay.engine.ipc import Channel, Message
 from django_belay.engine.queue_table import rows_to_json
 from django_belay.engine.worker.process import Child
-from tests.behaviour.running import Workbench
+from tests.behaviour.workbench import Workbench
 
 DEADLINE_S = 20.0
 

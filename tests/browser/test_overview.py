@@ -18,7 +18,7 @@ from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.storage.base import Ack, NewStep, NodeRow
 from tests.app import jobs
 from tests.browser.conftest import Desk
-from tests.integration.worker import claim, storage
+from tests.integration.manual_worker import claim, storage
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -17,7 +17,7 @@ from django_belay.storage.journal.format.extension import Frame, Operation, Row,
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.format.pair import Payload
 from django_belay.storage.journal.state.store_state import StoreState
-from tests.unit.journal import by_hand
+from tests.unit.journal import reference_codec
 from tests.unit.journal.history import History
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=16_384, reserve_bytes=0)
@@ -35,7 +35,7 @@ def ours(journal: Journal) -> dict[str, Any]:
         assert job is not None
         jobs[job_id] = {name: getattr(job, name) for name in SCALARS} | {
             "diagnostic": job.diagnostic and {"code": job.diagnostic, "version": 1},
-            "definition": by_hand.read_value(job.definition.encoded),
+            "definition": reference_codec.read_value(job.definition.encoded),
         }
     results: dict[bytes, Any] = {}
     for job_id, entry in state.results.items():
@@ -135,7 +135,7 @@ def test_reader_agrees_on_the_projects_own_records(seed: int, tmp_path: Path) ->
             want = ours(journal)
         assert len(want["extended"]) > 20
         assert len(want["tables"]) == 4
-        assert by_hand.read_store(root) == want
+        assert reference_codec.read_store(root) == want
         if generation == 2:
             break
         with open_journal(str(root), OPTIONS) as journal:
@@ -153,7 +153,7 @@ def test_reader_agrees_on_the_projects_own_records(seed: int, tmp_path: Path) ->
             )
         with open_journal(str(root), OPTIONS) as journal:
             want = ours(journal)
-        assert by_hand.read_store(root) == want
+        assert reference_codec.read_store(root) == want
         mixed.core.ids = [job_id for job_id in mixed.core.ids if job_id in want["jobs"]]
 
 
@@ -169,7 +169,7 @@ def test_reader_agrees_over_a_long_history(seed: int, tmp_path: Path) -> None:
             journal.flush()
             assert journal.tail.written.segment_id > 5
             want = ours(journal)
-        assert by_hand.read_store(root) == want
+        assert reference_codec.read_store(root) == want
         if generation == 2:
             break
         with open_journal(str(root), OPTIONS) as journal:
@@ -179,5 +179,5 @@ def test_reader_agrees_over_a_long_history(seed: int, tmp_path: Path) -> None:
         # The members of a schedule are cut to open jobs by the base; read them back.
         with open_journal(str(root), OPTIONS) as journal:
             want = ours(journal)
-        assert by_hand.read_store(root) == want
+        assert reference_codec.read_store(root) == want
         history.ids = [job_id for job_id in history.ids if job_id in want["jobs"]]

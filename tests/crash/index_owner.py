@@ -16,7 +16,7 @@ from django_belay.storage.journal.files.journal import JournalOptions, open_jour
 from django_belay.storage.journal.index.indexer import IndexOptions, start_index
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.driving import claim, end
+from tests.behaviour.operations import claim, end
 
 OPTIONS = JournalOptions(durability="write", validated_filesystem=True, writer="inline", lock_wait_s=5.0)
 

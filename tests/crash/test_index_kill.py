@@ -18,7 +18,7 @@ from django_belay.storage.journal.files.journal import open_journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.store.store import JournalStore
-from tests.behaviour.indexed import held, mark_of, shown, wait_until_shown
+from tests.behaviour.index_contents import held, mark_of, shown, wait_until_shown
 from tests.crash.index_owner import OPTIONS
 
 ROOT = Path(__file__).resolve().parent.parent.parent

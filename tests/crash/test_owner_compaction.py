@@ -21,7 +21,7 @@ from django_belay.storage.journal.rpc.directory import Place
 from django_belay.storage.journal.rpc.maintenance import Policy
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 from django_belay.testing.clock import SimClock
-from tests.behaviour.driving import add, claim, end, running
+from tests.behaviour.operations import add, claim, end, running
 
 from .owners import Client, Owners, owners_of
 from .test_owner_kills import all_go_on, check, open_store

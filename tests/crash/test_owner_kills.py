@@ -20,7 +20,7 @@ from django_belay.storage.journal.files.journal import JournalOptions, open_jour
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.directory import Place
 from django_belay.storage.journal.store.store import JournalStore
-from tests.unit.journal import by_hand
+from tests.unit.journal import reference_codec
 
 from .owners import Client, Owners, owners_of
 
@@ -84,7 +84,7 @@ def check(place: Place, clients: list[Client]) -> None:
         ended = [job_id for client in clients for job_id in client.told.ended]
         assert {job_id for job_id, job in there.items() if job.state == "succeeded"} == set(ended)
         count = len(there) + len(following) + len(clients)
-    seen = by_hand.read_store(place.store)  # the independent reader
+    seen = reference_codec.read_store(place.store)  # the independent reader
     assert len(seen["jobs"]) + len(seen["extended"]) == count
 
 
@@ -176,14 +176,14 @@ def test_independent_reader_opens_the_store_beside_its_owner_and_after_its_death
         client.start()
         all_go_on([client])
         client.pause()  # a reader beside a writer may see half a batch
-        beside = by_hand.read_store(owners.place.store)
+        beside = reference_codec.read_store(owners.place.store)
         client.go_on()
         all_go_on([client])
         owners.kill()
         all_go_on([client])
         client.pause()
         owners.kill()
-        after = by_hand.read_store(owners.place.store)
+        after = reference_codec.read_store(owners.place.store)
         client.stop()
     for seen, told in ((beside, 1), (after, len(client.told.inserted) + 1)):
         assert len(seen["jobs"]) + len(seen["extended"]) >= told

@@ -14,7 +14,7 @@ from psycopg.conninfo import make_conninfo
 from django_belay.testing.embedded import Cluster, start_cluster
 from tests.integration.workers import eventually
 from tests.platforms.bouncer import Bouncer
-from tests.platforms.scene import Scene, scene_on
+from tests.platforms.scenario import Scene, scene_on
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.platforms.bouncer import Bouncer, keeps_track_of_statements
-from tests.platforms.scene import Scene
+from tests.platforms.scenario import Scene
 
 
 def test_without_a_word_about_it_in_the_settings(scene: Scene, bouncer: Bouncer) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 
 from django_belay.storage.postgres.statements import statement
-from tests.platforms.scene import Scene
+from tests.platforms.scenario import Scene
 
 DEAD = 20_000
 

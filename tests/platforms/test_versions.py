@@ -12,14 +12,14 @@ import pytest
 
 from django_belay.testing.embedded import Cluster, start_cluster
 from tests.integration.workers import ROOT
-from tests.platforms.scene import scene_on
+from tests.platforms.scenario import scene_on
 
 #: Where versions differ: DDL, plans, locks.
 CHOSEN = (
-    "tests/integration/test_schema.py",
-    "tests/behaviour/test_claim_plan.py",
-    "tests/behaviour/test_claim.py",
-    "tests/behaviour/test_settlement.py",
+    "tests/integration/storage/test_schema.py",
+    "tests/behaviour/postgres/test_claim_plan.py",
+    "tests/behaviour/storage/test_claim.py",
+    "tests/behaviour/storage/test_settlement.py",
 )
 
 

@@ -1,7 +1,7 @@
 import threading
 
 from django_belay.db.job_connections.budget import Budget
-from tests.unit.engine.making import make_run
+from tests.unit.engine.factories import make_run
 
 
 def test_isolated_jobs_cannot_take_all_connections_from_other_jobs():

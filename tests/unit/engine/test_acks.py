@@ -14,7 +14,7 @@ from django_belay.engine.worker.acks import Acknowledger
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
 from django_belay.testing.clock import SimClock
-from tests.unit.engine.making import make_lease
+from tests.unit.engine.factories import make_lease
 
 
 class FakeStorage:

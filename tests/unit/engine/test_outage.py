@@ -9,7 +9,7 @@ import pytest
 from django_belay.engine.context import outage
 from django_belay.engine.context.outage import persist
 from django_belay.exceptions import Unavailable
-from tests.unit.engine.making import make_run
+from tests.unit.engine.factories import make_run
 
 
 def failing(times: int, then: Callable[[], str] = lambda: "written") -> Callable[[], str]:

@@ -18,7 +18,7 @@ from django_belay.engine.isolated_run import IsolatedRun
 from django_belay.engine.run import Run
 from django_belay.engine.worker.timeouts import Watch
 from django_belay.exceptions import LeaseLost, Timeout
-from tests.unit.engine.making import NOW, make_definition, make_job, make_run
+from tests.unit.engine.factories import NOW, make_definition, make_job, make_run
 
 
 def in_thread(body: Callable[[], None]) -> threading.Thread:
@@ -158,7 +158,7 @@ def test_traced_code_runs_after_an_interrupt() -> None:
     code = """
 import sys
 from django_belay.exceptions import Timeout
-from tests.unit.engine.making import make_run
+from tests.unit.engine.factories import make_run
 
 run = make_run()
 try:

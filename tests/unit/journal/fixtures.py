@@ -12,7 +12,7 @@ import struct
 from pathlib import Path
 from typing import Any
 
-from .by_hand import Opaque, current, footer, header, manifest, marker, record, value
+from .reference_codec import Opaque, current, footer, header, manifest, marker, record, value
 
 FOLDER = Path(__file__).resolve().parents[2] / "fixtures" / "store_v2"
 STORE = bytes.fromhex("be1a000000000000000000000000d001")

@@ -20,8 +20,8 @@ from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import Operation, Row, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY
 
+from .assertions import reason
 from .history import History, definition, view
-from .refusals import reason
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
 JOB = b"J" * 16

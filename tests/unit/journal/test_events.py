@@ -30,9 +30,9 @@ from django_belay.storage.journal.format.snapshot import Job, decode_snapshot, e
 from django_belay.storage.journal.format.value import encode_value
 from django_belay.storage.journal.state.store_state import StoreState
 
+from .assertions import reason
 from .fixtures import DEFINITION, PAYLOADS, SCHEDULE, STATE, T, bare, mutation, snapshot
 from .history import History, definition
-from .refusals import reason
 
 SLOW = ValueLimits(depth=63)  # one less than the fast path asks for
 
@@ -120,7 +120,7 @@ KEYS = {name: item for name, item in PAYLOADS.items() if item[1] == 2 or item[0]
 
 @pytest.mark.parametrize("name", sorted(KEYS))
 def test_maps_are_exact(name: str) -> None:
-    from .by_hand import read_value, value
+    from .reference_codec import read_value, value
 
     kind, schema, payload = PAYLOADS[name]
     content = read_value(payload)

@@ -19,7 +19,7 @@ from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.state.store_state import StoreState
 
-from . import by_hand
+from . import reference_codec
 from .history import History, view
 
 STEPS = int(os.environ.get("BELAY_MODEL_STEPS", "60"))
@@ -130,7 +130,7 @@ class Life:
         for name in want:
             if name != "schedules":
                 assert got[name] == want[name], name
-        read = by_hand.read_store(self.root)
+        read = reference_codec.read_store(self.root)
         assert (read["next_sequence"], read["next_order"]) == (
             self.journal.tail.planned.next_sequence, self.model.next_order,
         )  # fmt: skip

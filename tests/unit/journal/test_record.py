@@ -31,8 +31,8 @@ from django_belay.storage.journal.format.segment import (
     segment_name,
 )
 
-from . import by_hand
-from .refusals import reason, refused
+from . import reference_codec
+from .assertions import reason, refused
 
 STORE = b"s" * 16
 
@@ -62,7 +62,11 @@ def test_record_comes_back_with_its_remainder(
 ) -> None:
     record = Record(record_type=kind, payload_schema=schema, sequence=sequence, payload=payload)
     data = encode_record(record)
-    assert data == by_hand.record(kind, schema, sequence, payload) == frame(kind, schema, sequence, payload)
+    assert (
+        data
+        == reference_codec.record(kind, schema, sequence, payload)
+        == frame(kind, schema, sequence, payload)
+    )
     found = decode_record(data + rest)
     assert isinstance(found, Decoded)
     assert (found.record, bytes(found.remainder)) == (record, rest)

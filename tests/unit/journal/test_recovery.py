@@ -28,8 +28,8 @@ from django_belay.storage.journal.format.limits import ValueLimits
 from django_belay.storage.journal.format.manifest import INFINITY, decode_manifest, encode_manifest
 from django_belay.storage.journal.format.metadata import decode_current, encode_current
 
+from .assertions import reason, refused
 from .history import History
-from .refusals import reason, refused
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
 

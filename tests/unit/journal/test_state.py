@@ -37,8 +37,8 @@ from django_belay.storage.journal.state.rows import (
 )
 from django_belay.storage.journal.state.store_state import StoreState
 
+from .assertions import reason
 from .history import History, definition, schedule, view
-from .refusals import reason
 
 JOB = b"j" * 16
 

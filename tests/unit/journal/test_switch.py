@@ -16,8 +16,8 @@ from django_belay.storage.journal.files.journal import Journal, JournalOptions, 
 from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.state.store_state import StoreState
 
+from .assertions import reason
 from .history import History, view
-from .refusals import reason
 from .test_compaction import Rows, reread, without_members
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)

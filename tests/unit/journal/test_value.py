@@ -16,8 +16,8 @@ from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.limits import ValueLimits
 from django_belay.storage.journal.format.value import decode_value, encode_value
 
-from . import by_hand
-from .refusals import reason, refused
+from . import reference_codec
+from .assertions import reason, refused
 
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)
 SCALARS = st.one_of(
@@ -35,7 +35,7 @@ VALUES = st.recursive(
 @given(VALUES)
 def test_every_value_comes_back_and_agrees_with_the_second_encoder(value: Any) -> None:
     encoded = encode_value(value)
-    assert encoded == by_hand.value(value)
+    assert encoded == reference_codec.value(value)
     assert encode_value(decode_value(encoded)) == encoded
     assert repr(decode_value(encoded)) == repr(sort(value))
 

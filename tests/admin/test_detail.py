@@ -1,0 +1,418 @@
+"""The page of a job: what it says, to whom, and that nothing stored can break it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from datetime import timedelta
+from html import unescape
+from typing import Any
+
+import pytest
+from django.contrib.auth.models import Permission, User
+from django.db import connection
+from django.test import Client
+from django.urls import reverse
+from django.utils import translation
+
+from django_belay import client as belay
+from django_belay import conf, queues, schedules
+from django_belay.admin.detail.queries import EVENTS, STEPS
+from django_belay.contract import envelope
+from django_belay.contract.outcome import Failed, Succeeded
+from django_belay.storage.base import NewStep
+from django_belay.testing import drain, simulated_time
+from django_belay.testing.clock import SimClock
+from tests.admin.helpers import user_with
+from tests.app import jobs, timeline_jobs
+from tests.integration.manual_worker import claim, park, run, storage
+from tests.integration.poison import plant_job
+
+pytestmark = pytest.mark.django_db
+
+HOSTILE = "<script>alert(1)</script>\u202e"
+
+
+@pytest.fixture
+def clock() -> Iterator[SimClock]:
+    with simulated_time() as found:
+        yield found
+
+
+@pytest.fixture
+def viewer(client: Client) -> Client:
+    """Somebody who may look at jobs, not at payloads."""
+    user = User.objects.create_user("viewer", is_staff=True)
+    user.user_permissions.add(Permission.objects.get(codename="view_job"))
+    client.force_login(user)
+    return client
+
+
+def read(client: Client, job_id: int, page: str = "change", **query: Any) -> str:
+    """A page's text as a reader has it: without tags, in one line."""
+    answer = client.get(reverse(f"admin:belay_job_{page}", args=[job_id]), query)
+    assert answer.status_code == 200
+    text = re.sub(r"<(script|title).*?</\1>|<[^>]+>", " ", answer.content.decode(), flags=re.S)
+    return " ".join(unescape(text).split())
+
+
+def in_order(text: str, *parts: str) -> bool:
+    return re.search(".*".join(map(re.escape, parts)), text) is not None
+
+
+# -- what it says ------------------------------------------------------------------
+
+
+def test_it_tells_a_whole_story(admin_client: Client, clock: SimClock) -> None:
+    job = timeline_jobs.story.enqueue(title="night")
+    clock.advance(90)
+    drain(with_scheduled=True)
+    assert "Waits for the signal review until" in read(admin_client, job.id)
+    clock.advance(3600)
+    job.signal("review", {"stars": 5})
+    drain(with_scheduled=True)
+    page = read(admin_client, job.id)
+    assert "succeeded Succeeded at" in page
+    assert "$0.25 of $1.00 (25 %) · 1,200 tokens" in page
+    assert "2 children 2 succeeded" in page
+    assert in_order(
+        page.partition("What happened")[2],
+        "Inserted",
+        "Claimed for the first time, 1 min 30 s after it was inserted",
+        'Step write', '$0.25 1,200 tokens "NIGHT"',
+        "Event 1", '{"progress": 0.5}',
+        "Attempt 1 failed ValueError: the printer is on fire", "Traceback",
+        "Spawned 2 children: chapters",
+        "Parked until its children have ended",
+        "Slept until", "dry the ink",
+        "Parked until the signal review comes, or until",
+        "The signal review came", '{"stars": 5}',
+        "Went on with the signal review",
+        "Succeeded",
+    )  # fmt: skip
+
+
+def test_it_writes_amounts_as_the_readers_language_does(admin_client: Client, clock: SimClock) -> None:
+    job = timeline_jobs.story.enqueue(title="night")
+    clock.advance(90)
+    drain(with_scheduled=True)
+    with translation.override("de"):
+        page = read(admin_client, job.id)
+    assert "0,25 $ von 1,00 $ (25 %) · 1.200 Tokens" in page
+    assert "1 Min. 30 Sek." in page
+
+
+def test_it_says_why_a_job_does_not_run(admin_client: Client, clock: SimClock) -> None:
+    scheduled = jobs.echo.using(run_after=timedelta(hours=2)).enqueue(1)
+    assert "Scheduled for" in (page := read(admin_client, scheduled.id))
+    assert "(in 2 h)" in page
+    failing = timeline_jobs.story.enqueue(title="x")
+    assert "Due since" in read(admin_client, failing.id)
+    drain()
+    page = read(admin_client, failing.id)
+    assert "Attempt 1 failed; the next one starts at" in page
+    assert "ValueError: the printer is on fire" in page
+    queues.pause("default")
+    assert "The queue is paused" in read(admin_client, failing.id)
+
+
+def test_it_says_who_runs_a_job_and_when_the_lease_ran_out(admin_client: Client, clock: SimClock) -> None:
+    job = jobs.echo.enqueue(1)
+    claim(now=clock.now())
+    assert "Attempt 1 runs on tests" in read(admin_client, job.id)
+    clock.advance(60)
+    assert "Its worker tests is silent: the lease ran out at" in read(admin_client, job.id)
+
+
+def test_a_held_job_names_what_it_waits_for(admin_client: Client) -> None:
+    from django_belay import Workflow
+
+    flow = Workflow("release")
+    build = flow.add("build", jobs.echo, 1)
+    flow.add("publish", jobs.echo, 2, deps=[build])
+    handle = flow.enqueue()
+    page = read(admin_client, handle.job("publish").id)
+    assert "Held until 1 job of its workflow has ended. build ready" in page
+
+
+def test_engine_words_are_told(admin_client: Client) -> None:
+    job = jobs.echo.enqueue(1)
+    run(Failed(error={"error": "lease_expired", "at": "2026-01-01T00:00:00Z"}))
+    page = read(admin_client, job.id)
+    assert "The worker was lost: its lease ran out" in page
+    assert "lease_expired" not in page.partition("All columns")[0]
+
+
+@pytest.mark.postgres
+def test_a_site_that_groups_digits_groups_none_of_an_id_or_a_picture(
+    admin_client: Client, settings: Any
+) -> None:
+    settings.USE_THOUSAND_SEPARATOR = True
+    ids = [plant_job(id=4_700 + n, workflow_id="w", wf_name=f"m{n}", kind="odd") for n in range(20)]
+    page = admin_client.get(reverse("admin:belay_job_change", args=ids[:1])).content.decode()
+    chosen = re.findall(r'action="([^"]*/cancel/)">.*?name="ids" value="([^"]*)"', page)
+    assert [admin_client.post(url, {"ids": value}).status_code for url, value in chosen] == [200]
+    workflow = admin_client.get(reverse("admin:belay_job_workflow"), {"id": "w"}).content.decode()
+    listing = admin_client.get(reverse("admin:belay_job_changelist")).content.decode()
+    for text in (page, workflow, listing):
+        assert "4700" in text
+        assert not re.search(r"\d,\d{3}", text)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_project_without_time_zones_has_the_page(admin_client: Client, settings: Any) -> None:
+    settings.USE_TZ = False
+    connection.close()  # it has learned what a timestamp becomes
+    with simulated_time():
+        job = timeline_jobs.story.enqueue(title="night")
+        drain(with_scheduled=True)
+        page = read(admin_client, job.id)
+        connection.close()
+    assert re.search(r"Waits for the signal review until \w+ \d+, [\d:]{8} \(in 2 d\)", page)
+
+
+# -- to whom -----------------------------------------------------------------------
+
+
+def test_payloads_are_for_who_may_see_them(viewer: Client, admin_client: Client, clock: SimClock) -> None:
+    job = timeline_jobs.story.enqueue(title="hush")
+    drain(with_scheduled=True)
+    job.signal("review", {"verdict": "hush"})
+    drain(with_scheduled=True)
+    belay.steer(job.id, "hush")
+    for page in ("change", "progress"):
+        text = read(viewer, job.id, page)
+        assert "hush" not in text.lower()
+        assert "printer" not in text
+        assert in_order(
+            text, "Step write", "Attempt 1 failed", "Spawned 2 children", "Went on with the signal"
+        )
+        assert "hush" in read(admin_client, job.id, page)
+    value = reverse("admin:belay_job_value", args=[job.id])
+    assert viewer.get(value, {"of": "input"}).status_code == 403
+
+
+@pytest.mark.parametrize("page", ["change", "progress", "value", "tree"])
+def test_jobs_need_their_permission(client: Client, page: str) -> None:
+    job = jobs.echo.enqueue(1)
+    client.force_login(User.objects.create_user("guest", is_staff=True))
+    assert client.get(reverse(f"admin:belay_job_{page}", args=[job.id])).status_code == 403
+
+
+@pytest.mark.parametrize("model", ["queue", "cron"])
+def test_only_who_may_see_jobs_gets_links_to_them(admin_client: Client, model: str) -> None:
+    schedules.put("mail", "@daily", "belay_testapp.plain", {"number": 1})
+    page, link = reverse(f"admin:belay_{model}_change", args=["mail"]), reverse("admin:belay_job_changelist")
+    assert f'href="{link}?' in admin_client.get(page).content.decode()
+    assert f'href="{link}?' not in user_with(f"view_{model}").get(page).content.decode()
+
+
+def test_only_who_may_see_queues_and_schedules_gets_links_to_them(
+    viewer: Client, admin_client: Client
+) -> None:
+    schedules.put("digest", "0 8 * * *", "belay_testapp.echo", input={"value": 1})
+    job = schedules.run_now("digest")
+    links = [
+        reverse("admin:belay_queue_change", args=["default"]),
+        reverse("admin:belay_cron_change", args=["digest"]),
+    ]
+    for page in ("change", "progress"):
+        url = reverse(f"admin:belay_job_{page}", args=[job.id])
+        seen = admin_client.get(url).content.decode()
+        assert all(f'href="{link}"' in seen for link in links)
+        hidden = viewer.get(url).content.decode()
+        assert not any(link in hidden for link in links)
+        assert "digest" in hidden
+
+
+def test_encrypted_inputs_are_never_shown(admin_client: Client) -> None:
+    job = jobs.secret.enqueue("a token to hide")
+    page = admin_client.get(reverse("admin:belay_job_change", args=[job.id])).content.decode()
+    value = admin_client.get(reverse("admin:belay_job_value", args=[job.id]), {"of": "input"})
+    for text in (page, value.content.decode()):
+        assert "Encrypted" in text
+        assert "$enc" not in text
+        assert "a token to hide" not in text
+
+
+# -- whatever is stored ------------------------------------------------------------
+
+
+def test_hostile_values_are_inert(admin_client: Client) -> None:
+    job = belay.enqueue_job(HOSTILE, {"value": HOSTILE}, queue=HOSTILE)
+    now = conf.clock().now()
+    storage().put_step(job.id, NewStep(name=HOSTILE, value=envelope.encode(HOSTILE)), now=now)
+    storage().put_step(job.id, NewStep(name=f"$sleep:{HOSTILE}", value=b'"2026-01-01T00:00:00Z"'), now=now)
+    storage().append_event(job.id, HOSTILE, now=now)
+    belay.signal(job.id, HOSTILE, HOSTILE)
+    run(Failed(error={"error": HOSTILE, "traceback": HOSTILE, "attempt": HOSTILE}), queue=HOSTILE)
+    page = admin_client.get(reverse("admin:belay_job_change", args=[job.id])).content.decode()
+    assert page.count("&lt;script&gt;alert(1)") > 10
+    assert "<script>alert" not in page
+    assert "\u202e" not in page.partition("What happened")[2].partition("All columns")[0]
+
+
+ETF = {
+    "map": b"\x83t\x00\x00\x00\x01w\x05totala\x2a",
+    "pid": b"\x83Xw\x0dnonode@nohost" + b"\x00\x00\x00\x58" + b"\x00" * 8,
+    "broken": b"\x83t\xff\xff\xff\xff",
+    "$sleep:nap": b"\x83m\x00\x00\x00\x05hello",
+}
+
+
+def test_no_character_of_a_kind_hides(admin_client: Client) -> None:
+    page = read(admin_client, belay.enqueue_job("shop.\u202epay", {}).id)
+    assert "shop.\\u202epay" in page
+    assert "\u202e" not in page
+
+
+def test_values_of_another_sdk_are_decoded_or_named(admin_client: Client) -> None:
+    job = jobs.echo.enqueue(1)
+    for name, value in ETF.items():
+        storage().put_step(job.id, NewStep(name=name, value=value), now=conf.clock().now())
+    run(Succeeded(ETF["pid"]))
+    page = read(admin_client, job.id)
+    assert in_order(page, "Step map", '{"total": 42}', "Step pid", "without a readable form", "83 58 77")
+    assert in_order(page, "A note of its SDK: $sleep:nap", '"hello"')
+    value = admin_client.get(
+        reverse("admin:belay_job_value", args=[job.id]), {"of": "step", "name": "pid"}
+    ).content.decode()
+    assert '"base64"' in value
+
+
+def test_a_large_value_has_an_address_of_its_own(admin_client: Client) -> None:
+    job = jobs.echo.enqueue(1)
+    step = NewStep(name="much & more", value=envelope.encode({"text": "x" * 100_000}))
+    storage().put_step(job.id, step, now=conf.clock().now())
+    page = admin_client.get(reverse("admin:belay_job_change", args=[job.id])).content.decode()
+    assert len(page) < 50_000
+    (url,) = re.findall(r'href="([^"]+of=step[^"]+)"', page)
+    whole = admin_client.get(unescape(url))
+    assert whole.headers["Content-Type"] == "text/plain; charset=utf-8"
+    assert "x" * 100_000 in whole.content.decode()
+
+
+def test_there_is_no_value_where_there_is_none(admin_client: Client) -> None:
+    job = jobs.echo.enqueue(1)
+    url = reverse("admin:belay_job_value", args=[job.id])
+    for query in ({}, {"of": "step", "name": "x"}, {"of": "event", "name": "x"}, {"of": "password"}):
+        assert admin_client.get(url, query).status_code == 404
+
+
+@pytest.mark.postgres
+def test_odd_rows_have_a_page(admin_client: Client) -> None:
+    from tests.integration.storage.test_foreign_rows import add_step, insert
+
+    job_id = insert(
+        state="last_error", ready_at="infinity", started_at="294276-01-01", errors='[1, {"at": "x"}, null]',
+        parent_id=77, workflow_id="w", wf_deps=["gone"], input='{"a": 1e999}', unique_key="k", cron_name="c",
+    )  # fmt: skip
+    add_step(job_id, 1, "$await:x:1:until", b'{"until": "0001-01-01T00:00:00+23:00"}')
+    page = read(admin_client, job_id)
+    assert "last_error This state is unknown here" in page
+    assert "77, which is not there any more" in page
+
+
+# -- however much there is ---------------------------------------------------------
+
+
+def add_journal(job_id: int, steps: int, events: int) -> None:
+    for number in range(steps):
+        step = NewStep(name=f"s{number}", value=b"%d" % number)
+        storage().put_step(job_id, step, now=conf.clock().now())
+    for number in range(events):
+        storage().append_event(job_id, number, now=conf.clock().now())
+
+
+def test_a_long_journal_comes_in_pages(admin_client: Client, clock: SimClock) -> None:
+    job = jobs.echo.enqueue(1)
+    for number in range(STEPS + 5):
+        clock.advance(1)
+        storage().put_step(job.id, NewStep(name=f"s{number}", value=b"1"), now=clock.now())
+    newest = read(admin_client, job.id)
+    assert f"Steps 6 to {STEPS + 5} of {STEPS + 5} Earlier steps" in newest
+    assert "Step s4 " not in newest
+    assert "Step s5 " in newest
+    assert " Inserted 0" not in newest.partition("What happened")[2]
+    oldest = read(admin_client, job.id, back=1)
+    assert in_order(oldest, "Later steps", "Inserted", "Step s0", "Step s4")
+    assert "Step s5 " not in oldest
+
+
+def test_a_large_fan_out_is_told(admin_client: Client) -> None:
+    job = jobs.echo.enqueue(1)
+    ids = envelope.encode(list(range(1_000_000, 1_020_000)))
+    storage().put_step(job.id, NewStep(name="$spawn:fan", value=ids), now=conf.clock().now())
+    assert "Spawned 20,000 children: fan" in read(admin_client, job.id)
+
+
+def test_many_events_are_folded_and_the_earlier_ones_linked(admin_client: Client, clock: SimClock) -> None:
+    job = jobs.echo.enqueue(1)
+    for number in range(2 * EVENTS + 10):
+        clock.advance(1)
+        storage().append_event(job.id, {"n": number}, now=clock.now())
+    page = read(admin_client, job.id)
+    assert in_order(page, "Earlier events", f"{EVENTS} events", f'{{"n": {2 * EVENTS + 9}}}')
+    first = 2 * EVENTS + 10 - EVENTS + 1
+    earlier = read(admin_client, job.id, events=first)
+    assert in_order(earlier, "Back to the steps", "Event 1 ", f"Event {first - 1}")
+    assert f"Event {first} " not in earlier
+
+
+def test_the_number_of_queries_does_not_grow(
+    admin_client: Client, django_assert_max_num_queries: Any
+) -> None:
+    job = timeline_jobs.story.enqueue(title="x")
+    drain(with_scheduled=True)
+    add_journal(job.id, 30, 30)
+    read(admin_client, job.id)
+    with django_assert_max_num_queries(17):
+        read(admin_client, job.id, _changelist_filters="state=awaiting")
+
+
+# -- getting about -----------------------------------------------------------------
+
+
+def test_the_next_job_is_that_of_the_list(admin_client: Client, clock: SimClock) -> None:
+    found = []
+    for number in range(4):
+        clock.advance(3600)  # a journal's ids tell the time
+        found.append(jobs.echo.enqueue(number))
+    older, skipped, job, newer = found
+    skipped.cancel()
+    url = reverse("admin:belay_job_change", args=[job.id])
+    page = admin_client.get(url, {"_changelist_filters": "state=ready"}).content.decode()
+    ways = dict(re.findall(r'rel="(prev|next)" href="([^"?]+)\?_changelist_filters=state%3Dready"', page))
+    assert ways == {
+        "prev": reverse("admin:belay_job_change", args=[newer.id]),
+        "next": reverse("admin:belay_job_change", args=[older.id]),
+    }
+    assert admin_client.get(url, {"_changelist_filters": "nonsense__x=1"}).status_code == 200
+
+
+def test_what_can_be_done_has_a_button(admin_client: Client, viewer: Client) -> None:
+    job = jobs.echo.enqueue(1)
+    park("go")
+    page = admin_client.get(reverse("admin:belay_job_change", args=[job.id])).content.decode()
+    cancel = reverse("admin:belay_job_act", args=["cancel"])
+    retry = reverse("admin:belay_job_act", args=["retry"])
+    assert f'<form method="post" action="{cancel}">' in page
+    assert retry not in page
+    assert cancel not in viewer.get(reverse("admin:belay_job_change", args=[job.id])).content.decode()
+
+
+def test_a_page_follows_its_job_until_the_end(admin_client: Client) -> None:
+    job = jobs.echo.enqueue(1)
+    progress = reverse("admin:belay_job_progress", args=[job.id])
+    assert f'data-belay-follow="{progress}"' in admin_client.get(progress).content.decode()
+    drain()
+    ended = admin_client.get(progress).content.decode()
+    assert "Succeeded at" in ended
+    assert "data-belay-follow" not in ended
+
+
+def test_a_job_that_is_gone_leads_back(admin_client: Client) -> None:
+    for key in ("1", "x", "9" * 30):
+        assert admin_client.get(reverse("admin:belay_job_change", args=[key])).status_code == 302
+    for page in ("progress", "tree"):
+        assert admin_client.get(reverse(f"admin:belay_job_{page}", args=[1])).status_code == 404

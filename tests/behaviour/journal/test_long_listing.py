@@ -1,0 +1,52 @@
+"""A listing that finds little in a large journal keeps nobody else waiting: it takes many short looks."""
+
+from __future__ import annotations
+
+import pytest
+
+from django_belay.storage.base import JobFilter, Storage
+from django_belay.storage.journal.store import read
+from django_belay.storage.journal.store.store import JournalStore
+from django_belay.testing.clock import SimClock
+from tests.behaviour.operations import add, end, running
+
+
+def test_one_look_reads_no_more_than_its_share(
+    journal_store: JournalStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(read, "_LOOK", 2 * (read._READING + 1))
+    jobs = running(journal_store, clock, 5)
+    for job in jobs:
+        end(journal_store, clock, job)
+    look = journal_store.look_at_jobs(JobFilter(kind="none"), limit=9)
+    assert look == read.Look(jobs=[], before_id=jobs[3].id)
+
+
+@pytest.mark.parametrize("storage", ["journal", "remote"])
+@pytest.mark.parametrize(
+    ("jobs", "found"),
+    [
+        (JobFilter(), [5, 4, 3, 2, 1, 0]),
+        (JobFilter(kind="odd"), [5, 3, 1]),
+        (JobFilter(states=["succeeded"]), [3, 2, 1, 0]),
+        (JobFilter(states=["ready"], kind="odd"), [5]),
+        (JobFilter(kind="none"), []),
+    ],
+)
+def test_many_looks_find_what_one_would(
+    request: pytest.FixtureRequest, clock: SimClock, monkeypatch: pytest.MonkeyPatch,
+    storage: str, jobs: JobFilter, found: list[int],
+) -> None:  # fmt: skip
+    store: Storage = request.getfixturevalue(f"{storage}_store")
+    monkeypatch.setattr(read, "_LOOK", 1)
+    ids = []
+    for number in range(6):
+        kind = "odd" if number % 2 else "even"
+        if number < 4:
+            [job] = running(store, clock, kind=kind)
+            end(store, clock, job)
+            ids.append(job.id)
+        else:
+            ids += add(store, clock, kind=kind)
+    assert [ids.index(job.id) for job in store.list_jobs(jobs, limit=9)] == found
+    assert [ids.index(job.id) for job in store.list_jobs(jobs, limit=2)] == found[:2]

@@ -1,0 +1,56 @@
+"""A claim whose records are refused takes no job away."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+
+from django_belay.contract.admission import Limits, Partition
+from django_belay.exceptions import JournalFull
+from django_belay.storage.base import ClaimRound, Demand
+from django_belay.storage.journal.files import filesystem
+from django_belay.storage.journal.store.store import JournalStore
+from django_belay.testing.clock import SimClock
+from tests.behaviour.operations import add, claim
+
+
+@pytest.fixture
+def full_disk(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
+    """The journal's disk is full until this is undone."""
+    monkeypatch.setattr(filesystem, "_LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(filesystem.os, "fstatvfs", lambda fd: SimpleNamespace(f_bavail=9, f_frsize=4096))
+    return monkeypatch
+
+
+def test_jobs_that_a_full_disk_kept_from_running_run_once_there_is_room(
+    journal_store: JournalStore, clock: SimClock, request: pytest.FixtureRequest
+) -> None:
+    ids = add(journal_store, clock, 2) + add(journal_store, clock, 2, priority=1)
+    full_disk = request.getfixturevalue("full_disk")
+    for _ in range(2):
+        with pytest.raises(JournalFull):
+            claim(journal_store, clock)
+    full_disk.undo()
+    assert [job.id for job in claim(journal_store, clock)] == ids
+
+
+def test_the_same_where_a_queue_has_limits(
+    journal_store: JournalStore, clock: SimClock, request: pytest.FixtureRequest
+) -> None:
+    ids = [job_id for tenant in "aab" for job_id in add(journal_store, clock, input={"tenant": tenant})]
+    limits = Limits(partition=Partition(column="input", key="tenant"))
+    now = clock.now()
+    round_ = ClaimRound(leased_by="n:1:1", lease_until=now + timedelta(minutes=1))
+
+    def claim_limited() -> list[int]:
+        demand = Demand(queue="default", take=9)
+        jobs = journal_store.claim_limited(round_, demand=demand, limits=limits, local_limit=9, now=now)
+        return [job.id for job in jobs]
+
+    full_disk = request.getfixturevalue("full_disk")
+    with pytest.raises(JournalFull):
+        claim_limited()
+    full_disk.undo()
+    assert claim_limited() == ids

@@ -1,0 +1,98 @@
+"""Names that would steer a terminal or forge a line: in every command's output and errors, and in every log line."""
+
+from __future__ import annotations
+
+import json
+import logging
+from contextlib import suppress
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.utils import timezone
+
+from django_belay.db import storage_for_client
+from django_belay.testing import drain
+from tests.integration.poison import LONG_AGO, execute, plant_job
+from tests.integration.storage.test_poison_rows import sweeper
+
+pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
+
+#: A title, a cleared screen and a link by C0 and C1 controls, a line of its own, letters turned round.
+HOSTILE = "a\x1b]0;x\x07\x1b[2J\x9b31m\x7f\r\n2026-01-01 ERROR forged\u2028\u202e\x85b"
+
+
+@pytest.fixture
+def job_id() -> int:
+    """A job, a queue, a schedule, a signal and a node that are called so, in every text that they have."""
+    now = timezone.now()
+    error = json.dumps([{"error": HOSTILE, "type": HOSTILE, "attempt": 1, "traceback": HOSTILE, HOSTILE: 1}])
+    text = json.dumps({HOSTILE: HOSTILE})
+    found = plant_job(
+        kind=HOSTILE, queue=HOSTILE, state="failed", errors=error, input=text, meta=text, workflow_id=HOSTILE,
+        wf_name=HOSTILE, cron_name=HOSTILE, finished_at=now, unique_key=HOSTILE, result=json.dumps(HOSTILE).encode(),
+    )  # fmt: skip
+    plant_job(kind=HOSTILE, queue=HOSTILE)
+    plant_job(
+        kind=HOSTILE, queue=HOSTILE, state="running", attempt=1, leased_by=HOSTILE, lease_until=LONG_AGO
+    )
+    execute("INSERT INTO belay_steps (job_id, seq, name, value) VALUES (%s, 1, %s, '1')", found, HOSTILE)
+    execute(
+        "INSERT INTO belay_events (job_id, seq, payload, inserted_at) VALUES (%s, 1, %s, %s)",
+        found, text, now,
+    )  # fmt: skip
+    execute("INSERT INTO belay_signals VALUES (%s, %s, %s, %s)", f"job:{found}", HOSTILE, text, now)
+    execute("INSERT INTO belay_queues (name, opts) VALUES (%s, %s)", HOSTILE, text)
+    execute(
+        "INSERT INTO belay_crons (name, expression, worker) VALUES (%s, %s, %s)", HOSTILE, HOSTILE, HOSTILE
+    )
+    execute(
+        "INSERT INTO belay_x_nodes VALUES (%s, %s, %s, %s, %s, %s)", HOSTILE, HOSTILE, now, now, now, "[]"
+    )
+    return found
+
+
+def said(*arguments: str) -> str:
+    """All that a command tells: what it prints, and its refusal."""
+    out = StringIO()
+    with suppress(SystemExit):
+        try:
+            call_command(*arguments, stdout=out, stderr=out)
+        except CommandError as error:
+            out.write(str(error))
+    return out.getvalue()
+
+
+@pytest.mark.parametrize("form", ["text", "json", "jsonl"])
+def test_no_command_prints_what_steers_a_terminal(job_id: int, form: str) -> None:
+    commands: list[list[Any]] = [
+        ["belay_jobs", "list"], ["belay_jobs", "list", "--kind", HOSTILE], ["belay_jobs", "show", job_id],
+        ["belay_jobs", "retry", job_id], ["belay_jobs", "cancel", "--queue", HOSTILE],
+        ["belay_jobs", "move", job_id, "--to-queue", HOSTILE], ["belay_jobs", "list", "--since", HOSTILE],
+        ["belay_stats"], ["belay_queue", "list"], ["belay_queue", "pause", HOSTILE], ["belay_queue", "put", HOSTILE],
+        ["belay_queue", "put", "q", "--opts", HOSTILE], ["belay_queue", "delete", HOSTILE],
+        ["belay_cron", "list"], ["belay_cron", "next", HOSTILE], ["belay_cron", "run", HOSTILE],
+        ["belay_cron", "pause", HOSTILE], ["belay_cron", "run", "no" + HOSTILE],
+        ["belay_cron", "put", HOSTILE, HOSTILE, HOSTILE],
+        ["belay_signal", "list", job_id], ["belay_signal", "send", job_id, HOSTILE, "1"],
+        ["belay_signal", "clear", job_id, "no" + HOSTILE], ["belay_signal", "list", HOSTILE],
+        ["belay_steer", job_id, HOSTILE], ["belay_replay", job_id], ["belay_enqueue", HOSTILE, "--input", "{}"],
+        ["belay_enqueue", "belay_testapp.echo", "--input", HOSTILE], ["belay_migrate", "--database", HOSTILE],
+        ["belay_roles", "--viewers", HOSTILE], ["belay_journal", "inspect", f"/{HOSTILE}"],
+        ["belay_journal", "export", f"/{HOSTILE}/x"], ["belay_decode", "--hex", HOSTILE],
+    ]  # fmt: skip
+    for command in commands:
+        printed = said(*map(str, command), "--format", form)
+        odd = {char for char in printed if not char.isprintable()} - {"\n"}
+        assert odd == set(), command
+        assert not any(line.startswith("2026-01-01 ERROR forged") for line in printed.splitlines()), command
+
+
+def test_no_log_line_can_be_forged(job_id: int, caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.DEBUG, "django_belay"):
+        sweeper().turn()
+        drain()
+        storage_for_client().storage.queue_stats(now=timezone.now())
+    assert any("ERROR forged" in message for message in caplog.messages)
+    assert [message for message in caplog.messages if not message.isprintable()] == []

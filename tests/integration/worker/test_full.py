@@ -1,0 +1,41 @@
+"""A real worker whose every slot is taken: what is due beside the jobs is done all the same."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from django.utils import timezone
+
+from django_belay import schedules
+from django_belay.contract.job import NewJob
+from tests.app import worker_jobs as jobs
+from tests.integration.lookups import count, get_row
+from tests.integration.manual_worker import claim, storage
+from tests.integration.workers import Site, StartWorker, eventually
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def test_a_full_worker_takes_back_the_jobs_of_dead_ones(site: Site, start_worker: StartWorker) -> None:
+    """Were it a job that does so, it could wait behind those that it is to free."""
+    start_worker("--concurrency", "1")
+    jobs.holds.enqueue(name="h")
+    site.started("h")
+    before = timezone.now() - timedelta(minutes=10)
+    storage().insert_jobs([NewJob(kind="belay_testapp.marks", queue="work", input={"name": "m"})], now=before)
+    [lost] = claim("work", now=before)
+    eventually(lambda: get_row(lost.id).state == "ready")
+    assert [entry["error"] for entry in get_row(lost.id).errors] == ["lease_expired"]
+    assert site.lines("m") == []
+
+
+def test_a_full_worker_fires_its_schedules(site: Site, start_worker: StartWorker) -> None:
+    schedules.put("each minute", "* * * * *", jobs.marks, {"name": "m"})
+    start_worker("--concurrency", "1", CLOCK="tests.app.worker_jobs.LeapingClock", CRON_INTERVAL=0.1)
+    jobs.holds.enqueue(name="h")
+    site.started("h")
+    before = count(kind=jobs.marks.kind)  # a real minute may have begun meanwhile
+    (site.path / "leap").write_text("60")
+    eventually(lambda: count(kind=jobs.marks.kind) > before)
+    assert site.lines("m") == []
