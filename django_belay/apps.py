@@ -20,10 +20,7 @@ class BelayConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        from django_belay import (
-            conf,
-            routers,
-        )
+        from django_belay import checks, conf, routers  # noqa: F401 - importing checks registers them
         from django_belay._api import discovery
 
         pre_migrate.connect(_create_tables, sender=self)

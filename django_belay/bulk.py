@@ -19,7 +19,7 @@ from django_belay import conf
 from django_belay._api.async_wrappers import twin, twin_of_iterator
 from django_belay._api.control import check_move, check_text, instant_of, report_cancelled
 from django_belay.client import job_filter
-from django_belay.contract.state import INCOMPLETE, STATES, TERMINAL, State, sources
+from django_belay.contract.state import INCOMPLETE, MOVABLE, RESCHEDULABLE, STATES, TERMINAL, State, sources
 from django_belay.db import storage_for_client
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.storage.base import Controlled, JobFilter, Storage
@@ -48,8 +48,6 @@ __all__ = [
 BATCH = 500
 
 #: What can be moved, and what can be rescheduled (rule 38).
-MOVABLE = frozenset[State]({"ready", "awaiting", "held", "paused"})
-DUE = frozenset[State]({"ready", "awaiting"})
 
 
 def where(**parts: Any) -> JobFilter:
@@ -106,7 +104,10 @@ def reschedule(
     """Let ready jobs run at another time, or move the deadlines of waiting ones (rule 38)."""
     ready_at = instant_of(at)
     yield from _each(
-        jobs, DUE, limit, lambda storage, job_id, now: storage.reschedule(job_id, ready_at=ready_at, now=now)
+        jobs,
+        RESCHEDULABLE,
+        limit,
+        lambda storage, job_id, now: storage.reschedule(job_id, ready_at=ready_at, now=now),
     )
 
 

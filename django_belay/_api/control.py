@@ -18,7 +18,7 @@ from django_belay._api.timezones import zoned
 from django_belay._options import check_name
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.json_value import dump_jsonb
-from django_belay.contract.names import STEER_SIGNAL, is_reserved, job_scope
+from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound, PayloadTooLarge
@@ -30,8 +30,6 @@ logger = get_logger("django_belay.client")
 T = TypeVar("T")
 
 MAX_TEXT = 1_000
-#: Of a scope and of a signal's name: both stand in one index entry, which holds 2,704 bytes.
-MAX_KEY_BYTES = 1_000
 
 
 def get_row(job_id: int) -> Job:
@@ -157,7 +155,7 @@ def clear_signal(target: int | str, name: str) -> bool | Deferred[bool]:
     Contract: §8.1.
     """
     scope = _scope_of(target)
-    if not check_key("name", name):
+    if not check_signal_key("name", name):
         raise InvalidInput("is empty", path="name")
     if storage_for_client().storage.capabilities.transactional_enqueue:
         return storage_for_client().storage.clear_signal(scope, name)
@@ -174,7 +172,7 @@ def signals(target: int | str) -> list[Signal]:
 
 
 def _scope_of(target: int | str) -> str:
-    scope = check_key("scope", target) if isinstance(target, str) else job_scope(check_id(target))
+    scope = check_signal_key("scope", target) if isinstance(target, str) else job_scope(check_id(target))
     if not scope:
         raise InvalidInput("is empty", path="scope")
     return scope
@@ -182,7 +180,7 @@ def _scope_of(target: int | str) -> str:
 
 def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list[int] | Deferred[list[int]]:
     scope = _scope_of(target)
-    if not check_key("name", name):
+    if not check_signal_key("name", name):
         raise InvalidInput("is empty", path="name")
     check_payload(payload)
     to_job = not isinstance(target, str)
@@ -262,14 +260,6 @@ def check_text(what: str, value: str) -> str:
     if len(value) > MAX_TEXT:
         raise InvalidInput(f"has {len(value):,} characters; {MAX_TEXT:,} are allowed", path=what)
     dump_jsonb(value, path=what)
-    return value
-
-
-def check_key(what: str, value: str) -> str:
-    """A text that fits into an index."""
-    check_text(what, value)
-    if (size := len(value.encode())) > MAX_KEY_BYTES:
-        raise InvalidInput(f"has {size:,} bytes as UTF-8; {MAX_KEY_BYTES:,} are allowed", path=what)
     return value
 
 

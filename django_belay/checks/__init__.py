@@ -44,7 +44,7 @@ def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> lis
         messages += _database(found.postgres.database)
         messages += _references()
     if found.journal is not None:
-        messages += _journal(found.journal, is_default=found.is_default_journal)
+        messages += _check_journal(found.journal, is_default=found.is_default_journal)
     messages += _sqlite_transactions(found)
     messages += _paths(found)
     for definition in registry:
@@ -82,7 +82,7 @@ def check_discovery(app_configs: Sequence[AppConfig] | None = None, **_: Any) ->
     return list(_undiscovered(conf.get_for_checks()))
 
 
-def _journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[checks.CheckMessage]:
+def _check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[checks.CheckMessage]:
     if not _default_journal.is_supported():
         yield checks.Error(
             "The journal backend needs a POSIX system such as Linux or macOS.",

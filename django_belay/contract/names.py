@@ -6,6 +6,9 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from django_belay.contract.json_value import dump_jsonb
+from django_belay.exceptions import InvalidInput
+
 CHILDREN_SIGNAL: Final = "$children"
 STEER_SIGNAL: Final = "$steer"
 #: Signal scopes in which this package keeps its own records. No job waits on them.
@@ -13,6 +16,8 @@ CRON_SCOPE: Final = "$cron"
 ON_FAILURE_SCOPE: Final = "$on_failure"
 #: Reserved steps of tasks that say which worker had which attempt: the row forgets it.
 ATTEMPT_STEP: Final = "$attempt:"
+#: The limit for a signal's name and for its scope. Both share one index entry of at most 2,704 bytes.
+MAX_SIGNAL_KEY_BYTES: Final = 1_000
 
 _NOT_IN_CHANNEL = re.compile(r"[^A-Za-z0-9_]")
 # PostgreSQL's NAMEDATALEN less one; a longer channel name fails the statement (rule 11).
@@ -136,3 +141,13 @@ def is_reserved(name: str) -> bool:
 def unique(names: Iterable[str]) -> tuple[str, ...]:
     """Names without repetition, in sorted order."""
     return tuple(sorted(set(names)))
+
+
+def check_signal_key(label: str, value: object) -> str:
+    """Validate a signal's name or scope, for both the sender and the waiting job."""
+    if not isinstance(value, str):
+        raise InvalidInput(f"expected a string, got {type(value).__name__}", path=label)
+    dump_jsonb(value, path=label)
+    if (size := len(value.encode())) > MAX_SIGNAL_KEY_BYTES:
+        raise InvalidInput(f"is {size:,} bytes long; the limit is {MAX_SIGNAL_KEY_BYTES:,}", path=label)
+    return value

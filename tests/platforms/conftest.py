@@ -13,10 +13,7 @@ from django_belay.testing.embedded import Cluster, start_cluster
 pytest.register_assert_rewrite("tests.platforms.scenario")
 
 from tests.platforms.bouncer import Bouncer  # noqa: E402
-from tests.platforms.scenario import (
-    Scene,
-    scene_on,
-)
+from tests.platforms.scenario import Scene, scene_on  # noqa: E402
 
 _numbers = count(1)
 

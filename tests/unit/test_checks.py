@@ -335,10 +335,7 @@ def test_a_rate_that_is_no_dictionary_is_one_finding_with_an_example() -> None:
 
 def test_the_reference_has_every_id() -> None:
     root = Path(django_belay.__file__).parent
-    source = "".join(
-        (root / name).read_text()
-        for name in ("checks.py", "_journal_checks.py", "conf.py", "_setting.py", "tasks_backend.py")
-    )
+    source = "".join(path.read_text() for path in root.rglob("*.py"))
     written = set(re.findall(r'"(?:belay\.)?([EW]\d{3})"', source))
     page = (root.parent / "docs" / "reference" / "checks.md").read_text()
     assert written == set(re.findall(r"`belay\.([EW]\d{3})`", page))

@@ -24,8 +24,8 @@ UNSAFE_MODULES = {
 }  # fmt: skip
 #: Its connections pickle what they send.
 PICKLED = {
-    "engine/isolated_run.py:<module>": "a worker's end of the socket pair to a job's own process",
-    "engine/worker/isolation.py:<module>": "the same: these jobs have all that their worker has",
+    "engine/isolation.py:<module>": "a worker's end of the socket pair to a job's own process",
+    "engine/worker/isolated_executor.py:<module>": "the same: these jobs have all that their worker has",
     "engine/worker/job_process.py:<module>": "the other end",
     "engine/programs.py:<module>": "only records the ids of processes that jobs start",
 }

@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy as _
 from django_belay import bulk, client, conf
 from django_belay.admin.base import may
 from django_belay.admin.job_query import ListedJobs
-from django_belay.contract.state import INCOMPLETE, STATES, TERMINAL, State, sources
+from django_belay.contract.state import INCOMPLETE, MOVABLE, STATES, TERMINAL, State, sources
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Controlled
 
@@ -224,7 +224,7 @@ _ALL: Final = (
         name="move",
         label=_("Move"),
         permission="move_job",
-        effects=_effects(bulk.MOVABLE, _("gets another queue or priority, and keeps the rest")),
+        effects=_effects(MOVABLE, _("gets another queue or priority, and keeps the rest")),
         title=ngettext_lazy("Move %(count)s job", "Move %(count)s jobs", "count"),
         did=ngettext_lazy("%(count)s job was moved.", "%(count)s jobs were moved.", "count"),
         do=lambda ids, given: _each(

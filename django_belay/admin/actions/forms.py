@@ -15,11 +15,11 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_belay import queues
-from django_belay._api.control import MAX_TEXT, check_key, check_payload
+from django_belay._api.control import MAX_TEXT, check_payload
 from django_belay.admin.base import may
 from django_belay.admin.job_query import ListedJobs, Span
 from django_belay.contract.job import JSON
-from django_belay.contract.names import STEER_SIGNAL, is_reserved, job_scope
+from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.exceptions import EnqueueError
 from django_belay.models import Job, Signal
 
@@ -139,7 +139,7 @@ class _Named(NoForm):
         """A name that is no engine's."""
         name: str = self.cleaned_data["name"]
         try:
-            check_key("name", name)
+            check_signal_key("name", name)
         except EnqueueError as error:
             raise forms.ValidationError(str(error)) from error
         if is_reserved(name) and not self.is_ours(name):

@@ -16,19 +16,17 @@ from typing import Any, TypeVar
 
 from django_belay.contract import envelope, names
 from django_belay.contract.job import JSON, Signal, Step
-from django_belay.contract.json_value import dump_jsonb
+from django_belay.contract.names import check_signal_key
 from django_belay.contract.outcome import iso
 from django_belay.contract.wait_record import instant_of, wait_record
 from django_belay.engine.context.outage import persist
 from django_belay.engine.context.steps import Steps
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.exceptions import ForeignReservedStep, LeaseLost, Park, SignalTimeout, Snooze
+from django_belay.exceptions import ForeignReservedStep, InvalidInput, LeaseLost, Park, SignalTimeout, Snooze
 
 T = TypeVar("T")
 
-#: As of a delivery.
-MAX_TEXT = 1_000
 MAX_WAIT = timedelta(days=100 * 366)
 
 
@@ -264,10 +262,13 @@ def check_scope(scope: str | None) -> str | None:
     return scope
 
 
-def _check_text(what: str, value: object) -> None:
-    if not isinstance(value, str) or not value or len(value) > MAX_TEXT:
-        raise ValueError(f"{what} is a text of 1 to {MAX_TEXT:,} characters, not {value!r:.60}")
-    dump_jsonb(value, path=what)
+def _check_text(label: str, value: object) -> None:
+    try:
+        check_signal_key(label, value)
+    except InvalidInput as error:
+        raise ValueError(str(error)) from None
+    if not value:
+        raise ValueError(f"{label} must not be empty.")
 
 
 def as_timeout(value: float | timedelta | None) -> timedelta | None:

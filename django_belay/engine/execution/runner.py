@@ -34,7 +34,7 @@ from django_belay.engine.execution.chunk_runner import ChunkRunner
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
 from django_belay.engine.execution.outcomes import awaiting, describe
-from django_belay.engine.isolated_run import IsolatedRun
+from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_facts, worker_log

@@ -13,13 +13,13 @@ from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.decided_run import DecidedRun
 from django_belay.engine.execution.runner import Runner
-from django_belay.engine.isolated_run import IsolatedRun
+from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, worker_log
 from django_belay.engine.worker.acks import Acknowledger
 from django_belay.engine.worker.async_executor import AsyncExecutor
-from django_belay.engine.worker.isolation import Isolation
+from django_belay.engine.worker.isolated_executor import Isolation
 from django_belay.engine.worker.leases import LeaseBook
 from django_belay.engine.worker.slots import Slots
 from django_belay.engine.worker.timeouts import RESEND_S, Watch

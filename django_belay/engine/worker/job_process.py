@@ -19,7 +19,7 @@ from django_belay.engine.launcher import reset_signals_in_forks
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.services import Services
 from django_belay.engine.worker.acks import Stored
-from django_belay.engine.worker.isolation import Assignment
+from django_belay.engine.worker.isolated_executor import Assignment
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack
 

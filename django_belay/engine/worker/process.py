@@ -23,7 +23,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import lease_log, worker_log
 from django_belay.engine.worker.acks import Acknowledger
 from django_belay.engine.worker.executor import Executor
-from django_belay.engine.worker.isolation import Isolation, Spawn
+from django_belay.engine.worker.isolated_executor import Isolation, Spawn
 from django_belay.engine.worker.leases import LeaseBook
 from django_belay.engine.worker.producer import Producer
 from django_belay.engine.worker.slots import Slots

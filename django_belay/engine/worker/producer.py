@@ -14,7 +14,7 @@ from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Snoozed
 from django_belay.engine.chunk_run import Gatherer
 from django_belay.engine.execution.runner import Runner, unreadable
-from django_belay.engine.isolated_run import IsolatedRun
+from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -23,7 +23,7 @@ from django_belay.engine.worker.acks import Acknowledger
 from django_belay.engine.worker.adaptive import AdaptiveLimits
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.fairness import in_turn, rooms_of, share_slots
-from django_belay.engine.worker.isolation import START_S
+from django_belay.engine.worker.isolated_executor import START_S
 from django_belay.engine.worker.leases import LeaseBook
 from django_belay.engine.worker.slots import Slots
 from django_belay.engine.worker.timeouts import Watch

@@ -10,7 +10,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import bulk, client
-from django_belay.contract.state import INCOMPLETE, TERMINAL, State, sources
+from django_belay.contract.state import INCOMPLETE, MOVABLE, RESCHEDULABLE, TERMINAL, State, sources
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
 from django_belay.handles import JobHandle
@@ -224,7 +224,7 @@ ACTIONS = {
     ),
     "reschedule": Action(
         help="Let ready jobs run, or waiting ones time out, at another time.",
-        states=bulk.DUE,
+        states=RESCHEDULABLE,
         one=lambda handle, options: handle.reschedule(_at(options)),
         many=lambda jobs, options: bulk.reschedule(jobs, _at(options), limit=options["limit"]),
         flags={
@@ -237,7 +237,7 @@ ACTIONS = {
     ),
     "move": Action(
         help="Give jobs that do not run another queue or priority.",
-        states=bulk.MOVABLE,
+        states=MOVABLE,
         one=lambda handle, options: handle.move(queue=options["to_queue"], priority=options["to_priority"]),
         many=lambda jobs, options: bulk.move(
             jobs, queue=options["to_queue"], priority=options["to_priority"], limit=options["limit"]

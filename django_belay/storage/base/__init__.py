@@ -204,6 +204,16 @@ class Reclaimed:
 # -- control ---------------------------------------------------------------------
 
 
+ReasonCode: TypeAlias = Literal["not_found", "wrong_state", "key_held", "other"]
+
+# These texts and the fields of Controlled are stored in journals, so the code is derived from the text.
+_REASONS: Final[dict[ReasonCode, str]] = {
+    "not_found": "not found",
+    "wrong_state": "state is",
+    "key_held": "key held by",
+}
+
+
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Controlled:
     """What an operator's call did to one job.
@@ -223,20 +233,27 @@ class Controlled:
         """Whether the job was changed."""
         return self.reason is None
 
+    @property
+    def code(self) -> ReasonCode | None:
+        """A stable identifier of ``reason``, or ``None`` if the job was changed."""
+        if self.reason is None:
+            return None
+        return next((code for code, text in _REASONS.items() if self.reason.startswith(text)), "other")
+
     @classmethod
     def missing(cls, job_id: int) -> Controlled:
         """There is no such job."""
-        return cls(job_id=job_id, state=None, reason="not found")
+        return cls(job_id=job_id, state=None, reason=_REASONS["not_found"])
 
     @classmethod
     def refused(cls, job_id: int, state: State) -> Controlled:
         """The call does nothing to a job in this state."""
-        return cls(job_id=job_id, state=state, reason=f"state is {state}")
+        return cls(job_id=job_id, state=state, reason=f"{_REASONS['wrong_state']} {state}")
 
     @classmethod
     def blocked(cls, job_id: int, state: State, *, holder_id: int) -> Controlled:
         """Another job holds its unique key (rule 9)."""
-        return cls(job_id=job_id, state=state, reason=f"key held by {holder_id}")
+        return cls(job_id=job_id, state=state, reason=f"{_REASONS['key_held']} {holder_id}")
 
 
 # -- journal of a job --------------------------------------------------------------

@@ -9,7 +9,7 @@ from typing import Any
 from django_belay.contract import transition
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Awaiting, Cancelled, Changes, apply_outcome
-from django_belay.contract.state import sources
+from django_belay.contract.state import MOVABLE, RESCHEDULABLE, sources
 from django_belay.contract.wait_record import recorded_wait
 from django_belay.exceptions import Conflict
 from django_belay.storage.base import Controlled
@@ -203,7 +203,7 @@ def reschedule(
     session: Session, job_id: int, *, ready_at: datetime, poke: PokePolicy, now: datetime
 ) -> Controlled:
     """Ready: due then; awaiting: its deadline."""
-    params = {"job_id": job_id, "ready_at": ready_at}
+    params = {"job_id": job_id, "ready_at": ready_at, "states": list(RESCHEDULABLE)}
     return _change(session, "reschedule", params, is_due=ready_at <= now, poke=poke, now=now)
 
 
@@ -217,7 +217,7 @@ def move(
     now: datetime,
 ) -> Controlled:
     """Give a waiting job another queue or priority."""
-    params = {"job_id": job_id, "queue": queue, "priority": priority}
+    params = {"job_id": job_id, "queue": queue, "priority": priority, "states": list(MOVABLE)}
     return _change(session, "move", params, is_due=True, poke=poke, now=now)
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from django_belay.engine.isolated_run import IsolatedRun
+from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run
 from django_belay.engine.worker.timeouts import Watch
 from django_belay.exceptions import LeaseLost, Timeout

@@ -123,7 +123,7 @@ def _operation(name: str, method: Callable[..., Any]) -> Operation:
 
 def _names() -> list[str]:
     """The protocol's own methods that go over the wire, and those beside."""
-    public = (name for name in vars(Storage) if not name.startswith("_") and name not in LOCAL)
+    public = (name for name in dir(Storage) if not name.startswith("_") and name not in LOCAL)
     return sorted({*public, *BESIDE})
 
 

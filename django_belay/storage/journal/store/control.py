@@ -9,7 +9,7 @@ from typing import Any
 from django_belay.contract import names, transition
 from django_belay.contract.erasure import ERASED, ERASED_TEXT
 from django_belay.contract.outcome import Cancelled, apply_outcome
-from django_belay.contract.state import is_terminal, sources
+from django_belay.contract.state import MOVABLE, RESCHEDULABLE, is_terminal, sources
 from django_belay.storage.base import Controlled
 
 from . import transitions
@@ -101,7 +101,7 @@ def _is_ended(unit: Unit, job_id: int) -> bool:
 def reschedule(unit: Unit, job_id: int, *, ready_at: datetime) -> Controlled:
     """Ready: due then; awaiting: its deadline (rule 38)."""
     row = unit.find(job_id)
-    if row is None or row["state"] not in ("ready", "awaiting"):
+    if row is None or row["state"] not in RESCHEDULABLE:
         return _skipped(job_id, row)
     unit.edit(row)["ready_at"] = unit.due(ready_at)
     if ready_at <= unit.now:
@@ -112,7 +112,7 @@ def reschedule(unit: Unit, job_id: int, *, ready_at: datetime) -> Controlled:
 def move(unit: Unit, job_id: int, *, queue: str | None, priority: int | None) -> Controlled:
     """Give a waiting job another queue or priority (rule 38)."""
     row = unit.find(job_id)
-    if row is None or row["state"] not in ("ready", "awaiting", "held", "paused"):
+    if row is None or row["state"] not in MOVABLE:
         return _skipped(job_id, row)
     mine = unit.edit(row)
     if queue is not None:

@@ -8,7 +8,7 @@ its token.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass, fields
 from typing import Any, Final
 
 from django_belay.contract.job import Standing
@@ -18,9 +18,16 @@ TABLE: Final = "answers"
 #: A client that was not heard of for so long comes back to nothing.
 IDLE_MS: Final = 3_600_000
 
+# The keys, and the order of each class's fields, are part of the stored format.
 _RECORDS: Final[dict[str, type[Any]]] = {
-    one.__name__: one for one in (Applied, Controlled, Inserted, Stale, Standing, StepWritten)
+    "Applied": Applied,
+    "Controlled": Controlled,
+    "Inserted": Inserted,
+    "Stale": Stale,
+    "Standing": Standing,
+    "StepWritten": StepWritten,
 }
+_STORED_NAMES: Final = {record: name for name, record in _RECORDS.items()}
 
 
 @dataclass(slots=True, frozen=True)
@@ -65,10 +72,7 @@ def idle_keys(answers: Mapping[str, Mapping[str, Any]], *, now_ms: int) -> list[
 
 
 def _pack(answer: Any) -> Any:
-    if is_dataclass(answer):
-        name = type(answer).__name__
-        if name not in _RECORDS:
-            raise TypeError(f"an answer of type {name} is not kept")
+    if name := _STORED_NAMES.get(type(answer)):
         return {"of": name, "is": [_pack(getattr(answer, field.name)) for field in fields(answer)]}
     if isinstance(answer, list):
         return [_pack(one) for one in answer]

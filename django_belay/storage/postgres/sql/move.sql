@@ -4,7 +4,7 @@ WITH job AS (
 ), changed AS (
   UPDATE belay_jobs AS j
      SET queue = COALESCE(%(queue)s::text, j.queue), priority = COALESCE(%(priority)s::int, j.priority)
-    FROM job WHERE j.id = job.id AND job.state IN ('ready', 'awaiting', 'held', 'paused')
+    FROM job WHERE j.id = job.id AND job.state = ANY(%(states)s::text[])
   RETURNING j.state, j.queue
 )
 SELECT job.state, changed.state, changed.queue FROM job LEFT JOIN changed ON true

@@ -24,14 +24,14 @@ from django_belay.contract.job import Job
 from django_belay.engine.decided_run import DecidedRun
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.ipc import Channel
-from django_belay.engine.isolated_run import IsolatedRun
+from django_belay.engine.isolation import IsolatedRun, ProcessDied
 from django_belay.engine.queue_table import QueueState
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.engine.worker.forkserver import ANSWER, KILL, REQUEST, RUN
 from django_belay.engine.worker.timeouts import Watch
-from django_belay.exceptions import BelayError, LeaseLost, Shutdown, Snooze, Timeout
+from django_belay.exceptions import LeaseLost, Shutdown, Snooze, Timeout
 from django_belay.storage.base import Ack
 
 Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]
@@ -41,10 +41,6 @@ START_S = 60.0
 # The time that a job's process has to flush its buffers and exit.
 EXIT_S = 10.0
 LOOK_S = 1.0
-
-
-class ProcessDied(BelayError):
-    """The process of a job with ``isolation="process"`` ended before the job did."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,7 +8,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from django_belay.engine.run import Interruption, Run
-from django_belay.exceptions import LeaseLost
+from django_belay.exceptions import BelayError, LeaseLost
 
 
 class IsolatedRun(Run):
@@ -62,3 +62,8 @@ class IsolatedRun(Run):
                 with contextlib.suppress(OSError):
                     connection.send(self._pending.__name__)
         return True
+
+
+# Stored errors contain the import path of this class.
+class ProcessDied(BelayError):
+    """The process of a job with ``isolation="process"`` exited before the job finished."""
