@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the PgBouncer of Debian 13, built from its source: the one of Debian 12 keeps no track of prepared statements.
+# Builds Debian 13's PgBouncer from source. The version in Debian 12 does not support prepared statements.
 set -euo pipefail
 
 version() { pgbouncer --version 2>/dev/null | sed -n 's/^PgBouncer //p'; }
@@ -9,7 +9,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
 mkdir -p lists/partial parts
-# The mirror that this machine uses, asked for the other release's sources beside its own lists.
+# Fetch the source from the configured mirror without changing the system's package lists.
 sed -n '/^$/q; s/^Types:.*/Types: deb-src/; s/^Suites:.*/Suites: trixie/; p' \
     /etc/apt/sources.list.d/debian.sources >parts/trixie.sources
 options=(-qq -o Dir::Etc::sourcelist=/dev/null -o "Dir::Etc::sourceparts=$work/parts" -o "Dir::State::lists=$work/lists"

@@ -18,7 +18,7 @@ IN_SDIST = ("pyproject.toml", "LICENSE", "README.md", "tests/conftest.py", "exam
 
 
 def build(target: Path) -> tuple[Path, Path]:
-    """The sdist, and the wheel that is built from it as an index's users would build it."""
+    """Build the sdist, then build the wheel from it as pip would."""
     run(sys.executable, "-m", "hatchling", "build", "--target", "sdist", "--directory", str(target))
     (sdist,) = target.glob("*.tar.gz")
     options = ["--no-deps", "--no-build-isolation", "--quiet", "--disable-pip-version-check"]
@@ -39,7 +39,7 @@ def tracked_files() -> set[str]:
 
 
 def check(sdist: Path, wheel: Path) -> list[str]:
-    """What is wrong, a line each."""
+    """Return a description of each missing or unexpected file."""
     in_wheel = set(zipfile.ZipFile(wheel).namelist())
     with tarfile.open(sdist) as archive:
         in_sdist = {name.partition("/")[2] for name in archive.getnames()}
@@ -49,7 +49,7 @@ def check(sdist: Path, wheel: Path) -> list[str]:
         f"no file of the wheel ends in {end}" for end in REQUIRED_ENDS if not _any_ends(in_wheel, end)
     ]
     problems += [
-        f"the wheel holds {name}, which is not the package's"
+        f"the wheel contains the unexpected file {name}"
         for name in sorted(in_wheel)
         if not name.startswith(("django_belay/", "django_belay-"))
     ]

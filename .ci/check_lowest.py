@@ -1,7 +1,7 @@
-"""Installs the lowest versions that ``pyproject.toml`` allows to users, and runs tests on them.
+"""Run tests with the lowest dependency versions that ``pyproject.toml`` allows.
 
-``python3 .ci/check_lowest.py [pytest arguments]``; without arguments a selection that touches every dependency.
-The environment stays in ``.venv/lowest`` until a bound changes. Tools of the tests are the newest.
+Usage: ``python3 .ci/check_lowest.py [pytest arguments]``. The default selection uses every dependency.
+The environment in ``.venv/lowest`` is reused until a bound changes. Test tools are not downgraded.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 ENVIRONMENT = ROOT / ".venv" / "lowest"
 PYTHON = ENVIRONMENT / "bin" / "python"
-#: Besides the dependencies of everybody.
 EXTRAS = ("binary", "encryption", "opentelemetry", "prometheus", "tasks")
 SELECTION = (
     "tests/unit/contract", "tests/unit/test_checks.py", "tests/unit/journal/test_record.py",
@@ -26,22 +25,22 @@ SELECTION = (
 
 
 def lowest() -> str:
-    """A constraint for each lower bound."""
+    """Return pip constraints that pin each dependency to its lower bound."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    asked = [
+    requirements = [
         *project["dependencies"],
-        *(one for name in EXTRAS for one in project["optional-dependencies"][name]),
+        *(spec for name in EXTRAS for spec in project["optional-dependencies"][name]),
     ]
-    found = {one: re.fullmatch(r"([\w.-]+)(?:\[[\w,-]+\])?>=([\d.]+)", one) for one in asked}
-    if unbound := [one for one, bound in found.items() if bound is None]:
+    bounds = {spec: re.fullmatch(r"([\w.-]+)(?:\[[\w,-]+\])?>=([\d.]+)", spec) for spec in requirements}
+    if unbound := [spec for spec, bound in bounds.items() if bound is None]:
         sys.exit(f"no lower bound: {', '.join(unbound)}")
-    return "".join(sorted({f"{bound[1]}=={bound[2]}\n" for bound in found.values() if bound is not None}))
+    return "".join(sorted({f"{bound[1]}=={bound[2]}\n" for bound in bounds.values() if bound is not None}))
 
 
 def prepare(constraints: str) -> None:
-    """Make the environment, unless it stands with just these."""
-    noted = ENVIRONMENT / "constraints.txt"
-    if noted.exists() and noted.read_text(encoding="utf-8") == constraints:
+    """Create the environment unless it already has these constraints."""
+    installed = ENVIRONMENT / "constraints.txt"
+    if installed.exists() and installed.read_text(encoding="utf-8") == constraints:
         return
     venv.create(ENVIRONMENT, clear=True, with_pip=True)
     wanted = ENVIRONMENT / "wanted.txt"
@@ -55,7 +54,7 @@ def prepare(constraints: str) -> None:
         ".[tasks,test]",
     ]
     subprocess.run([PYTHON, "-m", "pip", "install", *options], cwd=ROOT, check=True)
-    wanted.rename(noted)
+    wanted.rename(installed)
 
 
 def main(arguments: list[str]) -> int:

@@ -1,13 +1,8 @@
-"""``python3 -m tests [pytest arguments]``: the tests, on a machine that has only Python.
-
-Sets up a virtual environment first, if need be (``--no-venv`` uses the running one), and brings its own
-PostgreSQL (``--postgres=url|container|embedded`` says which). Runs on up to four processes, each with a server of its
-own; ``-n 0`` runs in one.
-"""
+"""Run the tests with ``python3 -m tests``, creating a virtual environment first if necessary."""
 
 import sys
 
-if sys.version_info < (3, 11):  # noqa: UP036 - old interpreters are who this message is for
+if sys.version_info < (3, 11):  # noqa: UP036 - this message is for older interpreters
     sys.exit(
         "django-belay needs Python 3.11 or newer; this is {}.{} ({})".format(
             *sys.version_info[:2], sys.executable
@@ -17,21 +12,11 @@ if sys.version_info < (3, 11):  # noqa: UP036 - old interpreters are who this me
 
 def main() -> None:
     from example_project import bootstrap
+    from tests import suites
 
-    arguments = bootstrap.enter("test", module="tests", arguments=sys.argv[1:])
-
-    import pytest
-
-    sys.exit(pytest.main([*in_parallel(arguments), *arguments]))
-
-
-def in_parallel(arguments: "list[str]") -> "list[str]":
-    """Options that spread the tests over processes, unless the arguments decide that themselves."""
-    if any(argument.startswith(("-n", "--numprocesses", "--pdb")) for argument in arguments):
-        return []
-    # The slow ones stand together: who is done takes some over. (More processes than processors gain nothing, and
-    # tests with workers of their own run out of time.)
-    return ["-n", "auto", "--maxprocesses", "4", "--dist", "worksteal"]
+    options, _ = suites.parse(sys.argv[1:])
+    extra = "dev" if "browser" in options.suites else "test"
+    sys.exit(suites.main(bootstrap.enter(extra, module="tests", arguments=sys.argv[1:])))
 
 
 if __name__ == "__main__":

@@ -1,14 +1,13 @@
-"""What every test may use: a PostgreSQL, Django on it, the shared fixtures.
+"""Options, test selection and the PostgreSQL server for all tests.
 
-The server is started by the first test that needs a database, one for each xdist worker: a test may
-restart its server without another worker noticing.
+The first test that needs a database starts the server. Each xdist worker has its own, so a test can
+restart it without affecting other workers.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,88 +15,76 @@ from django.db import connections
 from hypothesis import Phase, settings
 
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
+from tests.prerequisites import VECTOR_SETS, VECTORS
 
-ROOT = Path(__file__).resolve().parent.parent
+#: Every test under these paths is marked as slow.
+SLOW_PATHS = (
+    "tests/compat/test_stored_data.py",
+    "tests/crash/",
+    "tests/integration/repository/",
+    "tests/integration/worker/",
+)
+#: The quick suite runs storage tests on PostgreSQL and the in-process journal, but not on these variants.
+SLOW_STORES = ("remote", "recovering")
+SERVER_KEY = pytest.StashKey[PostgresServer]()
 
-# How long an example takes says how busy the machine is.
-# Without "explain", which traces a test that failed: on Python 3.11 a traced function never begins while an
-# asynchronous exception waits for a blocked thread, and tests of jobs that do not stop leave such threads.
+# Deadlines would only measure the machine's load. The "explain" phase traces a failed test, which hangs on
+# Python 3.11 while an asynchronous exception is pending for a blocked thread. Timeout tests leave such threads.
 settings.register_profile(
-    "belay", deadline=None, phases=[phase for phase in Phase if phase is not Phase.explain]
+    "belay", deadline=None, derandomize=True, phases=[phase for phase in Phase if phase is not Phase.explain]
 )
 settings.load_profile("belay")
 
-# What the tests start with ``python -m example_project`` runs in this environment, whichever it is.
+# Make ``python -m example_project`` use the current environment when a test starts it.
 os.environ.setdefault("BELAY_NO_VENV", "1")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    group = parser.getgroup("belay", "django_belay")
-    group.addoption(
-        "--postgres",
-        choices=SOURCES,
-        help="the PostgreSQL to use; by default a URL from the environment, else a container, else embedded",
-    )
-    group.addoption(
-        "--belay-pictures", action="store_true", help="tests/browser: make the documentation's pictures anew"
-    )
-    group.addoption("--run-slow", action="store_true", help="also run the tests marked slow")
-    group.addoption(
+    add = parser.getgroup("belay", "django_belay").addoption
+    add("--postgres", choices=SOURCES, help="the PostgreSQL server to use (default: the first available)")
+    add("--belay-pictures", action="store_true", help="regenerate the manual's screenshots in tests/browser")
+    add("--stress", "--run-slow", action="store_true", help="also run the stress tests, which take minutes")
+    add("--require-vectors", action="store_true", help="fail if the contracts' test vectors are missing")
+    add("--require-tools", action="store_true", help="fail tests that need a missing program or package")
+    add(
         "--belay-storage",
         choices=("postgres", "journal"),
         default="postgres",
-        help="journal: run tests/integration on the journal and SQLite; without what is PostgreSQL's own",
+        help="the storage backend of the Django project under test",
     )
-    group.addoption(
-        "--belay-wakeups",
-        choices=("on", "off"),
-        default="on",
-        help="off: workers live by polling alone; every test must pass so too",
-    )
+    add("--belay-wakeups", choices=("on", "off"), default="on", help="off: workers rely on polling alone")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    # A mere checkout has no entry point for it.
+    # The plugin's entry point exists only if the package is installed.
     config.pluginmanager.import_plugin("django_belay.testing.plugin")
-    wanted, found = config.getoption("--belay-storage"), os.environ.get("BELAY_TEST_STORAGE", "postgres")
-    if "journal" in (wanted, found) and wanted != found:
-        raise pytest.UsageError("write the option as --belay-storage=journal: settings read it from there")
+    if config.getoption("--belay-storage") != os.environ.get("BELAY_TEST_STORAGE", "postgres"):
+        raise pytest.UsageError("Write --belay-storage=journal with '=': the settings read it from sys.argv.")
+    if config.getoption("--require-vectors"):
+        for name in VECTOR_SETS:
+            if not (VECTORS / name).is_dir():
+                raise pytest.UsageError(f"No test vectors at {VECTORS / name}. Set BELAY_SHARED_FIXTURES.")
 
 
+@pytest.hookimpl(tryfirst=True)  # add the markers before -m is applied
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("--belay-storage") == "journal":
-        skip_postgres = pytest.mark.skip(reason="of PostgreSQL alone")
-        for item in items:
-            asked = getattr(item, "fixturenames", ())
-            if item.get_closest_marker("postgres") or "postgres_server" in asked:
-                item.add_marker(skip_postgres)
-    if config.getoption("--run-slow"):
-        return
-    skip = pytest.mark.skip(reason="slow; run with --run-slow")
+    is_quick_run = config.args_source != config.ArgsSource.ARGS and not (
+        config.getoption("markexpr") or config.getoption("keyword") or config.getoption("--stress")
+    )
+    selected, deselected = [], []
     for item in items:
-        if item.get_closest_marker("slow"):
-            item.add_marker(skip)
-
-
-# -- the database ---------------------------------------------------------------
-
-
-@pytest.fixture(scope="session")
-def postgres_server(request: pytest.FixtureRequest) -> Iterator[PostgresServer]:
-    """The server that the tests' database is on."""
-    try:
-        server = find_postgres(request.config.getoption("--postgres"))
-    except PostgresNotFound as error:
-        if hasattr(request.config, "workerinput"):  # xdist takes an exit of a worker for a crash
-            raise
-        # The same for every test that needs a database: say it once.
-        pytest.exit(f"no PostgreSQL for the tests: {error}", returncode=3)
-    request.config.stash[SERVER_KEY] = server
-    with server:
-        yield server
-
-
-SERVER_KEY = pytest.StashKey[PostgresServer]()
+        store = item.callspec.params.get("store") if hasattr(item, "callspec") else None
+        if item.nodeid.startswith(SLOW_PATHS) or store in SLOW_STORES:
+            item.add_marker(pytest.mark.slow)
+        needs_postgres = item.get_closest_marker("postgres") or "postgres_server" in item.fixturenames
+        is_excluded = (
+            (is_quick_run and item.get_closest_marker("slow"))
+            or (item.get_closest_marker("stress") and not config.getoption("--stress"))
+            or (needs_postgres and config.getoption("--belay-storage") == "journal")
+        )
+        (deselected if is_excluded else selected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
 
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
@@ -106,40 +93,32 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
 
 
 @pytest.fixture(scope="session")
+def postgres_server(request: pytest.FixtureRequest) -> Iterator[PostgresServer]:
+    try:
+        server = find_postgres(request.config.getoption("--postgres"))
+    except PostgresNotFound as error:
+        if hasattr(request.config, "workerinput"):  # xdist reports a worker's exit as a crash
+            raise
+        pytest.exit(f"No PostgreSQL server for the tests: {error}", returncode=3)
+    request.config.stash[SERVER_KEY] = server
+    with server:
+        yield server
+
+
+@pytest.fixture(scope="session")
 def django_db_modify_db_settings(
     request: pytest.FixtureRequest, django_db_modify_db_settings_parallel_suffix: None
 ) -> None:
-    """Point Django at the server; pytest-django has made the test database's name by now."""
+    """Point Django at the test server, after pytest-django has named the test database."""
     if request.config.getoption("--belay-storage") == "journal":
         return
-    found = request.getfixturevalue("postgres_server").django_settings()
+    server = request.getfixturevalue("postgres_server").django_settings()
     settings = connections.settings["default"]
-    settings.update({key: found[key] for key in ("HOST", "PORT", "USER", "PASSWORD")})
-    settings["OPTIONS"] = {**settings.get("OPTIONS", {}), **found["OPTIONS"]}
-
-
-# -- options and files ------------------------------------------------------------
+    settings.update({key: server[key] for key in ("HOST", "PORT", "USER", "PASSWORD")})
+    settings["OPTIONS"] = {**settings.get("OPTIONS", {}), **server["OPTIONS"]}
 
 
 @pytest.fixture
 def belay_wakeups(request: pytest.FixtureRequest) -> bool:
-    """Whether workers in this run may be woken by notifications."""
+    """Whether workers in this run use notifications."""
     return request.config.getoption("--belay-wakeups") == "on"
-
-
-@pytest.fixture(scope="session")
-def shared_fixtures() -> Path:
-    """The directory with the contract's test vectors, which live outside this repository."""
-    return find_shared_fixtures()
-
-
-def find_shared_fixtures() -> Path:
-    """That directory; without it the test is skipped, in CI it fails."""
-    named = os.environ.get("BELAY_SHARED_FIXTURES")
-    directory = Path(named) if named else ROOT.parent / "shared" / "fixtures"
-    if directory.is_dir():
-        return directory
-    reason = f"no contract fixtures at {directory}; set BELAY_SHARED_FIXTURES to their directory"
-    if os.environ.get("CI"):
-        pytest.fail(reason)
-    pytest.skip(reason)

@@ -19,7 +19,7 @@ from django.db import connections
 from django.test import Client
 
 from django_belay.testing import drain
-from tests.conftest import ROOT
+from tests.prerequisites import ROOT
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 AXE = Path(os.environ.get("BELAY_AXE") or ROOT / ".venv/npm/node_modules/axe-core/axe.min.js")

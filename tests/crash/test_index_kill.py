@@ -36,7 +36,7 @@ def kill_while_it_works(directory: Path, rounds: int) -> None:
         os.kill(process.pid, signal.SIGKILL)
 
 
-@pytest.mark.parametrize("kills", [KILLS, pytest.param(MANY_KILLS, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kills", [KILLS, pytest.param(MANY_KILLS, marks=pytest.mark.stress)])
 def test_the_index_is_the_stores_after_every_kill(tmp_path: Path, kills: int) -> None:
     store_path, index_path = tmp_path / "store", tmp_path / "index.sqlite3"
     initialise(

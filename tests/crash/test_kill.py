@@ -205,7 +205,7 @@ def test_killing_both_inside_a_large_write_tears_it_and_loses_nothing(base: str)
     pytest.fail(f"none of {MOST_LARGE_ROUNDS} kills tore a record: the refusal was not seen")
 
 
-@pytest.mark.slow
+@pytest.mark.stress
 def test_two_hundred_kills_inside_large_writes(base: str) -> None:
     seed = random.randrange(1 << 32)
     rng = random.Random(seed)

@@ -118,7 +118,7 @@ def test_killed_owner_loses_nothing_and_applies_nothing_twice(tmp_path: Path, du
     assert max(backs) < BACK_AT_ALL_S
 
 
-@pytest.mark.slow
+@pytest.mark.stress
 @pytest.mark.parametrize("durability", ["write", "sync"])
 def test_two_hundred_kills(tmp_path: Path, durability: str) -> None:
     seed = random.randrange(1 << 32)

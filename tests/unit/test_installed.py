@@ -1,17 +1,16 @@
-"""In CI nothing is skipped because a package is missing: the test extra has installed them all."""
-
-from __future__ import annotations
+"""Under ``--require-tools``, no test is skipped because an optional package is missing."""
 
 import importlib.util
-import os
 
 import django
 import pytest
 
+from tests.prerequisites import missing_tool
+
 TASKS = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 
 
-@pytest.mark.skipif(not os.environ.get("CI"), reason="a plain clone may lack optional packages; CI may not")
 @pytest.mark.parametrize("name", ["atheris", "cryptography", "testcontainers", TASKS])
-def test_what_some_tests_need_is_installed(name: str) -> None:
-    assert importlib.util.find_spec(name) is not None, f"{name} is missing: its tests were skipped"
+def test_optional_package_is_installed(pytestconfig, name):
+    if importlib.util.find_spec(name) is None:
+        missing_tool(pytestconfig, f"{name} is not installed, so its tests are skipped.")

@@ -179,7 +179,7 @@ def test_missing_network_is_named(ready: Checkout) -> None:
     ready.state_file.write_text(state)  # pip changes nothing before it has everything
 
 
-@pytest.mark.slow
+@pytest.mark.stress
 def test_killed_start_leaves_the_lock_to_its_pip_and_nothing_that_counts_as_whole(ready: Checkout) -> None:
     ready.state_file.unlink()
     builds = ready.builds

@@ -1,0 +1,78 @@
+"""The test suites. Each needs its own pytest process, because their settings differ."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import subprocess
+import sys
+import time
+
+#: The pytest arguments of each suite.
+SUITES = {
+    "quick": "",
+    # These tests mostly wait for processes and timers, so they can outnumber the cores.
+    "slow": "-m slow -n 3",
+    "journal": """--belay-storage=journal tests/integration tests/admin -n 3
+        --ignore=tests/integration/repository
+        --ignore=tests/integration/testing/test_embedded_postgres.py
+        --ignore=tests/integration/storage/test_schema.py
+        --ignore=tests/integration/commands/test_migrate.py
+        --ignore=tests/integration/worker/test_isolation.py
+        --ignore=tests/integration/worker/test_misbehaving_jobs.py""",
+    "polling": """--belay-wakeups=off
+        tests/integration/api/test_streams.py
+        tests/integration/api/test_waits.py
+        tests/integration/worker/test_tasks_backend.py
+        tests/integration/worker/test_waits.py
+        tests/integration/worker/test_wakeups.py
+        tests/integration/worker/test_workflows.py""",
+    "projects": "tests/projects -n 3",
+    "browser": "tests/browser",
+    "platforms": "tests/platforms -n 3",
+}
+NO_TESTS_SELECTED = 5
+
+
+def parse(arguments: list[str]) -> tuple[argparse.Namespace, list[str]]:
+    """Split the command line into the runner's options and pytest's arguments."""
+    parser = argparse.ArgumentParser(
+        prog="python3 -m tests",
+        description="Run the quick tests, or the given test paths. Other arguments are passed to pytest.",
+        allow_abbrev=False,
+    )
+    parser.add_argument("--all", action="store_true", help="run every suite")
+    parser.add_argument("--suite", action="append", choices=SUITES, default=[], help="run this suite")
+    parser.add_argument("--skip", action="append", choices=SUITES, default=[], help="leave out this suite")
+    options, pytest_arguments = parser.parse_known_args(arguments)
+    selected = SUITES if options.all else options.suite or ["quick"]
+    options.suites = [name for name in selected if name not in options.skip]
+    if not options.suites:
+        parser.error("all selected suites are skipped")
+    return options, pytest_arguments
+
+
+def command(suite: str, arguments: list[str]) -> list[str]:
+    """Return the command that runs a suite. Later options override earlier ones."""
+    parallel = ["-n", "auto", "--maxprocesses", "4", "--dist", "worksteal"]
+    serial = ["-n", "0"] if "--pdb" in arguments else []
+    return [sys.executable, "-m", "pytest", *parallel, *shlex.split(SUITES[suite]), *serial, *arguments]
+
+
+def main(arguments: list[str]) -> int:
+    options, arguments = parse(arguments)
+    # The tests start hundreds of interpreters, which should not each compile the package again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    if len(options.suites) == 1:
+        os.execv(sys.executable, command(options.suites[0], arguments))
+    summary, codes = [], set()
+    for suite in options.suites:
+        print(f"\n=== Suite: {suite}", flush=True)
+        start = time.monotonic()
+        code = subprocess.call(command(suite, arguments))
+        codes.add(code)
+        result = {0: "passed", NO_TESTS_SELECTED: "no tests selected"}.get(code, "FAILED")
+        summary.append(f"{suite}: {result} ({time.monotonic() - start:.0f} s)")
+    print("", *summary, sep="\n")
+    return 0 if codes - {NO_TESTS_SELECTED} == {0} else 1
