@@ -12,22 +12,18 @@ from typing import Any
 import pytest
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.event_v1 import Finished, decode_event_v1, encode_event_v1
+from django_belay.storage.journal.format.event_v1 import Finished, decode_event_v1
 from django_belay.storage.journal.format.event_v2 import decode_event_v2, encode_event_v2
 from django_belay.storage.journal.format.limits import ValueLimits
 from django_belay.storage.journal.format.manifest import decode_manifest, encode_manifest
 from django_belay.storage.journal.format.metadata import decode_current, encode_current
 from django_belay.storage.journal.format.mutation import decode_mutation, encode_mutation
-from django_belay.storage.journal.format.record import (
-    Decoded,
-    Incomplete,
-    decode_record,
-    encode_record,
-)
+from django_belay.storage.journal.format.record import Decoded, Incomplete, decode_record
 from django_belay.storage.journal.format.scan import SegmentScan
-from django_belay.storage.journal.format.segment import check_topology, decode_legacy_marker
+from django_belay.storage.journal.format.segment import check_topology
 from django_belay.storage.journal.format.snapshot import decode_snapshot, encode_snapshot
 from django_belay.storage.journal.format.value import decode_value, encode_value
+from tests.unit.journal.helpers import decode_legacy_marker, encode_event_v1, encode_record
 
 
 def find_fixtures() -> Path | None:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.definition import define_job, definition_of
-from django_belay.storage.journal.format.event_v1 import Available, Inserted, decode_event_v1, encode_event_v1
+from django_belay.storage.journal.format.event_v1 import Available, Inserted, decode_event_v1
 from django_belay.storage.journal.format.event_v2 import ResultRecorded, decode_event_v2, encode_event_v2
 from django_belay.storage.journal.format.extension import (
     Row,
@@ -32,6 +32,7 @@ from django_belay.storage.journal.state.store_state import StoreState
 
 from .assertions import reason
 from .fixtures import DEFINITION, PAYLOADS, SCHEDULE, STATE, T, bare, mutation, snapshot
+from .helpers import encode_event_v1
 from .history import History, definition
 
 SLOW = ValueLimits(depth=63)  # one less than the fast path asks for

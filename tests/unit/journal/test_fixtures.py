@@ -6,7 +6,7 @@ import hashlib
 
 import pytest
 
-from django_belay.storage.journal.format.event_v1 import decode_event_v1, encode_event_v1
+from django_belay.storage.journal.format.event_v1 import decode_event_v1
 from django_belay.storage.journal.format.event_v2 import decode_event_v2, encode_event_v2
 from django_belay.storage.journal.format.extension import decode_extension, encode_extension
 from django_belay.storage.journal.format.manifest import Retention, decode_manifest, encode_manifest
@@ -19,11 +19,12 @@ from django_belay.storage.journal.format.metadata import (
 )
 from django_belay.storage.journal.format.mutation import decode_mutation, encode_mutation
 from django_belay.storage.journal.format.pair import BASE_PAIRS, TAIL_PAIRS
-from django_belay.storage.journal.format.record import Decoded, decode_record, encode_record
+from django_belay.storage.journal.format.record import Decoded, decode_record
 from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.snapshot import decode_snapshot, encode_snapshot
 
 from .fixtures import EPOCH, FOLDER, PAYLOADS, STORE, by_name, load
+from .helpers import encode_event_v1, encode_record
 
 
 @pytest.mark.parametrize("name", sorted(by_name()))

@@ -13,13 +13,13 @@ import pytest
 
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.initialise import initialise
-from django_belay.storage.journal.files.inspection import verify
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.state.store_state import StoreState
 
 from . import reference_codec
+from .helpers import verify
 from .history import History, view
 
 STEPS = int(os.environ.get("BELAY_MODEL_STEPS", "60"))

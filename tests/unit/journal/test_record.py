@@ -13,14 +13,7 @@ from hypothesis import strategies as st
 
 from django_belay.exceptions import JournalError, UnsupportedFormat
 from django_belay.storage.journal.format import scan as scan_module
-from django_belay.storage.journal.format.record import (
-    Decoded,
-    Incomplete,
-    Record,
-    decode_record,
-    encode_record,
-    frame,
-)
+from django_belay.storage.journal.format.record import Decoded, Incomplete, Record, decode_record, frame
 from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.segment import (
     SegmentFooter,
@@ -33,6 +26,7 @@ from django_belay.storage.journal.format.segment import (
 
 from . import reference_codec
 from .assertions import reason, refused
+from .helpers import encode_record
 
 STORE = b"s" * 16
 

@@ -1,7 +1,7 @@
-"""Cold copies: backup and restore are the same copy, without and with a catalog to verify (spec I).
+"""Offline backup and restore. Both copy a store, but a restore first verifies it against a catalog.
 
-The engine is stopped: the source's own lock is taken. A copy is not semantically checked;
-verify it, then open it as a fresh owner, and never run both: they share a store id.
+The source is locked during the copy, so it must not be in use. Records are not validated, so verify the
+copy before opening it. Never run both the source and the copy, because they have the same store ID.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import os
 import secrets
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.segment import segment_id_of
 
 from . import disk, failpoints, layout, writer_process
@@ -32,7 +32,7 @@ _MAX_DEPTH: Final = 8
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CopyOptions:
-    """Budgets and durability of a copy."""
+    """Size limits and durability settings for a backup or restore."""
 
     durability: Durability = "sync"
     validated_filesystem: bool = False
@@ -42,7 +42,7 @@ class CopyOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CopyReport:
-    """What was copied."""
+    """The result of a backup or restore."""
 
     files: int
     bytes: int
@@ -58,10 +58,10 @@ def backup(
     *,
     progress: Callable[[int, int], None] | None = None,
 ) -> CopyReport:
-    """Copy a stopped store to a new directory, and list what was copied in a new catalog file.
+    """Copy a store that is not in use to a new directory, and write a catalog of the copied files.
 
     Raises:
-        JournalError: Refused; source and whatever was copied so far stay as they are.
+        JournalError: The copy failed. The source is unchanged, and a partial copy is not removed.
     """
     return _copy(source, destination, catalog, None, options or CopyOptions(), progress)
 
@@ -75,7 +75,7 @@ def restore(
     *,
     progress: Callable[[int, int], None] | None = None,
 ) -> CopyReport:
-    """Copy a backup to a new directory once it matches the catalog ``verify`` exactly."""
+    """Check a backup against the catalog file ``verify``, then copy it to a new directory."""
     if verify is None:
         raise refuse("argument", "restore_catalog_required")
     return _copy(source, destination, catalog, verify, options or CopyOptions(), progress)
@@ -94,76 +94,70 @@ def _copy(
         ownership = acquire(source)
     except Exception as error:
         if getattr(error, "refusal", "") == "store_busy":
-            raise located(refuse("ownership_busy", "source_owned"), path=source) from error
+            raise refuse("ownership_busy", "source_owned", path=source) from error
         raise
     with (
         ownership,
-        _holding(os.path.dirname(destination)) as parent,
-        _holding(os.path.dirname(catalog)) as folder,
+        _open_directory(os.path.dirname(destination)) as parent,
+        _open_directory(os.path.dirname(catalog)) as folder,
     ):
         try:
             check_durable(parent, options.durability, validated=options.validated_filesystem)
-            files = _inventory(ownership.root, options)
+            files = _list_files(ownership.root, options)
             if verify is not None:
                 _check_catalog(files, read_catalog(verify), verify)
             synced = options.durability == "sync"
             total = sum(item.size for item in files.values())
             _copy_tree(ownership.root, parent, destination, files, synced=synced, progress=progress)
-            if _inventory(ownership.root, options) != files:
-                raise located(refuse("changed_view", "source_changed"), path=source)
+            if _list_files(ownership.root, options) != files:
+                raise refuse("changed_view", "source_changed", path=source)
             data = encode_catalog(files, synced=synced, filesystem=filesystem_of(parent))
-            _write_catalog(folder, catalog, data)
+            with disk.refusing(catalog):
+                write_catalog(folder, os.path.basename(catalog), data)
         except OSError as error:
             raise disk.io_error(error, destination) from error
     return CopyReport(files=len(files), bytes=total, destination=destination, catalog=catalog)
-
-
-def _write_catalog(folder: Directory, path: str, data: bytes) -> None:
-    try:
-        write_catalog(folder, os.path.basename(path), data)
-    except OSError as error:
-        raise disk.io_error(error, path) from error
 
 
 def _check_paths(source: str, destination: str, catalog: str, verify: str | None) -> None:
     for path in (source, destination, catalog, *([] if verify is None else [verify])):
         parts = path.split("/")
         if not os.path.isabs(path) or "\x00" in path or ".." in parts or os.path.normpath(path) != path:
-            raise located(refuse("argument", "unsafe_path"), path=path)
-    if _within(source, destination) or _within(destination, source) or layout.store_above(destination):
-        raise located(refuse("argument", "overlapping_paths"), path=destination)
+            raise refuse("argument", "unsafe_path", path=path)
+    if _is_within(source, destination) or _is_within(destination, source) or layout.store_above(destination):
+        raise refuse("argument", "overlapping_paths", path=destination)
     for path in (catalog, *([] if verify is None else [verify])):
-        if _within(path, source) or _within(path, destination):
-            raise located(refuse("argument", "catalog_must_be_external"), path=path)
+        if _is_within(path, source) or _is_within(path, destination):
+            raise refuse("argument", "catalog_must_be_external", path=path)
     if layout.store_above(catalog):
-        raise located(refuse("argument", "catalog_must_be_external"), path=catalog)
+        raise refuse("argument", "catalog_must_be_external", path=catalog)
     for path in (destination, catalog):
         if os.path.lexists(path):
-            raise located(refuse("argument", "destination_exists"), path=path)
+            raise refuse("argument", "destination_exists", path=path)
 
 
-def _within(inner: str, outer: str) -> bool:
+def _is_within(inner: str, outer: str) -> bool:
     return inner == outer or inner.startswith(outer.rstrip("/") + "/")
 
 
-def _inventory(root: Directory, options: CopyOptions) -> dict[str, Entry]:
-    """Path, size and digest of everything below the root."""
+def _list_files(root: Directory, options: CopyOptions) -> dict[str, Entry]:
+    """Return the size and SHA-256 digest of every file in the store, keyed by relative path."""
     files: dict[str, Entry] = {}
     budget = options.max_bytes
     for path, directory, name, info in _walk(root, "", 0):
         if not disk.is_single_file(info):
-            raise located(refuse("discovery", "unsafe_file"), path=root.child(path))
+            raise refuse("discovery", "unsafe_file", path=root.child(path))
         if len(files) >= options.max_files:
-            raise located(refuse("resource_limit", "file_budget", options.max_files), path=root.path)
+            raise refuse("resource_limit", "file_budget", options.max_files, path=root.path)
         budget -= info.st_size
         if budget < 0:
-            raise located(refuse("resource_limit", "byte_budget", options.max_bytes), path=root.path)
+            raise refuse("resource_limit", "byte_budget", options.max_bytes, path=root.path)
         files[path] = Entry(size=info.st_size, sha256=_digest(directory, name))
     for name in (layout.LOCK, layout.MARKER, layout.CURRENT):
         if name not in files:
-            raise located(refuse("discovery", "missing_metadata", name), path=root.path)
+            raise refuse("discovery", "missing_metadata", name, path=root.path)
     if not any(segment_id_of(path.rsplit("/", 1)[-1]) for path in files):
-        raise located(refuse("discovery", "missing_history"), path=root.path)
+        raise refuse("discovery", "missing_history", path=root.path)
     return files
 
 
@@ -172,10 +166,10 @@ def _walk(
 ) -> Iterator[tuple[str, Directory, str, os.stat_result]]:
     for name in layout.list_names(directory):
         if not name.isprintable() or not name.isascii() or depth > _MAX_DEPTH:
-            raise located(refuse("discovery", "unsafe_name"), path=directory.path)
+            raise refuse("discovery", "unsafe_name", path=directory.path)
         info = disk.entry_stat(directory, name)
         if info is None:
-            raise located(refuse("changed_view", "source_changed"), path=directory.child(name))
+            raise refuse("changed_view", "source_changed", path=directory.child(name))
         path = f"{prefix}{name}"
         if stat.S_ISDIR(info.st_mode):
             child = disk.open_directory(name, within=directory)
@@ -188,21 +182,14 @@ def _walk(
 
 
 def _digest(directory: Directory, name: str) -> str:
-    file = disk.open_file(directory, name)
-    try:
-        digest, position = hashlib.sha256(), 0
-        while chunk := os.pread(file.fd, _CHUNK, position):
-            digest.update(chunk)
-            position += len(chunk)
-    finally:
-        file.close()
-    return digest.hexdigest()
+    with closing(disk.open_file(directory, name)) as file:
+        return disk.sha256_of(file).hex()
 
 
-def _check_catalog(files: dict[str, Entry], listed: dict[str, Entry], path: str) -> None:
-    if files != listed:
-        wrong = min(name for name in files.keys() | listed.keys() if files.get(name) != listed.get(name))
-        raise located(refuse("physical_corruption", "archive_checksum_mismatch", wrong), path=path)
+def _check_catalog(files: dict[str, Entry], catalog: dict[str, Entry], path: str) -> None:
+    if files != catalog:
+        mismatch = min(name for name in files.keys() | catalog.keys() if files.get(name) != catalog.get(name))
+        raise refuse("physical_corruption", "archive_checksum_mismatch", mismatch, path=path)
 
 
 def _copy_tree(
@@ -220,7 +207,7 @@ def _copy_tree(
     total = sum(item.size for item in files.values())
     copied = 0
     lock: File | None = None
-    # CURRENT comes last: without it a partial copy has no authority.
+    # Copy CURRENT last so that a partial copy cannot be opened as a store.
     order = [path for path in files if path != layout.CURRENT] + [layout.CURRENT]
     try:
         for path in order:
@@ -243,26 +230,26 @@ def _copy_tree(
         stage.close()
 
 
-def _copy_file(source: Directory, stage: Directory, path: str, want: Entry, *, synced: bool) -> None:
+def _copy_file(source: Directory, stage: Directory, path: str, expected: Entry, *, synced: bool) -> None:
     *folders, name = path.split("/")
     with _descend(source, folders) as origin, _descend(stage, folders, create=True) as target:
-        reading = disk.open_file(origin, name)
+        source_file = disk.open_file(origin, name)
         try:
-            writing = disk.create(target, name, "copy.file.create")
+            target_file = disk.create(target, name, "copy.file.create")
             try:
                 digest, position = hashlib.sha256(), 0
-                while chunk := os.pread(reading.fd, _CHUNK, position):
-                    disk.write(writing, position, chunk, "copy.file.write")
+                while chunk := os.pread(source_file.fd, _CHUNK, position):
+                    disk.write(target_file, position, chunk, "copy.file.write")
                     digest.update(chunk)
                     position += len(chunk)
-                if (position, digest.hexdigest()) != (want.size, want.sha256):
-                    raise located(refuse("changed_view", "source_changed"), path=reading.path)
+                if (position, digest.hexdigest()) != (expected.size, expected.sha256):
+                    raise refuse("changed_view", "source_changed", path=source_file.path)
                 if synced:
-                    disk.fsync(writing, "copy.file.fsync")
+                    disk.fsync(target_file, "copy.file.fsync")
             finally:
-                writing.close()
+                target_file.close()
         finally:
-            reading.close()
+            source_file.close()
 
 
 @contextmanager
@@ -271,18 +258,18 @@ def _descend(root: Directory, folders: list[str], *, create: bool = False) -> It
     try:
         for folder in folders:
             if create and disk.entry_stat(current, folder) is None:
-                following = disk.mkdir(current, folder, "copy.mkdir")
+                child = disk.mkdir(current, folder, "copy.mkdir")
             else:
-                following = disk.open_directory(folder, within=current)
+                child = disk.open_directory(folder, within=current)
             current.close()
-            current = following
+            current = child
         yield current
     finally:
         current.close()
 
 
 @contextmanager
-def _holding(path: str) -> Iterator[Directory]:
+def _open_directory(path: str) -> Iterator[Directory]:
     try:
         directory = disk.open_path(path)
     except OSError as error:
@@ -310,7 +297,7 @@ def _rename(parent: Directory, stage: str, name: str) -> None:
     try:
         writer_process.rename_noreplace(parent.fd, stage, parent.fd, name)
     except FileExistsError as error:
-        raise located(refuse("argument", "destination_exists"), path=parent.child(name)) from error
+        raise refuse("argument", "destination_exists", path=parent.child(name)) from error
     failpoints.done(
         Step(action="rename", point="copy.rename", path=parent.child(stage), target=parent.child(name))
     )

@@ -1,4 +1,4 @@
-"""Writing the sealed base segments of a candidate generation (spec C.7, G.2)."""
+"""Write the base segments of a new generation."""
 
 from __future__ import annotations
 
@@ -29,12 +29,15 @@ from .disk import Directory, File
 from .filesystem import Room
 
 _FLUSH_BYTES: Final = 1 << 18
-# File systems give times by the kernel's tick, of ten milliseconds at most.
+# File timestamps only advance once per kernel tick, which is at most 10 ms.
 _TICK_NS: Final = 20_000_000
 
 
 def stamp_of(file: File) -> tuple[int, ...] | None:
-    """What changes when somebody writes to a file; ``None`` so soon after a write that it might not."""
+    """Return file metadata that changes on every write.
+
+    Return None if the file changed so recently that another write could get the same timestamp.
+    """
     info = os.fstat(file.fd)
     if time.time_ns() - max(info.st_mtime_ns, info.st_ctime_ns) < _TICK_NS:
         return None
@@ -42,7 +45,7 @@ def stamp_of(file: File) -> tuple[int, ...] | None:
 
 
 class BaseWriter:
-    """Packs records into sealed segments, in bounded memory."""
+    """A writer that packs records into sealed segments using bounded memory."""
 
     def __init__(self, segments: Directory, store_id: bytes, *, target: int, room: Room) -> None:
         self.sealed: list[BaseSegment] = []
@@ -50,7 +53,7 @@ class BaseWriter:
         self._segments = segments
         self._store_id = store_id
         self._target = target
-        self._room = room
+        self._space = room
         self._file: File | None = None
         self._parts: list[bytes] = []
         self._pending = 0
@@ -60,27 +63,27 @@ class BaseWriter:
         self._sha = hashlib.sha256()
 
     def add(self, record_type: int, schema: int, payload: bytes) -> int:
-        """Write one record; its place as a location."""
+        """Write a record and return its location."""
         size = OVERHEAD_BYTES + len(payload)
         if HEADER_BYTES + size + FOOTER_BYTES > MAX_SEALED_BYTES:
             raise refuse("invalid_payload", "snapshot_exceeds_segment", size)
         if self._size > HEADER_BYTES and self._size + size + FOOTER_BYTES > self._target:
             self._seal()
         if self._file is None:
-            self._begin()
-        where = location(len(self.sealed) + 1, self._size)
-        self._put(frame(record_type, schema, self.next_sequence, payload))
+            self._start_segment()
+        record_location = location(len(self.sealed) + 1, self._size)
+        self._buffer(frame(record_type, schema, self.next_sequence, payload))
         self.next_sequence += 1
-        return where
+        return record_location
 
     def finish(self) -> tuple[BaseSegment, ...]:
-        """Seal what is open; every segment of the base."""
+        """Seal the last segment and return the manifest entries for all segments."""
         if self._file is not None:
             self._seal()
         return tuple(self.sealed)
 
     def abandon(self) -> None:
-        """Let go of the open segment."""
+        """Close the current segment file without sealing it."""
         file, self._file = self._file, None
         if file is not None:
             file.close()
@@ -89,16 +92,16 @@ class BaseWriter:
     def _size(self) -> int:
         return self._flushed + self._pending
 
-    def _begin(self) -> None:
+    def _start_segment(self) -> None:
         segment_id = len(self.sealed) + 1
         self._file = disk.create(self._segments, segment_name(segment_id), "compact.base.create")
         self._first = self.next_sequence
         self._flushed = self._crc = 0
         self._sha = hashlib.sha256()
         header = SegmentHeader(segment_id=segment_id, first_sequence=self._first, store_id=self._store_id)
-        self._put(encode_header(header))
+        self._buffer(encode_header(header))
 
-    def _put(self, data: bytes) -> None:
+    def _buffer(self, data: bytes) -> None:
         self._parts.append(data)
         self._pending += len(data)
         if self._pending >= _FLUSH_BYTES:
@@ -108,7 +111,7 @@ class BaseWriter:
         assert self._file is not None
         data = b"".join(self._parts)
         self._parts, self._pending = [], 0
-        self._room.take(len(data))
+        self._space.take(len(data))
         disk.write(self._file, self._flushed, data, "compact.base.write")
         self._flushed += len(data)
         self._crc = crc32c(data, self._crc)

@@ -1,4 +1,4 @@
-"""The catalog of a cold copy: which files it has, how large, with which digests (spec I)."""
+"""Backup catalogs: JSON files that list the size and digest of each copied file."""
 
 from __future__ import annotations
 
@@ -31,14 +31,13 @@ SYNC_ORDER: Final = ["files", "directories_inside_out", "staged_root", "rename",
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """One file of a copy."""
+    """The size and digest of a file in a backup."""
 
     size: int
     sha256: str
 
 
 def encode_catalog(files: dict[str, Entry], *, synced: bool, filesystem: str) -> bytes:
-    """One JSON object and a newline."""
     content = {
         "version": 1,
         "files": {path: {"bytes": item.size, "sha256": item.sha256} for path, item in sorted(files.items())},
@@ -53,7 +52,7 @@ def encode_catalog(files: dict[str, Entry], *, synced: bool, filesystem: str) ->
 
 
 def decode_catalog(data: bytes) -> dict[str, Entry]:
-    """The files a catalog lists."""
+    """Parse a backup catalog and return its entries, keyed by relative path."""
     try:
         content: Any = json.loads(data)
     except (ValueError, RecursionError):
@@ -63,11 +62,11 @@ def decode_catalog(data: bytes) -> dict[str, Entry]:
     files = content["files"]
     if not isinstance(files, dict):
         raise refuse("argument", "invalid_catalog", "files")
-    return {path: _entry(path, item) for path, item in files.items()}
+    return {path: _parse_entry(path, item) for path, item in files.items()}
 
 
 def read_catalog(path: str) -> dict[str, Entry]:
-    """Read and check a catalog file; its size is looked at first."""
+    """Check the type and size of a catalog file, then return its entries."""
     try:
         parent = disk.open_path(os.path.dirname(path))
         try:
@@ -79,9 +78,9 @@ def read_catalog(path: str) -> dict[str, Entry]:
     try:
         info = os.fstat(file.fd)
         if not disk.is_single_file(info):
-            raise located(refuse("argument", "invalid_catalog", "not a plain file"), path=path)
+            raise refuse("argument", "invalid_catalog", "not a regular file", path=path)
         if info.st_size > MAX_BYTES:
-            raise located(refuse("resource_limit", "catalog_budget", info.st_size), path=path)
+            raise refuse("resource_limit", "catalog_budget", info.st_size, path=path)
         return decode_catalog(disk.read_exactly(file.fd, 0, MAX_BYTES + 1))
     except JournalError as error:
         raise located(error, path=path) from None
@@ -90,12 +89,12 @@ def read_catalog(path: str) -> dict[str, Entry]:
 
 
 def write_catalog(directory: Directory, name: str, data: bytes) -> None:
-    """Create a catalog exclusively and make it durable."""
+    """Write a catalog file and sync it to disk. The file must not already exist."""
     disk.write_new(directory, name, data, "copy.catalog")
     disk.fsync_dir(directory, "copy.catalog.fsync_dir")
 
 
-def _entry(path: str, item: Any) -> Entry:
+def _parse_entry(path: str, item: Any) -> Entry:
     if not isinstance(item, dict) or item.keys() != {"bytes", "sha256"}:
         raise refuse("argument", "invalid_catalog", path)
     size, digest = item["bytes"], item["sha256"]

@@ -1,9 +1,9 @@
-"""Group commit: what many submit goes out in one write and one sync, one batch after the other.
+"""Group commit: write records from many callers in batches, with one sync per batch.
 
-The place of a record is the ticket: whoever submitted through sequence N is answered when
-everything through N is durable. While one batch is on its way to the disk the next one gathers.
-A thread that waits writes what has gathered for all others, when nobody does yet. A loop that may not
-block follows instead: a thread of the journal's own writes then, and tells it once a batch.
+A caller that submitted sequence number N waits until all records up to N are durable. New records
+accumulate while a batch is being written. By default, one waiting thread becomes the leader and writes
+the batch for all of them. An event loop cannot block, so it subscribes instead. A background thread then
+writes the batches and runs a callback after each one.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ Told: TypeAlias = Callable[[int, BaseException | None], None]
 
 logger = get_logger("django_belay.journal")
 
-_BATON: Final = -1  # the journal's own thread, whoever gave it the turn
+_BACKGROUND: Final = -1  # The value of _leader while the background thread is the leader.
 
 
 @dataclass(frozen=True, slots=True)
 class _Batch:
-    """What one thread writes for all that submitted before it."""
+    """The pending records that are written to disk together."""
 
     runs: list[Run]
     through: int
@@ -37,15 +37,15 @@ class _Batch:
 
 
 class GroupCommit:
-    """Batches on their way to the disk, and who waits for them.
+    """A queue of unwritten records and the threads that are waiting for them.
 
-    Nothing here takes the owner's lock, so that whoever holds it may wait.
+    This class never blocks on the journal lock, so a thread can wait while holding that lock.
 
     Args:
-        write: Carries out what was planned, in order; makes it durable.
-        settled: Called after each batch that was written, by the thread that wrote it.
-        check: Raises when nothing may be written any more.
-        poison: Called when a batch failed, or its writer was interrupted: ``check`` raises from then on.
+        write: Writes a batch in order and makes it durable.
+        on_written: Called in the writing thread after each successful batch.
+        check: Raises an exception if the journal is no longer writable.
+        poison: Called when a write fails or is interrupted. ``check`` must raise from then on.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class GroupCommit:
         poison: Callable[[], None],
     ) -> None:
         self._write = write
-        self._room = room
+        self._space = room
         self._settled = settled
         self._check = check
         self._poison = poison
@@ -70,19 +70,17 @@ class GroupCommit:
         self.through = through
         self.turn = 0
         self.last_write_s: float | None = None
-        self._leader: int | None = None  # the thread that writes
+        self._leader: int | None = None  # ID of the thread that is writing.
         self._waiters: list[_Waiter] = []
-        self._followers: list[Told] = []
+        self._callbacks: list[Told] = []
         self._writer: threading.Thread | None = None
-        self._baton = threading.Lock()
-        self._baton.acquire()
+        self._write_signal = threading.Lock()
+        self._write_signal.acquire()
         self._failure: BaseException | None = None
         self._stopped = False
 
-    # -- submitting, in the order of the plan: under the owner's lock ------------
-
     def add(self, runs: list[Run], through: int) -> None:
-        """Put what was planned, through this sequence, behind what has gathered."""
+        """Queue records for the next batch. Call this in sequence order, with the journal lock held."""
         with self._mutex:
             for run in runs:
                 if self._runs and self._runs[-1].segment_id == run.segment_id:
@@ -90,189 +88,184 @@ class GroupCommit:
                 else:
                     self._runs.append(run)
             self._planned = through
-            self._mark = self._room.mark
+            self._mark = self._space.mark
             if self._writer is not None and self._leader is None:
-                self._leader = _BATON
-                self._baton.release()
+                self._leader = _BACKGROUND
+                self._write_signal.release()
 
     def restart(self, through: int) -> None:
-        """Go on behind another sequence, with nothing gathered and nobody writing."""
+        """Reset the sequence number for a new generation. No writes may be pending or in progress."""
         with self._mutex:
             self.through = self._planned = through
             self.turn += 1
 
     @property
     def is_idle(self) -> bool:
-        """Whether everything submitted was written and nobody writes."""
+        """Whether no writes are pending or in progress."""
         with self._mutex:
             return self._leader is None and not self._runs
 
-    # -- waiting ------------------------------------------------------------
-
     def wait(self, sequence: int, turn: int) -> None:
-        """Return once everything through ``sequence`` is durable; write it when nobody does.
+        """Block until all records up to ``sequence`` are durable, writing them if no other thread is.
 
         Args:
-            turn: How often there had been a :meth:`restart` when the sequence was planned. Whatever was
-                planned before the last one is durable, and its number says nothing any more.
+            generation: The generation in which ``sequence`` was assigned. Records of earlier
+                generations are already durable, and their sequence numbers no longer apply.
         """
         try:
             while self.turn == turn and self.through < sequence:
                 self._check()
-                task = self._enlist(sequence, turn)
+                task = self._join_batch(sequence, turn)
                 if isinstance(task, _Waiter):
                     self._block(task)
                 elif task is not None:
                     self._lead(task)
         except BaseException as error:
-            if self._leader == threading.get_ident():  # interrupted just before or behind its write
+            if self._leader == threading.get_ident():  # Interrupted just before or after the write.
                 self._finish(self.through, error)
             raise
 
     def follow(self, told: Told) -> Callable[[], None]:
-        """Be told after each batch through which sequence everything is durable, or why it failed.
-
-        From the first call on a thread of this journal writes whatever gathers, without being
-        asked. ``told`` runs in the thread that wrote; it must be quick and must not raise. Call the
-        answer to be told no more.
-        """
+        """Register a callback to run after each batch. See ``Journal.subscribe()``."""
         with self._mutex:
-            self._followers = [*self._followers, told]
+            self._callbacks = [*self._callbacks, told]
             if self._writer is None:
-                self._writer = threading.Thread(target=self._serve, name="belay-journal-writer", daemon=True)
+                self._writer = threading.Thread(
+                    target=self._run_writer, name="belay-journal-writer", daemon=True
+                )
                 self._writer.start()
                 if self._runs and self._leader is None:
-                    self._leader = _BATON
-                    self._baton.release()
+                    self._leader = _BACKGROUND
+                    self._write_signal.release()
 
-        def leave() -> None:
+        def unsubscribe() -> None:
             with self._mutex:
-                self._followers = [one for one in self._followers if one is not told]
+                self._callbacks = [item for item in self._callbacks if item is not told]
 
-        return leave
+        return unsubscribe
 
     def close(self) -> None:
-        """End the writing thread, once it has finished what it is at."""
+        """Stop the background thread after its current batch."""
         with self._mutex:
             self._stopped = True
-            if self._baton.locked():
-                self._baton.release()
+            if self._write_signal.locked():
+                self._write_signal.release()
         if self._writer is not None and self._writer is not threading.current_thread():
             self._writer.join()
 
-    # -- turns --------------------------------------------------------------
-
-    def _enlist(self, sequence: int, turn: int) -> _Batch | _Waiter | None:
-        """A batch to write, a place among those who wait, or None when it is done."""
+    def _join_batch(self, sequence: int, generation: int) -> _Batch | _Waiter | None:
+        """Return a batch for this thread to write, a waiter to block on, or None if neither is needed."""
         with self._mutex:
-            if self.turn != turn or self.through >= sequence or self._failure is not None:
+            if self.turn != generation or self.through >= sequence or self._failure is not None:
                 return None
             if self._leader is not None or self._writer is not None:
                 waiter = _Waiter(sequence)
                 self._waiters.append(waiter)
                 return waiter
             self._leader = threading.get_ident()
-            return self._take()
+            return self._take_batch()
 
-    def _take(self) -> _Batch:
+    def _take_batch(self) -> _Batch:
         runs, self._runs = self._runs, []
         return _Batch(runs, self._planned, self._mark)
 
     def _block(self, waiter: _Waiter) -> None:
         try:
             waiter.gate.acquire()
-        except BaseException:  # interrupted: whoever was to be woken by this thread must not sleep on
+        except BaseException:  # If interrupted, still wake the threads that depend on this one.
             with self._mutex:
                 if waiter in self._waiters:
                     self._waiters.remove(waiter)
                     raise
-                called = self._call_next()
-            _wake(called)
+                next_leader = self._choose_leader()
+            _wake(next_leader)
             raise
         finally:
-            _wake(waiter.following)
+            _wake(waiter.next_waiter)
 
     def _lead(self, batch: _Batch) -> None:
-        """Write one batch, then wake who waited for it and one who goes on."""
+        """Write a batch, then wake the threads waiting for it and the next leader."""
         failure: BaseException | None = None
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             self._write(batch.runs)
-            self.last_write_s = time.monotonic() - began
-            self._room.settle(batch.mark)
+            self.last_write_s = time.monotonic() - started_at
+            self._space.settle(batch.mark)
         except BaseException as error:
             failure = error
             raise
         finally:
             self._finish(batch.through, failure)
 
-    def _finish(self, through: int, failure: BaseException | None) -> None:
+    def _finish(self, last_sequence: int, failure: BaseException | None) -> None:
         if failure is not None:
             self._poison()
         with self._mutex:
             self._leader = None
             self._failure = failure
             if failure is None:
-                self.through = through
+                self.through = last_sequence
             waiting, self._waiters = self._waiters, []
-            # After a failure everyone looks for himself.
-            done = [one for one in waiting if failure is not None or one.sequence <= through]
-            self._waiters = [one for one in waiting if failure is None and one.sequence > through]
+            # After a failure, wake all waiters so that each raises its own error.
+            done = [item for item in waiting if failure is not None or item.sequence <= last_sequence]
+            self._waiters = [item for item in waiting if failure is None and item.sequence > last_sequence]
             _link(done)
-            called = self._call_next()
-            followers = self._followers
-        _wake(called)
-        for told in followers:
+            next_leader = self._choose_leader()
+            callbacks = self._callbacks
+        _wake(next_leader)
+        for callback in callbacks:
             try:
-                told(self.through, failure)
+                callback(self.through, failure)
             except Exception:
-                logger.exception("Whoever follows the journal raised; it may miss what is durable")
+                logger.exception("A journal commit callback failed; its subscriber may miss this batch.")
         _wake(done[0] if done else None)
         if failure is None:
             self._settled()
 
-    def _call_next(self) -> _Waiter | None:
-        """Whose turn it is now to write what has gathered; under the mutex."""
+    def _choose_leader(self) -> _Waiter | None:
+        """Start the next background write, or return a waiter to wake as leader. Requires the mutex."""
         if self._leader is not None or self._failure is not None or self._stopped:
             return None
         if self._writer is not None:
             if self._runs:
-                self._leader = _BATON
-                self._baton.release()
+                self._leader = _BACKGROUND
+                self._write_signal.release()
             return None
         return self._waiters.pop(0) if self._waiters else None
 
-    def _serve(self) -> None:
-        """The writing thread: each time the baton is its own, it writes what has gathered."""
+    def _run_writer(self) -> None:
+        """Run the background thread, which writes a batch each time it is signaled."""
         while True:
-            self._baton.acquire()
+            self._write_signal.acquire()
             if self._stopped:
                 return
             with self._mutex:
-                batch = self._take()
+                batch = self._take_batch()
             try:
                 self._lead(batch)
             except Exception as error:
-                logger.error("The journal could not be written: %s", error)
+                logger.error("Could not write to the journal: %s", error)
 
 
 class _Waiter:
-    """A thread that waits for a batch, and the one it wakes when it is woken itself."""
+    """A thread that is waiting for a batch, linked to the next thread to wake."""
 
-    __slots__ = ("following", "gate", "sequence")
+    __slots__ = ("gate", "next_waiter", "sequence")
 
     def __init__(self, sequence: int) -> None:
         self.sequence = sequence
-        self.following: _Waiter | None = None
+        self.next_waiter: _Waiter | None = None
         self.gate = threading.Lock()
         self.gate.acquire()
 
 
 def _link(waiters: list[_Waiter]) -> None:
-    """Let each wake the next. Woken all at once they queue for the interpreter's lock, which costs
-    half as much again as all else that an append of one record costs."""
-    for waiter, following in pairwise(waiters):
-        waiter.following = following
+    """Chain the waiters so that each wakes the next.
+
+    Waking all at once causes GIL contention that adds about 50% to the cost of appending a record.
+    """
+    for waiter, next_waiter in pairwise(waiters):
+        waiter.next_waiter = next_waiter
 
 
 def _wake(waiter: _Waiter | None) -> None:

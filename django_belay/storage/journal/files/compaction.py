@@ -1,9 +1,8 @@
-"""Compaction: a new generation beside the old one, then one atomic switch (spec C.7, G.3).
+"""Compaction: write a new generation (the candidate) next to the old one, then switch atomically.
 
-Until CURRENT is renamed the old generation is the authority and is not touched. Appends
-go on while the base is written; what they add is caught up in the new tail after admission
-has been closed for a moment. That moment does not grow with the store: what takes long is done
-before it, or after it and before the old generation is removed.
+The old generation stays valid until CURRENT is replaced. Writes continue while the new base is built and
+are then copied to the new tail. Writes pause only for the switch. The pause does not grow with the size of
+the store, because the slow work happens before or after it.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from itertools import chain
 from typing import Any, Final
 
 from django_belay.exceptions import JournalError, JournalFull
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.manifest import Manifest, Retention, SourceSegment, encode_manifest
 from django_belay.storage.journal.format.metadata import Current
 from django_belay.storage.journal.format.pair import decode_payload
@@ -32,33 +31,30 @@ from django_belay.storage.journal.format.segment import (
 )
 from django_belay.storage.journal.state.store_state import Change
 
-from . import authority as authority_files
 from . import disk, layout
+from .authority import read_authority, read_metadata
 from .base import BaseWriter, stamp_of
 from .delta import CatchUp, Delta, Followed
-from .disk import Directory, File
+from .disk import Directory, File, sha256_of
 from .filesystem import Room
 from .initialise import publish_current
 from .journal import Journal
 from .reclaim import reclaim_predecessor, remove_candidate
-from .recovery import sha256_of
 from .relocation import forget, relocate
 from .retained import Keeper, Selection, renumbered
 
-# A slice of about a millisecond: whoever appends waits for the rest of one when it wakes.
+# Records to process between pauses. A step takes about 1 ms, and concurrent writers may wait that long.
 STEP_RECORDS: Final = 16
-# Few enough to be checked and written while appenders wait.
+# A backlog of this many records is small enough to copy while writes are paused.
 LAST_ROUND_RECORDS: Final = 256
-# How long the owner's lock is held at one go after the switch.
+# The longest time to hold the journal lock during each round of cleanup after the switch.
 SLICE_S: Final = 0.001
-# Taken again at once, it would never be had by who waits for it.
-GIVE_WAY_S: Final = 0.0001
+# The pause between cleanup rounds. Without it, waiting threads would never get the lock.
+YIELD_S: Final = 0.0001
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompactionReport:
-    """What a compaction did."""
-
     kept_records: int
     expired_jobs: int
     caught_up_records: int
@@ -68,8 +64,8 @@ class CompactionReport:
 
 
 @dataclass(slots=True)
-class _Frontier:
-    """The source as it stood when the build began."""
+class _StartPoint:
+    """The journal's position when the compaction started."""
 
     log: Change
     sequence: int
@@ -80,7 +76,7 @@ class _Frontier:
 
 @dataclass(slots=True)
 class _Build:
-    """A candidate on its way."""
+    """A new generation that is being built."""
 
     name: str
     directory: Directory
@@ -96,16 +92,16 @@ class _Build:
 
 
 def keep_share(share: float) -> Callable[[int], None]:
-    """A pace that works ``share`` of the time and leaves the rest to whoever appends."""
+    """Return a callback that sleeps so that compaction runs only for the fraction ``share`` of the time."""
     resumed = time.perf_counter()
 
-    def pace(done: int) -> None:
+    def throttle(count: int) -> None:
         nonlocal resumed
         worked = time.perf_counter() - resumed
         time.sleep(worked * (1 / share - 1))
         resumed = time.perf_counter()
 
-    return pace
+    return throttle
 
 
 def compact(
@@ -120,61 +116,59 @@ def compact(
     is_cancelled: Callable[[], bool] = lambda: False,
     pace: Callable[[int], None] | None = None,
 ) -> CompactionReport:
-    """Write a canonical base of what is retained, switch to it, and remove the predecessor.
+    """Rewrite the store without expired jobs, switch to the new generation and delete the old one.
 
     Args:
-        now_ms: The instant that decides what has expired.
-        at_rest: Nobody appends meanwhile: availability orders are renumbered from 1.
-        keeper: Says which finished jobs may go once they have expired, and is told which went;
-            without one all that have expired go.
-        candidate_limit: Give up when the base would take more bytes.
-        deadline_s: Give up when the build takes longer.
-        is_cancelled: Asked every few dozen records while the build goes on. After the switch it leaves the
-            old generation to the next opening: the journal is to be closed then.
-        pace: Called as often with the number of records so far; may sleep, so that appenders
-            keep their share of the processor.
+        now_ms: The timestamp from which the retention period is measured.
+        offline: Renumber availability orders from 1. There must be no concurrent writes.
+        pruner: Decides which expired jobs to remove. By default, all of them are removed.
+        candidate_limit: Abort if the new base exceeds this many bytes.
+        deadline_s: Abort if building the new generation takes longer than this.
+        is_cancelled: Polled regularly. If it returns True after the switch, the caller must close the
+            journal. The old generation is then deleted when the store is next opened.
+        throttle: Called regularly with the record count. It can sleep to leave CPU time for writers.
 
     Raises:
-        JournalError: Given up, the old generation in force; or ``unknown_publication_outcome``
-            and the like after admission was closed: the journal is then poisoned, and only
-            opening the store again tells which generation is the authority.
+        JournalError: Compaction failed. Before the switch, the old generation stays in use. Once the
+            switch has begun, the journal rejects all writes and must be reopened to determine which
+            generation is current.
     """
-    watch = _watched(pace, lambda: journal.closed or is_cancelled(), deadline_s, journal.path)
+    checkpoint = _with_abort_checks(pace, lambda: journal.closed or is_cancelled(), deadline_s, journal.path)
     if not journal.compacting.acquire(blocking=False):
-        raise located(refuse("argument", "compaction_not_admitted"), path=journal.path)
+        raise refuse("argument", "compaction_not_admitted", path=journal.path)
     try:
         if journal.closed:
-            raise located(refuse("argument", "compaction_not_admitted", "closed"), path=journal.path)
-        if journal.recovered.reader.has_earlier:  # the last one was interrupted after its switch
-            raise located(refuse("argument", "compaction_not_admitted", "open anew"), path=journal.path)
-        with disk.refusing(journal.path), ExitStack() as opened:
-            frontier = _begin(journal)
+            raise refuse("argument", "compaction_not_admitted", "closed", path=journal.path)
+        if journal.recovered.reader.has_earlier:  # The previous compaction stopped after its switch.
+            raise refuse("argument", "compaction_not_admitted", "reopen the store first", path=journal.path)
+        with disk.refusing(journal.path), ExitStack() as stack:
+            start_point = _begin(journal)
             try:
                 build = _build(
                     journal,
-                    frontier,
+                    start_point,
                     now_ms,
                     retention,
-                    at_rest=at_rest,
-                    keeper=keeper,
+                    offline=at_rest,
+                    pruner=keeper,
                     limit=candidate_limit,
-                    pace=watch,
-                    opened=opened,
+                    throttle=checkpoint,
+                    stack=stack,
                 )
-                catch_up = CatchUp(_followed(build), frontier.next_order)
-                opened.callback(catch_up.close)
-                _drain(journal, build, catch_up, watch)
+                delta_writer = CatchUp(_describe_base(build), start_point.next_order)
+                stack.callback(delta_writer.close)
+                _drain(journal, build, delta_writer, checkpoint)
             except BaseException:
-                _give_up(journal, frontier, keeper)
+                _abort(journal, start_point, keeper)
                 raise
-            delta = _switch(journal, frontier, build, catch_up)
-            reclaimed = _settle(
+            delta = _switch(journal, start_point, build, delta_writer)
+            reclaimed = _clean_up(
                 journal,
                 build,
-                catch_up,
+                delta_writer,
                 delta,
                 is_cancelled=is_cancelled,
-                pace=pace or (lambda done: None),
+                throttle=pace or (lambda count: None),
             )
             return CompactionReport(
                 kept_records=build.manifest.tail_first_sequence - 1,
@@ -188,30 +182,33 @@ def compact(
         journal.compacting.release()
 
 
-def _watched(
-    pace: Callable[[int], None] | None, is_cancelled: Callable[[], bool], deadline_s: float | None, path: str
+def _with_abort_checks(
+    throttle: Callable[[int], None] | None,
+    is_cancelled: Callable[[], bool],
+    deadline_s: float | None,
+    path: str,
 ) -> Callable[[int], None]:
-    """The pace, with an eye on the clock and on who wants it to end."""
-    end = None if deadline_s is None else time.monotonic() + deadline_s
+    """Wrap the throttle callback so that it also checks for cancellation and the deadline."""
+    deadline = None if deadline_s is None else time.monotonic() + deadline_s
 
-    def watch(done: int) -> None:
+    def checkpoint(count: int) -> None:
         if is_cancelled():
-            raise located(refuse("argument", "compaction_cancelled", done), path=path)
-        if end is not None and time.monotonic() > end:
-            raise located(refuse("resource_limit", "compaction_deadline", deadline_s), path=path)
-        if pace is not None:
-            pace(done)
+            raise refuse("argument", "compaction_cancelled", count, path=path)
+        if deadline is not None and time.monotonic() > deadline:
+            raise refuse("resource_limit", "compaction_deadline", deadline_s, path=path)
+        if throttle is not None:
+            throttle(count)
 
-    return watch
+    return checkpoint
 
 
-def _begin(journal: Journal) -> _Frontier:
+def _begin(journal: Journal) -> _StartPoint:
     with journal.quiet():
         if journal.state.open_frame is not None:
-            raise located(refuse("argument", "compaction_not_admitted", "open frame"), path=journal.path)
+            raise refuse("argument", "compaction_not_admitted", "open frame", path=journal.path)
         journal.tail.rotate()
         journal.delta = []
-        return _Frontier(
+        return _StartPoint(
             log=journal.state.watch(),
             sequence=journal.tail.planned.next_sequence - 1,
             next_order=journal.state.next_order,
@@ -220,54 +217,54 @@ def _begin(journal: Journal) -> _Frontier:
         )
 
 
-def _give_up(journal: Journal, frontier: _Frontier, keeper: Keeper | None) -> None:
+def _abort(journal: Journal, start_point: _StartPoint, pruner: Keeper | None) -> None:
     with journal.lock:
-        if keeper is not None:
-            keeper.stay()
-        journal.state.unwatch(frontier.log)
+        if pruner is not None:
+            pruner.stay()
+        journal.state.unwatch(start_point.log)
         journal.delta = None
-        journal.resume_admission()  # an interruption may have come just after it was closed
+        journal.resume_admission()  # The interruption may have come just after writes were paused.
 
 
 def _build(
     journal: Journal,
-    frontier: _Frontier,
+    start_point: _StartPoint,
     now_ms: int,
     retention: Retention,
     *,
-    at_rest: bool,
-    keeper: Keeper | None,
+    offline: bool,
+    pruner: Keeper | None,
     limit: int | None,
-    pace: Callable[[int], None],
-    opened: ExitStack,
+    throttle: Callable[[int], None],
+    stack: ExitStack,
 ) -> _Build:
-    authority = journal.recovered.authority
-    sources = _digest_sources(authority.segments, frontier.sealed_below, pace)
-    orders = renumbered(journal.state) if at_rest else None
+    generation = journal.recovered.authority
+    sources = _digest_sources(generation.segments, start_point.sealed_below, throttle)
+    orders = renumbered(journal.state) if offline else None
     selection = Selection(
         journal.state,
-        frontier.log,
+        start_point.log,
         journal.recovered.reader,
         now_ms,
         retention,
         orders=orders,
-        keeper=keeper,
+        keeper=pruner,
     )
     name = layout.candidate_name()
     try:
         return _write_candidate(
-            journal, frontier, selection, sources, name, limit=limit, pace=pace, opened=opened
+            journal, start_point, selection, sources, name, limit=limit, throttle=throttle, stack=stack
         )
     except BaseException as error:
-        with suppress(OSError, JournalError):  # what is left has no authority, and the cause matters more
-            remove_candidate(authority.epochs, name)
+        with suppress(OSError, JournalError):  # Leftover files are ignored, so report the original error.
+            remove_candidate(generation.epochs, name)
         if isinstance(error, JournalFull):
-            raise located(refuse("resource_limit", "insufficient_headroom"), path=journal.path) from error
+            raise refuse("resource_limit", "insufficient_headroom", path=journal.path) from error
         raise
 
 
 def _digest_sources(
-    segments: Directory, below: int, pace: Callable[[int], None]
+    segments: Directory, below: int, throttle: Callable[[int], None]
 ) -> tuple[SourceSegment, ...]:
     result = []
     for segment_id, name, _ in layout.list_segments(segments):
@@ -279,49 +276,51 @@ def _digest_sources(
         finally:
             file.close()
         result.append(SourceSegment(sha256=digest, segment_id=segment_id))
-        pace(0)
+        throttle(0)
     if len(result) != below - 1:
-        raise located(refuse("changed_view", "source_segments_missing"), path=segments.path)
+        raise refuse("changed_view", "source_segments_missing", path=segments.path)
     return tuple(result)
 
 
 def _write_candidate(
     journal: Journal,
-    frontier: _Frontier,
+    start_point: _StartPoint,
     selection: Selection,
     sources: tuple[SourceSegment, ...],
     name: str,
     *,
     limit: int | None,
-    pace: Callable[[int], None],
-    opened: ExitStack,
+    throttle: Callable[[int], None],
+    stack: ExitStack,
 ) -> _Build:
-    authority = journal.recovered.authority
-    candidate = disk.mkdir(authority.epochs, name, "compact.mkdir")
-    opened.callback(candidate.close)
-    disk.fsync_dir(authority.epochs, "compact.mkdir.fsync_dir")
+    generation = journal.recovered.authority
+    candidate = disk.mkdir(generation.epochs, name, "compact.mkdir")
+    stack.callback(candidate.close)
+    disk.fsync_dir(generation.epochs, "compact.mkdir.fsync_dir")
     segments = disk.mkdir(candidate, layout.SEGMENTS, "compact.segments.mkdir")
-    opened.callback(segments.close)
+    stack.callback(segments.close)
     disk.fsync_dir(candidate, "compact.segments.fsync_dir")
-    room = Room(authority.epochs, max(journal.options.reserve_bytes, 0))
-    writer = BaseWriter(segments, authority.store_id, target=journal.options.rotation_target_bytes, room=room)
+    space = Room(generation.epochs, max(journal.options.reserve_bytes, 0))
+    writer = BaseWriter(
+        segments, generation.store_id, target=journal.options.rotation_target_bytes, room=space
+    )
     keys: dict[str, list[bytes]] = {"jobs": [], "results": [], "extended": []}
-    places = {"jobs": array("Q"), "results": array("Q"), "extended": array("Q")}
+    locations = {"jobs": array("Q"), "results": array("Q"), "extended": array("Q")}
     digest = hashlib.sha256()
     written = 0
     try:
-        for number, kept in enumerate(selection.records(), start=1):
-            where = writer.add(kept.record_type, kept.payload_schema, kept.payload)
-            digest.update(b"%d.%d.%d." % (kept.record_type, kept.payload_schema, len(kept.payload)))
-            digest.update(kept.payload)
-            if kept.table in keys:
-                keys[kept.table].append(kept.key)
-                places[kept.table].append(where)
-            written += len(kept.payload) + OVERHEAD_BYTES
+        for number, record in enumerate(selection.records(), start=1):
+            location = writer.add(record.record_type, record.payload_schema, record.payload)
+            digest.update(b"%d.%d.%d." % (record.record_type, record.payload_schema, len(record.payload)))
+            digest.update(record.payload)
+            if record.table in keys:
+                keys[record.table].append(record.key)
+                locations[record.table].append(location)
+            written += len(record.payload) + OVERHEAD_BYTES
             if limit is not None and written > limit:
-                raise located(refuse("resource_limit", "candidate_limit", limit), path=candidate.path)
+                raise refuse("resource_limit", "candidate_limit", limit, path=candidate.path)
             if number % STEP_RECORDS == 0:
-                pace(number)
+                throttle(number)
         bases = writer.finish()
     except BaseException:
         writer.abandon()
@@ -330,14 +329,14 @@ def _write_candidate(
         base_segments=bases,
         captured_at=selection.captured_at,
         epoch_id=layout.draw_id(),
-        source_epoch_id=authority.current.epoch_id,
-        source_frontier=frontier.sequence,
+        source_epoch_id=generation.current.epoch_id,
+        source_frontier=start_point.sequence,
         source_segments=sources,
-        store_id=authority.store_id,
+        store_id=generation.store_id,
         tail_first_sequence=writer.next_sequence,
         tail_segment_id=len(bases) + 1,
         terminal_retention=selection.retention.written,
-        availability_frontier=None if selection.orders is not None else frontier.next_order - 1,
+        availability_frontier=None if selection.orders is not None else start_point.next_order - 1,
     )
     manifest_bytes = encode_manifest(manifest)
     disk.write_new(candidate, layout.MANIFEST, manifest_bytes, "compact.manifest")
@@ -346,23 +345,23 @@ def _write_candidate(
         SegmentHeader(
             segment_id=manifest.tail_segment_id,
             first_sequence=manifest.tail_first_sequence,
-            store_id=authority.store_id,
+            store_id=generation.store_id,
         )
     )
     tail = disk.create(segments, segment_name(manifest.tail_segment_id), "compact.tail.create")
-    opened.callback(tail.close)
+    stack.callback(tail.close)
     disk.write(tail, 0, header, "compact.tail.write")
     disk.fsync(tail, "compact.tail.fsync")
     disk.fsync_dir(segments, "compact.tail.fsync_dir")
     build = _Build(
-        name, candidate, segments, tail, manifest_bytes, manifest, selection, digest.digest(), keys, places
+        name, candidate, segments, tail, manifest_bytes, manifest, selection, digest.digest(), keys, locations
     )
-    _check_base(segments, build, "candidate_mismatch", pace)
+    _check_base(segments, build, "candidate_mismatch", throttle)
     return build
 
 
-def _check_base(segments: Directory, build: _Build, reason: str, pace: Callable[[int], None]) -> None:
-    """Read the base back as a reader would and compare it with what the state said, in flat memory."""
+def _check_base(segments: Directory, build: _Build, reason: str, throttle: Callable[[int], None]) -> None:
+    """Read back and decode the new base in constant memory, checking it against the records written."""
     digest = hashlib.sha256()
     expected = 1
     for base in build.manifest.base_segments:
@@ -371,41 +370,43 @@ def _check_base(segments: Directory, build: _Build, reason: str, pace: Callable[
             build.stamps[base.segment_id] = stamp_of(file)
             for kind, schema, sequence, payload, _ in _scan(file, base.size, base.segment_id, build):
                 if sequence != expected:
-                    raise located(refuse("physical_corruption", reason, sequence), path=file.path)
+                    raise refuse("physical_corruption", reason, sequence, path=file.path)
                 expected += 1
                 decode_payload(kind, schema, payload, "base")
                 digest.update(b"%d.%d.%d." % (kind, schema, len(payload)))
                 digest.update(payload)
                 if expected % STEP_RECORDS == 0:
-                    pace(expected)
+                    throttle(expected)
         finally:
             file.close()
     if digest.digest() != build.digest:
-        raise located(refuse("physical_corruption", reason), path=segments.path)
-    _check_digests(segments, build, reason, pace)
+        raise refuse("physical_corruption", reason, path=segments.path)
+    _check_digests(segments, build, reason, throttle)
 
 
-def _check_digests(segments: Directory, build: _Build, reason: str, pace: Callable[[int], None]) -> None:
-    """The base has the bytes that the manifest names."""
+def _check_digests(segments: Directory, build: _Build, reason: str, throttle: Callable[[int], None]) -> None:
+    """Check each base segment against its SHA-256 digest in the manifest."""
     for base in build.manifest.base_segments:
         file = disk.open_file(segments, segment_name(base.segment_id))
         try:
             if sha256_of(file) != base.sha256:
-                raise located(refuse("physical_corruption", reason), path=file.path)
+                raise refuse("physical_corruption", reason, path=file.path)
         finally:
             file.close()
-        pace(base.last_sequence)
+        throttle(base.last_sequence)
 
 
 def _check_untouched(build: _Build, reason: str) -> None:
-    """The base still has the bytes that were validated; appenders wait for this, so a file is only read
-    where it may have been written to since."""
+    """Check that the base segments have not changed since they were verified.
+
+    Writes are paused during this check, so only files that may have been modified are read again.
+    """
     for base in build.manifest.base_segments:
         file = disk.open_file(build.segments, segment_name(base.segment_id))
         try:
-            stamp = build.stamps[base.segment_id]
-            if (stamp is None or stamp_of(file) != stamp) and sha256_of(file) != base.sha256:
-                raise located(refuse("physical_corruption", reason), path=file.path)
+            fingerprint = build.stamps[base.segment_id]
+            if (fingerprint is None or stamp_of(file) != fingerprint) and sha256_of(file) != base.sha256:
+                raise refuse("physical_corruption", reason, path=file.path)
         finally:
             file.close()
 
@@ -421,33 +422,34 @@ def _scan(file: File, size: int, segment_id: int, build: _Build) -> Iterator[Any
     )
 
 
-def _drain(journal: Journal, build: _Build, catch_up: CatchUp, pace: Callable[[int], None]) -> None:
-    """Catch up while appends go on until little is left, or no less than before; check that, and
-    refuse new records."""
-    before: int | None = None
+def _drain(journal: Journal, build: _Build, delta_writer: CatchUp, throttle: Callable[[int], None]) -> None:
+    """Copy new records to the candidate until the backlog is small or stops shrinking, then pause writes."""
+    previous_size: int | None = None
     try:
         while True:
             with journal.lock:
                 delta = journal.delta or []
-                rest = delta[catch_up.done :]
-                if len(rest) <= LAST_ROUND_RECORDS or (before is not None and len(rest) >= before):
-                    catch_up.check(rest)
+                backlog = delta[delta_writer.done :]
+                if len(backlog) <= LAST_ROUND_RECORDS or (
+                    previous_size is not None and len(backlog) >= previous_size
+                ):
+                    delta_writer.check(backlog)
                     journal.suspend_admission()
                     return
-            before = len(rest)
-            for start in range(0, before, STEP_RECORDS):
-                some = rest[start : start + STEP_RECORDS]
-                catch_up.check(some)
-                catch_up.write(some)
-                pace(catch_up.done)
-            catch_up.check_bytes()
+            previous_size = len(backlog)
+            for start in range(0, previous_size, STEP_RECORDS):
+                chunk = backlog[start : start + STEP_RECORDS]
+                delta_writer.check(chunk)
+                delta_writer.write(chunk)
+                throttle(delta_writer.done)
+            delta_writer.check_bytes()
     except BaseException:
         with suppress(OSError, JournalError):
             remove_candidate(journal.recovered.authority.epochs, build.name)
         raise
 
 
-def _followed(build: _Build) -> Followed:
+def _describe_base(build: _Build) -> Followed:
     selection = build.selection
     return Followed(
         manifest=build.manifest,
@@ -462,92 +464,93 @@ def _followed(build: _Build) -> Followed:
     )
 
 
-def _switch(journal: Journal, frontier: _Frontier, build: _Build, catch_up: CatchUp) -> Delta:
-    """Go on in the new generation; the records that were caught up."""
+def _switch(journal: Journal, start_point: _StartPoint, build: _Build, delta_writer: CatchUp) -> Delta:
+    """Publish the new generation, switch to it, and return the records committed during the build."""
     try:
         journal.stop_admission()
         delta = journal.delta or []
-        catch_up.write(delta[catch_up.done :])
-        catch_up.sync()
-        _publish(journal, frontier, build)
+        delta_writer.write(delta[delta_writer.done :])
+        delta_writer.sync()
+        _publish(journal, start_point, build)
         _check_untouched(build, "published_candidate_mismatch")
-        catch_up.check_bytes()
-        _turn_to(journal, frontier, build, catch_up)
+        delta_writer.check_bytes()
+        _resume_in_new_generation(journal, start_point, build, delta_writer)
     except BaseException:
         journal.tail.poisoned = True
         raise
     return delta
 
 
-def _turn_to(journal: Journal, frontier: _Frontier, build: _Build, catch_up: CatchUp) -> None:
-    """Go on in the published generation; a failure here leaves an owner that knows neither."""
+def _resume_in_new_generation(
+    journal: Journal, start_point: _StartPoint, build: _Build, delta_writer: CatchUp
+) -> None:
+    """Resume writes in the published generation. If this fails, the journal must be reopened."""
     with journal.lock:
-        authority = authority_files.read_authority(journal.ownership.root)
+        generation = read_authority(journal.ownership.root)
         try:
-            if build.selection.keeper is None:  # nobody hides them: they must be gone before the next record
+            if build.selection.keeper is None:  # With no pruner to hide them, drop expired jobs now.
                 deque(forget(journal.state, build.selection), maxlen=0)
             if build.selection.orders is not None:
                 journal.state.renumber(build.selection.orders)
-            journal.state.unwatch(frontier.log)
+            journal.state.unwatch(start_point.log)
             journal.delta = None
-            journal.adopt(authority, catch_up.position, catch_up.crc)
+            journal.adopt(generation, delta_writer.position, delta_writer.crc)
         except BaseException:
-            if journal.recovered.authority is not authority:
-                authority.close()
+            if journal.recovered.authority is not generation:
+                generation.close()
             raise
         journal.resume_admission()
 
 
-def _settle(
+def _clean_up(
     journal: Journal,
     build: _Build,
-    catch_up: CatchUp,
+    delta_writer: CatchUp,
     delta: Delta,
     *,
     is_cancelled: Callable[[], bool],
-    pace: Callable[[int], None],
+    throttle: Callable[[int], None],
 ) -> bool:
-    """Let go of the old generation while work goes on; whether it was removed."""
-    selection, places, earlier = build.selection, catch_up.places, journal.tail.earlier
+    """Update record locations, then delete the old generation. Return whether it was deleted."""
+    selection, locations, prior_segments = build.selection, delta_writer.places, journal.tail.earlier
     steps = chain(
         forget(journal.state, selection) if selection.keeper is not None else (),
-        relocate(journal.state, _followed(build), delta, places, earlier),
+        relocate(journal.state, _describe_base(build), delta, locations, prior_segments),
     )
-    is_over = False
+    is_done = False
     try:
-        while not is_over:
+        while not is_done:
             with journal.lock:
                 if journal.closed or is_cancelled():
                     return False
-                is_over = _take_some(steps)
-            time.sleep(GIVE_WAY_S)
-            pace(0)
-        _check_digests(journal.recovered.authority.segments, build, "published_candidate_mismatch", pace)
-        catch_up.check_bytes(again=True)
-    except (
-        BaseException
-    ):  # what is known of the rest may be half of it, or wrong: the next owner reads it anew
+                is_done = _run_time_slice(steps)
+            time.sleep(YIELD_S)
+            throttle(0)
+        _check_digests(journal.recovered.authority.segments, build, "published_candidate_mismatch", throttle)
+        delta_writer.check_bytes(again=True)
+    except BaseException:
+        # The in-memory state may be partly updated or wrong. The next journal owner rebuilds it from disk.
         journal.tail.poisoned = True
         raise
     journal.recovered.reader.leave_earlier()
     return reclaim_predecessor(journal.ownership.root, journal.recovered.authority)
 
 
-def _take_some(steps: Iterator[None]) -> bool:
-    """Go some steps, for as long as others may wait; whether that were the last."""
-    until = time.perf_counter() + SLICE_S
-    return all(time.perf_counter() < until for _ in steps)
+def _run_time_slice(steps: Iterator[None]) -> bool:
+    """Run cleanup steps for one time slice and return whether all steps are done."""
+    deadline = time.perf_counter() + SLICE_S
+    return all(time.perf_counter() < deadline for _ in steps)
 
 
-def _publish(journal: Journal, frontier: _Frontier, build: _Build) -> None:
-    root, authority = journal.ownership.root, journal.recovered.authority
+def _publish(journal: Journal, start_point: _StartPoint, build: _Build) -> None:
+    root, generation = journal.ownership.root, journal.recovered.authority
     disk.rename_new(
-        authority.epochs, build.name, layout.epoch_name(build.manifest.epoch_id), "compact.generation.rename"
+        generation.epochs, build.name, layout.epoch_name(build.manifest.epoch_id), "compact.generation.rename"
     )
-    disk.fsync_dir(authority.epochs, "compact.generation.fsync_dir")
+    disk.fsync_dir(generation.epochs, "compact.generation.fsync_dir")
     _check_untouched(build, "renamed_candidate_mismatch")
-    if authority_files.read_metadata(root, layout.CURRENT) != frontier.current_bytes:
-        raise located(refuse("changed_view", "source_current_changed"), path=root.path)
+    if read_metadata(root, layout.CURRENT) != start_point.current_bytes:
+        raise refuse("changed_view", "source_current_changed", path=root.path)
     current = Current(
         store_id=build.manifest.store_id,
         epoch_id=build.manifest.epoch_id,
@@ -556,4 +559,4 @@ def _publish(journal: Journal, frontier: _Frontier, build: _Build) -> None:
     try:
         publish_current(root, current, point="compact.current", replacing=True)
     except (OSError, JournalError) as error:
-        raise located(refuse("io", "unknown_publication_outcome"), path=root.path) from error
+        raise refuse("io", "unknown_publication_outcome", path=root.path) from error

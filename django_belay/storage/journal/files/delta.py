@@ -1,4 +1,4 @@
-"""What was committed while a base was written: checked against it and appended to its tail (spec G.3)."""
+"""Copy the delta, the records committed during a compaction, to the new generation's tail."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TypeAlias
 from crc32c import crc32c
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import Frame, Operation, Row
 from django_belay.storage.journal.format.limits import MAX_ACTIVE_BYTES
@@ -28,7 +28,6 @@ from django_belay.storage.journal.state.rows import JobEffect, read_effects
 from . import disk
 from .disk import Directory, File
 from .reader import SegmentReader
-from .recovery import crc_of
 from .tail import Position
 
 Delta: TypeAlias = list[tuple[int, int, bytes]]
@@ -37,7 +36,7 @@ _FLUSH_BYTES = 1 << 18
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Followed:
-    """The base that a delta follows, and where it put what."""
+    """The files of a newly compacted base and the locations of its records."""
 
     manifest: Manifest
     directory: Directory
@@ -50,18 +49,17 @@ class Followed:
     orders: dict[bytes, int] | None
 
     def place_of(self, table: str, key: bytes) -> int:
-        """Where the base put an entry; 0 when it has none."""
+        """Return the location of a table entry in the new base, or 0 if it is absent."""
         keys = self.keys[table]
-        at = bisect_left(keys, key)
-        return self.places[table][at] if at < len(keys) and keys[at] == key else 0
+        index = bisect_left(keys, key)
+        return self.places[table][index] if index < len(keys) and keys[index] == key else 0
 
 
 class CatchUp:
-    """Follows a base with what is committed meanwhile, in rounds: checked, then appended to its tail.
+    """A writer that validates the records committed during a compaction and appends them to the new tail.
 
-    Every record must apply cleanly: no job of it expired, each mutation's job there with its
-    revision, each availability order the next. The base is read for this from its bytes, not
-    from the state that wrote it.
+    A record must not refer to an expired job. Mutations must match the job's revision and have increasing
+    availability orders. Revisions are read from the new base files, independently of the in-memory state.
     """
 
     def __init__(self, base: Followed, next_order: int) -> None:
@@ -80,20 +78,19 @@ class CatchUp:
 
     @property
     def position(self) -> Position:
-        """Where the new tail ends."""
+        """The end position of the new tail."""
         manifest = self._base.manifest
         return Position(manifest.tail_segment_id, self._size, manifest.tail_first_sequence, self._sequence)
 
     def check(self, records: Delta) -> None:
-        """Refuse records that do not fit what they follow; each is checked once, in order."""
+        """Reject records that conflict with the new base. Pass each record exactly once, in order."""
         if records and self._base.orders is not None:
-            raise located(refuse("argument", "candidate_mismatch", "not at rest"), path=self._base.tail.path)
+            raise refuse("argument", "candidate_mismatch", "concurrent writes", path=self._base.tail.path)
         for kind, schema, payload in records:
             self._checked_size += len(payload) + OVERHEAD_BYTES
             if self._checked_size > MAX_ACTIVE_BYTES:
-                raise located(
-                    refuse("resource_limit", "online_delta_too_large", self._checked_size),
-                    path=self._base.tail.path,
+                raise refuse(
+                    "resource_limit", "online_delta_too_large", self._checked_size, path=self._base.tail.path
                 )
             if (kind, schema) == (131, 1):
                 self._check_frame(payload)
@@ -103,7 +100,7 @@ class CatchUp:
                 self._check_record(kind, schema, payload)
 
     def _check_frame(self, payload: bytes) -> None:
-        """What a frame brackets counts when it commits; aborted, it never did."""
+        """Handle a frame marker. A frame's records are checked on commit and ignored on abort."""
         mark = decode_payload(131, 1, payload, "tail")
         assert isinstance(mark, Frame)
         framed, self._framed = self._framed, [] if mark.mark == "begin" else None
@@ -115,26 +112,30 @@ class CatchUp:
         if (kind, schema) == (8, 1):
             self._check_mutation(payload)
             return
-        for job_id in _touched(kind, schema, payload):
+        for job_id in _get_affected_jobs(kind, schema, payload):
             if job_id in self._base.expired:
-                raise _mismatch(self._base, job_id, "expired job")
+                raise _mismatch_error(self._base, job_id, "expired job")
 
     def _check_mutation(self, payload: bytes) -> None:
         job_id, _, expected, revision, _ = PREFIX.unpack_from(payload)
         current = self._revisions.get(job_id)
         if current is None:
-            where = self._base.place_of("jobs", job_id)
-            current = decode_snapshot(self._reader.record(where).payload).revision if where else 0
+            record_location = self._base.place_of("jobs", job_id)
+            current = (
+                decode_snapshot(self._reader.record(record_location).payload).revision
+                if record_location
+                else 0
+            )
         order = getattr(decode_mutation(payload), "availability_order", None)
         if current != expected:
-            raise _mismatch(self._base, job_id, "revision", expected, current)
+            raise _mismatch_error(self._base, job_id, "revision", expected, current)
         if order is not None and order < self._next_order:
-            raise _mismatch(self._base, job_id, "availability_order", self._next_order, order)
+            raise _mismatch_error(self._base, job_id, "availability_order", self._next_order, order)
         self._revisions[job_id] = revision
         self._next_order = self._next_order if order is None else order + 1
 
     def write(self, records: Delta) -> None:
-        """Append checked records with their new sequences; every write is read back."""
+        """Append validated records with new sequence numbers, reading back each write."""
         parts: list[bytes] = []
         start, pending = self._size, 0
         for kind, schema, payload in records:
@@ -163,21 +164,20 @@ class CatchUp:
         disk.fsync_dir(self._base.directory, "compact.delta.fsync_dir")
 
     def check_bytes(self, *, again: bool = False) -> None:
-        """Compare what was written since the last time with what is there, or all of it ``again``."""
+        """Verify the checksum of the bytes written since the last check, or of all bytes if ``full``."""
         file = self._base.tail
         if not again and os.fstat(file.fd).st_size != self._size:
-            raise located(refuse("physical_corruption", "published_candidate_mismatch"), path=file.path)
+            raise refuse("physical_corruption", "published_candidate_mismatch", path=file.path)
         begin, crc = (0, 0) if again else (self._read_size, self._read_crc)
-        self._read_crc, self._read_size = crc_of(file, self._size, begin=begin, crc=crc), self._size
+        self._read_crc, self._read_size = disk.compute_crc(file, self._size, begin=begin, crc=crc), self._size
         if self._read_crc != self.crc:
-            raise located(refuse("physical_corruption", "published_candidate_mismatch"), path=file.path)
+            raise refuse("physical_corruption", "published_candidate_mismatch", path=file.path)
 
     def close(self) -> None:
-        """Let go of the base."""
         self._reader.close()
 
 
-def _touched(kind: int, schema: int, payload: bytes) -> Iterator[bytes]:
+def _get_affected_jobs(kind: int, schema: int, payload: bytes) -> Iterator[bytes]:
     item = decode_payload(kind, schema, payload, "tail")
     if isinstance(item, Row | ResultRecorded):
         yield item.job_id
@@ -187,5 +187,5 @@ def _touched(kind: int, schema: int, payload: bytes) -> Iterator[bytes]:
                 yield effect.job_id
 
 
-def _mismatch(base: Followed, job_id: bytes, *details: object) -> JournalError:
-    return located(refuse("argument", "candidate_mismatch", job_id.hex(), *details), path=base.directory.path)
+def _mismatch_error(base: Followed, job_id: bytes, *details: object) -> JournalError:
+    return refuse("argument", "candidate_mismatch", job_id.hex(), *details, path=base.directory.path)

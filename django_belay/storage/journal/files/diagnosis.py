@@ -1,4 +1,4 @@
-"""What lies where a store was asked for and none could be taken: for messages, never a decision."""
+"""Explain why a path cannot be opened as a store. The results are only used in error messages."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Final
 
 from . import layout
 
-_MOST_LISTED: Final = 1_000
-_MOST_NAMED: Final = 4
-_ROOT: Final = (
-    f"name a store's root: it holds {layout.MARKER}, {layout.CURRENT}, {layout.EPOCHS} and {layout.LOCK}"
+_MAX_SCANNED_NAMES: Final = 1_000
+_MAX_REPORTED_NAMES: Final = 4
+_USE_ROOT: Final = (
+    f"use a directory that contains {layout.MARKER}, {layout.CURRENT}, {layout.EPOCHS} and {layout.LOCK}"
 )
-_OURS: Final = frozenset({layout.MARKER, layout.CURRENT, layout.EPOCHS})
-_STAGES: Final = (".tay-v2-marker-", ".tay-current-")
-_KNOWN: Final = {
+_STORE_ENTRIES: Final = frozenset({layout.MARKER, layout.CURRENT, layout.EPOCHS})
+_STAGING_PREFIXES: Final = (".tay-v2-marker-", ".tay-current-")
+_KNOWN_DIRECTORIES: Final = {
     ".git": "a git checkout",
     "PG_VERSION": "a PostgreSQL data directory",
 }
@@ -25,125 +25,126 @@ _KNOWN: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Found:
-    """What lies at a path, and what an operator can do about it."""
+    """A description of the file or directory found at a path, with advice for the operator."""
 
     what: str
     advice: str
 
 
 def look_at(path: str) -> Found | None:
-    """What lies at an absolute path; None where it is a store's root as far as can be seen."""
-    here = "/"
+    """Describe the contents of an absolute path, or return None if it appears to be a store."""
+    current = "/"
     for name in filter(None, path.split("/")):
-        above, here = here, os.path.join(here, name)
+        parent, current = current, os.path.join(current, name)
         try:
-            info = os.lstat(here)
+            info = os.lstat(current)
         except FileNotFoundError:
             return Found(
-                what=f"nothing is there; {_shown(above)} is the last directory of that path",
-                advice="correct the path, or make a store there with `belay_journal init`",
+                what=f"no such directory (the nearest existing parent is {_escape(parent)})",
+                advice="correct the path, or create a store there with `belay_journal init`",
             )
         except OSError:
-            return look_at_denied(here)
+            return look_at_denied(current)
         if stat.S_ISLNK(info.st_mode):
-            real = _shown(os.path.realpath(path))
+            real = _escape(os.path.realpath(path))
             return Found(
-                what=f"{_shown(here)} is a symbolic link, its real path is {real}",
-                advice=f"no link is followed: name {real}",
+                what=f"a symbolic link at {_escape(current)}",
+                advice=f"links are not followed, so use the real path {real}",
             )
         if not stat.S_ISDIR(info.st_mode):
-            return _file(here, info)
-    return _directory(path)
+            return _describe_file(current, info)
+    return _describe_directory(path)
 
 
 def look_at_denied(path: str) -> Found | None:
-    """The first thing on the way to ``path`` that this user may not read or pass through."""
-    here = "/"
+    """Describe the first component of ``path`` that the current user cannot access, if any."""
+    current = "/"
     for name in filter(None, path.split("/")):
-        above, here = here, os.path.join(here, name)
+        parent, current = current, os.path.join(current, name)
         try:
-            os.lstat(here)
+            os.lstat(current)
         except PermissionError:
-            return _denied(above)
+            return _describe_denied(parent)
         except OSError:
             return None
     try:
-        os.close(os.open(here, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC))
+        os.close(os.open(current, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC))
     except PermissionError:
-        return _denied(here)
+        return _describe_denied(current)
     except OSError:
         return None
     return None
 
 
-def _denied(path: str) -> Found:
+def _describe_denied(path: str) -> Found:
     info = os.lstat(path)
     return Found(
-        what=f"user {os.geteuid()} may not read {_shown(path)}, which belongs to user {info.st_uid} "
-        f"with mode {stat.S_IMODE(info.st_mode):04o}",
-        advice="run this as the user that runs the workers",
+        what=f"a path that user {os.geteuid()} cannot read ({_escape(path)}, owned by user {info.st_uid} "
+        f"with mode {stat.S_IMODE(info.st_mode):04o})",
+        advice="run the command as the user that runs the workers",
     )
 
 
-def _file(path: str, info: os.stat_result) -> Found:
-    what = f"a file of {info.st_size:,} bytes" if stat.S_ISREG(info.st_mode) else "a special file"
-    root = _store_above(path)
+def _describe_file(path: str, info: os.stat_result) -> Found:
+    description = f"a {info.st_size:,}-byte file" if stat.S_ISREG(info.st_mode) else "a special file"
+    root = _find_enclosing_store(path)
     if root is not None:
-        return Found(what=f"{what} of the store {root}", advice=f"name {root}")
-    return Found(what=f"{what}, not a directory", advice=_ROOT)
+        return Found(what=f"{description} inside a store", advice=f"use {root}")
+    return Found(what=f"{description}, not a directory", advice=_USE_ROOT)
 
 
-def _directory(path: str) -> Found | None:
+def _describe_directory(path: str) -> Found | None:
     try:
         with os.scandir(path) as entries:
-            names = sorted(entry.name for entry in islice(entries, _MOST_LISTED))
+            names = sorted(entry.name for entry in islice(entries, _MAX_SCANNED_NAMES))
     except OSError:
         return look_at_denied(path)
-    if all(name == layout.LOCK or name.startswith(_STAGES) for name in names):
-        left = "left by an init that was broken off, without work"
+    if all(name == layout.LOCK or name.startswith(_STAGING_PREFIXES) for name in names):
         return Found(
-            what=left if names else "an empty directory",
-            advice=f"make a store there with `belay_journal init {_shown(path)} --use-empty`, or {_ROOT}",
+            what="files left by an interrupted `init`, with no jobs" if names else "an empty directory",
+            advice=f"create a store there with `belay_journal init {_escape(path)} --use-empty`, or {_USE_ROOT}",
         )
-    if _OURS & set(names):
-        return None if layout.LOCK in names else _lock_lost()
+    if _STORE_ENTRIES & set(names):
+        return None if layout.LOCK in names else _describe_missing_lock()
     if layout.LEGACY_MARKER in names:
         return Found(
-            what="a Store-v1 root",
-            advice="open and migrate it with Tay 1.4.x first: only Store v2 is read here",
+            what="a store in the Store v1 format",
+            advice="only Store v2 is supported, so migrate it with Tay 1.4.x first",
         )
-    return _near_a_store(path, names) or _stranger(names)
+    return _describe_nearby_store(path, names) or _describe_unrelated(names)
 
 
-def _lock_lost() -> Found:
+def _describe_missing_lock() -> Found:
     return Found(
-        what=f"a store without its {layout.LOCK}",
-        advice=f"copy the store again with its lock, or restore a backup; where nothing can be using the store, "
-        f"an empty file named {layout.LOCK} will do",
+        what=f"a store without its {layout.LOCK} file",
+        advice="copy the store again including that file, restore a backup, "
+        f"or create an empty {layout.LOCK} if you are sure that no process is using the store",
     )
 
 
-def _near_a_store(path: str, names: list[str]) -> Found | None:
-    inside = [name for name in names if layout.is_store(os.path.join(path, name))]
-    if inside:
-        roots = " or ".join(_shown(os.path.join(path, name)) for name in inside[:_MOST_NAMED])
-        return Found(what="the directory above a store", advice=f"name {roots}")
-    root = _store_above(path)
-    return None if root is None else Found(what=f"a part of the store {root}", advice=f"name {root}")
+def _describe_nearby_store(path: str, names: list[str]) -> Found | None:
+    stores = [name for name in names if layout.is_store(os.path.join(path, name))]
+    if stores:
+        roots = " or ".join(_escape(os.path.join(path, name)) for name in stores[:_MAX_REPORTED_NAMES])
+        return Found(what="the parent directory of a store", advice=f"use {roots}")
+    root = _find_enclosing_store(path)
+    return None if root is None else Found(what="a subdirectory of a store", advice=f"use {root}")
 
 
-def _store_above(path: str) -> str | None:
+def _find_enclosing_store(path: str) -> str | None:
     root = layout.store_above(path)
-    return None if root is None else _shown(root)
+    return None if root is None else _escape(root)
 
 
-def _stranger(names: list[str]) -> Found:
-    kind = next((kind for name, kind in _KNOWN.items() if name in names), "a directory of something else")
-    listed = ", ".join(_shown(name) for name in names[:_MOST_NAMED])
-    more = ", …" if len(names) > _MOST_NAMED else ""
-    return Found(what=f"{kind} ({listed}{more})", advice=_ROOT)
+def _describe_unrelated(names: list[str]) -> Found:
+    kind = next(
+        (kind for name, kind in _KNOWN_DIRECTORIES.items() if name in names), "a directory of unrelated files"
+    )
+    examples = ", ".join(_escape(name) for name in names[:_MAX_REPORTED_NAMES])
+    ellipsis = ", …" if len(names) > _MAX_REPORTED_NAMES else ""
+    return Found(what=f"{kind} ({examples}{ellipsis})", advice=_USE_ROOT)
 
 
-def _shown(text: str) -> str:
-    """A name as it can be printed anywhere."""
+def _escape(text: str) -> str:
+    """Escape a file name if it contains unprintable characters."""
     return text if text.isprintable() else ascii(text)

@@ -1,69 +1,71 @@
-"""The system calls that change a store, each behind a named failpoint.
+"""Low-level file operations. Each operation that modifies a store has a named failpoint for tests.
 
-Paths are always a name in an open directory: no component is ever looked up twice, and
-no symbolic link is followed.
+Files are addressed by name relative to an open directory, so no path component is resolved twice and
+symbolic links are never followed.
 """
 
 from __future__ import annotations
 
 import errno
+import hashlib
 import os
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from crc32c import crc32c
+
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.scan import CHUNK_BYTES
 
 from . import failpoints, writer_process
 from .failpoints import Step
 
 DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-# A directory on the way to a store is often one that may be passed through and not listed.
-PASSING_FLAGS = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+# A store's parent directories often allow traversal but not listing.
+TRAVERSAL_FLAGS = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 READ_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Directory:
-    """An open directory and the path it was opened by."""
+    """An open directory descriptor and its path."""
 
     fd: int
     path: str
 
     def close(self) -> None:
-        """Let go of it."""
         os.close(self.fd)
 
     def child(self, name: str) -> str:
-        """The path of an entry."""
+        """Return the full path of an entry in this directory."""
         return f"{self.path}/{name}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class File:
-    """An open file and the path it was opened by."""
+    """An open file descriptor and its path."""
 
     fd: int
     path: str
 
     def close(self) -> None:
-        """Let go of it."""
         os.close(self.fd)
 
 
 def io_error(error: OSError, path: str) -> JournalError:
-    """A system call's failure as a refusal; its name is that of the errno, such as ``enoent``."""
+    """Convert an OSError to a JournalError whose code is the errno name, such as ``enoent``."""
     if error.errno == writer_process.MISMATCH:
-        return located(refuse("io", "write_mismatch"), path=path)
+        return refuse("io", "write_mismatch", path=path)
     name = errno.errorcode.get(error.errno or 0, "EIO").lower()
-    return located(refuse("io", name, error.strerror or ""), path=path)
+    return refuse("io", name, error.strerror or "", path=path)
 
 
 @contextmanager
 def refusing(path: str) -> Iterator[None]:
-    """Whatever system call fails inside is refused by its errno."""
+    """Convert any OSError raised in the block to a JournalError."""
     try:
         yield
     except OSError as error:
@@ -71,50 +73,69 @@ def refusing(path: str) -> Iterator[None]:
 
 
 def open_directory(name: str, *, within: Directory | None = None) -> Directory:
-    """Open a directory. Raises OSError."""
     fd = os.open(name, DIRECTORY_FLAGS, dir_fd=within.fd if within else None)
     return Directory(fd=fd, path=within.child(name) if within else name)
 
 
 def open_path(path: str) -> Directory:
-    """Open an absolute path one component at a time, so that no link is followed anywhere."""
+    """Open a directory by absolute path, one component at a time so that no symbolic link is followed."""
     names = ["/", *filter(None, path.split("/"))]
     fd: int | None = None
     for number, name in enumerate(names, start=1):
-        flags = DIRECTORY_FLAGS if number == len(names) else PASSING_FLAGS
+        flags = DIRECTORY_FLAGS if number == len(names) else TRAVERSAL_FLAGS
         try:
-            following = os.open(name, flags, dir_fd=fd)
+            child_fd = os.open(name, flags, dir_fd=fd)
         finally:
             if fd is not None:
                 os.close(fd)
-        fd = following
+        fd = child_fd
     assert fd is not None
     return Directory(fd=fd, path="/" + "/".join(names[1:]))
 
 
 def open_file(directory: Directory, name: str, flags: int = READ_FLAGS) -> File:
-    """Open an existing file. Raises OSError."""
     return File(fd=os.open(name, flags, dir_fd=directory.fd), path=directory.child(name))
 
 
 def read_exactly(fd: int, offset: int, size: int) -> bytes:
-    """Up to ``size`` bytes at ``offset``; fewer only at the end of the file."""
+    """Read ``size`` bytes at ``offset``. Return fewer bytes only at the end of the file."""
     data = os.pread(fd, size, offset)
     if len(data) == size or not data:
         return data
     parts = [data]
-    have = len(data)
-    while have < size:
-        more = os.pread(fd, size - have, offset + have)
-        if not more:
+    bytes_read = len(data)
+    while bytes_read < size:
+        chunk = os.pread(fd, size - bytes_read, offset + bytes_read)
+        if not chunk:
             break
-        parts.append(more)
-        have += len(more)
+        parts.append(chunk)
+        bytes_read += len(chunk)
     return b"".join(parts)
 
 
+def sha256_of(file: File) -> bytes:
+    digest = hashlib.sha256()
+    position = 0
+    while chunk := os.pread(file.fd, CHUNK_BYTES, position):
+        digest.update(chunk)
+        position += len(chunk)
+    return digest.digest()
+
+
+def compute_crc(file: File, size: int, *, begin: int = 0, crc: int = 0) -> int:
+    """Return the CRC32C of a file's first ``size`` bytes, resuming from ``crc`` at offset ``begin``."""
+    position = begin
+    while position < size:
+        chunk = os.pread(file.fd, min(CHUNK_BYTES, size - position), position)
+        if not chunk:
+            break
+        crc = crc32c(chunk, crc)
+        position += len(chunk)
+    return crc
+
+
 def create(directory: Directory, name: str, point: str) -> File:
-    """Create a file exclusively, mode 0600."""
+    """Create a file with mode 0600. The file must not already exist."""
     failpoints.point(point)
     file = File(fd=writer_process.create(directory.fd, name), path=directory.child(name))
     failpoints.done(Step(action="create", point=point, path=file.path))
@@ -122,7 +143,7 @@ def create(directory: Directory, name: str, point: str) -> File:
 
 
 def write(file: File, offset: int, data: bytes, point: str, *, cuts: list[int] | None = None) -> None:
-    """Write at the exact end of a file and read it back; nothing is retried."""
+    """Append data and read it back, without retrying. ``offset`` must equal the file's size."""
     failpoints.point(point)
     writer_process.append(file.fd, offset, data, cuts or [len(data)], sync=False)
     if failpoints.watched():
@@ -130,21 +151,19 @@ def write(file: File, offset: int, data: bytes, point: str, *, cuts: list[int] |
 
 
 def fsync(file: File, point: str) -> None:
-    """Make a file's bytes durable."""
     failpoints.point(point)
     writer_process.fsync(file.fd)
     failpoints.done(Step(action="fsync", point=point, path=file.path))
 
 
 def fsync_dir(directory: Directory, point: str) -> None:
-    """Make a directory's entries durable."""
     failpoints.point(point)
     writer_process.fsync(directory.fd)
     failpoints.done(Step(action="fsync_dir", point=point, path=directory.path))
 
 
 def fsync_ancestors(path: str, point: str) -> None:
-    """Make the entries of every directory above ``path`` durable, as far as they may be opened."""
+    """Sync all parent directories of ``path``, skipping those that the current user cannot open."""
     while path != "/":
         path = os.path.dirname(path)
         try:
@@ -158,7 +177,7 @@ def fsync_ancestors(path: str, point: str) -> None:
 
 
 def mkdir(directory: Directory, name: str, point: str) -> Directory:
-    """Make a directory, mode 0700, and open it."""
+    """Create a directory with mode 0700 and open it."""
     failpoints.point(point)
     os.mkdir(name, 0o700, dir_fd=directory.fd)
     failpoints.done(Step(action="mkdir", point=point, path=directory.child(name)))
@@ -166,7 +185,7 @@ def mkdir(directory: Directory, name: str, point: str) -> Directory:
 
 
 def rename_new(directory: Directory, old: str, new: str, point: str) -> None:
-    """Rename inside a directory; the new name must be free."""
+    """Rename an entry within a directory. The new name must not already exist."""
     failpoints.point(point)
     writer_process.rename_noreplace(directory.fd, old, directory.fd, new)
     failpoints.done(
@@ -175,7 +194,7 @@ def rename_new(directory: Directory, old: str, new: str, point: str) -> None:
 
 
 def replace(directory: Directory, old: str, new: str, point: str) -> None:
-    """Rename over an existing name, atomically."""
+    """Rename an entry within a directory, atomically replacing any existing entry."""
     failpoints.point(point)
     os.rename(old, new, src_dir_fd=directory.fd, dst_dir_fd=directory.fd)
     failpoints.done(
@@ -184,21 +203,19 @@ def replace(directory: Directory, old: str, new: str, point: str) -> None:
 
 
 def unlink(directory: Directory, name: str, point: str) -> None:
-    """Remove a file."""
     failpoints.point(point)
     os.unlink(name, dir_fd=directory.fd)
     failpoints.done(Step(action="unlink", point=point, path=directory.child(name)))
 
 
 def rmdir(directory: Directory, name: str, point: str) -> None:
-    """Remove an empty directory."""
     failpoints.point(point)
     os.rmdir(name, dir_fd=directory.fd)
     failpoints.done(Step(action="rmdir", point=point, path=directory.child(name)))
 
 
 def write_new(directory: Directory, name: str, data: bytes, prefix: str) -> None:
-    """Create, write, read back, sync and close a small file; points are ``<prefix>.create`` and so on."""
+    """Create, write, verify and sync a small file. Failpoint names start with ``prefix``."""
     file = create(directory, name, f"{prefix}.create")
     try:
         write(file, 0, data, f"{prefix}.write")
@@ -208,7 +225,7 @@ def write_new(directory: Directory, name: str, data: bytes, prefix: str) -> None
 
 
 def entry_stat(directory: Directory, name: str) -> os.stat_result | None:
-    """What an entry is, following no link; None when it is not there."""
+    """Stat a directory entry without following symbolic links. Return None if it does not exist."""
     try:
         return os.stat(name, dir_fd=directory.fd, follow_symlinks=False)
     except FileNotFoundError:
@@ -216,11 +233,11 @@ def entry_stat(directory: Directory, name: str) -> os.stat_result | None:
 
 
 def is_single_file(info: os.stat_result | None) -> bool:
-    """Whether an entry is a regular file with exactly one link."""
+    """Return whether the stat result describes a regular file with exactly one hard link."""
     return info is not None and stat.S_ISREG(info.st_mode) and info.st_nlink == 1
 
 
 def same_entry(directory: Directory, name: str, fd: int) -> bool:
-    """Whether ``name`` still is the open file or directory ``fd``."""
-    info, held = entry_stat(directory, name), os.fstat(fd)
-    return info is not None and (info.st_dev, info.st_ino) == (held.st_dev, held.st_ino)
+    """Return whether ``name`` still refers to the file or directory that is open as ``fd``."""
+    info, open_info = entry_stat(directory, name), os.fstat(fd)
+    return info is not None and (info.st_dev, info.st_ino) == (open_info.st_dev, open_info.st_ino)

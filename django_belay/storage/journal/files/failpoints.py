@@ -1,8 +1,7 @@
-"""Named failpoints: they do nothing unless a test arms them.
+"""Hooks for injecting file system failures in tests. They do nothing unless a test arms them.
 
-Every write, sync, rename and unlink of a store passes ``point(name)`` just before it is
-done; ``trace`` then tells an observer what was done, so that a test can rebuild what a
-power cut would have left on the disk.
+``point()`` is called before each write, sync, rename and unlink, and ``done()`` afterward. Tests use the
+reported steps to reconstruct the files that a power failure would leave behind.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Literal, Protocol
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """One thing done to the file system. ``path`` and ``target`` are absolute."""
+    """A completed file system operation. ``path`` and ``target`` are absolute."""
 
     action: Literal["create", "write", "fsync", "fsync_dir", "rename", "replace", "unlink", "mkdir", "rmdir"]
     point: str
@@ -26,38 +25,38 @@ class Step:
 
 
 class Watcher(Protocol):
-    """What a test arms: it may raise at a point, and sees every step done."""
+    """A test hook that observes file system operations and can make them fail."""
 
     def before(self, name: str) -> None:
-        """Called before the step named ``name``; raising stops it."""
+        """Run before the named operation. Raise an exception to prevent it."""
 
     def after(self, step: Step) -> None:
-        """Called after a step succeeded."""
+        """Run after a successful operation."""
 
 
 _watcher: Watcher | None = None
 
 
 def point(name: str) -> None:
-    """Pass the failpoint ``name``."""
+    """Give the watcher, if any, a chance to fail the named operation."""
     if _watcher is not None:
         _watcher.before(name)
 
 
 def done(step: Step) -> None:
-    """Tell the watcher, if there is one, what was done."""
+    """Report a completed operation to the watcher, if any."""
     if _watcher is not None:
         _watcher.after(step)
 
 
 def watched() -> bool:
-    """Whether a watcher is armed; spares building steps nobody sees."""
+    """Return whether a watcher is installed, so that callers can skip building a ``Step``."""
     return _watcher is not None
 
 
 @contextmanager
 def arm(watcher: Watcher) -> Iterator[None]:
-    """Arm the failpoints of this process while the block runs."""
+    """Install a failpoint watcher in this process for the duration of the block."""
     global _watcher
     before, _watcher = _watcher, watcher
     try:

@@ -1,4 +1,4 @@
-"""Which file systems a store may be durable on, and how much room is left."""
+"""Check the durability and free space of the file system that holds a store."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
 from django_belay.exceptions import JournalFull
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import refuse
 
 from . import disk, layout
 from .disk import Directory
@@ -17,56 +17,59 @@ from .disk import Directory
 Durability: TypeAlias = Literal["sync", "write"]
 KNOWN_GOOD: Final = frozenset({"ext4", "xfs", "btrfs"})
 VOLATILE: Final = frozenset({"tmpfs", "ramfs"})
-SWEPT: Final = ("/tmp", "/var/tmp")  # noqa: S108  # named to be refused: systems empty them
+TEMP_DIRECTORIES: Final = ("/tmp", "/var/tmp")  # noqa: S108  # Rejected because the system may clear them.
 RESERVE_BYTES: Final = 67_108_864
-# Others fill the disk, too: what was seen longer ago counts for nothing.
+# Other programs also use the disk, so the free space is only cached briefly.
 _LOOK_AGAIN_S: Final = 0.01
 
 
 def filesystem_of(directory: Directory) -> str:
-    """The type of the file system a directory lies on; ``unknown`` where that cannot be told."""
+    """Return the type of the directory's file system, or "unknown"."""
     if not sys.platform.startswith("linux"):
         return "unknown"
     device = os.fstat(directory.fd).st_dev
-    want = f"{os.major(device)}:{os.minor(device)}"
-    found = "unknown"
+    device_id = f"{os.major(device)}:{os.minor(device)}"
+    fs_type = "unknown"
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         fields = line.split(" ")
-        if fields[2] == want:
-            found = fields[fields.index("-") + 1]
-    return found if found != "unknown" else _longest_mount(directory.path)
+        if fields[2] == device_id:
+            fs_type = fields[fields.index("-") + 1]
+    return fs_type if fs_type != "unknown" else _get_type_by_mount_point(directory.path)
 
 
 def check_durable(directory: Directory, durability: Durability, *, validated: bool) -> None:
-    """Refuse ``sync`` where a sync is known to mean nothing, or not known to mean something."""
+    """Reject "sync" durability on in-memory file systems and in locations not known to be durable."""
     if durability != "sync":
         return
     kind = filesystem_of(directory)
     if kind in VOLATILE:
-        raise located(refuse("argument", "filesystem_not_durable", kind), path=directory.path)
-    if any(directory.path == place or directory.path.startswith(place + "/") for place in SWEPT):
-        kind = f"{kind} in a directory for temporary files"
+        raise refuse("argument", "filesystem_not_durable", kind, path=directory.path)
+    if any(directory.path == temp or directory.path.startswith(temp + "/") for temp in TEMP_DIRECTORIES):
+        kind = f"{kind} in a temporary directory"
     if kind not in KNOWN_GOOD and not validated:
-        raise located(
-            refuse("argument", "filesystem_not_validated", kind, "set validated_filesystem to vouch for it"),
+        raise refuse(
+            "argument",
+            "filesystem_not_validated",
+            kind,
+            "set validated_filesystem to allow it",
             path=directory.path,
         )
 
 
 def check_place(path: str, durability: Durability, *, validated: bool) -> None:
-    """:func:`check_durable` for a directory that is yet to be made: nothing is left when it refuses.
+    """Check that a store with the given durability can be created at ``path``, without creating anything.
 
-    A store inside another one would make that one unreadable.
+    Reject a path inside another store, because that store would become unreadable.
     """
     if (other := layout.store_above(path)) is not None:
-        raise located(refuse("argument", "overlapping_paths", f"inside the store {other}"), path=path)
-    above = path
-    while not os.path.isdir(above):
-        above = os.path.dirname(above)
+        raise refuse("argument", "overlapping_paths", f"inside the store {other}", path=path)
+    parent = path
+    while not os.path.isdir(parent):
+        parent = os.path.dirname(parent)
     try:
-        directory = disk.open_path(above)
+        directory = disk.open_path(parent)
     except OSError as error:
-        raise disk.io_error(error, above) from error
+        raise disk.io_error(error, parent) from error
     try:
         check_durable(Directory(fd=directory.fd, path=path), durability, validated=validated)
     finally:
@@ -74,65 +77,62 @@ def check_place(path: str, durability: Durability, *, validated: bool) -> None:
 
 
 class Room:
-    """Free space less a reserve, so that a batch is refused before it is torn.
+    """A free space tracker that rejects a batch in advance instead of letting a full disk truncate it.
 
-    Whoever writes later than it takes promises instead, and settles when it has written: the file
-    system does not know of the bytes between the two. One thread promises at a time, and one settles.
+    Call ``take()`` before an immediate write. For a deferred write, call ``reserve()`` first and
+    ``mark_written()`` afterward, since the file system does not count queued bytes. Only one thread at a
+    time may call each of those two methods.
     """
 
     def __init__(self, directory: Directory, reserve_bytes: int = RESERVE_BYTES) -> None:
         self._directory = directory
         self._reserve = reserve_bytes
-        self._left = 0
-        self._looked_at = float("-inf")
-        self._settled = 0
+        self._available = 0
+        self._refreshed_at = float("-inf")
+        self._written = 0
         self.mark = 0
 
     @property
     def promised(self) -> int:
-        """Bytes that were promised and not written yet."""
-        return self.mark - self._settled
+        """The number of bytes reserved but not yet written."""
+        return self.mark - self._written
 
     def promise(self, size: int) -> None:
-        """Count ``size`` bytes that will be written later. Raises ``JournalFull``."""
+        """Reserve ``size`` bytes for a later write, or raise JournalFull."""
         self.take(size)
         self.mark += size
 
     def give_back(self, size: int) -> None:
-        """Nothing will be written for the last promise."""
+        """Cancel the most recent reservation."""
         self.mark -= size
 
     def settle(self, mark: int) -> None:
-        """All that was promised up to ``mark`` has been written."""
-        self._settled = mark
+        """Record that all bytes reserved up to ``mark`` have been written."""
+        self._written = mark
         self.refresh()
 
     def take(self, size: int) -> None:
-        """Count ``size`` bytes as used, or refuse them with nothing written.
-
-        Raises:
-            JournalFull: There is no room for them and the reserve.
-        """
-        if self._left < size or time.monotonic() - self._looked_at > _LOOK_AGAIN_S:
+        """Count ``size`` bytes as used, or raise JournalFull if too little free space would remain."""
+        if self._available < size or time.monotonic() - self._refreshed_at > _LOOK_AGAIN_S:
             self.refresh()
-        if self._left < size:
+        if self._available < size:
             raise JournalFull(
-                f"no room for {size:,} bytes and a reserve of {self._reserve:,} on the file system of "
-                f"{self._directory.path}: free space, then go on; nothing was written",
+                f"Not enough disk space in {self._directory.path} to write {size:,} bytes and keep "
+                f"{self._reserve:,} bytes free. Nothing was written. Free some space and try again.",
                 refusal="insufficient_space",
                 kind="resource_limit",
                 path=self._directory.path,
             )
-        self._left -= size
+        self._available -= size
 
     def refresh(self) -> None:
-        """Ask the file system again."""
-        self._looked_at = time.monotonic()
+        """Read the free space from the file system."""
+        self._refreshed_at = time.monotonic()
         info = os.fstatvfs(self._directory.fd)
-        self._left = info.f_bavail * info.f_frsize - self._reserve - self.promised
+        self._available = info.f_bavail * info.f_frsize - self._reserve - self.promised
 
 
-def _longest_mount(path: str) -> str:
+def _get_type_by_mount_point(path: str) -> str:
     best, kind = "", "unknown"
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         fields = line.split(" ")

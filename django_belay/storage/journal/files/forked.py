@@ -1,40 +1,40 @@
-"""What a process forked off the owner must not keep: it would hold the store when the owner is gone."""
+"""Drop the journal owner's descriptors after a fork, so that a child cannot keep the store locked."""
 
 from __future__ import annotations
 
 import os
 from typing import Final
 
-_held: Final[set[int]] = set()
+_registered_fds: Final[set[int]] = set()
 _process_id = os.getpid()
 
 
 def process_id() -> int:
-    """This process's id, without asking the system each time."""
+    """Return the current process ID without a system call."""
     return _process_id
 
 
 def hold(fd: int) -> None:
-    """A descriptor by which others see that the owner lives: a child lets go of it at once."""
-    _held.add(fd)
+    """Register a file descriptor that forked child processes must not keep open."""
+    _registered_fds.add(fd)
 
 
 def let_go(fd: int) -> None:
-    """Call before the descriptor is closed: its number may be another file's next."""
-    _held.discard(fd)
+    """Unregister a file descriptor. Call this before closing it, because its number can be reused."""
+    _registered_fds.discard(fd)
 
 
 def _replace_in_child() -> None:
     global _process_id
     _process_id = os.getpid()
-    # Replaced, not closed: whoever closes the number later must not hit another file.
-    if not _held:
+    # Redirect to /dev/null instead of closing, so that a later close() cannot affect an unrelated file.
+    if not _registered_fds:
         return
-    nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-    for fd in _held:
-        os.dup2(nothing, fd, inheritable=False)
-    os.close(nothing)
-    _held.clear()
+    null_fd = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+    for fd in _registered_fds:
+        os.dup2(null_fd, fd, inheritable=False)
+    os.close(null_fd)
+    _registered_fds.clear()
 
 
 os.register_at_fork(after_in_child=_replace_in_child)

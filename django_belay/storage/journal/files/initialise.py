@@ -1,4 +1,4 @@
-"""Making a new store: marker, empty generation, pointer, in that order (spec C.6)."""
+"""Create a store by writing STORE-V2, an empty generation and CURRENT, in that order."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ import os
 import re
 from typing import Final
 
-from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.manifest import Retention, encode_manifest, first_manifest
 from django_belay.storage.journal.format.metadata import Current, encode_current, encode_marker
 from django_belay.storage.journal.format.segment import SegmentHeader, encode_header, segment_name
@@ -16,7 +15,7 @@ from django_belay.storage.journal.format.segment import SegmentHeader, encode_he
 from . import disk, layout
 from .disk import Directory
 from .filesystem import Durability, check_place
-from .ownership import Ownership, absolute, create_lock
+from .ownership import Ownership, create_lock
 from .recovery import recover
 
 _LEFTOVER: Final = re.compile(r"\.tay-(?:v2-marker|current)-[0-9a-f]{32}\.tmp")
@@ -33,18 +32,18 @@ def initialise(
     store_id: bytes | None = None,
     epoch_id: bytes | None = None,
 ) -> bytes:
-    """Create a store and open it once the ordinary way; its store id.
+    """Create a store, verify that it can be read, and return its ID.
 
     Args:
-        now_ms: The instant the first manifest records.
-        retention: The retention the first manifest records.
-        use_empty: Accept an existing directory that is empty; else it must not exist.
+        now_ms: The timestamp to record in the first manifest.
+        retention: The retention period to record in the first manifest.
+        use_empty: Accept an existing empty directory. By default, the path must not exist.
 
     Raises:
-        JournalError: ``already_initialized`` when anything of a store is there; what a failure
-            left behind is never completed: remove the directory and begin again.
+        JournalError: With the code ``already_initialized`` if any part of a store exists. A partly
+            created store is never completed, so delete its directory and try again.
     """
-    path = absolute(path)
+    path = os.path.abspath(path)
     store_id = store_id or layout.draw_id()
     epoch_id = epoch_id or layout.draw_id()
     manifest = encode_manifest(
@@ -75,7 +74,7 @@ def initialise(
 def write_generation(
     epochs: Directory, candidate_name: str, manifest: bytes, store_id: bytes, point: str
 ) -> tuple[Directory, Directory]:
-    """Write an empty candidate generation, synced and read back; it and its segments, open."""
+    """Write, verify and sync an empty generation. Return its open directory and segments directory."""
     candidate = disk.mkdir(epochs, candidate_name, f"{point}.mkdir")
     disk.fsync_dir(epochs, f"{point}.epochs.fsync_dir")
     segments = disk.mkdir(candidate, layout.SEGMENTS, f"{point}.segments.mkdir")
@@ -92,7 +91,7 @@ def write_generation(
 
 
 def publish_current(root: Directory, current: Current, *, point: str, replacing: bool) -> None:
-    """Stage CURRENT, rename it into place, sync the root, and check that it is the staged file."""
+    """Write CURRENT atomically through a temporary file, sync it, and check that it was not replaced."""
     stage = layout.current_stage_name()
     file = disk.create(root, stage, f"{point}.create")
     try:
@@ -104,7 +103,7 @@ def publish_current(root: Directory, current: Current, *, point: str, replacing:
             disk.rename_new(root, stage, layout.CURRENT, f"{point}.rename")
         disk.fsync_dir(root, f"{point}.fsync_dir")
         if not disk.same_entry(root, layout.CURRENT, file.fd):
-            raise located(refuse("changed_view", "authority_changed"), path=root.child(layout.CURRENT))
+            raise refuse("changed_view", "authority_changed", path=root.child(layout.CURRENT))
     finally:
         file.close()
 
@@ -136,7 +135,7 @@ def _publish(ownership: Ownership, store_id: bytes, epoch_id: bytes, manifest: b
 
 
 def make_root(path: str, *, use_empty: bool) -> Directory:
-    """Create the directory of a new store, its parents too, or take an existing empty one."""
+    """Create and open a store's directory, including missing parents, or open an existing empty one."""
     parent_path, name = os.path.split(path)
     parent = _make_parents(parent_path)
     try:
@@ -166,20 +165,16 @@ def _make_parents(path: str) -> Directory:
             missing.append(name)
     for name in reversed(missing):
         try:
-            following = disk.mkdir(current, name, "init.mkdir")
+            child = disk.mkdir(current, name, "init.mkdir")
             disk.fsync_dir(current, "init.parent.fsync_dir")
         finally:
             current.close()
-        current = following
+        current = child
     return current
 
 
 def _check_empty(root: Directory, *, use_empty: bool) -> None:
-    """Only stage files and the lock of an initialization that was broken off may lie there."""
+    """Require ``use_empty`` and an empty directory, ignoring leftover lock and temporary files."""
     names = [name for name in layout.list_names(root) if not _LEFTOVER.fullmatch(name)]
     if not use_empty or any(name != layout.LOCK for name in names):
-        raise _already(root)
-
-
-def _already(root: Directory) -> JournalError:
-    return located(refuse("argument", "already_initialized"), path=root.path)
+        raise refuse("argument", "already_initialized", path=root.path)

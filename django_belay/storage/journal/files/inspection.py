@@ -1,8 +1,8 @@
-"""Looking at a store without owning it for writing: aggregates, or the refusal (spec I)."""
+"""Validate and summarize a store without modifying it."""
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Any
 
 from django_belay.exceptions import JournalError
@@ -14,7 +14,7 @@ from .recovery import Progress, ReadBudgets, Recovered, recover
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Summary:
-    """What a store holds, in numbers. It carries no job's data and no authority."""
+    """Statistics about a store. They include no job arguments or results."""
 
     store_id: str
     epoch_id: str
@@ -35,10 +35,10 @@ class Summary:
 
 
 def inspect(path: str, budgets: ReadBudgets | None = None, *, progress: Progress | None = None) -> Summary:
-    """Lock, read and validate everything, replay it in private, and let go; writes nothing.
+    """Lock a store, replay all its records and return a summary, without writing anything.
 
     Raises:
-        JournalError: The first fault.
+        JournalError: The store is locked, unreadable or invalid.
     """
     with acquire(path) as ownership, disk.refusing(ownership.root.path):
         recovered = recover(ownership, budgets, progress=progress)
@@ -49,7 +49,6 @@ def inspect(path: str, budgets: ReadBudgets | None = None, *, progress: Progress
 
 
 def summarise(recovered: Recovered) -> Summary:
-    """The numbers of a recovered store."""
     manifest, state = recovered.manifest, recovered.state
     retention = manifest.terminal_retention
     return Summary(
@@ -72,16 +71,8 @@ def summarise(recovered: Recovered) -> Summary:
     )
 
 
-def verify(path: str, *, progress: Progress | None = None) -> dict[str, Any]:
-    """``{"ok": True, …summary}``, or ``{"ok": False, "refusal": …}`` with the place of the fault."""
-    try:
-        return {"ok": True, **asdict(inspect(path, progress=progress))}
-    except JournalError as error:
-        return refusal_as_json(error)
-
-
 def refusal_as_json(error: JournalError) -> dict[str, Any]:
-    """A refusal for scripts."""
+    """Convert a JournalError to a dictionary for JSON output."""
     return {
         "ok": False,
         "refusal": error.refusal,

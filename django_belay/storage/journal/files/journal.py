@@ -1,7 +1,7 @@
-"""An owned store: opened, activated, appended to by many threads, closed.
+"""Open a store for writing and append records from multiple threads.
 
-Records are applied to the state and given their place under one lock; they are written in batches,
-one sync each (see ``commit``).
+Records are applied to the in-memory state and assigned their file positions under one lock. The
+``commit`` module then writes them in batches.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from .recovery import Progress, ReadBudgets, Recovered, check_unchanged, recover
 from .tail import ROTATION_TARGET_BYTES, Position, Run, Tail, create_successor
 from .writer import InlinePen, Pen, ScribePen
 
-# A switch that takes longer will not end any more.
-_LONGEST_SWITCH_S: Final = 30.0
-_LOOK_AGAIN_S: Final = 0.1
+# A compaction switch that takes longer than this is assumed to be stuck.
+_SWITCH_TIMEOUT_S: Final = 30.0
+_POLL_INTERVAL_S: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JournalOptions:
-    """How a store is owned. The defaults are those of production."""
+    """Options for opening a store for writing. The defaults are suitable for production."""
 
     durability: Durability = "sync"
     validated_filesystem: bool = False
@@ -54,9 +54,9 @@ class JournalOptions:
 
 
 class Journal:
-    """The owner of one store. Made by :func:`open_journal`.
+    """A store that is locked and open for writing. Use :func:`open_journal` to create an instance.
 
-    ``state`` is what the store holds; look at it under ``lock``.
+    ``state`` is the store's contents in memory. Hold ``lock`` while reading it.
     """
 
     def __init__(
@@ -69,78 +69,76 @@ class Journal:
         self.options = options
         self.pen = pen
         self.lock = threading.RLock()
-        self._opened = threading.Condition(self.lock)
+        self._writes_resumed = threading.Condition(self.lock)
         self.tail = tail
-        self._admits = True
+        self._accepting = True
         self._room = Room(ownership.root, options.reserve_bytes)
-        self._settled_at = tail.written
+        self._evicted_through = tail.written
         self._commit = GroupCommit(
             lambda runs: self.tail.write(runs),
             self._room,
             through=tail.written.next_sequence - 1,
-            settled=self._try_settle,
+            settled=self._try_evict_written,
             check=self._check_writable,
             poison=self._poison,
         )
         self.delta: list[tuple[int, int, bytes]] | None = None
         self.compacting = threading.Lock()
         self.closed = False
-        self._framing = threading.get_ident() if recovered.state.open_frame is not None else None
+        self._frame_thread = threading.get_ident() if recovered.state.open_frame is not None else None
         self._process_id = forked.process_id()
 
     @property
     def store_id(self) -> bytes:
-        """The id of the store."""
         return self.recovered.authority.store_id
 
     @property
     def path(self) -> str:
-        """The store's root."""
+        """The store's root directory."""
         return self.ownership.root.path
 
     @property
     def through(self) -> int:
-        """Through which sequence everything is durable (or written, by the durability)."""
+        """The highest sequence number synced to disk, or only written if durability is "write"."""
         return self._commit.through
 
     @property
     def last_write_s(self) -> float | None:
-        """Seconds that the last batch took, its fsync included; ``None`` before the first."""
+        """The time in seconds taken to write and sync the last batch, or None before the first batch."""
         return self._commit.last_write_s
 
     @property
     def admits(self) -> bool:
-        """Whether new records are accepted; not while a compaction switches over."""
-        return self._admits and not self.closed
+        """Whether new records are accepted. False after closing and during a compaction switch."""
+        return self._accepting and not self.closed
 
     def submit(self, items: Sequence[Payload]) -> int:
-        """Apply records together and plan their bytes; the sequence to :meth:`wait` for.
+        """Apply records atomically, queue them for writing, and return the last sequence number.
 
-        All of them are applied or, when one is refused, none; nothing is written then. Whoever
-        leaves a frame open holds ``lock`` until a later call has closed it; records of another
-        thread would be taken for the frame's, and are refused.
+        Pass that number to :meth:`wait`. A caller that leaves a frame open must hold ``lock`` until it
+        closes the frame. Records from other threads are rejected meanwhile, as they would join the frame.
 
         Raises:
-            JournalFull: There is no room; nothing changed.
-            JournalError: A record is refused, or the writer is poisoned or closed.
+            JournalFull: There is not enough disk space. Nothing was changed.
+            JournalError: A record is invalid, the journal is closed, or an earlier write failed.
         """
         encoded = [encode_payload(item) for item in items]
         size = 2 * (HEADER_BYTES + FOOTER_BYTES)
         for _, _, payload in encoded:
             size += len(payload) + OVERHEAD_BYTES
         with self.lock:
-            self._check_admits()
-            self._settle()
+            self._check_accepting()
+            self._evict_written()
             self._room.promise(size)
             planned = self.tail.planned
             runs: list[Run] = []
             try:
-                places = self.tail.plan(encoded, runs)
+                locations = self.tail.plan(encoded, runs)
                 if len(items) == 1:
-                    self.state.apply(items[0], places[0])
+                    self.state.apply(items[0], locations[0])
                 else:
-                    self.state.apply_together(list(zip(items, places, strict=True)))
-                self._framing = threading.get_ident() if self.state.open_frame is not None else None
+                    self.state.apply_together(list(zip(items, locations, strict=True)))
+                self._frame_thread = threading.get_ident() if self.state.open_frame is not None else None
                 if self.delta is not None:
                     self.delta.extend(encoded)
                 sequence = self.tail.planned.next_sequence - 1
@@ -148,81 +146,75 @@ class Journal:
             except BaseException as error:
                 self.tail.planned = planned
                 self._room.give_back(size)
-                # Interrupted, nobody knows how far the state came, nor whether it will be written.
+                # After an unexpected error, the state may be partly updated and may never reach the disk.
                 self.tail.poisoned = self.tail.poisoned or not isinstance(error, JournalError)
                 raise
             return sequence
 
     @property
     def turn(self) -> int:
-        """How often the journal has gone on in another generation: each counts its sequences anew."""
+        """The number of compaction switches since opening. Sequence numbers restart after each switch."""
         return self._commit.turn
 
     def wait(self, sequence: int, turn: int | None = None) -> None:
-        """Return once everything through ``sequence`` is durable (or written, by the durability).
+        """Block until all records up to ``sequence`` are synced, or written if durability is "write".
 
         Args:
-            turn: :attr:`turn` under the lock in which the sequence was submitted; by default that of now.
+            generation: The value of :attr:`generation` when the records were submitted, read without
+                releasing the lock. Defaults to the current value.
         """
         self._commit.wait(sequence, self.turn if turn is None else turn)
 
     def follow(self, told: Told) -> Callable[[], None]:
-        """Be told once a batch through which sequence everything is durable: for a loop, which must not
-        :meth:`wait`.
+        """Call ``callback(durable_sequence, error)`` after each batch. Return an unsubscribe function.
 
-        Whoever follows submits the requests of many clients, keeps what :meth:`submit` returned,
-        and answers all that ``told(through, error)`` covers in one sweep; after an error nothing more
-        becomes durable. From the first call on a thread of the journal's own writes what gathers,
-        while the loop goes on. ``told`` is called in that thread: it hands over to the loop
-        (``call_soon_threadsafe``) and must not raise.
-
-        Returns:
-            Call it to be told no more.
+        Event loops use this instead of blocking in :meth:`wait`. The first call starts a background thread
+        that writes all later batches. The callback runs in the writing thread, so it must return quickly
+        and must not raise. After an error, no further records become durable.
         """
         return self._commit.follow(told)
 
     def append(self, items: Sequence[Payload]) -> int:
-        """Submit and wait."""
+        """Submit records, wait until they are durable, and return the last sequence number."""
         return self.transact(lambda state: items)
 
     def transact(self, decide: Callable[[StoreState], Sequence[Payload]]) -> int:
-        """Decide on records, submit them and wait; the last one's sequence.
+        """Append the records that ``decide(state)`` returns, and return the last sequence number.
 
-        ``decide`` sees the state under the owner's lock, so that nothing comes between what
-        it saw and what it says; it must be quick and must not wait for anything.
+        ``decide`` runs under the journal lock, so the state cannot change before its records are applied.
+        It must not block.
         """
         with self.lock:
-            sequence, turn = self.submit(decide(self.state)), self.turn
-        self._commit.wait(sequence, turn)
+            sequence, generation = self.submit(decide(self.state)), self.turn
+        self._commit.wait(sequence, generation)
         return sequence
 
     def flush(self) -> None:
-        """Wait for everything submitted so far."""
+        """Wait until all submitted records are durable."""
         with self.lock:
-            sequence, turn = self.tail.planned.next_sequence - 1, self.turn
-        self.wait(sequence, turn)
+            sequence, generation = self.tail.planned.next_sequence - 1, self.turn
+        self.wait(sequence, generation)
 
     @contextmanager
     def deciding(self) -> Iterator[None]:
-        """Hold the owner's lock to decide on records and submit them.
+        """Hold the journal lock, first waiting for any compaction switch to finish.
 
-        Waits for a compaction that switches over: it takes a moment, and what is decided after it stands.
-        Do not call it with a frame open.
+        Do not call this while a frame is open.
         """
-        deadline = time.monotonic() + _LONGEST_SWITCH_S
+        deadline = time.monotonic() + _SWITCH_TIMEOUT_S
         with self.lock:
-            while not self._admits and not self.closed and not self.tail.poisoned:
-                if not self._opened.wait(_LOOK_AGAIN_S) and time.monotonic() >= deadline:
-                    break  # refused with its reason
+            while not self._accepting and not self.closed and not self.tail.poisoned:
+                if not self._writes_resumed.wait(_POLL_INTERVAL_S) and time.monotonic() >= deadline:
+                    break  # submit() will raise the appropriate error.
             yield
 
     def stop_admission(self) -> None:
-        """Refuse new records, wait for the old ones, and make them durable."""
+        """Stop accepting records, then write and sync all pending records."""
         with self.lock:
-            self._admits = False
+            self._accepting = False
         self.flush()
         with self.lock:
-            self._settle()  # whoever wrote last may have found the lock taken, and nobody submits any more
+            self._evict_written()  # The last batch may have skipped this, and no submit() will follow.
             try:
                 self.tail.sync()
             except OSError as error:
@@ -230,72 +222,70 @@ class Journal:
                 raise disk.io_error(error, self.path) from error
 
     def suspend_admission(self) -> None:
-        """Refuse new records."""
+        """Stop accepting records without waiting for pending writes."""
         with self.lock:
-            self._admits = False
+            self._accepting = False
 
     @contextmanager
     def quiet(self) -> Iterator[None]:
-        """Hold the owner's lock with everything written and nobody writing."""
+        """Wait until no writes are pending or in progress, then hold the journal lock."""
         self._check_process()
         while True:
             self.flush()
             with self.lock:
                 if not self._commit.is_idle:
                     continue
-                self._settle()
+                self._evict_written()
                 yield
                 return
 
     def adopt(self, authority: Authority, position: Position, crc: int) -> None:
-        """Go on in another generation, under the lock and with admission closed.
+        """Switch to a new generation. The caller must hold the lock and have paused writes.
 
-        The one before is read, too, until the reader is told to leave it.
+        The old generation stays readable until ``SegmentReader.close_old_generations()`` is called.
         """
-        earlier = self.tail.earlier + self.tail.written.segment_id
+        prior_segments = self.tail.earlier + self.tail.written.segment_id
         self.pen.release(self.tail.file)
         self.tail.close()
         self.recovered.authority.close()
         self.recovered.authority = authority
-        self.recovered.reader.turn_to(authority.segments, earlier)
-        self.tail = _new_tail(authority, position, crc, self.pen, self.options, earlier=earlier)
-        self._settled_at = self.tail.written
+        self.recovered.reader.turn_to(authority.segments, prior_segments)
+        self.tail = _new_tail(authority, position, crc, self.pen, self.options, prior_segments=prior_segments)
+        self._evicted_through = self.tail.written
         self._commit.restart(position.next_sequence - 1)
 
     def recheck(self) -> None:
-        """Refuse when root, lock, pointer or directories are no longer those that are owned.
+        """Raise JournalError if the store's directories, lock file or CURRENT file have been replaced.
 
-        An owner calls this now and then, and before it says that it is ready.
+        The journal owner calls this periodically and before reporting that it is ready.
         """
         with self.lock:
             recheck_authority(self.ownership.root, self.recovered.authority)
         self.ownership.recheck()
 
     def resume_admission(self) -> None:
-        """Accept records again."""
         with self.lock:
-            self._admits = True
-            self._opened.notify_all()
+            self._accepting = True
+            self._writes_resumed.notify_all()
 
     def close(self) -> None:
-        """Write what is pending, then give the store up; a compaction is given up before. Safe to call
-        twice."""
+        """Abort any compaction, write pending records and unlock the store. Safe to call twice."""
         if self.closed:
             return
         self.closed = True
         if self._process_id != forked.process_id():
-            self._let_go()
+            self._close_files()
             return
-        # It would go on with descriptors that are somebody else's by then.
+        # Wait for compaction to stop, or it could use descriptors that have been closed and reused.
         with self.compacting:
             try:
                 if not self.tail.poisoned:
                     self.flush()
             finally:
                 self._commit.close()
-                self._let_go()
+                self._close_files()
 
-    def _let_go(self) -> None:
+    def _close_files(self) -> None:
         self.tail.close()
         self.pen.close()
         self.recovered.close()
@@ -308,53 +298,56 @@ class Journal:
         self.close()
 
     def _check_process(self) -> None:
-        """Refuse a child that was forked off the owner: it has the descriptors, but owns nothing."""
+        """Reject calls from a forked child process, which does not own the store."""
         if self._process_id != forked.process_id():
-            raise located(refuse("ownership_unavailable", "caller_lost"), path=self.path)
+            raise refuse("ownership_unavailable", "caller_lost", path=self.path)
 
-    def _check_admits(self) -> None:
+    def _check_accepting(self) -> None:
         self._check_process()
-        if self.closed or not self._admits:
-            raise located(refuse("argument", "mutation_not_admitted"), path=self.path)
-        if self._framing is not None and self._framing != threading.get_ident():
-            raise located(
-                refuse("argument", "mutation_not_admitted", "another thread's frame is open"), path=self.path
+        if self.closed or not self._accepting:
+            raise refuse("argument", "mutation_not_admitted", path=self.path)
+        if self._frame_thread is not None and self._frame_thread != threading.get_ident():
+            raise refuse(
+                "argument", "mutation_not_admitted", "another thread's frame is open", path=self.path
             )
         self._check_writable()
 
     def _check_writable(self) -> None:
         self._check_process()
         if self.tail.poisoned:
-            raise located(refuse("io", "poisoned"), path=self.path)
+            raise refuse("io", "poisoned", path=self.path)
 
     def _poison(self) -> None:
         self.tail.poisoned = True
 
-    def _try_settle(self) -> None:
-        """A batch is on disk. Whoever wrote it does not wait for the owner's lock, which may be held
-        by somebody who waits for the batch; the next submission makes up for it."""
+    def _try_evict_written(self) -> None:
+        """Evict written records from memory if the journal lock is free.
+
+        Blocking could deadlock with a thread that holds the lock while waiting for a batch. If the lock is
+        busy, the next ``submit()`` does the eviction.
+        """
         if self.lock.acquire(blocking=False):
             try:
-                self._settle()
+                self._evict_written()
             finally:
                 self.lock.release()
 
-    def _settle(self) -> None:
-        """Under the lock: let the state drop from memory what can be read back now."""
-        at = self.tail.written
-        if at is not self._settled_at:
-            self._settled_at = at
-            self.state.written(location(at.segment_id + self.tail.earlier, at.size))
+    def _evict_written(self) -> None:
+        """Let the state drop data from memory that can now be read from disk. Requires the lock."""
+        position = self.tail.written
+        if position is not self._evicted_through:
+            self._evicted_through = position
+            self.state.written(location(position.segment_id + self.tail.earlier, position.size))
 
 
 def open_journal(
     path: str, options: JournalOptions | None = None, *, progress: Progress | None = None
 ) -> Journal:
-    """Own a store: lock it, read all of it, check that nothing moved, then make it writable.
+    """Lock a store, replay its records and open it for writing.
 
     Raises:
-        JournalLocked: Another owner, or its scribe, still holds it.
-        JournalError: The store is refused; nothing was changed.
+        JournalLocked: Another journal owner or its writer process holds the lock.
+        JournalError: The store cannot be opened. A store that fails validation is not modified.
     """
     options = options or JournalOptions()
     ownership = _acquire_within(path, options.lock_wait_s)
@@ -373,7 +366,7 @@ def open_journal(
 
 
 def _acquire_within(path: str, wait_s: float) -> Ownership:
-    """Take the lock, waiting for a dead owner's scribe to finish its batch."""
+    """Lock the store, waiting up to ``wait_s`` for a previous owner's writer process to exit."""
     deadline = time.monotonic() + wait_s
     while True:
         try:
@@ -385,121 +378,120 @@ def _acquire_within(path: str, wait_s: float) -> Ownership:
 
 
 def activate(ownership: Ownership, recovered: Recovered, options: JournalOptions) -> Journal:
-    """Turn an inspection into ownership for writing, once and in the same session (spec F).
+    """Make a recovered store writable. Call this once, in the process that recovered the store.
 
     Raises:
-        JournalError: ``already_activated``, ``activation_window_expired``, ``caller_lost``, a
-            changed view; or kind ``uncertain_activation`` once writing was promoted.
+        JournalError: The store is already active, or the recovery is too old, is from another process
+            or no longer matches the files. Later failures have the kind ``uncertain_activation``.
     """
-    _check_session(recovered, options)
+    _check_can_activate(recovered, options)
     check_unchanged(recovered)
     revalidate(ownership, recovered, options.budgets)
     ownership.check_noreplace()
     recovered.activated = True
-    pen: Pen = InlinePen() if options.writer == "inline" else ScribePen(ownership)
+    writer: Pen = InlinePen() if options.writer == "inline" else ScribePen(ownership)
     try:
-        _promote(ownership, recovered)
-        journal = Journal(ownership, recovered, _open_tail(recovered, pen, options), pen, options)
+        _prepare_files(ownership, recovered)
+        journal = Journal(ownership, recovered, _open_tail(recovered, writer, options), writer, options)
         _abort_open_frame(journal)
     except OSError as error:
-        pen.close()
-        refusal = disk.io_error(error, ownership.root.path)
-        raise _uncertain(refusal) from error
+        writer.close()
+        raise _activation_error(disk.io_error(error, ownership.root.path)) from error
     except JournalError as error:
-        pen.close()
-        raise _uncertain(error) from error
+        writer.close()
+        raise _activation_error(error) from error
     except BaseException:
-        pen.close()
+        writer.close()
         raise
     return journal
 
 
-def _check_session(recovered: Recovered, options: JournalOptions) -> None:
+def _check_can_activate(recovered: Recovered, options: JournalOptions) -> None:
     path = recovered.authority.epoch.path
     if recovered.activated:
-        raise located(refuse("ownership_unavailable", "already_activated"), path=path)
+        raise refuse("ownership_unavailable", "already_activated", path=path)
     if recovered.process_id != os.getpid():
-        raise located(refuse("ownership_unavailable", "caller_lost"), path=path)
+        raise refuse("ownership_unavailable", "caller_lost", path=path)
     if time.monotonic() - recovered.made_at > options.activation_window_s:
-        raise located(refuse("resource_limit", "activation_window_expired"), path=path)
+        raise refuse("resource_limit", "activation_window_expired", path=path)
 
 
-def _uncertain(error: JournalError) -> JournalError:
-    """A failure after promotion: the process must end; a fresh one may open the store."""
-    refusal = refuse("uncertain_activation", error.refusal, *error.details)
-    return located(refusal, path=error.path, offset=error.offset, last_good_sequence=error.last_good_sequence)
+def _activation_error(error: JournalError) -> JournalError:
+    """Mark an error as raised after writing began, which means that the process must restart."""
+    wrapped = refuse("uncertain_activation", error.refusal, *error.details)
+    return located(wrapped, path=error.path, offset=error.offset, last_good_sequence=error.last_good_sequence)
 
 
-def _promote(ownership: Ownership, recovered: Recovered) -> None:
-    authority, root = recovered.authority, ownership.root
+def _prepare_files(ownership: Ownership, recovered: Recovered) -> None:
+    generation, root = recovered.authority, ownership.root
     disk.fsync_ancestors(root.path, "activate.ancestor.fsync_dir")
     disk.fsync(ownership.lock, "activate.lock.fsync")
     disk.fsync_dir(root, "activate.root.fsync_dir")
-    disk.fsync_dir(authority.segments, "activate.segments.fsync_dir")
-    reclaim_predecessor(root, authority)
+    disk.fsync_dir(generation.segments, "activate.segments.fsync_dir")
+    reclaim_predecessor(root, generation)
     for directory, name in (
         (root, layout.MARKER),
         (root, layout.CURRENT),
-        (authority.epoch, layout.MANIFEST),
+        (generation.epoch, layout.MANIFEST),
     ):
         file = disk.open_file(directory, name)
         try:
             disk.fsync(file, "activate.metadata.fsync")
         finally:
             file.close()
-    for directory in (authority.epoch, authority.epochs, root, authority.segments):
+    for directory in (generation.epoch, generation.epochs, root, generation.segments):
         disk.fsync_dir(directory, "activate.fsync_dir")
 
 
-def _used_up(recovered: Recovered) -> str | None:
-    """The counter without a next value: the store activates all the same, to be read (spec F)."""
+def _find_exhausted_counter(recovered: Recovered) -> str | None:
+    """Return an error code if sequence numbers or segment IDs are exhausted, making the store read-only."""
     last = recovered.segments[-1]
     if recovered.next_sequence > MAX_U64:
         return "sequence_exhausted"
     return "segment_id_exhausted" if last.state == "sealed" and last.segment_id >= MAX_U64 else None
 
 
-def _open_tail(recovered: Recovered, pen: Pen, options: JournalOptions) -> Tail:
+def _open_tail(recovered: Recovered, writer: Pen, options: JournalOptions) -> Tail:
     last = recovered.segments[-1]
     segments, store_id = recovered.authority.segments, recovered.authority.store_id
-    used_up = _used_up(recovered)
-    if last.state == "sealed" and used_up is None:
-        crc = create_successor(pen, segments, store_id, last.segment_id + 1, last.next_sequence)
+    exhausted = _find_exhausted_counter(recovered)
+    if last.state == "sealed" and exhausted is None:
+        crc = create_successor(writer, segments, store_id, last.segment_id + 1, last.next_sequence)
         position = Position(last.segment_id + 1, HEADER_BYTES, last.next_sequence, last.next_sequence)
     else:
         crc = last.crc
         position = Position(last.segment_id, last.size, last.first_sequence, last.next_sequence)
-    tail = _new_tail(recovered.authority, position, crc, pen, options, used_up=used_up)
+    tail = _new_tail(recovered.authority, position, crc, writer, options, exhausted=exhausted)
     if last.state == "active":
         tail.sync()
     return tail
 
 
 def _new_tail(
-    authority: Authority,
+    generation: Authority,
     position: Position,
     crc: int,
-    pen: Pen,
+    writer: Pen,
     options: JournalOptions,
     *,
-    earlier: int = 0,
-    used_up: str | None = None,
+    prior_segments: int = 0,
+    exhausted: str | None = None,
 ) -> Tail:
     return Tail(
-        pen,
-        authority.segments,
-        authority.store_id,
+        writer,
+        generation.segments,
+        generation.store_id,
         position,
         crc=crc,
         target=options.rotation_target_bytes,
         sync=options.durability == "sync",
-        earlier=earlier,
-        used_up=used_up,
+        earlier=prior_segments,
+        used_up=exhausted,
     )
 
 
 def _abort_open_frame(journal: Journal) -> None:
-    """A frame that a crash left open is closed by an abort before anything else is written."""
+    """Abort a multi-record operation that a crash left incomplete. This must precede any other write."""
     operation = journal.state.open_frame
     if operation is not None and journal.tail.used_up is None:
         journal.append([Frame(mark="abort", operation=operation)])

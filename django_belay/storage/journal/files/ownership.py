@@ -1,4 +1,4 @@
-"""One owner a store: a lock on ``.tay-owner.lock`` for as long as the owner lives (spec C.5)."""
+"""The lock on ``.tay-owner.lock``, which ensures that only one process owns a store at a time."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ import fcntl
 import os
 import stat
 
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import refuse
 
 from . import disk, forked, layout, writer_process
 from .disk import Directory, File
 
 
 class Ownership:
-    """The held lock, with the root it belongs to.
+    """An exclusive lock on a store, together with the store's open root directory.
 
-    The descriptor is inheritable on purpose only for the scribe, which shares the lock: a
-    store stays owned until owner and scribe are both gone.
+    Only the writer process inherits the lock. The store stays locked until both the journal owner and
+    its writer process have released it or exited.
     """
 
     def __init__(self, root: Directory, lock: File) -> None:
@@ -26,31 +26,31 @@ class Ownership:
         forked.hold(lock.fd)
 
     def recheck(self) -> None:
-        """Refuse when root or lock are no longer what was locked."""
-        good = disk.same_entry(self.root, layout.LOCK, self.lock.fd)
+        """Raise JournalError if the root directory or lock file has been replaced since locking."""
+        unchanged = disk.same_entry(self.root, layout.LOCK, self.lock.fd)
         try:
-            fresh = disk.open_path(self.root.path)
+            reopened = disk.open_path(self.root.path)
         except OSError:
-            good = False
+            unchanged = False
         else:
-            held, now = os.fstat(self.root.fd), os.fstat(fresh.fd)
-            good = good and (held.st_dev, held.st_ino) == (now.st_dev, now.st_ino)
-            fresh.close()
-        if not good:
-            raise located(refuse("changed_view", "path_or_extent_changed"), path=self.root.path)
+            locked, current = os.fstat(self.root.fd), os.fstat(reopened.fd)
+            unchanged = unchanged and (locked.st_dev, locked.st_ino) == (current.st_dev, current.st_ino)
+            reopened.close()
+        if not unchanged:
+            raise refuse("changed_view", "path_or_extent_changed", path=self.root.path)
 
     def check_noreplace(self) -> None:
-        """Refuse a file system without the atomic rename that publication needs."""
+        """Reject a file system that cannot rename atomically without overwriting the target."""
         try:
             writer_process.rename_noreplace(self.root.fd, layout.LOCK, self.root.fd, layout.LOCK)
         except OSError as error:
             if error.errno == errno.EEXIST:
                 return
             raise disk.io_error(error, self.root.path) from error
-        raise located(refuse("io", "rename_noreplace_unsupported"), path=self.root.path)
+        raise refuse("io", "rename_noreplace_unsupported", path=self.root.path)
 
     def release(self) -> None:
-        """Give the store up (or leave it to the scribe, which ends with its pipe)."""
+        """Release this process's lock. A running writer process keeps the store locked until it exits."""
         forked.let_go(self.lock.fd)
         self.lock.close()
         self.root.close()
@@ -62,58 +62,53 @@ class Ownership:
         self.release()
 
 
-def absolute(path: str) -> str:
-    """An absolute path without ``..``; links in it are refused when it is opened."""
-    return os.path.abspath(path)
-
-
 def acquire(path: str) -> Ownership:
-    """Take the existing lock of an existing store, or refuse at once.
+    """Lock an existing store without waiting.
 
     Raises:
-        JournalLocked: ``store_busy``; nothing else was looked at.
-        JournalError: ``existing_root_or_lock_missing``, ``eloop``, ``hard_link``, …
+        JournalLocked: The store is already locked.
+        JournalError: The directory or lock file is missing, inaccessible or a link.
     """
-    path = absolute(path)
+    path = os.path.abspath(path)
     try:
         root = disk.open_path(path)
     except FileNotFoundError as error:
-        raise _missing(path) from error
+        raise _missing_error(path) from error
     except OSError as error:
-        raise _translate(error, path) from error
+        raise _translate_error(error, path) from error
     try:
-        return Ownership(root, _take(root))
+        return Ownership(root, _lock_existing(root))
     except BaseException:
         root.close()
         raise
 
 
 def create_lock(root: Directory, point: str) -> Ownership:
-    """Take the lock of a directory that is about to become a store; create it unless it is there."""
+    """Lock the directory of a new store, creating the lock file if necessary."""
     if disk.entry_stat(root, layout.LOCK) is not None:
-        return Ownership(root, _take(root))
+        return Ownership(root, _lock_existing(root))
     lock = disk.create(root, layout.LOCK, f"{point}.create")
     _flock(root, lock)
     return Ownership(root, lock)
 
 
-def _take(root: Directory) -> File:
+def _lock_existing(root: Directory) -> File:
     info = disk.entry_stat(root, layout.LOCK)
     if info is None:
-        raise _missing(root.child(layout.LOCK))
+        raise _missing_error(root.child(layout.LOCK))
     path = root.child(layout.LOCK)
     if stat.S_ISLNK(info.st_mode):
-        raise located(refuse("ownership_unavailable", "eloop"), path=path)
+        raise refuse("ownership_unavailable", "eloop", path=path)
     if stat.S_ISDIR(info.st_mode):
-        raise located(refuse("ownership_unavailable", "eisdir"), path=path)
+        raise refuse("ownership_unavailable", "eisdir", path=path)
     if not stat.S_ISREG(info.st_mode):
-        raise located(refuse("ownership_unavailable", "unsupported_entry_type"), path=path)
+        raise refuse("ownership_unavailable", "unsupported_entry_type", path=path)
     if info.st_nlink != 1:
-        raise located(refuse("ownership_unavailable", "hard_link"), path=path)
+        raise refuse("ownership_unavailable", "hard_link", path=path)
     try:
         lock = disk.open_file(root, layout.LOCK)
     except OSError as error:
-        raise _translate(error, path) from error
+        raise _translate_error(error, path) from error
     _flock(root, lock)
     return lock
 
@@ -124,22 +119,22 @@ def _flock(root: Directory, lock: File) -> None:
     except OSError as error:
         lock.close()
         if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
-            raise located(refuse("ownership_busy", "store_busy"), path=root.path) from None
+            raise refuse("ownership_busy", "store_busy", path=root.path) from None
         raise disk.io_error(error, root.path) from error
     if not disk.same_entry(root, layout.LOCK, lock.fd):
         lock.close()
-        raise located(refuse("changed_view", "path_or_extent_changed"), path=root.path)
+        raise refuse("changed_view", "path_or_extent_changed", path=root.path)
 
 
-def _missing(path: str) -> Exception:
-    return located(refuse("ownership_unavailable", "existing_root_or_lock_missing"), path=path)
+def _missing_error(path: str) -> Exception:
+    return refuse("ownership_unavailable", "existing_root_or_lock_missing", path=path)
 
 
-def _translate(error: OSError, path: str) -> Exception:
+def _translate_error(error: OSError, path: str) -> Exception:
     name = errno.errorcode.get(error.errno or 0, "EIO").lower()
-    # A link met where a directory was asked for is ENOTDIR or ELOOP, by the system's taste.
+    # Opening a symbolic link as a directory gives ENOTDIR or ELOOP, depending on the platform.
     if name == "enotdir" and os.path.islink(path.rstrip("/")):
         name = "eloop"
     real = os.path.realpath(path)
-    hint = () if real == path else (f"its real path is {real}",)
-    return located(refuse("ownership_unavailable", name, *hint), path=path)
+    hint = () if real == path else (f"the real path is {real}",)
+    return refuse("ownership_unavailable", name, *hint, path=path)

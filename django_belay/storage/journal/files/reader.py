@@ -1,4 +1,4 @@
-"""Single records read back from the segments by their place."""
+"""Read individual records from segment files by location."""
 
 from __future__ import annotations
 
@@ -23,77 +23,75 @@ from django_belay.storage.journal.state.rows import columns_of, stated_columns
 from . import disk
 from .disk import Directory, File
 
-_FIRST_READ: Final = 1024
-_OPEN_FILES: Final = 64
-#: Operations of many jobs that are kept decoded: their jobs are often read one after the other.
-_KEPT: Final = 4
+_FIRST_READ_BYTES: Final = 1024
+_MAX_OPEN_FILES: Final = 64
+#: The number of decoded multi-job operations to cache. Their jobs are often read consecutively.
+_CACHE_SIZE: Final = 4
 
 
 class SegmentReader:
-    """Random reads in segments; every record is checked again as it is read.
+    """A thread-safe, random-access reader that verifies each record as it is read.
 
-    Places count the segments of all generations that were turned to, so that those of one are told from
-    those of the next. Safe to use from many threads: a compaction reads beside the owner.
+    Segment numbers in locations keep increasing across compactions, so a location also identifies its
+    generation.
     """
 
     def __init__(self, segments: Directory) -> None:
-        # Directories of its own, so that a reader outlives whoever opened the first ones; beside each
-        # how many segments the generations before it had.
-        self._generations = [(0, _copied(segments))]
+        # Pairs of (segment count of all earlier generations, directory). The descriptors are duplicated
+        # so that the reader still works after the caller closes its own.
+        self._generations = [(0, _duplicate(segments))]
         self._files: OrderedDict[int, File] = OrderedDict()
-        self._kept: OrderedDict[int, dict[bytes, dict[str, Any]]] = OrderedDict()
+        self._cache: OrderedDict[int, dict[bytes, dict[str, Any]]] = OrderedDict()
         self._lock = threading.RLock()
 
     def turn_to(self, segments: Directory, earlier: int) -> None:
-        """Read another generation, too: places beyond ``earlier`` segments are its."""
+        """Add a generation whose segment numbers start after ``prior_segments``."""
         with self._lock:
-            self._generations.append((earlier, _copied(segments)))
+            self._generations.append((earlier, _duplicate(segments)))
 
     @property
     def has_earlier(self) -> bool:
-        """Whether generations before the newest are read, too."""
+        """Whether any generation other than the newest is still open."""
         return len(self._generations) > 1
 
     def leave_earlier(self) -> None:
-        """Read the newest generation alone: nobody knows a place in another any more."""
+        """Close all generations except the newest. No locations in them may still be in use."""
         with self._lock:
-            *others, (earlier, segments) = self._generations
-            self._generations = [(earlier, segments)]
-            for number in [number for number in self._files if number <= earlier]:
+            *others, (prior_segments, segments) = self._generations
+            self._generations = [(prior_segments, segments)]
+            for number in [number for number in self._files if number <= prior_segments]:
                 self._files.pop(number).close()
             for _, directory in others:
                 directory.close()
 
     def close(self) -> None:
-        """Let go of every file."""
         with self._lock:
             for file in self._files.values():
                 file.close()
             self._files.clear()
-            self._kept.clear()
+            self._cache.clear()
             for _, segments in self._generations:
                 segments.close()
 
     def record(self, where: int) -> Record:
-        """The record at a location."""
         with self._lock:
-            return self._record(where)
+            return self._read_record(where)
 
-    def _record(self, where: int) -> Record:
-        number, offset = place(where)
+    def _read_record(self, location: int) -> Record:
+        number, offset = place(location)
         file = self._open(number)
         try:
-            found = decode_record(os.pread(file.fd, _FIRST_READ, offset))
-            if isinstance(found, Incomplete) and found.record_bytes is not None:
-                found = decode_record(disk.read_exactly(file.fd, offset, found.record_bytes))
+            decoded = decode_record(os.pread(file.fd, _FIRST_READ_BYTES, offset))
+            if isinstance(decoded, Incomplete) and decoded.record_bytes is not None:
+                decoded = decode_record(disk.read_exactly(file.fd, offset, decoded.record_bytes))
         except OSError as error:
             raise located(disk.io_error(error, file.path), offset=offset) from error
-        if not isinstance(found, Decoded):
-            raise located(refuse("physical_corruption", "incomplete_record"), path=file.path, offset=offset)
-        return found.record
+        if not isinstance(decoded, Decoded):
+            raise refuse("physical_corruption", "incomplete_record", path=file.path, offset=offset)
+        return decoded.record
 
     def definition(self, where: int) -> JobDefinition:
-        """The definition in the snapshot or insertion at a location."""
+        """Return the job definition from the snapshot or insert record at a location."""
         record = self.record(where)
         if (record.record_type, record.payload_schema) == (7, 1):
             return decode_snapshot(record.payload).definition
@@ -103,25 +101,25 @@ class SegmentReader:
         return event.definition
 
     def columns(self, where: int, job_id: bytes) -> dict[str, Any]:
-        """The columns that the row or operation at a location states for a job."""
+        """Return a job's column values from the row or operation record at a location."""
         with self._lock:
-            stated = self._kept.get(where)
-            if stated is None:
-                record = self._record(where)
+            columns_by_job = self._cache.get(where)
+            if columns_by_job is None:
+                record = self._read_record(where)
                 item = decode_extension(record.record_type, record.payload_schema, record.payload)
-                stated = stated_columns(item)
-                if len(stated) > 1:
-                    self._keep(where, stated)
-            columns = columns_of(stated, job_id)
-            return copy.deepcopy(columns) if len(stated) > 1 else columns
+                columns_by_job = stated_columns(item)
+                if len(columns_by_job) > 1:
+                    self._add_to_cache(where, columns_by_job)
+            columns = columns_of(columns_by_job, job_id)
+            return copy.deepcopy(columns) if len(columns_by_job) > 1 else columns
 
-    def _keep(self, where: int, stated: dict[bytes, dict[str, Any]]) -> None:
-        self._kept[where] = stated
-        if len(self._kept) > _KEPT:
-            self._kept.popitem(last=False)
+    def _add_to_cache(self, location: int, columns_by_job: dict[bytes, dict[str, Any]]) -> None:
+        self._cache[location] = columns_by_job
+        if len(self._cache) > _CACHE_SIZE:
+            self._cache.popitem(last=False)
 
     def result(self, where: int) -> ResultRecorded:
-        """The result at a location."""
+        """Return the job result stored at a location."""
         record = self.record(where)
         event = decode_event_v2(record.record_type, record.payload_schema, record.payload)
         assert isinstance(event, ResultRecorded)
@@ -132,18 +130,18 @@ class SegmentReader:
         if file is not None:
             self._files.move_to_end(number)
             return file
-        earlier, segments = next(one for one in reversed(self._generations) if number > one[0])
-        name = segment_name(number - earlier)
+        prior_segments, segments = next(item for item in reversed(self._generations) if number > item[0])
+        name = segment_name(number - prior_segments)
         try:
             file = disk.open_file(segments, name)
         except OSError as error:
             raise disk.io_error(error, segments.child(name)) from error
         self._files[number] = file
-        if len(self._files) > _OPEN_FILES:
+        if len(self._files) > _MAX_OPEN_FILES:
             _, oldest = self._files.popitem(last=False)
             oldest.close()
         return file
 
 
-def _copied(directory: Directory) -> Directory:
+def _duplicate(directory: Directory) -> Directory:
     return Directory(fd=os.dup(directory.fd), path=directory.path)

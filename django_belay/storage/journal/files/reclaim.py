@@ -1,4 +1,4 @@
-"""Removing the predecessor of a published generation, one resumable step at a time (spec G.4)."""
+"""Delete generations that are no longer needed."""
 
 from __future__ import annotations
 
@@ -7,16 +7,15 @@ import stat
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.segment import segment_id_of
 
-from . import authority as authority_files
 from . import disk, layout
-from .authority import Authority
+from .authority import Authority, read_metadata
 from .disk import Directory
 
 
 def reclaim_predecessor(root: Directory, authority: Authority) -> bool:
-    """Remove the generation this one replaced; True when nothing of it is left.
+    """Delete the generation that the current one replaced, and return whether it is gone.
 
-    A failure only defers: the predecessor has no authority, and the next opening tries again.
+    A failure is harmless, because deletion resumes the next time the store is opened.
     """
     source = authority.manifest.source_epoch_id
     if source is None or source == authority.current.epoch_id:
@@ -26,13 +25,13 @@ def reclaim_predecessor(root: Directory, authority: Authority) -> bool:
         info = disk.entry_stat(authority.epochs, name)
         if info is None:
             return True
-        if authority_files.read_metadata(root, layout.CURRENT) != authority.current_bytes:
+        if read_metadata(root, layout.CURRENT) != authority.current_bytes:
             return False
         if not stat.S_ISDIR(info.st_mode):
             return False
         epoch = disk.open_directory(name, within=authority.epochs)
         try:
-            if not _empty(epoch):
+            if not _remove_contents(epoch):
                 return False
         finally:
             epoch.close()
@@ -43,7 +42,7 @@ def reclaim_predecessor(root: Directory, authority: Authority) -> bool:
     return True
 
 
-def _empty(epoch: Directory) -> bool:
+def _remove_contents(epoch: Directory) -> bool:
     names = layout.list_names(epoch)
     if not set(names) <= {layout.MANIFEST, layout.SEGMENTS}:
         return False
@@ -78,7 +77,7 @@ def _remove_segments(segments: Directory) -> bool:
 
 
 def remove_candidate(epochs: Directory, name: str) -> None:
-    """Remove the private candidate of a build that was given up; nothing else is ever touched."""
+    """Delete the unpublished generation of an aborted compaction."""
     try:
         candidate = disk.open_directory(name, within=epochs)
     except FileNotFoundError:

@@ -1,9 +1,8 @@
-"""Reading a whole store: every byte validated, every record replayed in private (spec F)."""
+"""Rebuild the in-memory state by validating and replaying all records of a store."""
 
 from __future__ import annotations
 
 import gc
-import hashlib
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -11,20 +10,17 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from crc32c import crc32c
-
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.errors import located, refuse
 from django_belay.storage.journal.format.limits import MAX_PAYLOAD_BYTES, READING, ValueLimits
 from django_belay.storage.journal.format.manifest import BaseSegment, Manifest
 from django_belay.storage.journal.format.pair import Place, decode_payload
-from django_belay.storage.journal.format.scan import CHUNK_BYTES, SegmentScan, SegmentSummary
+from django_belay.storage.journal.format.scan import SegmentScan, SegmentSummary
 from django_belay.storage.journal.format.segment import check_topology, segment_name
 from django_belay.storage.journal.state.store_state import StoreState
 
-from . import authority as authority_files
 from . import disk, layout
-from .authority import Authority
+from .authority import Authority, read_authority, recheck_authority
 from .disk import Directory, File
 from .ownership import Ownership
 from .reader import SegmentReader
@@ -35,7 +31,7 @@ PROGRESS_RECORDS: Final = 20_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadBudgets:
-    """What one opening may cost. Exceeding one says nothing about the bytes (spec H)."""
+    """Resource limits for opening a store. Exceeding a limit does not mean that the store is corrupt."""
 
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
     values: ValueLimits = field(default_factory=lambda: READING)
@@ -47,7 +43,7 @@ class ReadBudgets:
 
 @dataclass(slots=True, kw_only=True)
 class Recovered:
-    """A candidate nobody else has seen: the authority, the state, and what was read."""
+    """The state, open files and segment summaries that result from replaying a store."""
 
     authority: Authority
     state: StoreState
@@ -62,11 +58,9 @@ class Recovered:
 
     @property
     def manifest(self) -> Manifest:
-        """The manifest of the generation that was read."""
         return self.authority.manifest
 
     def close(self) -> None:
-        """Let go of every directory and file."""
         self.reader.close()
         self.authority.close()
 
@@ -78,31 +72,31 @@ def recover(
     progress: Progress | None = None,
     keep_whole: bool = False,
 ) -> Recovered:
-    """Read everything the lock's root holds into a private state; writes nothing.
+    """Replay a locked store into a new in-memory state, without writing anything.
 
     Args:
-        progress: Called with records done, bytes done and bytes in all, now and then.
-        keep_whole: Hold finished jobs whole instead of by their place on disk.
+        progress: Called periodically with (records read, bytes read, total bytes).
+        keep_in_memory: Keep finished jobs in memory instead of reading them from disk on demand.
 
     Raises:
-        JournalError: The first fault, with path, offset and last good sequence.
+        JournalError: The first error found, with its path, offset and last good sequence number.
     """
     budgets = budgets or ReadBudgets()
     names = layout.check_root(ownership.root, budgets.max_directory_entries)
-    authority = authority_files.read_authority(ownership.root)
-    reader = SegmentReader(authority.segments)
+    generation = read_authority(ownership.root)
+    reader = SegmentReader(generation.segments)
     state = StoreState(None if keep_whole else reader)
     try:
-        with _collector_off():
-            replay = _Replay(authority, state, budgets, progress)
+        with _disable_gc():
+            replay = _Replay(generation, state, budgets, progress)
             replay.run()
         recovered = Recovered(
-            authority=authority,
+            authority=generation,
             state=state,
             reader=reader,
             segments=replay.summaries,
-            records=replay.expected - 1,
-            next_sequence=replay.expected,
+            records=replay.next_sequence - 1,
+            next_sequence=replay.next_sequence,
             root_names=names,
             made_at=time.monotonic(),
             process_id=os.getpid(),
@@ -110,32 +104,32 @@ def recover(
         revalidate(ownership, recovered, budgets)
     except BaseException:
         reader.close()
-        authority.close()
+        generation.close()
         raise
     return recovered
 
 
 def revalidate(ownership: Ownership, recovered: Recovered, budgets: ReadBudgets | None = None) -> None:
-    """Refuse when root, marker, pointer or the held paths are no longer what was read."""
-    most = (budgets or ReadBudgets()).max_directory_entries
-    if layout.check_root(ownership.root, most) != recovered.root_names:
-        raise located(refuse("changed_view", "root_changed"), path=ownership.root.path)
-    authority_files.recheck_authority(ownership.root, recovered.authority)
+    """Raise JournalError if the store's directories or metadata files have changed since recovery."""
+    limit = (budgets or ReadBudgets()).max_directory_entries
+    if layout.check_root(ownership.root, limit) != recovered.root_names:
+        raise refuse("changed_view", "root_changed", path=ownership.root.path)
+    recheck_authority(ownership.root, recovered.authority)
     ownership.recheck()
 
 
 def check_unchanged(recovered: Recovered) -> None:
-    """Read every segment again and require the same bytes, so that a replay would give the same view."""
-    authority = recovered.authority
-    listing = layout.list_segments(authority.segments)
-    seen = [(summary.segment_id, summary.size) for summary in recovered.segments]
-    if [(segment_id, size) for segment_id, _, size in listing] != seen:
-        raise located(refuse("changed_view", "v2_frozen_view_changed"), path=authority.segments.path)
+    """Reread all segments and raise JournalError if any has changed since recovery."""
+    generation = recovered.authority
+    listing = layout.list_segments(generation.segments)
+    expected = [(summary.segment_id, summary.size) for summary in recovered.segments]
+    if [(segment_id, size) for segment_id, _, size in listing] != expected:
+        raise refuse("changed_view", "v2_frozen_view_changed", path=generation.segments.path)
     for summary in recovered.segments:
         name = segment_name(summary.segment_id)
-        with _opened(authority.segments, name) as file:
-            if crc_of(file, summary.size) != summary.crc:
-                raise located(refuse("changed_view", "v2_frozen_view_changed"), path=file.path)
+        with _open_file(generation.segments, name) as file:
+            if disk.compute_crc(file, summary.size) != summary.crc:
+                raise refuse("changed_view", "v2_frozen_view_changed", path=file.path)
 
 
 class _Replay:
@@ -148,7 +142,7 @@ class _Replay:
         self.state = state
         self.budgets = budgets
         self.progress = progress
-        self.expected = 1
+        self.next_sequence = 1
         self.summaries: list[SegmentSummary] = []
         self._deadline = time.monotonic() + budgets.deadline_s
         self._bytes_before = 0
@@ -159,22 +153,22 @@ class _Replay:
         listing = layout.list_segments(self.authority.segments, self.budgets.max_directory_entries)
         base = len(manifest.base_segments)
         if len(listing) < base + 1:
-            raise located(refuse("discovery", "tail_missing", base + 1), path=self.authority.segments.path)
+            raise refuse("discovery", "tail_missing", base + 1, path=self.authority.segments.path)
         self._bytes_total = sum(size for _, _, size in listing)
         limit = self.budgets.max_total_segment_bytes
         if limit is not None and self._bytes_total > limit:
             raise refuse("resource_limit", "max_total_segment_bytes", self._bytes_total, limit)
-        self._report()  # at once: whoever waits for the store is told what it waits for
+        self._report()  # Report immediately so that waiting clients can see that recovery has started.
         for segment_id, name, size in listing:
             if segment_id == base + 1:
                 self.state.finish_base(manifest.availability_frontier)
-            with _opened(self.authority.segments, name) as file:
-                self._segment(file, segment_id, size, highest=segment_id == len(listing))
+            with _open_file(self.authority.segments, name) as file:
+                self._replay_segment(file, segment_id, size, is_last=segment_id == len(listing))
             self._bytes_before += size
         check_topology([(s.segment_id, s.first_sequence, s.record_count) for s in self.summaries])
         self._report()
 
-    def _segment(self, file: File, segment_id: int, size: int, *, highest: bool) -> None:
+    def _replay_segment(self, file: File, segment_id: int, size: int, *, is_last: bool) -> None:
         manifest = self.authority.manifest
         base = manifest.base_segments[segment_id - 1] if segment_id <= len(manifest.base_segments) else None
         if base is not None:
@@ -184,56 +178,60 @@ class _Replay:
             size,
             expected_id=segment_id,
             expected_store=self.authority.store_id,
-            highest=highest,
+            highest=is_last,
             max_payload_bytes=self.budgets.max_payload_bytes,
         )
         try:
-            self._records(scan, segment_id, in_base=base is not None)
+            self._replay_records(scan, segment_id, in_base=base is not None)
             assert scan.summary is not None
             self._check_summary(scan.summary, base, segment_id)
         except JournalError as error:
             raise located(
-                error, path=file.path, offset=scan.position, last_good_sequence=self.expected - 1
+                error, path=file.path, offset=scan.position, last_good_sequence=self.next_sequence - 1
             ) from None
         except OSError as error:
             raise disk.io_error(error, file.path) from error
         self.summaries.append(scan.summary)
 
-    def _records(self, scan: SegmentScan, segment_id: int, *, in_base: bool) -> None:
+    def _replay_records(self, scan: SegmentScan, segment_id: int, *, in_base: bool) -> None:
         state, values = self.state, self.budgets.values
         apply = state.apply_base if in_base else state.apply
-        place: Place = "base" if in_base else "tail"
-        high = segment_id << 30 if segment_id < 1 << 33 else 0
-        most = self.budgets.max_replay_records
+        section: Place = "base" if in_base else "tail"
+        segment_bits = segment_id << 30 if segment_id < 1 << 33 else 0
+        limit = self.budgets.max_replay_records
         offset = 0
         try:
             for kind, schema, sequence, payload, offset in scan:
-                if sequence != self.expected:
-                    raise refuse("continuity", "physical_sequence", self.expected, sequence)
-                apply(decode_payload(kind, schema, payload, place, values), high and high | offset)
-                self.expected = sequence + 1
+                if sequence != self.next_sequence:
+                    raise refuse("continuity", "physical_sequence", self.next_sequence, sequence)
+                apply(
+                    decode_payload(kind, schema, payload, section, values),
+                    segment_bits and segment_bits | offset,
+                )
+                self.next_sequence = sequence + 1
                 if sequence % PROGRESS_RECORDS == 0:
                     self._report(scan.position)
-                if most is not None and sequence > most:
-                    raise refuse("resource_limit", "max_replay_records", most)
+                if limit is not None and sequence > limit:
+                    raise refuse("resource_limit", "max_replay_records", limit)
         except JournalError as error:
             raise located(error, offset=offset) from None
 
     def _check_base(self, file: File, base: BaseSegment, size: int) -> None:
         if size != base.size:
-            raise located(refuse("physical_corruption", "base_size", base.size, size), path=file.path)
-        if sha256_of(file) != base.sha256:
-            raise located(
-                refuse("physical_corruption", "base_digest"),
+            raise refuse("physical_corruption", "base_size", base.size, size, path=file.path)
+        if disk.sha256_of(file) != base.sha256:
+            raise refuse(
+                "physical_corruption",
+                "base_digest",
                 path=file.path,
-                last_good_sequence=self.expected - 1,
+                last_good_sequence=self.next_sequence - 1,
             )
 
     def _check_summary(self, summary: SegmentSummary, base: BaseSegment | None, segment_id: int) -> None:
         if base is not None:
-            want = ("sealed", base.first_sequence, base.last_sequence, base.size)
-            got = (summary.state, summary.first_sequence, summary.last_sequence, summary.size)
-            if want != got:
+            expected = ("sealed", base.first_sequence, base.last_sequence, base.size)
+            actual = (summary.state, summary.first_sequence, summary.last_sequence, summary.size)
+            if expected != actual:
                 raise refuse("physical_corruption", "base_inventory", segment_id)
         elif segment_id == self.authority.manifest.tail_segment_id:
             first = self.authority.manifest.tail_first_sequence
@@ -244,11 +242,11 @@ class _Replay:
         if time.monotonic() > self._deadline:
             raise refuse("resource_limit", "recovery_deadline", self.budgets.deadline_s)
         if self.progress is not None:
-            self.progress(self.expected - 1, self._bytes_before + position, self._bytes_total)
+            self.progress(self.next_sequence - 1, self._bytes_before + position, self._bytes_total)
 
 
 @contextmanager
-def _opened(directory: Directory, name: str) -> Iterator[File]:
+def _open_file(directory: Directory, name: str) -> Iterator[File]:
     try:
         file = disk.open_file(directory, name)
     except OSError as error:
@@ -260,9 +258,11 @@ def _opened(directory: Directory, name: str) -> Iterator[File]:
 
 
 @contextmanager
-def _collector_off() -> Iterator[None]:
-    """A replay makes millions of objects and no cycles; collecting them again and again is a third
-    of its time."""
+def _disable_gc() -> Iterator[None]:
+    """Disable garbage collection during a replay.
+
+    A replay creates millions of objects without cycles, and collecting would take a third of its time.
+    """
     enabled = gc.isenabled()
     gc.disable()
     try:
@@ -270,25 +270,3 @@ def _collector_off() -> Iterator[None]:
     finally:
         if enabled:
             gc.enable()
-
-
-def sha256_of(file: File) -> bytes:
-    """SHA-256 of a whole file, read in pieces."""
-    digest = hashlib.sha256()
-    position = 0
-    while chunk := os.pread(file.fd, CHUNK_BYTES, position):
-        digest.update(chunk)
-        position += len(chunk)
-    return digest.digest()
-
-
-def crc_of(file: File, size: int, *, begin: int = 0, crc: int = 0) -> int:
-    """CRC32C of the first ``size`` bytes of a file, read in pieces; ``crc`` is that of those before ``begin``."""
-    position = begin
-    while position < size:
-        chunk = os.pread(file.fd, min(CHUNK_BYTES, size - position), position)
-        if not chunk:
-            break
-        crc = crc32c(chunk, crc)
-        position += len(chunk)
-    return crc

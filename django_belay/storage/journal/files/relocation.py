@@ -1,7 +1,7 @@
-"""What a state learns step by step, while work goes on, once it has gone on in a new generation (spec G.3).
+"""Update the in-memory state incrementally after compaction switches to a new generation.
 
-It knows a finished job by the places of its records. Those in the old generation are read there until
-each is told its new one.
+The state refers to finished jobs by the locations of their records. Each job is read from the old
+generation until its location has been updated.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from django_belay.storage.journal.state.store_state import StoreState
 from .delta import Delta, Followed
 from .retained import Selection
 
-# Each time the ids of all other jobs are copied.
-_FORGOTTEN_AT_ONCE: Final = 2048
+# Use large batches, because each batch copies the IDs of all remaining jobs.
+_BATCH_SIZE: Final = 2048
 
 
 def forget(state: StoreState, selection: Selection) -> Iterator[None]:
-    """Drop what expired, some jobs a step."""
+    """Remove expired jobs and their table rows from the state, yielding between batches."""
     expired = sorted(selection.expired | selection.expired_extended)
-    for start in range(0, len(expired), _FORGOTTEN_AT_ONCE):
-        some = expired[start : start + _FORGOTTEN_AT_ONCE]
-        for job_id in some:
+    for start in range(0, len(expired), _BATCH_SIZE):
+        batch = expired[start : start + _BATCH_SIZE]
+        for job_id in batch:
             for table in ("jobs", "results", "extended"):
                 state.forget(table, job_id)
         if selection.keeper is not None:
-            selection.keeper.forget(set(some))
+            selection.keeper.forget(set(batch))
         yield
     for table, key in selection.dropped:
         state.forget(f"tables.{table}", key)
@@ -42,69 +42,71 @@ def forget(state: StoreState, selection: Selection) -> Iterator[None]:
 def relocate(
     state: StoreState, base: Followed, delta: Delta, places: list[int], earlier: int
 ) -> Iterator[None]:
-    """Move one entry after the other; what changes between two steps is left as it is.
+    """Point each state entry at the new generation, yielding after each. Concurrent changes are kept.
 
     Args:
-        places: Where the tail of the generation has the records of ``delta``.
-        earlier: How many segments the generations before had, which places count, too.
+        locations: The location of each ``delta`` record in the new tail.
+        prior_segments: The number of segments in earlier generations, which is added to each location.
     """
-    trails: dict[bytes, list[int]] = {}
-    for job_id, where in zip(base.keys["jobs"], base.places["jobs"], strict=True):
-        state.move_job(job_id, further(where, earlier))
+    row_locations: dict[bytes, list[int]] = {}
+    for job_id, position in zip(base.keys["jobs"], base.places["jobs"], strict=True):
+        state.move_job(job_id, further(position, earlier))
         yield
-    for job_id, where in zip(base.keys["results"], base.places["results"], strict=True):
-        state.move_result(job_id, further(where, earlier))
+    for job_id, position in zip(base.keys["results"], base.places["results"], strict=True):
+        state.move_result(job_id, further(position, earlier))
         yield
-    for kind, schema, payload, where in _effective(delta, places):
+    for kind, schema, payload, position in _iter_committed(delta, places):
         if (kind, schema) == (8, 1):
             if payload[16] == 1:
-                state.move_job(payload[:16], further(where, earlier))
+                state.move_job(payload[:16], further(position, earlier))
         else:
             item = decode_payload(kind, schema, payload, "tail")
             if isinstance(item, ResultRecorded):
-                state.move_result(item.job_id, further(where, earlier))
+                state.move_result(item.job_id, further(position, earlier))
             elif isinstance(item, Row):
-                trails[item.job_id] = [where]
+                row_locations[item.job_id] = [position]
             elif isinstance(item, Operation):
-                _follow(base, item, where, trails)
+                _track_operation(base, item, position, row_locations)
         yield
-    for job_id, where in zip(base.keys["extended"], base.places["extended"], strict=True):
-        _move_row(state, job_id, trails.pop(job_id, [where]), earlier)
+    for job_id, position in zip(base.keys["extended"], base.places["extended"], strict=True):
+        _move_row(state, job_id, row_locations.pop(job_id, [position]), earlier)
         yield
-    for job_id, trail in trails.items():
-        _move_row(state, job_id, trail, earlier)
+    for job_id, positions in row_locations.items():
+        _move_row(state, job_id, positions, earlier)
         yield
 
 
-def _move_row(state: StoreState, job_id: bytes, trail: list[int], earlier: int) -> None:
-    moved = tuple(further(where, earlier) for where in trail)
-    state.move_row(job_id, moved, since=location(earlier + 1, 0))
+def _move_row(state: StoreState, job_id: bytes, positions: list[int], prior_segments: int) -> None:
+    moved = tuple(further(position, prior_segments) for position in positions)
+    state.move_row(job_id, moved, since=location(prior_segments + 1, 0))
 
 
-def _follow(base: Followed, item: Operation, where: int, trails: dict[bytes, list[int]]) -> None:
+def _track_operation(
+    base: Followed, item: Operation, position: int, row_locations: dict[bytes, list[int]]
+) -> None:
     for effect in read_effects(item):
         if not isinstance(effect, JobEffect):
             continue
         if effect.changes is None:
-            trails[effect.job_id] = []
+            row_locations[effect.job_id] = []
             continue
-        if effect.job_id not in trails:
+        if effect.job_id not in row_locations:
             first = base.place_of("extended", effect.job_id)
-            trails[effect.job_id] = [first] if first else []
-        trails[effect.job_id].append(where)
+            row_locations[effect.job_id] = [first] if first else []
+        row_locations[effect.job_id].append(position)
 
 
-def _effective(delta: Delta, places: list[int]) -> Iterator[tuple[int, int, bytes, int]]:
-    """The records of a delta that took effect: those of an aborted frame did not."""
-    held: list[tuple[int, int, bytes, int]] | None = None
-    for (kind, schema, payload), where in zip(delta, places, strict=True):
+def _iter_committed(delta: Delta, locations: list[int]) -> Iterator[tuple[int, int, bytes, int]]:
+    """Yield the delta's records with their locations, skipping records in aborted frames."""
+    pending: list[tuple[int, int, bytes, int]] | None = None
+    for (kind, schema, payload), position in zip(delta, locations, strict=True):
         if (kind, schema) == (131, 1):
             mark = decode_payload(kind, schema, payload, "tail")
             assert isinstance(mark, Frame)
             if mark.mark == "commit":
-                yield from held or ()
-            held = [] if mark.mark == "begin" else None
-        elif held is not None:
-            held.append((kind, schema, payload, where))
+                yield from pending or ()
+            pending = [] if mark.mark == "begin" else None
+        elif pending is not None:
+            pending.append((kind, schema, payload, position))
         else:
-            yield kind, schema, payload, where
+            yield kind, schema, payload, position

@@ -1,7 +1,7 @@
-"""What a compaction keeps, in canonical order, record by record (spec G.2).
+"""Select the records that a compaction keeps, in canonical order.
 
-Reads the state as it was when a log began, beside an owner that goes on changing it; holds
-one key list at a time and no copy of the state.
+A change log provides the state as it was when the compaction started, so writes can continue. The state
+is not copied, and only one list of keys is held at a time.
 """
 
 from __future__ import annotations
@@ -27,28 +27,28 @@ from django_belay.storage.journal.state.store_state import Change, StoreState
 from .reader import SegmentReader
 
 _TABLE_BODY_BYTES: Final = 1 << 20
-# Rows of these belong to one job, and go with it.
-_OF_A_JOB: Final = frozenset({"steps", "events"})
+# Rows in these tables are deleted together with their job.
+_PER_JOB_TABLES: Final = frozenset({"steps", "events"})
 
 
 class Keeper(Protocol):
-    """Whoever has indexes over the state, and more reasons to keep a finished job than its age."""
+    """Hooks that let the storage backend keep expired jobs and update its indexes during compaction."""
 
     def may_go(self, job_id: bytes) -> bool:
-        """Whether nobody can see a finished job any more; from then on, for good or until :meth:`stay`."""
+        """Return whether a finished job can be removed. If so, no later record may refer to it."""
 
     def stay(self) -> None:
-        """The compaction is given up: nothing goes. Under the owner's lock."""
+        """Keep all jobs because the compaction was aborted. Called with the journal lock held."""
 
     def number_of(self, job_id: bytes) -> int:
-        """The number that rows of tables know a job by."""
+        """Return the integer ID by which table rows refer to the job."""
 
     def forget(self, job_ids: set[bytes]) -> None:
-        """These went: the state has let go of them. Under the owner's lock."""
+        """Drop jobs from the indexes after they leave the state. Called with the journal lock held."""
 
 
 class Kept(NamedTuple):
-    """One record of the base, and whose it is."""
+    """An encoded record for the new base, with the state table and key that it came from."""
 
     record_type: int
     payload_schema: int
@@ -59,7 +59,7 @@ class Kept(NamedTuple):
 
 @dataclass(slots=True)
 class Selection:
-    """What is kept and what expired. ``expired`` and ``dropped`` fill while :meth:`records` is drawn."""
+    """The records that a compaction keeps. Iterating over them fills ``expired`` and ``dropped``."""
 
     state: StoreState
     log: Change
@@ -73,23 +73,23 @@ class Selection:
     dropped: list[tuple[str, str]] = field(default_factory=list)
 
     def records(self) -> Iterator[Kept]:
-        """Every record of the base: jobs, rows, schedules, results, tables."""
-        yield from self._jobs()
-        yield from self._extended()
-        yield from self._schedules()
-        yield from self._results()
-        yield from self._tables()
+        """Yield the new base's records: core jobs, extended jobs, schedules, results and tables."""
+        yield from self._job_records()
+        yield from self._extended_job_records()
+        yield from self._schedule_records()
+        yield from self._result_records()
+        yield from self._table_records()
 
     def _keys(self, name: str) -> Iterator[Any]:
-        """Each key once, ascending."""
+        """Iterate over a table's distinct keys in ascending order."""
         return (key for key, _ in groupby(self.state.keys_at(self.log, name)))
 
-    def _jobs(self) -> Iterator[Kept]:
+    def _job_records(self) -> Iterator[Kept]:
         for job_id in self._keys("jobs"):
             entry = self.state.entry_at(self.log, "jobs", job_id)
             if entry is None:
                 continue
-            if self._is_expired(entry) and self._may_go(job_id):
+            if self._is_expired(entry) and self._try_prune(job_id):
                 self.expired.add(job_id)
                 continue
             if isinstance(entry, bytes):
@@ -100,13 +100,13 @@ class Selection:
 
     def _is_expired(self, entry: Job | bytes) -> bool:
         if isinstance(entry, bytes):
-            return self._has_passed(finished.terminal_at_of(entry))
-        return entry.state in TERMINAL and self._has_passed(entry.terminal_at)
+            return self._is_past_retention(finished.terminal_at_of(entry))
+        return entry.state in TERMINAL and self._is_past_retention(entry.terminal_at)
 
-    def _may_go(self, job_id: bytes) -> bool:
+    def _try_prune(self, job_id: bytes) -> bool:
         return self.keeper is None or self.keeper.may_go(job_id)
 
-    def _has_passed(self, terminal_at: object) -> bool:
+    def _is_past_retention(self, terminal_at: object) -> bool:
         duration = self.retention.milliseconds
         if duration is None:
             return False
@@ -114,18 +114,19 @@ class Selection:
             raise refuse("invalid_payload", "retention_timestamp_unavailable")
         return self.captured_at >= duration and terminal_at <= self.captured_at - duration
 
-    def _extended(self) -> Iterator[Kept]:
-        parents, workflows = self._unfinished()
+    def _extended_job_records(self) -> Iterator[Kept]:
+        parents, workflows = self._find_unfinished()
         for job_id in self._keys("extended"):
             entry = self.state.entry_at(self.log, "extended", job_id)
             if entry is None:
                 continue
-            # Of whom a record since then speaks, as of a child that was cut off from a parent that runs again, the base
-            # has to have what that one changes. Asked first: who may go is spoken of no more.
+            # Keep a job that changed during the compaction (such as a child job detached from a retried
+            # parent), because the new record needs its row in the base. Check this before calling the
+            # pruner, since no later record may refer to a pruned job.
             if (
                 self._is_row_expired(entry, parents, workflows)
                 and ("extended", job_id) not in self.log
-                and self._may_go(job_id)
+                and self._try_prune(job_id)
             ):
                 self.expired_extended.add(job_id)
                 continue
@@ -133,8 +134,8 @@ class Selection:
             row = encode_body({**job.row, "revision": job.revision})
             yield Kept(*encode_payload(Row(job_id=job_id, row=row)), "extended", job_id)
 
-    def _unfinished(self) -> tuple[set[object], set[object]]:
-        """Ids of unfinished jobs and of workflows with an unfinished member: those keep their own."""
+    def _find_unfinished(self) -> tuple[set[object], set[object]]:
+        """Return the IDs of unfinished jobs and workflows, whose child jobs and members must be kept."""
         parents: set[object] = set()
         workflows: set[object] = set()
         for job_id in self._keys("extended"):
@@ -147,7 +148,9 @@ class Selection:
     def _is_row_expired(
         self, entry: ExtendedJob | FinishedRow, parents: set[object], workflows: set[object]
     ) -> bool:
-        if entry.column("state") not in TERMINAL_STATES or not self._has_passed(entry.column("finished_at")):
+        if entry.column("state") not in TERMINAL_STATES or not self._is_past_retention(
+            entry.column("finished_at")
+        ):
             return False
         parent, workflow = entry.column("parent_id"), entry.column("workflow_id")
         needed = (parent is not None and parent in parents) or (
@@ -155,24 +158,24 @@ class Selection:
         )
         return not needed
 
-    def _schedules(self) -> Iterator[Kept]:
+    def _schedule_records(self) -> Iterator[Kept]:
         names = self._keys("schedules")
         for name in sorted(names, key=str.encode):
             entry: Schedule | None = self.state.entry_at(self.log, "schedules", name)
             if entry is None:
                 continue
-            members = frozenset(item for item in entry.active_job_ids if self._is_open(item))
+            members = frozenset(item for item in entry.active_job_ids if self._is_unfinished(item))
             item = checkpoint(entry, at=self.captured_at, active_job_ids=members)
             yield Kept(*encode_payload(item), "schedules", name)
 
-    def _is_open(self, job_id: bytes) -> bool:
+    def _is_unfinished(self, job_id: bytes) -> bool:
         entry = self.state.entry_at(self.log, "jobs", job_id)
         if isinstance(entry, Job):
             return entry.state not in TERMINAL
         extended = self.state.entry_at(self.log, "extended", job_id)
         return extended is not None and extended.column("state") not in TERMINAL_STATES
 
-    def _results(self) -> Iterator[Kept]:
+    def _result_records(self) -> Iterator[Kept]:
         for job_id in self._keys("results"):
             entry = self.state.entry_at(self.log, "results", job_id)
             if entry is None or job_id in self.expired:
@@ -180,8 +183,8 @@ class Selection:
             item = self.reader.result(entry) if isinstance(entry, int) else entry
             yield Kept(10, 2, encode_event_v2(item), "results", job_id)
 
-    def _tables(self) -> Iterator[Kept]:
-        gone = self._gone_numbers()
+    def _table_records(self) -> Iterator[Kept]:
+        pruned = self._get_pruned_numbers()
         for table in sorted(self.state.tables):
             pending: list[list[Any]] = []
             size = 0
@@ -189,35 +192,38 @@ class Selection:
                 row = self.state.entry_at(self.log, f"tables.{table}", key)
                 if row is None:
                     continue
-                if self._goes_with_job(table, key, row, gone):
+                if self._belongs_to_pruned_job(table, key, row, pruned):
                     self.dropped.append((table, key))
                     continue
-                more = len(encode_body([key, row]))
-                if pending and size + more > _TABLE_BODY_BYTES:
+                row_size = len(encode_body([key, row]))
+                if pending and size + row_size > _TABLE_BODY_BYTES:
                     yield _table_record(table, pending)
                     pending, size = [], 0
                 pending.append([key, row])
-                size += more
+                size += row_size
             if pending:
                 yield _table_record(table, pending)
 
-    def _gone_numbers(self) -> set[int]:
+    def _get_pruned_numbers(self) -> set[int]:
         if self.keeper is None:
             return set()
         return {self.keeper.number_of(job_id) for job_id in (*self.expired, *self.expired_extended)}
 
-    def _goes_with_job(self, table: str, key: str, row: dict[str, Any], gone: set[int]) -> bool:
-        """Whether a row of a table says something of a job that is not kept."""
+    def _belongs_to_pruned_job(self, table: str, key: str, row: dict[str, Any], pruned: set[int]) -> bool:
+        """Return whether a table row belongs to a job that is being removed."""
         if self.keeper is None:
             return False
         if table == "ids":
             job_id = bytes.fromhex(key)
             return job_id in self.expired or job_id in self.expired_extended
-        return table in _OF_A_JOB and row.get("job_id") in gone
+        return table in _PER_JOB_TABLES and row.get("job_id") in pruned
 
 
 def renumbered(state: StoreState) -> dict[bytes, int] | None:
-    """New availability orders 1..n for a state at rest; None when extended jobs share the counter."""
+    """Return new availability orders, starting at 1, for an offline compaction.
+
+    Return None if there are extended jobs, because they share the same counter.
+    """
     if state.extended:
         return None
     waiting = [job for job in state.jobs.values() if isinstance(job, Job) and job.state == "available"]

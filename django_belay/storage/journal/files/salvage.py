@@ -1,9 +1,8 @@
-"""Salvage: a new store from the verified prefix of a damaged one; the source is only read.
+"""Create a new store from the intact records of a damaged store, without modifying the source.
 
-The prefix ends at the first damage; bytes that another version wrote are not damage but
-refused. It must reach into the tail: base segments are whole or refused. The new store has an
-id of its own, and its records keep their payloads and order; a frame that was still open when
-the damage was met is left out.
+Records are copied in order up to the first corruption, except for a multi-record operation that is
+incomplete at that point. The base segments must be intact. Data in an unsupported format is rejected
+instead of being treated as corrupt. The new store gets a new store ID.
 """
 
 from __future__ import annotations
@@ -32,15 +31,14 @@ from django_belay.storage.journal.format.segment import (
 from django_belay.storage.journal.state.finished import location
 from django_belay.storage.journal.state.store_state import StoreState
 
-from . import authority as authority_files
 from . import disk, layout
-from .authority import Authority
+from .authority import Authority, read_authority
 from .base import BaseWriter
 from .disk import Directory, File
 from .filesystem import Durability, Room, check_place
 from .initialise import make_root, publish_current
 from .inspection import Summary, inspect
-from .ownership import absolute, acquire, create_lock
+from .ownership import acquire, create_lock
 from .reader import SegmentReader
 from .recovery import PROGRESS_RECORDS, Progress
 from .tail import ROTATION_TARGET_BYTES, Position, Run, Tail
@@ -52,7 +50,7 @@ _BATCH_BYTES: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SalvageReport:
-    """What was saved, and what lay behind the fault."""
+    """The result of a salvage, including the amount of data skipped after the first corruption."""
 
     summary: Summary
     fault: JournalError | None
@@ -62,8 +60,8 @@ class SalvageReport:
     frame_dropped: bool
 
 
-class _Prefix:
-    """The records of a store up to its first fault, replayed as they are drawn."""
+class _IntactPrefix:
+    """The intact records of a store, up to its first corruption."""
 
     def __init__(self, authority: Authority, progress: Progress | None) -> None:
         self.authority = authority
@@ -78,17 +76,17 @@ class _Prefix:
 
     @property
     def keep_through(self) -> int:
-        """The last sequence that goes into the new store."""
+        """The sequence number of the last record to copy to the new store."""
         return self.last_good if self.frame_from is None else self.frame_from - 1
 
-    def tell(self, written: Progress | None, sequence: int) -> None:
-        """Say how much of the prefix has been written, now and then and at its end."""
+    def report_progress(self, written: Progress | None, sequence: int) -> None:
+        """Report write progress periodically and after the last record."""
         end = self.keep_through
         if written is not None and (sequence % PROGRESS_RECORDS == 0 or sequence == end):
             written(sequence, sequence, end)
 
     def run(self) -> None:
-        """Find where the prefix ends."""
+        """Replay the store to find its last intact record."""
         try:
             self._run()
         finally:
@@ -96,10 +94,11 @@ class _Prefix:
 
     def _run(self) -> None:
         base = len(self.authority.manifest.base_segments)
-        listing = _listing(self.authority.segments)
-        total, before = sum(size for _, _, size in listing), 0
+        # Allow gaps here. A missing segment counts as the point of corruption.
+        listing = layout.list_segments(self.authority.segments, contiguous=False)
+        total, bytes_read = sum(size for _, _, size in listing), 0
         if len(listing) <= base:
-            raise located(refuse("discovery", "tail_missing"), path=self.authority.segments.path)
+            raise refuse("discovery", "tail_missing", path=self.authority.segments.path)
         for number, (segment_id, name, size) in enumerate(listing):
             if segment_id == base + 1:
                 self._state.finish_base(self.authority.manifest.availability_frontier)
@@ -108,13 +107,13 @@ class _Prefix:
                     raise refuse("discovery", "noncontiguous_ids", number + 1, segment_id)
                 for scanned in scan_segment(self.authority, segment_id, highest=number == len(listing) - 1):
                     if self._progress is not None and scanned.sequence % PROGRESS_RECORDS == 0:
-                        self._progress(scanned.sequence, before + scanned.offset, total)
-                    self._take(scanned, segment_id, in_base=segment_id <= base)
+                        self._progress(scanned.sequence, bytes_read + scanned.offset, total)
+                    self._apply(scanned, segment_id, in_base=segment_id <= base)
             except JournalError as error:
                 fault = located(
                     error, path=self.authority.segments.child(name), last_good_sequence=self.last_good
                 )
-                # What could not be read, or not by this version, is not damage: it may be whole.
+                # Unreadable or unsupported data may still be intact, so do not skip it.
                 if number < base or not isinstance(fault, CorruptRecord):
                     raise fault from error.__cause__
                 self.fault = fault
@@ -123,16 +122,16 @@ class _Prefix:
                 )
                 self.segments_behind = len(listing) - number - 1
                 return
-            before += size
+            bytes_read += size
 
-    def _take(self, scanned: Scanned, segment_id: int, *, in_base: bool) -> None:
+    def _apply(self, scanned: Scanned, segment_id: int, *, in_base: bool) -> None:
         kind, schema, sequence, payload, offset = scanned
         try:
             if sequence != self.last_good + 1:
                 raise refuse("continuity", "physical_sequence", self.last_good + 1, sequence)
             item = decode_payload(kind, schema, payload, "base" if in_base else "tail")
-            where = location(segment_id, offset)
-            (self._state.apply_base if in_base else self._state.apply)(item, where)
+            record_location = location(segment_id, offset)
+            (self._state.apply_base if in_base else self._state.apply)(item, record_location)
         except JournalError as error:
             raise located(error, offset=offset) from None
         self.last_good = sequence
@@ -152,34 +151,33 @@ def salvage(
     written: Progress | None = None,
     checked: Progress | None = None,
 ) -> SalvageReport:
-    """Write a new store from what is whole in ``source``.
+    """Copy the intact records of ``source`` to a new store. The source is never modified.
 
     Args:
-        progress: Called with records, bytes done and bytes in all while the source is read.
-        written: Called with records, records done and records in all while the new store is written.
-        checked: As ``progress``, while the new store is read back.
+        progress: Called with (records read, bytes read, total bytes) while reading the source.
+        write_progress: Called with (records written, records written, total records) while writing.
+        verify_progress: Called like ``progress`` while verifying the new store.
 
     Raises:
-        JournalError: The authority or the base is damaged, so there is no prefix to save; or
-            the destination exists; or what was met is no damage: a file that cannot be read, a
-            budget, or (``UnsupportedFormat``) bytes of another version. The source is never changed.
+        JournalError: The metadata or base is corrupt, the destination exists, a file is unreadable,
+            a limit is exceeded or the format is unsupported.
     """
-    source, destination = absolute(source), absolute(destination)
+    source, destination = os.path.abspath(source), os.path.abspath(destination)
     if destination == source or destination.startswith(source.rstrip("/") + "/"):
-        raise located(refuse("argument", "overlapping_paths"), path=destination)
+        raise refuse("argument", "overlapping_paths", path=destination)
     if os.path.lexists(destination):
-        raise located(refuse("argument", "destination_exists"), path=destination)
+        raise refuse("argument", "destination_exists", path=destination)
     with acquire(source) as ownership:
         layout.check_root(ownership.root)
-        authority = authority_files.read_authority(ownership.root)
+        generation = read_authority(ownership.root)
         try:
-            prefix = _Prefix(authority, progress)
+            prefix = _IntactPrefix(generation, progress)
             prefix.run()
             _write_store(prefix, destination, durability, validated_filesystem, written)
         except OSError as error:
             raise disk.io_error(error, destination) from error
         finally:
-            authority.close()
+            generation.close()
     return SalvageReport(
         summary=inspect(destination, progress=checked),
         fault=prefix.fault,
@@ -191,54 +189,46 @@ def salvage(
 
 
 def scan_segment(authority: Authority, segment_id: int, *, highest: bool) -> Iterator[Scanned]:
-    """Draw one segment's records; a base segment is compared with the manifest first."""
+    """Yield a segment's records. Base segments are first verified against the manifest."""
     name = segment_name(segment_id)
     try:
         file = disk.open_file(authority.segments, name)
         try:
-            yield from _scan_file(authority, file, segment_id, highest=highest)
+            yield from _scan_file(authority, file, segment_id, is_last=highest)
         finally:
             file.close()
     except OSError as error:
         raise disk.io_error(error, authority.segments.child(name)) from error
 
 
-def _scan_file(authority: Authority, file: File, segment_id: int, *, highest: bool) -> Iterator[Scanned]:
+def _scan_file(generation: Authority, file: File, segment_id: int, *, is_last: bool) -> Iterator[Scanned]:
     size = os.fstat(file.fd).st_size
-    bases = authority.manifest.base_segments
+    bases = generation.manifest.base_segments
     if segment_id <= len(bases):
         _check_base(file, size, bases[segment_id - 1])
     yield from SegmentScan(
         lambda position, count: disk.read_exactly(file.fd, position, count),
         size,
         expected_id=segment_id,
-        expected_store=authority.store_id,
-        highest=highest,
+        expected_store=generation.store_id,
+        highest=is_last,
     )
 
 
 def _check_base(file: File, size: int, base: BaseSegment) -> None:
-    digest, position = hashlib.sha256(), 0
-    while chunk := os.pread(file.fd, 1 << 20, position):
-        digest.update(chunk)
-        position += len(chunk)
+    digest = disk.sha256_of(file)
     if size != base.size:
         raise refuse("physical_corruption", "base_size", base.size, size)
-    if digest.digest() != base.sha256:
+    if digest != base.sha256:
         raise refuse("physical_corruption", "base_digest")
 
 
-def _listing(segments: Directory) -> list[tuple[int, str, int]]:
-    """Every segment there is, gaps included: what lies behind a gap is behind the fault."""
-    return layout.list_segments(segments, contiguous=False)
-
-
 def _write_store(
-    prefix: _Prefix,
+    prefix: _IntactPrefix,
     destination: str,
     durability: Durability,
     validated: bool,
-    written: Progress | None,
+    progress: Progress | None,
 ) -> None:
     check_place(destination, durability, validated=validated)
     root = make_root(destination, use_empty=False)
@@ -258,7 +248,7 @@ def _write_store(
         try:
             disk.fsync_dir(root, "salvage.root.fsync_dir")
             name = layout.candidate_name()
-            manifest = _write_generation(prefix, epochs, name, store_id, epoch_id, written)
+            manifest = _write_generation(prefix, epochs, name, store_id, epoch_id, progress)
             disk.rename_new(epochs, name, layout.epoch_name(epoch_id), "salvage.generation.rename")
             disk.fsync_dir(epochs, "salvage.generation.fsync_dir")
         finally:
@@ -269,23 +259,23 @@ def _write_store(
 
 
 def _write_generation(
-    prefix: _Prefix,
+    prefix: _IntactPrefix,
     epochs: Directory,
     name: str,
     store_id: bytes,
     epoch_id: bytes,
-    written: Progress | None,
+    progress: Progress | None,
 ) -> bytes:
     source = prefix.authority.manifest
     candidate = disk.mkdir(epochs, name, "salvage.mkdir")
     segments = disk.mkdir(candidate, layout.SEGMENTS, "salvage.segments.mkdir")
     try:
-        room = Room(epochs)
-        writer = BaseWriter(segments, store_id, target=ROTATION_TARGET_BYTES, room=room)
+        space = Room(epochs)
+        writer = BaseWriter(segments, store_id, target=ROTATION_TARGET_BYTES, room=space)
         for base in source.base_segments:
             for item in scan_segment(prefix.authority, base.segment_id, highest=False):
                 writer.add(item.record_type, item.payload_schema, item.payload)
-                prefix.tell(written, item.sequence)
+                prefix.report_progress(progress, item.sequence)
         bases = writer.finish()
         manifest = replace(
             source,
@@ -300,7 +290,7 @@ def _write_generation(
         )
         encoded = encode_manifest(manifest)
         disk.write_new(candidate, layout.MANIFEST, encoded, "salvage.manifest")
-        _write_tail(prefix, segments, manifest, room, written)
+        _write_tail(prefix, segments, manifest, space, progress)
         disk.fsync_dir(segments, "salvage.segments.fsync_dir")
         disk.fsync_dir(candidate, "salvage.fsync_dir")
     finally:
@@ -310,7 +300,7 @@ def _write_generation(
 
 
 def _write_tail(
-    prefix: _Prefix, segments: Directory, manifest: Manifest, room: Room, written: Progress | None
+    prefix: _IntactPrefix, segments: Directory, manifest: Manifest, space: Room, progress: Progress | None
 ) -> None:
     first = manifest.tail_first_sequence
     header = encode_header(
@@ -324,9 +314,9 @@ def _write_tail(
         size = 0
         for item in _tail_records(prefix):
             size += len(item.payload) + OVERHEAD_BYTES
-            room.take(len(item.payload) + OVERHEAD_BYTES)
+            space.take(len(item.payload) + OVERHEAD_BYTES)
             tail.plan([(item.record_type, item.payload_schema, item.payload)], runs)
-            prefix.tell(written, item.sequence)
+            prefix.report_progress(progress, item.sequence)
             records = tail.planned.next_sequence - tail.written.next_sequence
             if records >= _BATCH_RECORDS or size >= _BATCH_BYTES:
                 tail.write(runs)
@@ -337,7 +327,7 @@ def _write_tail(
         tail.close()
 
 
-def _tail_records(prefix: _Prefix) -> Iterator[Scanned]:
+def _tail_records(prefix: _IntactPrefix) -> Iterator[Scanned]:
     segment_id = prefix.authority.manifest.tail_segment_id
     sequence = prefix.authority.manifest.tail_first_sequence - 1
     while sequence < prefix.keep_through:

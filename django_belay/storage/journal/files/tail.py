@@ -1,7 +1,7 @@
-"""The active segment: where the next record goes, and turning to the next segment (spec B.7, B.8).
+"""Append records to the active segment, and rotate to a new segment when it is full.
 
-Planning and writing are apart: ``plan`` decides under the owner's lock where records will
-stand; ``write`` carries the plan out, later and in the same order.
+``Tail.plan()`` assigns file positions under the journal lock. ``Tail.write()`` writes the records later,
+in the same order.
 """
 
 from __future__ import annotations
@@ -13,11 +13,9 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES, MAX_SEGMENT_RECORDS, MAX_U64
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES, frame
-from django_belay.storage.journal.format.scan import CHUNK_BYTES
 from django_belay.storage.journal.format.segment import (
     FOOTER_BYTES,
     HEADER_BYTES,
@@ -38,7 +36,7 @@ ROTATION_TARGET_BYTES: Final = 67_108_864
 
 
 class Position(NamedTuple):
-    """Where the next record goes."""
+    """The segment, offset and sequence number for the next record."""
 
     segment_id: int
     size: int
@@ -47,7 +45,7 @@ class Position(NamedTuple):
 
     @property
     def records(self) -> int:
-        """Records in the segment."""
+        """The number of records in the segment."""
         return self.next_sequence - self.first_sequence
 
 
@@ -62,7 +60,7 @@ class Run:
 
 
 def next_position(position: Position, size: int, target: int) -> Position:
-    """Where a record of ``size`` bytes goes: here, or at the start of the next segment."""
+    """Return the position for a record of ``size`` bytes, starting a new segment if this one is full."""
     sealed = position.size + size + FOOTER_BYTES
     if position.size == HEADER_BYTES or (sealed <= target and position.records < MAX_SEGMENT_RECORDS):
         if sealed > MAX_SEALED_BYTES:
@@ -74,31 +72,34 @@ def next_position(position: Position, size: int, target: int) -> Position:
 
 
 def cut_at_pages(offset: int, sizes: list[int]) -> list[int]:
-    """Lengths of writes that end at record boundaries and cross a page only inside one record."""
+    """Group records into writes and return the length of each write.
+
+    Every write ends at a record boundary. A record that crosses a page boundary is written on its own.
+    """
     cuts: list[int] = []
-    open_bytes = 0
+    pending_bytes = 0
     for size in sizes:
-        room = PAGE_BYTES - (offset + open_bytes) % PAGE_BYTES
-        if open_bytes and size > room:
-            cuts.append(open_bytes)
-            offset += open_bytes
-            open_bytes = 0
-        open_bytes += size
-        if (offset + open_bytes) % PAGE_BYTES == 0 or size > room:
-            cuts.append(open_bytes)
-            offset += open_bytes
-            open_bytes = 0
-    if open_bytes:
-        cuts.append(open_bytes)
+        page_remaining = PAGE_BYTES - (offset + pending_bytes) % PAGE_BYTES
+        if pending_bytes and size > page_remaining:
+            cuts.append(pending_bytes)
+            offset += pending_bytes
+            pending_bytes = 0
+        pending_bytes += size
+        if (offset + pending_bytes) % PAGE_BYTES == 0 or size > page_remaining:
+            cuts.append(pending_bytes)
+            offset += pending_bytes
+            pending_bytes = 0
+    if pending_bytes:
+        cuts.append(pending_bytes)
     return cuts
 
 
 class Tail:
-    """The writer's end of a generation. Once a write has failed it refuses everything.
+    """The writable end of a generation. A failed write poisons it, so that all later writes are rejected.
 
     Args:
-        earlier: How many segments the owner's generations before this one had: places count them, too.
-        used_up: The name of the counter that has no next value: nothing can follow, what is there is read.
+        prior_segments: The number of segments in earlier generations, which is added to each location.
+        exhausted: The error code to raise on writes if sequence numbers or segment IDs are exhausted.
     """
 
     def __init__(
@@ -118,7 +119,7 @@ class Tail:
         self.written = position
         self.poisoned = False
         self.earlier = earlier
-        self._pen = pen
+        self._writer = pen
         self._segments = segments
         self._store_id = store_id
         self._crc = crc
@@ -126,46 +127,46 @@ class Tail:
         self._sync = sync
         self.used_up = used_up
         self.file = self._open_segment(position.segment_id)
-        self._open = True
+        self._is_open = True
 
     def plan(self, records: Iterable[tuple[int, int, bytes]], runs: list[Run]) -> list[int]:
-        """Add records (type, schema, payload) to ``runs``; their places as locations."""
+        """Add (type, schema, payload) records to ``runs`` and return their future locations."""
         self._check_counters()
         segment_id, offset, first, sequence = self.planned
-        places: list[int] = []
+        locations: list[int] = []
         for record_type, schema, payload in records:
             if sequence > MAX_U64:
                 raise refuse("resource_limit", "sequence_exhausted")
             size = OVERHEAD_BYTES + len(payload)
-            if offset == HEADER_BYTES or not self._fits(offset + size, sequence - first):
-                at = next_position(Position(segment_id, offset, first, sequence), size, self._target)
-                segment_id, offset, first, sequence = at
+            if offset == HEADER_BYTES or not self._has_space(offset + size, sequence - first):
+                pos = next_position(Position(segment_id, offset, first, sequence), size, self._target)
+                segment_id, offset, first, sequence = pos
             if not runs or runs[-1].segment_id != segment_id:
                 runs.append(Run(segment_id, offset, sequence))
             runs[-1].frames.append(frame(record_type, schema, sequence, payload))
-            places.append(location(segment_id + self.earlier, offset))
+            locations.append(location(segment_id + self.earlier, offset))
             offset += size
             sequence += 1
         self.planned = Position(segment_id, offset, first, sequence)
-        return places
+        return locations
 
     def _check_counters(self) -> None:
         if self.used_up is not None:
-            raise located(refuse("resource_limit", self.used_up), path=self.file.path)
+            raise refuse("resource_limit", self.used_up, path=self.file.path)
 
-    def _fits(self, end: int, records: int) -> bool:
-        """Whether a record may end there in a segment that holds some."""
+    def _has_space(self, end: int, records: int) -> bool:
+        """Return whether a non-empty segment has space for a record that ends at offset ``end``."""
         return end + FOOTER_BYTES <= self._target and records < MAX_SEGMENT_RECORDS
 
     def write(self, runs: list[Run]) -> None:
-        """Write what was planned, turning segments where the plan does.
+        """Write the planned records, rotating segments as needed.
 
         Raises:
-            JournalError: ``poisoned``, or the fault that poisoned the writer. What reached the
-                disk is unknown then; the bytes are left as they are.
+            JournalError: This write or an earlier one failed. Some of the data may have reached the
+                disk, and it is not removed.
         """
         if self.poisoned:
-            raise located(refuse("io", "poisoned"), path=self.file.path)
+            raise refuse("io", "poisoned", path=self.file.path)
         try:
             for run in runs:
                 if run.segment_id != self.written.segment_id:
@@ -179,10 +180,10 @@ class Tail:
             raise
 
     def rotate(self) -> None:
-        """Seal the active segment and begin the next; an empty segment stays as it is."""
+        """Seal the active segment and start a new one. Do nothing if the segment is empty."""
         self._check_counters()
         if self.poisoned:
-            raise located(refuse("io", "poisoned"), path=self.file.path)
+            raise refuse("io", "poisoned", path=self.file.path)
         if self.written.size == HEADER_BYTES:
             return
         try:
@@ -196,76 +197,73 @@ class Tail:
         self.planned = self.written
 
     def sync(self) -> None:
-        """Make everything written durable, whatever the durability asked for."""
-        self._pen.fsync(self.file, "append.fsync")
+        """Sync the active segment to disk, regardless of the durability setting."""
+        self._writer.fsync(self.file, "append.fsync")
 
     def close(self) -> None:
-        """Let go of the active segment. Safe to call twice, and after a rotation failed half-way."""
-        if self._open:
-            self._open = False
+        """Close the active segment. Safe to call twice or after a failed rotation."""
+        if self._is_open:
+            self._is_open = False
             self.file.close()
 
     def _append(self, run: Run) -> None:
         data = b"".join(run.frames)
         cuts = cut_at_pages(run.offset, [len(item) for item in run.frames])
-        at = self.written
-        want, got = (at.segment_id, at.size, at.next_sequence), (run.segment_id, run.offset, run.sequence)
-        if want != got:
-            raise refuse("io", "writer_state_mismatch", *want, *got)
-        self._pen.append(self.file, run.offset, data, cuts, sync=self._sync)
+        pos = self.written
+        actual, planned = (
+            (pos.segment_id, pos.size, pos.next_sequence),
+            (run.segment_id, run.offset, run.sequence),
+        )
+        if actual != planned:
+            raise refuse("io", "writer_state_mismatch", *actual, *planned)
+        self._writer.append(self.file, run.offset, data, cuts, sync=self._sync)
         self._crc = crc32c(data, self._crc)
         self.written = Position(
-            at.segment_id, at.size + len(data), at.first_sequence, at.next_sequence + len(run.frames)
+            pos.segment_id, pos.size + len(data), pos.first_sequence, pos.next_sequence + len(run.frames)
         )
 
     def _rotate(self) -> None:
-        at = self.written
-        self._check_active(at)
+        pos = self.written
+        self._check_active(pos)
         footer = encode_footer(
             SegmentFooter(
-                segment_id=at.segment_id,
-                first_sequence=at.first_sequence,
-                last_sequence=at.next_sequence - 1,
-                record_count=at.records,
+                segment_id=pos.segment_id,
+                first_sequence=pos.first_sequence,
+                last_sequence=pos.next_sequence - 1,
+                record_count=pos.records,
                 store_id=self._store_id,
                 segment_crc=self._crc,
             )
         )
-        self._pen.append(self.file, at.size, footer, [len(footer)], sync=False, point="rotate.footer")
-        self._pen.fsync(self.file, "rotate.footer.fsync")
-        self._pen.release(self.file)
+        self._writer.append(self.file, pos.size, footer, [len(footer)], sync=False, point="rotate.footer")
+        self._writer.fsync(self.file, "rotate.footer.fsync")
+        self._writer.release(self.file)
         self.close()
         self._crc = create_successor(
-            self._pen, self._segments, self._store_id, at.segment_id + 1, at.next_sequence
+            self._writer, self._segments, self._store_id, pos.segment_id + 1, pos.next_sequence
         )
-        self.written = Position(at.segment_id + 1, HEADER_BYTES, at.next_sequence, at.next_sequence)
+        self.written = Position(pos.segment_id + 1, HEADER_BYTES, pos.next_sequence, pos.next_sequence)
         self.file = self._open_segment(self.written.segment_id)
-        self._open = True
+        self._is_open = True
 
-    def _check_active(self, at: Position) -> None:
-        """Read the segment again before it is sealed for ever."""
-        crc = position = 0
-        while position < at.size:
-            chunk = os.pread(self.file.fd, min(CHUNK_BYTES, at.size - position), position)
-            if not chunk:
-                break
-            crc = crc32c(chunk, crc)
-            position += len(chunk)
-        if os.fstat(self.file.fd).st_size != at.size or crc != self._crc:
-            raise located(refuse("changed_view", "writer_state_mismatch"), path=self.file.path)
+    def _check_active(self, pos: Position) -> None:
+        """Verify the active segment's size and checksum before sealing it."""
+        crc = disk.compute_crc(self.file, pos.size)
+        if os.fstat(self.file.fd).st_size != pos.size or crc != self._crc:
+            raise refuse("changed_view", "writer_state_mismatch", path=self.file.path)
 
     def _open_segment(self, segment_id: int) -> File:
         file = disk.open_file(
             self._segments, segment_name(segment_id), os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
         )
-        self._pen.adopt(file)
+        self._writer.adopt(file)
         return file
 
 
 def create_successor(
     pen: Pen, segments: Directory, store_id: bytes, segment_id: int, first_sequence: int
 ) -> int:
-    """Publish an empty segment under its final name (spec B.8, 4 to 7); the CRC of its header."""
+    """Create an empty segment atomically and return the CRC of its header."""
     header = encode_header(
         SegmentHeader(segment_id=segment_id, first_sequence=first_sequence, store_id=store_id)
     )
@@ -274,10 +272,5 @@ def create_successor(
     try:
         pen.rename_new(segments, stage, segment_name(segment_id), "rotate")
     except FileExistsError as error:
-        raise _taken(segments, segment_id) from error
+        raise refuse("io", "successor_mismatch", path=segments.child(segment_name(segment_id))) from error
     return crc32c(header)
-
-
-def _taken(segments: Directory, segment_id: int) -> JournalError:
-    path = segments.child(segment_name(segment_id))
-    return located(refuse("io", "successor_mismatch"), path=path)

@@ -1,7 +1,7 @@
-"""Who writes the segments: this process, or a scribe that outlives it.
+"""Segment writers, which write either in this process or through a separate writer process.
 
-Both do the same few things to files that the owner names. The inline pen passes failpoints;
-the scribe's receives each batch whole before it writes (see ``scribe``).
+Only the inline writer triggers failpoints. The writer process completes a batch even if the journal
+owner is killed (see ``writer_process``).
 """
 
 from __future__ import annotations
@@ -15,43 +15,42 @@ from typing import Protocol
 
 from django_belay._interpreter import python
 
-from . import disk, failpoints, forked, writer_process
+from . import disk, forked, writer_process
 from .disk import Directory, File
-from .failpoints import Step
 from .ownership import Ownership
 
-_SCRIBE_FILE = writer_process.__file__
+_WRITER_SCRIPT = writer_process.__file__
 
 
 class Pen(Protocol):
-    """Writes to segment files. Every call raises OSError and is never retried."""
+    """The interface for writing segment files. Failed calls raise OSError and are never retried."""
 
     def adopt(self, file: File) -> None:
-        """Take over an open segment for appending."""
+        """Register an open segment file for appending."""
 
     def append(
         self, file: File, offset: int, data: bytes, cuts: list[int], *, sync: bool, point: str = "append"
     ) -> None:
-        """Write at the exact end, check, and sync when asked."""
+        """Append data, read it back and optionally sync it. ``offset`` must equal the file's size."""
 
     def fsync(self, file: File, point: str) -> None:
-        """Make a segment durable."""
+        """Sync a segment file to disk."""
 
     def create(self, directory: Directory, name: str, data: bytes, point: str) -> None:
-        """Create a small file, write it, sync it, close it."""
+        """Create, write, sync and close a small file."""
 
     def rename_new(self, directory: Directory, old: str, new: str, point: str) -> None:
-        """Rename where the new name is free, and sync the directory."""
+        """Rename a file and sync its directory. The new name must not already exist."""
 
     def release(self, file: File) -> None:
-        """Forget a segment."""
+        """Unregister a segment file."""
 
     def close(self) -> None:
-        """End, with everything handed over written."""
+        """Finish pending writes and shut down the writer."""
 
 
 class InlinePen:
-    """Writes in this process; its batches are the failpoints ``append.write`` and ``append.fsync``."""
+    """A segment writer that writes in the current process."""
 
     def adopt(self, file: File) -> None:
         return None
@@ -59,12 +58,7 @@ class InlinePen:
     def append(
         self, file: File, offset: int, data: bytes, cuts: list[int], *, sync: bool, point: str = "append"
     ) -> None:
-        failpoints.point(f"{point}.write")
-        writer_process.append(file.fd, offset, data, cuts, sync=False)
-        if failpoints.watched():
-            failpoints.done(
-                Step(action="write", point=f"{point}.write", path=file.path, offset=offset, data=data)
-            )
+        disk.write(file, offset, data, f"{point}.write", cuts=cuts)
         if sync:
             disk.fsync(file, f"{point}.fsync")
 
@@ -86,15 +80,15 @@ class InlinePen:
 
 
 class ScribePen:
-    """Hands every write to a scribe process that shares the lock."""
+    """A segment writer that sends each write to a subprocess, which shares the store's lock."""
 
     def __init__(self, ownership: Ownership, *, log_fd: int | None = None) -> None:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-        with theirs:
+        parent_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        with child_socket:
             try:
-                self._process = subprocess.Popen(  # noqa: S603  # our own interpreter and file
-                    [python(), "-I", "-S", _SCRIBE_FILE, str(theirs.fileno())],
-                    pass_fds=(theirs.fileno(), ownership.lock.fd),
+                self._process = subprocess.Popen(  # noqa: S603  # Runs this package's own script.
+                    [python(), "-I", "-S", _WRITER_SCRIPT, str(child_socket.fileno())],
+                    pass_fds=(child_socket.fileno(), ownership.lock.fd),
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL if log_fd is None else log_fd,
@@ -102,23 +96,22 @@ class ScribePen:
                     close_fds=True,
                 )
             except BaseException:
-                ours.close()
+                parent_socket.close()
                 raise
-        self._socket = ours
-        forked.hold(ours.fileno())
+        self._socket = parent_socket
+        forked.hold(parent_socket.fileno())
         self._slots: dict[int, int] = {}
         self._lock = threading.Lock()
 
     @property
     def pid(self) -> int:
-        """The scribe's process id."""
         return self._process.pid
 
     def adopt(self, file: File) -> None:
         with self._lock:
             head = writer_process.MESSAGE.pack(0, ord("A"))
             socket.send_fds(self._socket, [head], [file.fd])
-            self._slots[file.fd] = self._answer()
+            self._slots[file.fd] = self._read_response()
 
     def append(
         self, file: File, offset: int, data: bytes, cuts: list[int], *, sync: bool, point: str = "append"
@@ -153,16 +146,16 @@ class ScribePen:
     def _call(self, operation: str, body: bytes) -> int:
         with self._lock:
             self._socket.sendall(writer_process.MESSAGE.pack(len(body), ord(operation)) + body)
-            return self._answer()
+            return self._read_response()
 
-    def _answer(self) -> int:
+    def _read_response(self) -> int:
         data = b""
         while len(data) < writer_process.ANSWER.size:
             part = self._socket.recv(writer_process.ANSWER.size - len(data))
             if not part:
-                raise BrokenPipeError("the scribe is gone")
+                raise BrokenPipeError("The journal's writer process has exited.")
             data += part
-        number, value = writer_process.ANSWER.unpack(data)
-        if number:
-            raise OSError(number, "the scribe could not write")
+        error_number, value = writer_process.ANSWER.unpack(data)
+        if error_number:
+            raise OSError(error_number, "write failed in the journal's writer process")
         return int(value)

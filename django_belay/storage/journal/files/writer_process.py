@@ -1,16 +1,16 @@
-"""The scribe: the one process that writes a store's segments, and its raw writes.
+"""The writer process, which writes a store's segments on behalf of the journal owner.
 
-It is started by the owner as a file, in a bare interpreter (``python -I -S scribe.py``), so it
-imports the standard library alone. It inherits the store's lock and holds the descriptors of
-the segments; a batch it has received whole it writes and syncs even when the owner is killed
-meanwhile, so that the death of the owner never tears a record. It ends at the end of its pipe.
+This file runs as a script (``python -I -S writer_process.py``), so it may only import the standard
+library. The process inherits the store's lock and receives each batch in full before writing it. Killing
+the journal owner therefore never leaves a partial record. The process exits when its socket is closed.
 
-A message is ``u32 length, u8 operation, body``; an answer is ``u32 errno, u64 number``.
+A request is ``u32 length, u8 operation, body`` and a response is ``u32 errno, u64 result``. Requests
+refer to open files by slot number.
 
 ========= =========================================== ======================
-operation body                                        answers
+operation body                                        result
 ========= =========================================== ======================
-A         (one descriptor comes along)                its slot
+A         (empty, with a file descriptor attached)    the descriptor's slot
 W         u32 slot, u64 offset, u8 sync, u32 count,   the file's new size
           that many u32 lengths, the bytes
 S         u32 slot                                    0, once synced
@@ -40,22 +40,22 @@ ANSWER = struct.Struct(">IQ")
 SLOT = struct.Struct(">I")
 WRITE = struct.Struct(">IQBI")
 PAGE_BYTES = 4096
-# Not an errno: the bytes read back, or the size of the file, are not what was written.
+# A pseudo-errno for a file whose size or contents differ from the data written.
 MISMATCH = 0xFFFF_0001
 
 
 class WriteMismatch(OSError):
-    """A write that reported success did not leave what was written."""
+    """Raised when a file's size or contents do not match the data written to it."""
 
     def __init__(self) -> None:
-        super().__init__(MISMATCH, "the file does not hold what was written")
+        super().__init__(MISMATCH, "The file's contents do not match the data written.")
 
 
 def append(fd: int, offset: int, data: bytes, cuts: list[int], *, sync: bool) -> int:
-    """Write ``data`` at the exact end of a file, check it, and sync it; the new size.
+    """Append ``data``, read it back, optionally sync it, and return the file's new size.
 
-    ``cuts`` are the lengths of the single writes: they end at record boundaries. Nothing is
-    retried. A write that is cut short is ENOSPC, whatever the kernel called it.
+    ``offset`` must equal the current size. ``cuts`` gives the length of each write, ending at a record
+    boundary. Writes are not retried, and a short write is always reported as ENOSPC.
     """
     if os.fstat(fd).st_size != offset:
         raise WriteMismatch
@@ -87,7 +87,7 @@ def fsync(fd: int) -> None:
 
 
 def rename_noreplace(directory_fd: int, old: str, new_directory_fd: int, new: str) -> None:
-    """Rename atomically, refusing with EEXIST when the new name is taken."""
+    """Rename a file atomically, failing with EEXIST if the new name exists."""
     libc = ctypes.CDLL(None, use_errno=True)
     paths = (directory_fd, os.fsencode(old), new_directory_fd, os.fsencode(new))
     if sys.platform == "darwin":
@@ -106,7 +106,7 @@ def rename_noreplace(directory_fd: int, old: str, new_directory_fd: int, new: st
 
 
 def create(directory_fd: int, name: str) -> int:
-    """Create a file exclusively, mode 0600, following no link."""
+    """Create a file with mode 0600. Fail if the name exists, even as a symbolic link."""
     flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     fd = os.open(name, flags, 0o600, dir_fd=directory_fd)
     os.fchmod(fd, 0o600)
@@ -114,7 +114,7 @@ def create(directory_fd: int, name: str) -> int:
 
 
 def serve(connection: socket.socket) -> None:
-    """Carry out messages until the owner closes its end."""
+    """Handle requests until the journal owner closes the connection."""
     slots: dict[int, int] = {}
     while True:
         received = _receive(connection)
@@ -122,18 +122,18 @@ def serve(connection: socket.socket) -> None:
             return
         operation, body, fds = received
         try:
-            answer = (0, _carry_out(operation, body, fds, slots))
+            response = (0, _execute(operation, body, fds, slots))
         except OSError as error:
-            answer = (error.errno or errno.EIO, 0)
+            response = (error.errno or errno.EIO, 0)
         try:
-            connection.sendall(ANSWER.pack(*answer))
+            connection.sendall(ANSWER.pack(*response))
         except OSError:
             return
 
 
-def _carry_out(operation: int, body: bytes, fds: list[int], slots: dict[int, int]) -> int:
+def _execute(operation: int, body: bytes, fds: list[int], slots: dict[int, int]) -> int:
     if operation == ord("A"):
-        return _keep(slots, fds[0])
+        return _assign_slot(slots, fds[0])
     (slot,) = SLOT.unpack_from(body)
     fd = slots[slot]
     if operation == ord("W"):
@@ -144,7 +144,7 @@ def _carry_out(operation: int, body: bytes, fds: list[int], slots: dict[int, int
     if operation == ord("S"):
         fsync(fd)
     elif operation == ord("N"):
-        return _keep(slots, create(fd, os.fsdecode(body[SLOT.size :])))
+        return _assign_slot(slots, create(fd, os.fsdecode(body[SLOT.size :])))
     elif operation == ord("R"):
         old, new = body[SLOT.size :].split(b"\x00")
         rename_noreplace(fd, os.fsdecode(old), fd, os.fsdecode(new))
@@ -153,7 +153,7 @@ def _carry_out(operation: int, body: bytes, fds: list[int], slots: dict[int, int
     return 0
 
 
-def _keep(slots: dict[int, int], fd: int) -> int:
+def _assign_slot(slots: dict[int, int], fd: int) -> int:
     slot = max(slots, default=0) + 1
     slots[slot] = fd
     return slot
@@ -161,15 +161,15 @@ def _keep(slots: dict[int, int], fd: int) -> int:
 
 def _receive(connection: socket.socket) -> tuple[int, bytes, list[int]] | None:
     head, fds, _, _ = socket.recv_fds(connection, MESSAGE.size, 1)
-    head += _exactly(connection, MESSAGE.size - len(head)) if head else b""
+    head += _receive_exactly(connection, MESSAGE.size - len(head)) if head else b""
     if len(head) < MESSAGE.size:
         return None
     length, operation = MESSAGE.unpack(head)
-    body = _exactly(connection, length)
+    body = _receive_exactly(connection, length)
     return None if len(body) < length else (operation, body, list(fds))
 
 
-def _exactly(connection: socket.socket, size: int) -> bytes:
+def _receive_exactly(connection: socket.socket, size: int) -> bytes:
     parts = bytearray()
     while len(parts) < size:
         part = connection.recv(min(size - len(parts), 1 << 20))
@@ -180,7 +180,7 @@ def _exactly(connection: socket.socket, size: int) -> bytes:
 
 
 def main() -> None:
-    """Run as a process: the socket is descriptor ``argv[1]``; the lock is merely held."""
+    """Serve the socket whose descriptor is ``argv[1]``, keeping the inherited lock open until exit."""
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     with socket.socket(fileno=int(sys.argv[1])) as connection:

@@ -1,4 +1,4 @@
-"""What a job is asked to do, immutable for its life (spec E.1)."""
+"""Job definitions: the arguments and options that never change after a job is inserted."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _TIMEOUT: Final = Template(text("timeout_ms") + b"\x04", text("worker_key") + b"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobDefinition:
-    """A checked definition. Two are the same when ``encoded`` is: bytes are the unit of comparison."""
+    """A validated job definition. Two definitions are equal if their ``encoded`` bytes are equal."""
 
     encoded: bytes
     max_attempts: int
@@ -56,7 +56,7 @@ class JobDefinition:
 
     @property
     def args(self) -> dict[str, Value]:
-        """The arguments, decoded anew at each look: most readers never need them."""
+        """The job's arguments. They are decoded on each access because most callers never need them."""
         value, _ = decode_value_at(self.encoded, len(_HEAD))
         assert isinstance(value, dict)
         return value
@@ -73,9 +73,9 @@ def define_job(
     limits: ValueLimits = INSERTING,
     max_args_bytes: int = MAX_INSERT_ARGS_BYTES,
 ) -> JobDefinition:
-    """Check and encode the definition of a new job.
+    """Validate and encode the definition of a new job.
 
-    The limits are those of insertion: stricter than a reader's, and never applied to what is stored.
+    The default limits are stricter than those for reading, and are never applied to stored jobs.
     """
     args_bytes = len(encode_value(args, limits))
     if args_bytes > max_args_bytes:
@@ -97,7 +97,7 @@ def define_job(
 
 
 def definition_of(value: Value, encoded: bytes | None = None) -> JobDefinition | None:
-    """The definition a decoded Value holds, or None when it breaks a rule."""
+    """Convert a decoded value to a job definition, or return None if it is invalid."""
     if type(value) is not dict or value.keys() != KEYS:
         return None
     args, attempts, queue = value["args"], value["max_attempts"], value["queue_key"]
@@ -121,16 +121,18 @@ def definition_of(value: Value, encoded: bytes | None = None) -> JobDefinition |
 
 
 def match_definition(data: bytes, pos: int, end: int) -> JobDefinition | None:
-    """The definition at ``pos`` when it has the usual shape and ends at ``end``; None sends the
-    caller to the full decoder. The budgets of nodes and binary bytes are the caller's to rule out."""
+    """Decode the job definition in ``data[pos:end]`` on the fast path.
+
+    Return None if the full decoder is needed. The caller must enforce the node and byte limits.
+    """
     args = pos + len(_HEAD)
     if args >= end or data[args] != 9 or not data.startswith(_HEAD, pos):
         return None
-    at = skip_args(data, args, 61)
-    if at < 0:
+    offset = skip_args(data, args, 61)
+    if offset < 0:
         return None
-    rest = data[at:end]
-    fields = _known_rests.get(rest) or _match_rest(rest)
+    options = data[offset:end]
+    fields = _options_cache.get(options) or _match_options(options)
     if fields is None:
         return None
     attempts, queue, scheduled, timeout, worker = fields
@@ -144,37 +146,37 @@ def match_definition(data: bytes, pos: int, end: int) -> JobDefinition | None:
     )
 
 
-# What follows the arguments is the same for all jobs of a kind that are due at once.
-_Rest: TypeAlias = tuple[int, str, int | None, int, str]
-_known_rests: Final[dict[bytes, _Rest]] = {}
-_MOST_KNOWN: Final = 1_000
+# The bytes after the arguments are identical for unscheduled jobs of the same kind, so cache them.
+_Options: TypeAlias = tuple[int, str, int | None, int, str]
+_options_cache: Final[dict[bytes, _Options]] = {}
+_MAX_CACHED_OPTIONS: Final = 1_000
 
 
-def _match_rest(rest: bytes) -> _Rest | None:
-    """What a definition holds after its arguments, when it has the usual shape."""
-    attempts = _ATTEMPTS.match(rest)
+def _match_options(options: bytes) -> _Options | None:
+    """Decode the options that follow a job's arguments, or return None if the fast path does not apply."""
+    attempts = _ATTEMPTS.match(options)
     if attempts is None:
         return None
-    queue, at = _match_key(rest, _ATTEMPTS.size)
-    if not rest.startswith(_POLICY, at):
+    queue, offset = _match_key(options, _ATTEMPTS.size)
+    if not options.startswith(_POLICY, offset):
         return None
-    scheduled, at = _match_optional(rest, at + len(_POLICY))
-    timeout = _TIMEOUT.match(rest, at)
+    scheduled, offset = _match_optional(options, offset + len(_POLICY))
+    timeout = _TIMEOUT.match(options, offset)
     if timeout is None:
         return None
-    worker, end = _match_key(rest, at + _TIMEOUT.size)
-    if end != len(rest) or not queue or not worker:
+    worker, end = _match_key(options, offset + _TIMEOUT.size)
+    if end != len(options) or not queue or not worker:
         return None
     if not (is_attempt(attempts[0]) and is_timeout(timeout[0]) and is_optional_time(scheduled)):
         return None
     fields = (attempts[0], queue, scheduled, timeout[0], worker)
-    if scheduled is None and len(_known_rests) < _MOST_KNOWN:
-        _known_rests[rest] = fields
+    if scheduled is None and len(_options_cache) < _MAX_CACHED_OPTIONS:
+        _options_cache[options] = fields
     return fields
 
 
 def skip_args(data: bytes, pos: int, depth: int) -> int:
-    """Where the argument Value at ``pos`` ends, or -1 when anything about it is unusual or wrong."""
+    """Return the end offset of the encoded argument at ``pos``, or -1 if it needs the full decoder."""
     if depth == 0 or pos >= len(data):
         return -1
     tag = data[pos]
@@ -188,14 +190,14 @@ def skip_args(data: bytes, pos: int, depth: int) -> int:
         return _skip_map(data, pos, depth - 1)
     if tag == 8:
         count = int.from_bytes(data[pos + 1 : pos + 5])
-        at = pos + 5
-        if count > len(data) - at:
+        offset = pos + 5
+        if count > len(data) - offset:
             return -1
         for _ in range(count):
-            at = skip_args(data, at, depth - 1)
-            if at < 0:
+            offset = skip_args(data, offset, depth - 1)
+            if offset < 0:
                 return -1
-        return at
+        return offset
     if tag == 3 and len(data) > pos + 8 and data[pos + 1] >= 0x80:
         return pos + 9
     if tag == 5 and len(data) > pos + 8 and not (data[pos + 1] & 0x7F == 0x7F and data[pos + 2] >= 0xF0):
@@ -205,17 +207,17 @@ def skip_args(data: bytes, pos: int, depth: int) -> int:
 
 def _skip_map(data: bytes, pos: int, depth: int) -> int:
     count = int.from_bytes(data[pos + 1 : pos + 5])
-    at = pos + 5
+    offset = pos + 5
     size = len(data)
-    if count and (depth == 0 or 6 * count > size - at):
+    if count and (depth == 0 or 6 * count > size - offset):
         return -1
     previous: bytes | None = None
     for _ in range(count):
-        # Keys and texts are most of all arguments, so that a call for each would be most of the time.
-        start = at + 5
-        if start > size or data[at] != 6:
+        # Keys are checked inline because a function call per key would dominate the decoding time.
+        start = offset + 5
+        if start > size or data[offset] != 6:
             return -1
-        end = start + _U32.unpack_from(data, at + 1)[0]
+        end = start + _U32.unpack_from(data, offset + 1)[0]
         body = data[start:end]
         if end >= size or not (body.isascii() or _is_utf8(body)):
             return -1
@@ -224,14 +226,14 @@ def _skip_map(data: bytes, pos: int, depth: int) -> int:
         previous = body
         tag = data[end]
         if tag == 4:
-            at = end + 9
+            offset = end + 9
         elif tag == 6:
-            at = _skip_text(data, end)
+            offset = _skip_text(data, end)
         else:
-            at = skip_args(data, end, depth)
-        if at < 0:
+            offset = skip_args(data, end, depth)
+        if offset < 0:
             return -1
-    return at
+    return offset
 
 
 def _skip_text(data: bytes, pos: int) -> int:
@@ -278,4 +280,4 @@ def _is_one(value: Value) -> bool:
 def _is_policy(value: Value) -> bool:
     if type(value) is not dict or value.keys() != RETRY_POLICY.keys():
         return False
-    return all(type(value[key]) is int and value[key] == want for key, want in RETRY_POLICY.items())
+    return all(type(value[key]) is int and value[key] == expected for key, expected in RETRY_POLICY.items())

@@ -1,4 +1,4 @@
-"""Single pieces of bytes, decoded and said in JSON: for forensics, and to try a byte string."""
+"""Decode raw journal bytes to JSON for troubleshooting."""
 
 from __future__ import annotations
 
@@ -22,14 +22,10 @@ from .value import decode_value
 
 
 def describe(kind: str, data: bytes) -> Any:
-    """Decode ``data`` as ``kind`` and return what it says, fit for JSON.
-
-    Args:
-        kind: ``record``, ``segment``, ``value``, ``current``, ``manifest``, ``marker`` or
-            ``event:TYPE:SCHEMA``.
+    """Decode ``data`` as one of :data:`KINDS` and return a JSON-serializable result.
 
     Raises:
-        JournalError: The first rule the bytes break.
+        JournalError: The kind is unknown or the data is invalid.
     """
     if not is_kind(kind):
         raise refuse("argument", "unknown_kind", kind)
@@ -38,7 +34,7 @@ def describe(kind: str, data: bytes) -> Any:
 
 
 def is_kind(kind: str) -> bool:
-    """Whether ``kind`` is one of :data:`KINDS`; a pair may be one that nothing is known of."""
+    """Return whether ``kind`` matches one of :data:`KINDS`. Unknown event types and schemas match too."""
     return kind in _DECODERS or _EVENT.fullmatch(kind) is not None
 
 
@@ -55,15 +51,17 @@ def _decode_payload(kind: str, data: bytes) -> object:
     return decode_event_v1(event_type, schema, data)
 
 
-def _record(data: bytes) -> Any:
-    found = decode_record(data)
-    if isinstance(found, Incomplete):
-        raise refuse("incomplete_tail", "incomplete", found.stage, found.available_bytes, found.missing_bytes)
-    return {**_as_json(found.record), "size": found.size, "remainder_bytes": len(found.remainder)}
+def _describe_record(data: bytes) -> Any:
+    decoded = decode_record(data)
+    if isinstance(decoded, Incomplete):
+        raise refuse(
+            "incomplete_tail", "incomplete", decoded.stage, decoded.available_bytes, decoded.missing_bytes
+        )
+    return {**_as_json(decoded.record), "size": decoded.size, "remainder_bytes": len(decoded.remainder)}
 
 
-def _segment(data: bytes) -> Any:
-    expected = int.from_bytes(data[8:16])  # whatever it says: there is no file name to compare with
+def _describe_segment(data: bytes) -> Any:
+    expected = int.from_bytes(data[8:16])  # Trust the header's segment ID, as there is no file name.
     scan = SegmentScan(
         lambda position, size: data[position : position + size],
         len(data),
@@ -86,8 +84,8 @@ def _segment(data: bytes) -> Any:
 
 
 _DECODERS: Final[dict[str, Callable[[bytes], Any]]] = {
-    "record": _record,
-    "segment": _segment,
+    "record": _describe_record,
+    "segment": _describe_segment,
     "value": lambda data: _as_json(decode_value(data)),
     "current": lambda data: _as_json(decode_current(data)),
     "manifest": lambda data: _as_json(decode_manifest(data)),

@@ -1,4 +1,4 @@
-"""Refusals of the journal: one leaf name each, sorted into kinds (spec J)."""
+"""Build journal errors. Each has a specific code (``refusal``) and a broader category (``kind``)."""
 
 from __future__ import annotations
 
@@ -18,61 +18,74 @@ _CORRUPT: Final = frozenset(
 )
 _UNSUPPORTED: Final = frozenset({"unsupported_physical", "unsupported_semantics"})
 
-_ADVICE: Final = {
-    "argument": "correct the call",
-    "ownership_busy": "another process owns this store: stop workers and `belay_journal serve`; one that was "
-    "started in the background ends after a minute without clients",
-    "ownership_unavailable": "check the path and its permissions",
-    "initialization_required": "create a store with `belay_journal init`",
-    "discovery": "preserve the directory; put back what is missing or take away what does not belong",
-    "incomplete_tail": "preserve the directory; `belay_journal salvage` writes a new store from what is whole",
-    "physical_corruption": "preserve the directory; restore a backup, or `belay_journal salvage` into a new store",
-    "continuity": "preserve the directory; restore a backup, or `belay_journal salvage` into a new store",
-    "unsupported_physical": "open the store with the version that wrote it",
-    "unsupported_semantics": "open the store with the version that wrote it",
-    "invalid_payload": "preserve the directory; restore a backup, or `belay_journal salvage` into a new store",
-    "consumer_rejected": "preserve the directory; restore a backup, or `belay_journal salvage` into a new store",
-    "resource_limit": "the bytes may be good; read them again with a larger budget",
-    "changed_view": "something else changed the directory meanwhile; find it, then try again",
-    "io": "look at the system's log and the disk, then try again",
-    "uncertain_activation": "stop this process; a fresh one may open the store",
-}
-_NO_SALVAGE: Final = (
-    "preserve the directory and restore a backup: without this file there is nothing to salvage by"
+_RESTORE_OR_SALVAGE: Final = (
+    "the store is corrupt; keep the directory, and restore a backup or run `belay_journal salvage`"
 )
-# Where a kind's advice would send an operator the wrong way.
-_ADVICE_OF: Final = {
-    "already_initialized": "nothing was changed; choose a path that does not exist, or an empty directory "
-    "with `--use-empty`",
-    "archive_checksum_mismatch": "the copy is not what this catalog lists; take the other catalog, or another copy",
-    "authority_metadata_missing": "restore a backup; an `init` that was broken off holds no work, remove it",
+_NO_SALVAGE: Final = "the store cannot be salvaged without this file; keep the directory and restore a backup"
+_OTHER_VERSION: Final = "the format is not supported; open the store with the version that wrote it"
+_INCOMPLETE_INIT: Final = (
+    "the store is incomplete; restore a backup, or delete the directory if an interrupted `init` left it"
+)
+_INCOMPLETE: Final = "the store is incomplete; run `belay_journal verify` for details"
+_DISK_FULL: Final = "the file system is full; free some space and try again"
+_EXHAUSTED: Final = "the store is now read-only; run `belay_journal salvage` to copy it to a new store"
+
+_ADVICE_BY_KIND: Final = {
+    "argument": "the request was rejected; check its arguments",
+    "ownership_busy": "another process has locked the store; stop all workers and `belay_journal serve` "
+    "(a background server exits after one minute without clients)",
+    "ownership_unavailable": "the store cannot be locked; check the path and its permissions",
+    "initialization_required": "create a store with `belay_journal init`",
+    "discovery": "the store has missing or unexpected files; keep a copy of the directory, "
+    "then restore the missing files or remove the unexpected ones",
+    "incomplete_tail": "the last write is incomplete; keep the directory and run `belay_journal salvage` "
+    "to copy the intact records to a new store",
+    "physical_corruption": _RESTORE_OR_SALVAGE,
+    "continuity": _RESTORE_OR_SALVAGE,
+    "unsupported_physical": _OTHER_VERSION,
+    "unsupported_semantics": _OTHER_VERSION,
+    "invalid_payload": _RESTORE_OR_SALVAGE,
+    "consumer_rejected": _RESTORE_OR_SALVAGE,
+    "resource_limit": "a limit was exceeded, but the data may be valid; try again with a higher limit",
+    "changed_view": "another program modified the store's directory; stop that program and try again",
+    "io": "a file operation failed; check the system log and the disk, then try again",
+    "uncertain_activation": "the store could not be opened for writing; restart this process",
+}
+# Advice for a specific error code takes precedence over the advice for its kind.
+_ADVICE_BY_CODE: Final = {
+    "already_initialized": "choose a path that does not exist, or pass `--use-empty` to use an empty "
+    "directory (nothing was changed)",
+    "archive_checksum_mismatch": "the backup does not match the catalog; use another catalog or backup",
+    "authority_metadata_missing": _INCOMPLETE_INIT,
     "base_digest": _NO_SALVAGE,
     "base_size": _NO_SALVAGE,
-    "byte_budget": "allow more with `--max-bytes`",
-    "catalog_must_be_external": "put the catalog outside of source and destination",
-    "destination_exists": "nothing is overwritten; choose a path that does not exist, or move away what is there",
-    "eacces": "check who owns the path and the directories above it, and run this as that user",
-    "enoent": "put back what the path names, or make the directories above it",
-    "enotdir": "name a directory",
-    "eloop": "no symbolic link is followed; name the real path",
-    "enospc": "free space on that file system, then try again",
-    "epochs_missing": "restore a backup; an `init` that was broken off holds no work, remove it",
-    "existing_root_or_lock_missing": "check the path: the root of a store has STORE-V2 and .tay-owner.lock",
-    "file_budget": "allow more with `--max-files`",
-    "filesystem_not_durable": "choose a directory on a disk, or `--durability write` in development",
-    "filesystem_not_validated": "choose ext4, XFS or Btrfs, vouch for this one with `--validated-filesystem`, "
-    "or `--durability write` in development",
-    "insufficient_space": "free space on that file system, then try again",
-    "invalid_catalog": "name the catalog that `belay_journal backup` wrote",
-    "missing_history": "this is no whole store; `belay_journal verify` says more",
-    "missing_metadata": "this is no whole store; `belay_journal verify` says more",
-    "overlapping_paths": "source, destination and every other store must lie beside each other",
-    "restore_catalog_required": "name the catalog the backup was written with: `--verify CATALOG`",
-    "segment_id_exhausted": "the store can be read; `belay_journal salvage` writes a new one that goes on",
-    "sequence_exhausted": "the store can be read; `belay_journal salvage` writes a new one that goes on",
-    "store_v1_unsupported": "only Store v2 is read here",
-    "unsafe_file": "only plain files with one link are copied; take away what does not belong there",
-    "unsafe_name": "only printable ASCII names, eight directories deep, are copied; take away what does not belong there",
+    "byte_budget": "the store exceeds the size limit; increase `--max-bytes`",
+    "catalog_must_be_external": "the catalog must be outside the source, the destination and any other store",
+    "destination_exists": "the destination already exists; move it or choose another path",
+    "eacces": "run the command as a user who can access the path and its parent directories",
+    "enoent": "restore the missing file or create its parent directories",
+    "enotdir": "the path must be a directory",
+    "eloop": "symbolic links are not followed; use the real path",
+    "enospc": _DISK_FULL,
+    "epochs_missing": _INCOMPLETE_INIT,
+    "existing_root_or_lock_missing": "the path must be a directory containing STORE-V2 and .tay-owner.lock",
+    "file_budget": "the store has too many files; increase `--max-files`",
+    "filesystem_not_durable": "the file system is held in memory; choose a directory on a disk, "
+    "or use `--durability write` in development",
+    "filesystem_not_validated": "this location is not known to be durable; use a permanent directory on "
+    "ext4, XFS or Btrfs, `--validated-filesystem` if you trust it, or `--durability write` in development",
+    "insufficient_space": _DISK_FULL,
+    "invalid_catalog": "use the catalog file that `belay_journal backup` created",
+    "missing_history": _INCOMPLETE,
+    "missing_metadata": _INCOMPLETE,
+    "overlapping_paths": "stores cannot be nested; choose a path outside any existing store",
+    "restore_catalog_required": "pass the backup's catalog file with `--verify CATALOG`",
+    "segment_id_exhausted": _EXHAUSTED,
+    "sequence_exhausted": _EXHAUSTED,
+    "store_v1_unsupported": "only the Store v2 format is supported",
+    "unsafe_file": "only regular files with a single hard link can be copied; remove the file or its links",
+    "unsafe_name": "file names must be printable ASCII and at most eight directories deep; "
+    "remove any other files from the store",
     **dict.fromkeys(
         (
             "metadata_missing_or_invalid", "metadata_length", "metadata_checksum", "marker_format",
@@ -85,11 +98,6 @@ _ADVICE_OF: Final = {
 }  # fmt: skip
 
 
-def refuse(kind: str, reason: str, *details: object) -> JournalError:
-    """Build the error for one refusal; where it was met is added by :func:`located`."""
-    return _build(kind, reason, details, path=None, offset=None, last_good_sequence=None)
-
-
 def located(
     error: JournalError,
     *,
@@ -97,11 +105,11 @@ def located(
     offset: int | None = None,
     last_good_sequence: int | None = None,
 ) -> JournalError:
-    """The same refusal with its place, keeping whatever place was already known."""
-    return _build(
+    """Return a copy of the error with its location added. Existing location fields take precedence."""
+    return refuse(
         error.kind,
         error.refusal,
-        error.details,
+        *error.details,
         path=error.path if error.path is not None else path,
         offset=error.offset if error.offset is not None else offset,
         last_good_sequence=(
@@ -110,15 +118,15 @@ def located(
     )
 
 
-def explained(error: JournalError, found: str, advice: str | None = None) -> JournalError:
-    """The same refusal, saying what lies there and, where its own advice does not fit that, what to do."""
-    place = "" if error.path is None else f" in {error.path}"
-    advice = advice or _ADVICE_OF.get(error.refusal) or _ADVICE.get(error.kind, "")
-    return _class_of(error.kind)(
-        f"{error.refusal}{place}: {found}: {advice}",
+def explained(error: JournalError, description: str, advice: str | None = None) -> JournalError:
+    """Return a copy of the error whose message describes the file or directory found at its path."""
+    location = "" if error.path is None else f" in {error.path}"
+    advice = advice or _ADVICE_BY_CODE.get(error.refusal) or _ADVICE_BY_KIND.get(error.kind, "")
+    return _get_error_class(error.kind)(
+        f"{error.refusal}{location}: found {description}; {advice}",
         refusal=error.refusal,
         kind=error.kind,
-        details=(found,),
+        details=(description,),
         path=error.path,
         offset=error.offset,
         last_good_sequence=error.last_good_sequence,
@@ -126,11 +134,11 @@ def explained(error: JournalError, found: str, advice: str | None = None) -> Jou
 
 
 def advised(error: JournalError, advice: str) -> JournalError:
-    """The same refusal with other advice, for where its own would send an operator the wrong way."""
-    return _build(
+    """Return a copy of the error with ``advice`` in place of the default advice."""
+    return refuse(
         error.kind,
         error.refusal,
-        error.details,
+        *error.details,
         path=error.path,
         offset=error.offset,
         last_good_sequence=error.last_good_sequence,
@@ -138,16 +146,16 @@ def advised(error: JournalError, advice: str) -> JournalError:
     )
 
 
-def _build(
+def refuse(
     kind: str,
     reason: str,
-    details: tuple[object, ...],
-    *,
-    path: str | None,
-    offset: int | None,
-    last_good_sequence: int | None,
+    *details: object,
+    path: str | None = None,
+    offset: int | None = None,
+    last_good_sequence: int | None = None,
     advice: str | None = None,
 ) -> JournalError:
+    """Build an exception whose message has the form "code (details) in path: advice"."""
     message = reason if not details else f"{reason} ({', '.join(str(item) for item in details)})"
     if path is not None:
         message += f" in {path}"
@@ -155,10 +163,10 @@ def _build(
         message += f" at byte {offset}"
     if last_good_sequence is not None:
         message += f", last good sequence {last_good_sequence}"
-    advice = advice or _ADVICE_OF.get(reason) or _ADVICE.get(kind)
+    advice = advice or _ADVICE_BY_CODE.get(reason) or _ADVICE_BY_KIND.get(kind)
     if advice:
         message += f": {advice}"
-    return _class_of(kind)(
+    return _get_error_class(kind)(
         message,
         refusal=reason,
         kind=kind,
@@ -169,7 +177,7 @@ def _build(
     )
 
 
-def _class_of(kind: str) -> type[JournalError]:
+def _get_error_class(kind: str) -> type[JournalError]:
     if kind in _CORRUPT:
         return CorruptRecord
     if kind in _UNSUPPORTED:

@@ -1,7 +1,7 @@
-"""Event v1: the six things that happen to a job, pairs (1,1) to (6,1) (spec E.2).
+"""Event v1: the six job lifecycle events (record types 1 to 6, schema 1).
 
-The same dataclasses travel bare, as these payloads, and inside the (8,1) envelope
-of ``mutation``, which alone carries ``availability_order``.
+An event is encoded either on its own or inside a mutation record. Only mutation records include
+``availability_order``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from .definition import JobDefinition, definition_of
 from .domain import is_attempt, is_id, is_seq, is_time
 from .errors import refuse
 from .limits import READING, ValueLimits
-from .value import Value, decode_value, encode_value
+from .value import Value, decode_value
 
 COMPLETED: Final = 0
 RETRYABLE: Final = 1
@@ -23,13 +23,13 @@ SUCCESS: Final = 0
 FAILURE: Final = 1
 TIMEOUT: Final = 2
 INTERRUPTED: Final = 3
-_CODES_OF_OUTCOME: Final = {
+_CODES_BY_OUTCOME: Final = {
     SUCCESS: frozenset({None}),
     FAILURE: frozenset({1, 2, 3, 4, 6}),
     TIMEOUT: frozenset({5}),
     INTERRUPTED: frozenset({7}),
 }
-_DISPOSITIONS_OF_OUTCOME: Final = {
+_DISPOSITIONS_BY_OUTCOME: Final = {
     SUCCESS: (COMPLETED,),
     FAILURE: (RETRYABLE, DISCARDED),
     TIMEOUT: (RETRYABLE, DISCARDED),
@@ -39,7 +39,7 @@ _DISPOSITIONS_OF_OUTCOME: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inserted:
-    """The job begins."""
+    """The event recorded when a job is created."""
 
     kind: ClassVar[int] = 1
     job_id: bytes
@@ -52,7 +52,7 @@ class Inserted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Available:
-    """A waiting job has become due."""
+    """The event recorded when a waiting job becomes due."""
 
     kind: ClassVar[int] = 2
     job_id: bytes
@@ -64,7 +64,7 @@ class Available:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Started:
-    """An attempt begins; its new revision is the execution token."""
+    """The event recorded when an attempt starts. The job's new revision becomes its execution token."""
 
     kind: ClassVar[int] = 3
     job_id: bytes
@@ -76,7 +76,7 @@ class Started:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finished:
-    """An attempt ends. ``diagnostic`` is the code 1..7, or None."""
+    """The event recorded when an attempt finishes. ``diagnostic`` is a failure code from 1 to 7, or None."""
 
     kind: ClassVar[int] = 4
     job_id: bytes
@@ -92,7 +92,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cancelled:
-    """The job is cancelled; the token is that of a running attempt, or None."""
+    """The event recorded when a job is cancelled. ``execution_token`` is None unless the job is running."""
 
     kind: ClassVar[int] = 5
     job_id: bytes
@@ -103,7 +103,7 @@ class Cancelled:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retried:
-    """An operator asks again: mode 0 expedites a retry, mode 1 reopens a discarded job."""
+    """The event recorded for a manual retry. Mode 0 skips the backoff and mode 1 reopens a discarded job."""
 
     kind: ClassVar[int] = 6
     job_id: bytes
@@ -138,7 +138,7 @@ CLASSES: Final[dict[int, Callable[..., JobEvent]]] = {
 def decode_event_v1(
     event_type: int, schema: int, payload: bytes | memoryview, limits: ValueLimits = READING
 ) -> JobEvent:
-    """Decode a bare Event-v1 payload."""
+    """Decode an Event v1 payload that is not wrapped in a mutation record."""
     if event_type not in CLASSES:
         raise refuse("unsupported_semantics", "unknown_event_type", event_type)
     if schema != 1:
@@ -149,18 +149,8 @@ def decode_event_v1(
     return event_from_fields(event_type, value)
 
 
-def encode_event_v1(event: JobEvent) -> bytes:
-    """The bare payload of an event; an availability order has no place in it."""
-    check_event(event)
-    if getattr(event, "availability_order", None) is not None:
-        raise refuse("argument", "invalid_event", "availability_order")
-    fields = body_fields(event)
-    fields.update(at=event.at, expected_revision=event.expected_revision, job_id=event.job_id)
-    return encode_value(fields)
-
-
 def event_from_fields(event_type: int, fields: Mapping[str, Value], order: Value = None) -> JobEvent:
-    """Build and check the event whose exact keys are already known to be there."""
+    """Build and validate a job event. The caller must have checked the keys of ``fields``."""
     arguments: dict[str, Any] = dict(fields)
     if event_type == 1:
         arguments["definition"] = definition_of(fields["definition"])
@@ -174,29 +164,24 @@ def event_from_fields(event_type: int, fields: Mapping[str, Value], order: Value
 
 
 def body_fields(event: JobEvent) -> dict[str, Value]:
-    """What a payload's map holds besides the common keys and the order."""
+    """Return the payload fields specific to the event's type, except ``availability_order``."""
     fields: dict[str, Value] = {}
     for key in BODY_KEYS[event.kind]:
         fields[key] = getattr(event, key)
     if type(event) is Inserted:
-        fields["definition"] = definition_value(event.definition)
+        fields["definition"] = decode_value(event.definition.encoded)
     if type(event) is Finished:
         fields["diagnostic"] = diagnostic_value(event.diagnostic)
     return fields
 
 
-def definition_value(definition: JobDefinition) -> Value:
-    """A definition as the Value it is encoded from."""
-    return decode_value(definition.encoded)
-
-
 def diagnostic_value(code: int | None) -> Value:
-    """A diagnostic code as the map that stores it."""
+    """Convert a diagnostic code to its stored form."""
     return None if code is None else {"code": code, "version": 1}
 
 
 def diagnostic_of(value: Value) -> int | None:
-    """The code of a stored diagnostic; -1 for anything that is not one."""
+    """Return the code in a stored diagnostic, None if there is no diagnostic, or -1 if it is invalid."""
     if value is None:
         return None
     if type(value) is not dict or value.keys() != {"code", "version"}:
@@ -208,59 +193,59 @@ def diagnostic_of(value: Value) -> int | None:
 
 
 def check_event(event: JobEvent) -> None:
-    """Every rule of E.2 that needs no other record."""
+    """Validate a job event's fields without reference to other records."""
     expected = event.expected_revision
     common = is_id(event.job_id) and is_time(event.at)
     revision = (type(expected) is int and expected == 0) if event.kind == 1 else is_seq(expected)
-    if not (common and revision and _RULES[event.kind](event)):
+    if not (common and revision and _VALIDATORS[event.kind](event)):
         raise refuse("invalid_payload", "invalid_event", event.kind)
 
 
-def _inserted(event: Inserted) -> bool:
+def _is_valid_inserted(event: Inserted) -> bool:
     if type(event.definition) is not JobDefinition or not is_time(event.eligible_at):
         return False
     scheduled = event.definition.scheduled_at
     return event.eligible_at == (event.at if scheduled is None else scheduled)
 
 
-def _available(event: Available) -> bool:
+def _is_valid_available(event: Available) -> bool:
     return is_time(event.due_at) and event.due_at <= event.at
 
 
-def _started(event: Started) -> bool:
+def _is_valid_started(event: Started) -> bool:
     return is_attempt(event.attempt) and is_seq(event.cycle_token)
 
 
-def _finished(event: Finished) -> bool:
+def _is_valid_finished(event: Finished) -> bool:
     outcome, disposition = event.outcome, event.disposition
-    if type(outcome) is not int or outcome not in _CODES_OF_OUTCOME or type(disposition) is not int:
+    if type(outcome) is not int or outcome not in _CODES_BY_OUTCOME or type(disposition) is not int:
         return False
-    if event.diagnostic not in _CODES_OF_OUTCOME[outcome]:
+    if event.diagnostic not in _CODES_BY_OUTCOME[outcome]:
         return False
-    if disposition not in _DISPOSITIONS_OF_OUTCOME[outcome] or not is_seq(event.execution_token):
+    if disposition not in _DISPOSITIONS_BY_OUTCOME[outcome] or not is_seq(event.execution_token):
         return False
     if disposition == RETRYABLE:
         return is_attempt(event.next_attempt) and is_time(event.next_due_at)
     return event.next_attempt is None and event.next_due_at is None
 
 
-def _cancelled(event: Cancelled) -> bool:
+def _is_valid_cancelled(event: Cancelled) -> bool:
     return event.execution_token is None or is_seq(event.execution_token)
 
 
-def _retried(event: Retried) -> bool:
-    return type(event.mode) is int and event.mode in (0, 1) and _same(event.new_due_at, event.at)
+def _is_valid_retried(event: Retried) -> bool:
+    return type(event.mode) is int and event.mode in (0, 1) and _equals_int(event.new_due_at, event.at)
 
 
-def _same(value: object, want: int) -> bool:
-    return type(value) is int and value == want
+def _equals_int(value: object, expected: int) -> bool:
+    return type(value) is int and value == expected
 
 
-_RULES: Final[dict[int, Callable[[Any], bool]]] = {
-    1: _inserted,
-    2: _available,
-    3: _started,
-    4: _finished,
-    5: _cancelled,
-    6: _retried,
+_VALIDATORS: Final[dict[int, Callable[[Any], bool]]] = {
+    1: _is_valid_inserted,
+    2: _is_valid_available,
+    3: _is_valid_started,
+    4: _is_valid_finished,
+    5: _is_valid_cancelled,
+    6: _is_valid_retried,
 }

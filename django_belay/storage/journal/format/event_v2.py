@@ -1,7 +1,7 @@
-"""Event v2: schedules and results, pairs (7,2) to (13,2) (spec E.7).
+"""Event v2: schedule and job result records (record types 7 to 13, schema 2).
 
-The key names of (11,2), (12,2) and (13,2) beyond ``active_job_id``, ``active_job_ids``
-and ``membership_complete`` are this project's decision: no vector is public.
+There are no public test vectors for types 11 to 13. This project chose their key names, except for
+``active_job_id``, ``active_job_ids`` and ``membership_complete``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ OVERLAP: Final = ("allow", "skip", "queue")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleDefinition:
-    """What a schedule starts and when. ``expression`` is milliseconds for kind ``every``."""
+    """A schedule's task and timing. If ``kind`` is "every", ``expression`` is in milliseconds."""
 
     args: dict[str, Value]
     catch_up: str
@@ -41,7 +41,7 @@ class ScheduleDefinition:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleRegistered:
-    """(7,2), the historical form of a registration."""
+    """The legacy record for registering a schedule."""
 
     event_type: ClassVar[int] = 7
     at: int
@@ -53,7 +53,7 @@ class ScheduleRegistered:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleAdvanced:
-    """(8,2), the historical form of an advancement."""
+    """The legacy record for advancing a schedule to its next occurrence."""
 
     event_type: ClassVar[int] = 8
     at: int
@@ -65,8 +65,6 @@ class ScheduleAdvanced:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleCancelled:
-    """(9,2)."""
-
     event_type: ClassVar[int] = 9
     at: int
     expected_revision: int
@@ -75,7 +73,7 @@ class ScheduleCancelled:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResultRecorded:
-    """(10,2): what a completed job returned."""
+    """The return value of a completed job."""
 
     event_type: ClassVar[int] = 10
     at: int
@@ -86,7 +84,7 @@ class ResultRecorded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OccurrenceDelivered:
-    """(11,2): a delivery, or a skip when ``active_job_id`` is None."""
+    """A schedule occurrence that created a job, or was skipped if ``active_job_id`` is None."""
 
     event_type: ClassVar[int] = 11
     active_job_id: bytes | None
@@ -99,7 +97,7 @@ class OccurrenceDelivered:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleCheckpoint:
-    """(12,2), the historical form of a checkpoint."""
+    """The legacy snapshot of a schedule, with at most one active job."""
 
     event_type: ClassVar[int] = 12
     active_job_id: bytes | None
@@ -116,7 +114,7 @@ class ScheduleCheckpoint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleState:
-    """(13,2): a registration or a checkpoint, with every active occurrence job."""
+    """A schedule's full state, including its active jobs. Used for registrations and checkpoints."""
 
     event_type: ClassVar[int] = 13
     active_job_ids: tuple[bytes, ...]
@@ -157,16 +155,15 @@ _RESULT: Final = Template(
     map_of(4) + text("at") + b"\x04", text("expected_revision") + b"\x04",
     text("job_id") + b"\x07" + ID_BYTES.to_bytes(4), b"", text("result"), ends_with_number=False,
 )  # fmt: skip
-_HALVES: Final = struct.Struct(">QQ")
-_ID_AT: Final = _RESULT.size - len(text("result")) - ID_BYTES
-#: The result lies one level down.
-_WITHIN: Final = ValueLimits(depth=READING.depth - 1)
+_ID_HALVES: Final = struct.Struct(">QQ")
+_ID_OFFSET: Final = _RESULT.size - len(text("result")) - ID_BYTES
+#: The result is nested one level deep in the payload.
+_RESULT_LIMITS: Final = ValueLimits(depth=READING.depth - 1)
 
 
 def decode_event_v2(
     event_type: int, schema: int, payload: bytes | memoryview, limits: ValueLimits = READING
 ) -> EventV2:
-    """Decode a schema-2 payload."""
     if event_type not in CLASSES:
         raise refuse("unsupported_semantics", "unknown_event_type", event_type)
     if schema != SCHEMA:
@@ -190,27 +187,26 @@ def decode_event_v2(
 
 
 def _match_result(payload: bytes) -> ResultRecorded | None:
-    """A result of the usual shape, else None: a long store has more of them than of anything else."""
+    """Decode a job result on the fast path, or return None if the full decoder is needed."""
     numbers = _RESULT.match(payload)
     if numbers is None or len(payload) > READING.nodes:
         return None
     at, expected, _, _ = numbers
     try:
-        result, end = decode_value_at(payload, _RESULT.size, _WITHIN)
+        result, end = decode_value_at(payload, _RESULT.size, _RESULT_LIMITS)
     except JournalError:
-        return None  # read as a whole it says what is wrong
-    job_id = payload[_ID_AT : _ID_AT + ID_BYTES]
+        return None  # The full decoder reports the error.
+    job_id = payload[_ID_OFFSET : _ID_OFFSET + ID_BYTES]
     event = ResultRecorded(at=at, expected_revision=expected, job_id=job_id, result=result)
-    return event if end == len(payload) and is_time(at) and _result(event) else None
+    return event if end == len(payload) and is_time(at) and _is_valid_result(event) else None
 
 
 def encode_event_v2(event: EventV2) -> bytes:
-    """The payload of a schema-2 event."""
     check_event_v2(event)
     if type(event) is ResultRecorded:
-        payload = _RESULT.pack(event.at, event.expected_revision, *_HALVES.unpack(event.job_id))
-        payload += encode_value(event.result, _WITHIN)
-        if len(payload) <= READING.nodes:  # beyond, budgets are counted one by one
+        payload = _RESULT.pack(event.at, event.expected_revision, *_ID_HALVES.unpack(event.job_id))
+        payload += encode_value(event.result, _RESULT_LIMITS)
+        if len(payload) <= READING.nodes:  # Larger payloads need the full encoder's limit checks.
             return payload
     value: dict[str, Value] = {key: getattr(event, key) for key in _KEYS[event.event_type]}
     if "definition" in value:
@@ -219,12 +215,12 @@ def encode_event_v2(event: EventV2) -> bytes:
 
 
 def schedule_definition_value(definition: ScheduleDefinition) -> Value:
-    """A schedule definition as the map that stores it."""
+    """Convert a schedule definition to its stored form."""
     return {key: getattr(definition, key) for key in _DEFINITION_KEYS}
 
 
 def schedule_definition_of(value: Value) -> ScheduleDefinition | None:
-    """The schedule definition a decoded Value holds, or None when it breaks a rule."""
+    """Convert a decoded value to a schedule definition, or return None if it is invalid."""
     if type(value) is not dict or value.keys() != _DEFINITION_KEYS:
         return None
     definition = ScheduleDefinition(**value)  # type: ignore[arg-type]  # checked on the next line
@@ -232,38 +228,38 @@ def schedule_definition_of(value: Value) -> ScheduleDefinition | None:
 
 
 def is_schedule_definition(definition: object) -> bool:
-    """Whether every field of a schedule definition is in its domain."""
+    """Return whether the object is a schedule definition with valid fields."""
     if type(definition) is not ScheduleDefinition:
         return False
     maps = (definition.args, definition.options)
     if any(type(item) is not dict or holds_opaque(item) for item in maps):
         return False
-    if not (_among(definition.catch_up, CATCH_UP) and _among(definition.overlap, OVERLAP)):
+    if not (_is_choice(definition.catch_up, CATCH_UP) and _is_choice(definition.overlap, OVERLAP)):
         return False
     if definition.kind == "cron":
-        timed = is_name(definition.expression)
+        valid_expression = is_name(definition.expression)
     else:
-        timed = definition.kind == "every" and is_seq(definition.expression)
-    zoned = definition.timezone is None or is_name(definition.timezone)
-    return timed and zoned and is_key(definition.task)
+        valid_expression = definition.kind == "every" and is_seq(definition.expression)
+    valid_timezone = definition.timezone is None or is_name(definition.timezone)
+    return valid_expression and valid_timezone and is_key(definition.task)
 
 
 def check_event_v2(event: EventV2) -> None:
-    """Every rule of E.7 that needs no other record."""
-    if not (is_time(event.at) and _RULES[event.event_type](event)):
+    """Validate a schedule or result event's fields without reference to other records."""
+    if not (is_time(event.at) and _VALIDATORS[event.event_type](event)):
         raise refuse("invalid_payload", "invalid_event", event.event_type)
 
 
-def _among(value: object, allowed: tuple[str, ...]) -> bool:
+def _is_choice(value: object, allowed: tuple[str, ...]) -> bool:
     return type(value) is str and value in allowed
 
 
-def _registered(event: ScheduleRegistered) -> bool:
-    named = is_name(event.schedule_id) and is_u64(event.expected_revision)
-    return named and is_time(event.next_at) and is_schedule_definition(event.definition)
+def _is_valid_registered(event: ScheduleRegistered) -> bool:
+    valid_identity = is_name(event.schedule_id) and is_u64(event.expected_revision)
+    return valid_identity and is_time(event.next_at) and is_schedule_definition(event.definition)
 
 
-def _advanced(event: ScheduleAdvanced | OccurrenceDelivered) -> bool:
+def _is_valid_advanced(event: ScheduleAdvanced | OccurrenceDelivered) -> bool:
     if not (is_name(event.schedule_id) and is_seq(event.expected_revision)):
         return False
     if not (is_time(event.due_at) and is_time(event.next_at)):
@@ -271,19 +267,19 @@ def _advanced(event: ScheduleAdvanced | OccurrenceDelivered) -> bool:
     return event.due_at <= event.at and event.next_at > event.due_at
 
 
-def _delivered(event: OccurrenceDelivered) -> bool:
-    return _advanced(event) and (event.active_job_id is None or is_id(event.active_job_id))
+def _is_valid_delivered(event: OccurrenceDelivered) -> bool:
+    return _is_valid_advanced(event) and (event.active_job_id is None or is_id(event.active_job_id))
 
 
-def _cancelled(event: ScheduleCancelled) -> bool:
+def _is_valid_cancelled(event: ScheduleCancelled) -> bool:
     return is_name(event.schedule_id) and is_seq(event.expected_revision)
 
 
-def _result(event: ResultRecorded) -> bool:
+def _is_valid_result(event: ResultRecorded) -> bool:
     return is_id(event.job_id) and is_seq(event.expected_revision) and not holds_opaque(event.result)
 
 
-def _state(event: ScheduleCheckpoint | ScheduleState) -> bool:
+def _has_valid_state(event: ScheduleCheckpoint | ScheduleState) -> bool:
     if not (is_name(event.schedule_id) and is_schedule_definition(event.definition)):
         return False
     if not (is_u64(event.expected_revision) and is_seq(event.revision)):
@@ -293,25 +289,25 @@ def _state(event: ScheduleCheckpoint | ScheduleState) -> bool:
     return times and optional and event.revision == event.expected_revision + 1
 
 
-def _checkpoint(event: ScheduleCheckpoint) -> bool:
-    return _state(event) and (event.active_job_id is None or is_id(event.active_job_id))
+def _is_valid_checkpoint(event: ScheduleCheckpoint) -> bool:
+    return _has_valid_state(event) and (event.active_job_id is None or is_id(event.active_job_id))
 
 
-def _current(event: ScheduleState) -> bool:
+def _is_valid_schedule_state(event: ScheduleState) -> bool:
     members = event.active_job_ids
     if type(members) is not tuple or type(event.membership_complete) is not bool:
         return False
     if not all(is_id(member) for member in members):
         return False
-    return _state(event) and all(a < b for a, b in pairwise(members))
+    return _has_valid_state(event) and all(a < b for a, b in pairwise(members))
 
 
-_RULES: Final[dict[int, Callable[[Any], bool]]] = {
-    7: _registered,
-    8: _advanced,
-    9: _cancelled,
-    10: _result,
-    11: _delivered,
-    12: _checkpoint,
-    13: _current,
+_VALIDATORS: Final[dict[int, Callable[[Any], bool]]] = {
+    7: _is_valid_registered,
+    8: _is_valid_advanced,
+    9: _is_valid_cancelled,
+    10: _is_valid_result,
+    11: _is_valid_delivered,
+    12: _is_valid_checkpoint,
+    13: _is_valid_schedule_state,
 }

@@ -1,7 +1,7 @@
-"""The project's own pairs (128,1) to (131,1): what Event v1 and v2 cannot say.
+"""Extension records (types 128 to 131, schema 1) for data that Event v1 and v2 cannot represent.
 
-A Value map with exact keys whose bulk is one tag-07 body of JSON (UTF-8, sorted
-keys, at most 8 MiB). A store that holds one of them is readable by this project alone.
+Each payload is a map with fixed keys. Most of the data is in a JSON body of at most 8 MiB. Other
+Store v2 implementations cannot read a store that contains these records.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ TABLES: Final = frozenset(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """(128,1): one operation of the wire contract, as the changes it made."""
+    """A record of the changes that one storage operation made."""
 
     record_type: ClassVar[int] = 128
     at: int
@@ -39,7 +39,7 @@ class Operation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """(129,1): the whole row of an extended job."""
+    """A record of all columns of an extended job (a job that Event v1 cannot represent)."""
 
     record_type: ClassVar[int] = 129
     job_id: bytes
@@ -48,7 +48,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TableRows:
-    """(130,1): rows of one extension table, sorted by key, at least one."""
+    """A record of one or more rows of an extension table, sorted by key."""
 
     record_type: ClassVar[int] = 130
     rows: bytes
@@ -57,7 +57,7 @@ class TableRows:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Frame:
-    """(131,1): a bracket around an operation larger than one record."""
+    """A begin, commit or abort marker for an operation that spans several records."""
 
     record_type: ClassVar[int] = 131
     mark: Literal["begin", "commit", "abort"]
@@ -72,7 +72,7 @@ _KEYS: Final = {kind: frozenset(f.name for f in fields(cls)) for kind, cls in CL
 def decode_extension(
     record_type: int, schema: int, payload: bytes | memoryview, limits: ValueLimits = READING
 ) -> Extension:
-    """Decode an extension payload. The JSON inside is looked at when it is applied."""
+    """Decode an extension record's payload. Its JSON body is parsed later, when the record is applied."""
     if record_type not in CLASSES:
         raise refuse("unsupported_semantics", "unknown_event_type", record_type)
     if schema != SCHEMA:
@@ -87,55 +87,54 @@ def decode_extension(
 
 
 def encode_extension(extension: Extension) -> bytes:
-    """The payload of an extension record."""
     check_extension(extension)
     value: dict[str, Value] = {key: getattr(extension, key) for key in _KEYS[extension.record_type]}
     return encode_value(value)
 
 
 def encode_body(content: object) -> bytes:
-    """JSON as these records hold it: UTF-8, keys sorted, no spaces."""
+    """Encode an extension record's body as compact UTF-8 JSON with sorted keys."""
     try:
         text = json.dumps(content, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
     except RecursionError:
-        raise refuse("argument", "invalid_extension", "nested too deep") from None
+        raise refuse("argument", "invalid_extension", "nested too deeply") from None
     try:
         body = text.encode()
     except UnicodeEncodeError:
-        raise refuse("argument", "invalid_extension", "lone surrogate: not text UTF-8 can hold") from None
+        raise refuse("argument", "invalid_extension", "lone surrogate cannot be encoded as UTF-8") from None
     if len(body) > MAX_BODY_BYTES:
         raise refuse("argument", "extension_body_too_large", len(body), MAX_BODY_BYTES)
     return body
 
 
 def decode_body(body: bytes) -> Any:
-    """What :func:`encode_body` wrote."""
+    """Decode the JSON body of an extension record."""
     try:
         text = body.decode()
         content = _JSON.decode(text)
-        if "\\u" in text:  # an escape may name half a pair, which could never be written again
+        if "\\u" in text:  # Reject escaped lone surrogates, which could not be encoded again.
             json.dumps(content, ensure_ascii=False).encode()
     except (ValueError, RecursionError):
         raise refuse("invalid_payload", "invalid_extension", "json") from None
     return content
 
 
-def _no_number(text: str) -> float:
+def _reject_number(text: str) -> float:
     raise ValueError(text)
 
 
-def _finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     number = float(text)
-    return number if isfinite(number) else _no_number(text)
+    return number if isfinite(number) else _reject_number(text)
 
 
-# Refuses NaN and the infinities, which JSON does not have, and what is infinite as a float: 1e999.
-_JSON: Final = json.JSONDecoder(parse_constant=_no_number, parse_float=_finite)
+# Reject NaN, Infinity and numbers such as 1e999 that overflow a float.
+_JSON: Final = json.JSONDecoder(parse_constant=_reject_number, parse_float=_parse_finite_float)
 
 
 def check_extension(extension: Extension) -> None:
-    """Every rule that needs no other record and does not read the JSON."""
-    if not _RULES[extension.record_type](extension):
+    """Validate an extension record's fields without parsing its JSON body or reading other records."""
+    if not _VALIDATORS[extension.record_type](extension):
         raise refuse("invalid_payload", "invalid_extension", extension.record_type)
 
 
@@ -143,21 +142,26 @@ def _is_body(body: object) -> bool:
     return type(body) is bytes and 0 < len(body) <= MAX_BODY_BYTES
 
 
-def _operation(value: Operation) -> bool:
-    named = is_name(value.op) and is_key(value.client)
-    return named and is_time(value.at) and is_u64(value.request) and _is_body(value.effects)
+def _is_valid_operation(value: Operation) -> bool:
+    valid_names = is_name(value.op) and is_key(value.client)
+    return valid_names and is_time(value.at) and is_u64(value.request) and _is_body(value.effects)
 
 
-def _row(value: Row) -> bool:
+def _is_valid_row(value: Row) -> bool:
     return is_id(value.job_id) and _is_body(value.row)
 
 
-def _table(value: TableRows) -> bool:
+def _is_valid_table(value: TableRows) -> bool:
     return type(value.table) is str and value.table in TABLES and _is_body(value.rows)
 
 
-def _frame(value: Frame) -> bool:
+def _is_valid_frame(value: Frame) -> bool:
     return type(value.mark) is str and value.mark in MARKS and is_name(value.operation)
 
 
-_RULES: Final[dict[int, Callable[[Any], bool]]] = {128: _operation, 129: _row, 130: _table, 131: _frame}
+_VALIDATORS: Final[dict[int, Callable[[Any], bool]]] = {
+    128: _is_valid_operation,
+    129: _is_valid_row,
+    130: _is_valid_table,
+    131: _is_valid_frame,
+}

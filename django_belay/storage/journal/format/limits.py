@@ -1,4 +1,4 @@
-"""Bounds of the format, and the budgets a reader may set below them (spec H)."""
+"""Hard limits of the file format, and configurable limits for encoding and decoding."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ MAX_TIMEOUT_MS: Final = 86_400_000
 MAX_KEY_BYTES: Final = 255
 MAX_NAME_BYTES: Final = 128
 MAX_INSERT_ARGS_BYTES: Final = 262_144
-# Decoding recurses once a level; this keeps the deepest budget inside the interpreter's stack.
+# The decoder recurses for each nesting level, so cap the depth to stay within Python's recursion limit.
 MAX_DEPTH_BUDGET: Final = 256
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ValueLimits:
-    """What one Value may cost its reader or writer."""
+    """Limits on the nesting depth, node count and size of an encoded value."""
 
     depth: int = 64
     nodes: int = 100_000
@@ -33,13 +33,13 @@ class ValueLimits:
     encoded_bytes: int = 16_777_216
 
     def __post_init__(self) -> None:
-        fits = (
+        is_valid = (
             0 < self.depth <= MAX_DEPTH_BUDGET
             and self.nodes > 0
             and self.binary_bytes >= 0
             and self.encoded_bytes >= 0
         )
-        if not fits:
+        if not is_valid:
             raise refuse("argument", "invalid_options", "value limits")
 
 

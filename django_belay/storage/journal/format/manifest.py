@@ -1,6 +1,6 @@
-"""MANIFEST: what a generation is made of; written once, never changed (spec C.4).
+"""The MANIFEST file, which lists a generation's base segments and is never modified.
 
-``TAYM`` 01 00 00 00, u32 length of the body, body (one Value map), CRC32C of all before it.
+Layout: ``TAYM`` 01 00 00 00, u32 body length, body (an encoded map), CRC32C of all preceding bytes.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ _REQUIRED: Final = frozenset(
     }
 )
 _FRONTIER: Final = "availability_frontier"
-# The size of the file is its bound, not the budget of a payload: 9,000 segments would exceed that. A
-# node of an entry takes 13 bytes.
+# The default node limit would reject a manifest of 9,000 segments. Each node of a segment entry takes
+# 13 bytes, so with this limit only the file size matters.
 _LIMITS: Final = ValueLimits(nodes=MAX_MANIFEST_BYTES // 12)
 _BASE_KEYS: Final = frozenset({"bytes", "digest", "first_sequence", "id", "last_sequence"})
 _SOURCE_KEYS: Final = frozenset({"digest", "id"})
@@ -43,21 +43,24 @@ _SOURCE_KEYS: Final = frozenset({"digest", "id"})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retention:
-    """How long finished jobs are kept: for ever, or a whole number of hours or minutes."""
+    """The retention period for finished jobs: unlimited, or a whole number of hours or minutes."""
 
     unit: Literal["infinity", "hours", "minutes"] = "infinity"
     amount: int = 0
 
     @property
     def milliseconds(self) -> int | None:
-        """The duration, None for ever. A stored 0 asks for one unit, as the reference reads it."""
+        """The period in milliseconds, or None if unlimited.
+
+        An amount of 0 counts as 1, as in the reference implementation.
+        """
         if self.unit == "infinity":
             return None
         return max(self.amount, 1) * (3_600_000 if self.unit == "hours" else 60_000)
 
     @property
     def written(self) -> Retention:
-        """As a new manifest says it: infinity or hours from 1; minutes and 0 round up (spec K.6)."""
+        """The retention period rounded up to whole hours, which is how new manifests store it."""
         milliseconds = self.milliseconds
         if milliseconds is None:
             return self
@@ -69,7 +72,7 @@ INFINITY: Final = Retention()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BaseSegment:
-    """A sealed segment of the canonical base."""
+    """A manifest entry for a sealed segment that compaction wrote."""
 
     size: int
     sha256: bytes
@@ -80,7 +83,7 @@ class BaseSegment:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceSegment:
-    """A sealed segment of the predecessor that this generation replaces."""
+    """A manifest entry for a sealed segment of the previous generation."""
 
     sha256: bytes
     segment_id: int
@@ -88,7 +91,7 @@ class SourceSegment:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """One generation. ``availability_frontier`` None means unknown: the key is absent."""
+    """The contents of a MANIFEST file. ``availability_frontier`` is None if the file omits it."""
 
     base_segments: tuple[BaseSegment, ...]
     captured_at: int
@@ -104,7 +107,7 @@ class Manifest:
 
 
 def first_manifest(*, store_id: bytes, epoch_id: bytes, captured_at: int, retention: Retention) -> Manifest:
-    """The manifest of a new store's empty generation (spec C.6)."""
+    """Return the manifest for a new, empty store."""
     return Manifest(
         base_segments=(), captured_at=captured_at, epoch_id=epoch_id, source_epoch_id=None,
         source_frontier=0, source_segments=(), store_id=store_id, tail_first_sequence=1,
@@ -113,7 +116,6 @@ def first_manifest(*, store_id: bytes, epoch_id: bytes, captured_at: int, retent
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """The bytes of MANIFEST."""
     value: dict[str, Value] = {
         "base_segments": [_base_value(item) for item in manifest.base_segments],
         "captured_at": manifest.captured_at,
@@ -139,7 +141,6 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes | memoryview) -> Manifest:
-    """Decode MANIFEST in the order of spec C.4."""
     if len(data) > MAX_MANIFEST_BYTES:
         raise refuse("physical_corruption", "metadata_length", len(data))
     check_length(data, FRAMING_BYTES, exact=False)
@@ -156,21 +157,21 @@ def decode_manifest(data: bytes | memoryview) -> Manifest:
 
 
 def retention_of(value: Value) -> Retention:
-    """The retention a Value states; an unknown form is never read as infinity."""
+    """Parse a stored retention period. An unrecognized value is an error, never unlimited retention."""
     if type(value) is str and value == "infinity":
         return INFINITY
     if type(value) is dict and len(value) == 1:
         (unit, amount), *_ = value.items()
-        most = {"hours": MAX_HOURS, "minutes": MAX_MINUTES}.get(unit, -1)
-        if type(amount) is int and 0 <= amount <= most:
+        maximum = {"hours": MAX_HOURS, "minutes": MAX_MINUTES}.get(unit, -1)
+        if type(amount) is int and 0 <= amount <= maximum:
             return Retention(unit=cast(Literal["hours", "minutes"], unit), amount=amount)
     raise refuse("physical_corruption", "terminal_retention")
 
 
 def _from_map(value: dict[str, Value]) -> Manifest:
     retention = retention_of(value["terminal_retention"])
-    bases = _entries(value["base_segments"], _BASE_KEYS)
-    sources = _entries(value["source_segments"], _SOURCE_KEYS)
+    bases = _parse_entries(value["base_segments"], _BASE_KEYS)
+    sources = _parse_entries(value["source_segments"], _SOURCE_KEYS)
     tail_id, tail_first = value["tail_segment_id"], value["tail_first_sequence"]
     store_id, epoch_id, source_id = value["store_id"], value["epoch_id"], value["source_epoch_id"]
     frontier, orders, captured = value["source_frontier"], value.get(_FRONTIER), value["captured_at"]
@@ -187,7 +188,7 @@ def _from_map(value: dict[str, Value]) -> Manifest:
     if not is_time(captured):
         raise refuse("physical_corruption", "captured_at")
     return Manifest(
-        source_segments=_sources(sources), base_segments=_bases(bases, tail_id, tail_first),
+        source_segments=_parse_sources(sources), base_segments=_parse_bases(bases, tail_id, tail_first),
         captured_at=captured, epoch_id=epoch_id, source_epoch_id=source_id, source_frontier=frontier,
         store_id=store_id, tail_first_sequence=tail_first, tail_segment_id=tail_id,
         terminal_retention=retention, availability_frontier=orders,
@@ -197,13 +198,13 @@ def _from_map(value: dict[str, Value]) -> Manifest:
 _Entries: TypeAlias = "list[dict[str, Value]]"
 
 
-def _entries(value: Value, keys: frozenset[str]) -> _Entries:
+def _parse_entries(value: Value, keys: frozenset[str]) -> _Entries:
     if type(value) is not list or any(type(item) is not dict or item.keys() != keys for item in value):
         raise refuse("physical_corruption", "manifest_entries")
     return cast(_Entries, value)
 
 
-def _sources(entries: _Entries) -> tuple[SourceSegment, ...]:
+def _parse_sources(entries: _Entries) -> tuple[SourceSegment, ...]:
     result = []
     for number, entry in enumerate(entries, start=1):
         segment_id, digest = entry["id"], entry["digest"]
@@ -213,18 +214,18 @@ def _sources(entries: _Entries) -> tuple[SourceSegment, ...]:
     return tuple(result)
 
 
-def _bases(entries: _Entries, tail_id: int, tail_first: int) -> tuple[BaseSegment, ...]:
+def _parse_bases(entries: _Entries, tail_id: int, tail_first: int) -> tuple[BaseSegment, ...]:
     result = []
-    following = 1
+    next_sequence = 1
     for number, entry in enumerate(entries, start=1):
         segment_id, size, digest = entry["id"], entry["bytes"], entry["digest"]
         first, last = entry["first_sequence"], entry["last_sequence"]
-        good = type(segment_id) is int and segment_id == number and _is_digest(digest)
-        if not (good and is_seq(first) and is_seq(last) and first == following and last >= first):
+        is_valid = type(segment_id) is int and segment_id == number and _is_digest(digest)
+        if not (is_valid and is_seq(first) and is_seq(last) and first == next_sequence and last >= first):
             raise refuse("physical_corruption", "base_segments")
         if type(size) is not int or not 64 <= size <= MAX_SEALED_BYTES:
             raise refuse("physical_corruption", "base_segments")
-        following = last + 1
+        next_sequence = last + 1
         result.append(
             BaseSegment(
                 size=size,
@@ -234,7 +235,7 @@ def _bases(entries: _Entries, tail_id: int, tail_first: int) -> tuple[BaseSegmen
                 last_sequence=last,
             )
         )
-    if (tail_id, tail_first) != (len(entries) + 1, following):
+    if (tail_id, tail_first) != (len(entries) + 1, next_sequence):
         raise refuse("physical_corruption", "base_segments")
     return tuple(result)
 

@@ -1,8 +1,8 @@
-"""STORE-V2 and CURRENT: the two small files that make a generation the authority (spec C.2, C.3).
+"""The STORE-V2 marker file, which identifies a store, and CURRENT, which points to its live generation.
 
-STORE-V2, 28 bytes: ``TAY2`` 01 00 00 00, store id (16), CRC32C of the first 24 bytes.
+STORE-V2, 28 bytes: ``TAY2`` 01 00 00 00, store ID (16), CRC32C of the first 24 bytes.
 
-CURRENT, 76 bytes: ``TAYC`` 01 00 00 00, store id (16), epoch id (16), SHA-256 of the whole
+CURRENT, 76 bytes: ``TAYC`` 01 00 00 00, store ID (16), epoch ID (16), SHA-256 of the whole
 MANIFEST (32), CRC32C of the first 72 bytes.
 """
 
@@ -26,7 +26,7 @@ _CRC: Final = struct.Struct(">I")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Current:
-    """The pointer to the one authoritative generation."""
+    """The contents of the CURRENT file, which points to the store's live generation."""
 
     store_id: bytes
     epoch_id: bytes
@@ -34,14 +34,14 @@ class Current:
 
 
 def encode_marker(store_id: bytes) -> bytes:
-    """The bytes of STORE-V2."""
+    """Encode the contents of the STORE-V2 file."""
     if not is_id(store_id):
         raise refuse("argument", "store_id")
     return sealed(b"TAY2\x01\x00\x00\x00" + store_id)
 
 
 def decode_marker(data: bytes | memoryview) -> bytes:
-    """The store id in STORE-V2."""
+    """Decode the STORE-V2 file and return the store ID."""
     check_length(data, MARKER_BYTES, exact=True)
     check_crc(data)
     magic, version, reserved, store_id, _ = MARKER.unpack(data)
@@ -53,14 +53,12 @@ def decode_marker(data: bytes | memoryview) -> bytes:
 
 
 def encode_current(current: Current) -> bytes:
-    """The bytes of CURRENT."""
     if not (is_id(current.store_id) and is_id(current.epoch_id) and len(current.manifest_sha256) == 32):
         raise refuse("argument", "current_fields")
     return sealed(b"TAYC\x01\x00\x00\x00" + current.store_id + current.epoch_id + current.manifest_sha256)
 
 
 def decode_current(data: bytes | memoryview) -> Current:
-    """The pointer in CURRENT."""
     check_length(data, CURRENT_BYTES, exact=True)
     check_crc(data)
     magic, version, reserved, store_id, epoch_id, digest, _ = CURRENT.unpack(data)
@@ -72,17 +70,17 @@ def decode_current(data: bytes | memoryview) -> Current:
 
 
 def sealed(body: bytes) -> bytes:
-    """``body`` with the CRC of all of it behind it."""
+    """Return ``body`` followed by its CRC32C checksum."""
     return body + _CRC.pack(crc32c(body))
 
 
 def check_length(data: bytes | memoryview, size: int, *, exact: bool) -> None:
-    """Refuse a metadata file of the wrong size."""
+    """Reject a metadata file of the wrong size."""
     if len(data) < size or (exact and len(data) != size):
         raise refuse("physical_corruption", "metadata_length", len(data))
 
 
 def check_crc(data: bytes | memoryview) -> None:
-    """Refuse a metadata file whose last four bytes are not the CRC of the rest."""
+    """Verify the checksum in the last four bytes of a metadata file."""
     if crc32c(bytes(data[:-4])) != _CRC.unpack_from(data, len(data) - 4)[0]:
         raise refuse("physical_corruption", "metadata_checksum")

@@ -1,4 +1,4 @@
-"""Mutation, pair (8,1): one job event in the tail, with its availability order (spec E.4).
+"""Mutation records (type 8, schema 1), each holding one job event and its availability order.
 
 ====== ===== ==================
 offset width field
@@ -37,7 +37,6 @@ from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, MAX_U64, READING, ValueLimits
 from .template import Template, map_of, text
 from .value import Value, decode_value, encode_value
 
-PAIR: Final = (8, 1)
 PREFIX: Final = struct.Struct(">16sBQQQ")
 PREFIX_BYTES: Final = 41
 _ORDERED: Final = frozenset({1, 2, 6})
@@ -70,22 +69,22 @@ _ELIGIBLE: Final = Template(text("eligible_at") + b"\x04")
 
 
 def decode_mutation(payload: bytes, limits: ValueLimits = READING) -> JobEvent:
-    """Decode a (8,1) payload; the checks come in the order of spec E.4."""
+    """Decode a mutation record's payload into a job event."""
     size = len(payload)
     if size < PREFIX_BYTES:
         raise refuse("invalid_payload", "invalid_mutation", size)
     if size > MAX_PAYLOAD_BYTES:
         raise refuse("invalid_payload", "payload_too_large", size)
-    # A short payload cannot exceed the budgets of nodes or bytes; only depth is left to look at.
+    # A short payload cannot exceed the node or byte limits, so the fast path only has to check depth.
     if size <= limits.nodes and size <= limits.binary_bytes and limits.depth >= 64:
         event = _match(payload)
         if event is not None:
             return event
-    return _decode_slowly(payload, limits)
+    return _decode_full(payload, limits)
 
 
 def encode_mutation(event: JobEvent) -> bytes:
-    """The (8,1) payload of an event."""
+    """Encode a job event as a mutation record's payload."""
     check_event(event)
     expected = event.expected_revision
     if expected >= MAX_U64:
@@ -93,20 +92,20 @@ def encode_mutation(event: JobEvent) -> bytes:
     order = getattr(event, "availability_order", None)
     _check_order(event.kind, order, event.at, getattr(event, "eligible_at", None))
     prefix = PREFIX.pack(event.job_id, event.kind, expected, expected + 1, event.at)
-    payload = prefix + _body(event)
+    payload = prefix + _encode_body(event)
     if len(payload) > MAX_PAYLOAD_BYTES:
         raise refuse("invalid_payload", "payload_too_large", len(payload))
     return payload
 
 
-def _body(event: JobEvent) -> bytes:
+def _encode_body(event: JobEvent) -> bytes:
     kind = type(event)
     if kind is Started:
         return _STARTED.pack(event.attempt, event.cycle_token)  # type: ignore[union-attr]
     if kind is Available:
         return _AVAILABLE.pack(event.availability_order, event.due_at)  # type: ignore[union-attr, arg-type]
     if kind is Inserted:
-        return _inserted_body(event)  # type: ignore[arg-type]
+        return _encode_inserted_body(event)  # type: ignore[arg-type]
     if kind is Finished and event.outcome == 0:  # type: ignore[union-attr]
         return _SUCCEEDED.pack(event.execution_token)  # type: ignore[union-attr, arg-type]
     fields = body_fields(event)
@@ -115,13 +114,13 @@ def _body(event: JobEvent) -> bytes:
     return encode_value(fields)
 
 
-def _inserted_body(event: Inserted) -> bytes:
+def _encode_inserted_body(event: Inserted) -> bytes:
     order = event.availability_order
     head = _UNORDERED if order is None else _ORDER.pack(order)
     return head + event.definition.encoded + _ELIGIBLE.pack(event.eligible_at)
 
 
-def _decode_slowly(payload: bytes, limits: ValueLimits) -> JobEvent:
+def _decode_full(payload: bytes, limits: ValueLimits) -> JobEvent:
     job_id, kind, expected, new, at = PREFIX.unpack_from(payload)
     if kind not in BODY_KEYS:
         raise refuse("invalid_payload", "mutation_kind", kind)
@@ -144,15 +143,15 @@ def _decode_slowly(payload: bytes, limits: ValueLimits) -> JobEvent:
 def _check_order(kind: int, order: Value, at: int, eligible_at: Value) -> None:
     if kind not in _ORDERED:
         return
-    # Numbers sort before every other type, so an eligible_at that is none is never due here;
-    # that it is none at all is found by the event's own rules.
+    # The format sorts numbers before all other types, so a non-numeric eligible_at counts as not due.
+    # check_event() rejects it afterward.
     due = kind != 1 or (type(eligible_at) in (int, float) and eligible_at <= at)  # type: ignore[operator]
     if not (is_seq(order) if due else order is None):
         raise refuse("invalid_payload", "availability_order")
 
 
 def _match(payload: bytes) -> JobEvent | None:
-    """The event when its payload has the usual shape and every rule holds, else None."""
+    """Decode a job event on the fast path, or return None if the full decoder is needed."""
     job_id, kind, expected, new, at = PREFIX.unpack_from(payload)
     if job_id == ZERO_ID or new != expected + 1 or at > MAX_TIME or expected == 0:
         return _match_inserted(payload, job_id, at) if (kind, expected, new) == (1, 0, 1) else None

@@ -1,4 +1,4 @@
-"""Which payload a (type, schema) pair holds, and where a Store-v2 store may hold it."""
+"""Select a record's payload codec by its (type, schema) pair."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ _EXTENSIONS: Final = frozenset(extension.CLASSES.values())
 def decode_payload(
     record_type: int, schema: int, payload: bytes, place: Place, limits: ValueLimits = READING
 ) -> Payload:
-    """Decode the payload of a record that stands in ``place``.
+    """Decode the payload of a record from a base or tail segment.
 
     Raises:
-        UnsupportedFormat: The pair is unknown, or does not belong in ``place``.
-        CorruptRecord: The payload breaks a rule of its pair.
+        UnsupportedFormat: The type and schema are unknown, or not allowed in that kind of segment.
+        CorruptRecord: The payload is invalid.
     """
     if place == "tail" and record_type == 8 and schema == 1:
         return decode_mutation(payload, limits)
@@ -48,7 +48,7 @@ def decode_payload(
 
 
 def encode_payload(item: Payload) -> tuple[int, int, bytes]:
-    """Type, schema and payload of the record that says ``item`` in a store."""
+    """Encode ``item`` and return (record type, schema, payload)."""
     kind = type(item)
     if kind in _MUTATIONS:
         return 8, 1, encode_mutation(item)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Record v1: a 24-byte header, an opaque payload, a checksum (spec A).
+"""The record format: a 24-byte header, an opaque payload and a checksum.
 
 ====== ===== ================= =========================================
 offset width field             unit
@@ -25,7 +25,7 @@ from typing import Final, Literal
 from crc32c import crc32c
 
 from .errors import refuse
-from .limits import MAX_PAYLOAD_BYTES, MAX_U64
+from .limits import MAX_PAYLOAD_BYTES
 
 MAGIC: Final = b"TAY\x00"
 HEADER: Final = struct.Struct(">4sBBBBQII")
@@ -37,7 +37,7 @@ OVERHEAD_BYTES: Final = 28
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Record:
-    """One physical record; what its payload means depends on the pair (type, schema)."""
+    """A record as stored on disk. Its type and schema determine how to decode the payload."""
 
     record_type: int
     payload_schema: int
@@ -49,7 +49,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Decoded:
-    """A whole record and whatever followed it."""
+    """A decoded record and the input bytes that follow it."""
 
     record: Record
     remainder: memoryview
@@ -58,7 +58,7 @@ class Decoded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Incomplete:
-    """The input ends inside a record. A classification, never permission to repair."""
+    """The result of decoding a truncated record. It does not imply that the record is safe to discard."""
 
     stage: Literal["header", "payload", "checksum"]
     available_bytes: int
@@ -73,13 +73,10 @@ class Incomplete:
 def decode_record(
     data: bytes | memoryview, *, max_payload_bytes: int = MAX_PAYLOAD_BYTES
 ) -> Decoded | Incomplete:
-    """Decode exactly one record at the start of ``data``.
-
-    Returns:
-        The record with the untouched remainder, or how much of it is missing.
+    """Decode the first record in ``data``, or return ``Incomplete`` if the record is truncated.
 
     Raises:
-        CorruptRecord, UnsupportedFormat, JournalError: The first rule of spec A.1 that is broken.
+        JournalError: The record is corrupt, unsupported or larger than ``max_payload_bytes``.
     """
     if not isinstance(data, bytes | bytearray | memoryview):
         raise refuse("argument", "invalid_argument", "input")
@@ -114,7 +111,7 @@ def decode_record(
 
 
 def check_version(version: int) -> None:
-    """Refuse every format but 1, before anything else of the layout is used."""
+    """Reject format versions other than 1. Call this before reading the other header fields."""
     if version == 0:
         raise refuse("physical_corruption", "invalid_format", 0)
     if version != 1:
@@ -122,7 +119,7 @@ def check_version(version: int) -> None:
 
 
 def check_header(header: bytes | memoryview, max_payload_bytes: int) -> tuple[int, int, int, int]:
-    """Steps 6 to 12 of spec A.1 on 24 bytes: type, schema, sequence and payload length."""
+    """Validate a record header and return (type, schema, sequence number, payload length)."""
     _, _, record_type, flags, schema, sequence, length, crc = HEADER.unpack(header)
     if crc32c(bytes(header[:20])) != crc:
         raise refuse("physical_corruption", "header_checksum")
@@ -132,35 +129,15 @@ def check_header(header: bytes | memoryview, max_payload_bytes: int) -> tuple[in
     return record_type, schema, sequence, length
 
 
-def encode_record(record: Record) -> bytes:
-    """The bytes of one record, every field checked in the order of spec A.2."""
-    if type(record) is not Record:
-        raise refuse("argument", "invalid_argument", "record")
-    _check_primitives(record)
-    if record.format_version == 0:
-        raise refuse("argument", "invalid_record", "invalid_format", 0)
-    if record.format_version != 1:
-        raise refuse("unsupported_physical", "format", record.format_version)
-    if record.flags:
-        raise refuse("unsupported_physical", "flags", record.flags)
-    length = len(record.payload)
-    try:
-        _check_fields(record.record_type, 0, record.payload_schema, record.sequence, length)
-    except Exception as error:
-        reason = getattr(error, "refusal", "")
-        raise refuse("argument", "invalid_record", reason, *getattr(error, "details", ())) from None
-    return frame(record.record_type, record.payload_schema, record.sequence, record.payload)
-
-
 def frame(record_type: int, schema: int, sequence: int, payload: bytes) -> bytes:
-    """The bytes of a record whose fields are known to be good; the writer's hot path."""
+    """Encode a record. The fields are not validated because this runs for every write."""
     prefix = PREFIX.pack(MAGIC, 1, record_type, 0, schema, sequence, len(payload))
     header_crc = crc32c(prefix)
     return b"".join((prefix, CRC.pack(header_crc), payload, CRC.pack(crc32c(payload, header_crc))))
 
 
 def check_payload_budget(budget: object) -> None:
-    """Refuse a payload budget outside 0..16,777,216."""
+    """Reject a payload size limit that is not between 0 and 16 MiB."""
     if type(budget) is not int or not 0 <= budget <= MAX_PAYLOAD_BYTES:
         raise refuse("argument", "invalid_options", "invalid_max_decode_payload_bytes")
 
@@ -176,21 +153,6 @@ def _check_fields(record_type: int, flags: int, schema: int, sequence: int, leng
         raise refuse("physical_corruption", "invalid_sequence", 0)
     if length > MAX_PAYLOAD_BYTES:
         raise refuse("physical_corruption", "payload_length_exceeds_format", length, MAX_PAYLOAD_BYTES)
-
-
-def _check_primitives(record: Record) -> None:
-    for name, top in (
-        ("format_version", 255),
-        ("record_type", 255),
-        ("flags", 255),
-        ("payload_schema", 255),
-        ("sequence", MAX_U64),
-    ):
-        value = getattr(record, name)
-        if type(value) is not int or not 0 <= value <= top:
-            raise refuse("argument", "field", name)
-    if type(record.payload) is not bytes:
-        raise refuse("argument", "field", "payload")
 
 
 def _short_header(view: memoryview) -> Incomplete:

@@ -1,4 +1,4 @@
-"""Segment v1: the fixed blocks around the records, and the names of the files (spec B).
+"""Headers, footers and names of segment files. A segment is sealed once it has a footer.
 
 Header, 44 bytes:
 
@@ -46,16 +46,14 @@ from crc32c import crc32c
 from .domain import ZERO_ID
 from .errors import refuse
 from .limits import MAX_SEGMENT_RECORDS, MAX_U64
+from .metadata import sealed
 
 HEADER_MAGIC: Final = b"TAYS"
 FOOTER_MAGIC: Final = b"TAYF"
-LEGACY_MAGIC: Final = b"TAYI"
 HEADER: Final = struct.Struct(">4sBBHQQ16sI")
 FOOTER: Final = struct.Struct(">4sBBHQQQQ16sII")
-LEGACY: Final = struct.Struct(">4sBBH16sI")
 HEADER_BYTES: Final = 44
 FOOTER_BYTES: Final = 64
-LEGACY_BYTES: Final = 28
 _CRC: Final = struct.Struct(">I")
 _NAME: Final = re.compile(r"([0-9]{20})\.tay")
 
@@ -82,23 +80,20 @@ class SegmentFooter:
 
 
 def encode_header(header: SegmentHeader) -> bytes:
-    """The 44 bytes of a header."""
-    _check_coordinates(header.segment_id, header.first_sequence, header.store_id)
-    body = HEADER.pack(HEADER_MAGIC, 1, 0, 0, header.segment_id, header.first_sequence, header.store_id, 0)[
-        :-4
-    ]
-    return body + _CRC.pack(crc32c(body))
+    _check_header_fields(header.segment_id, header.first_sequence, header.store_id)
+    body = HEADER.pack(HEADER_MAGIC, 1, 0, 0, header.segment_id, header.first_sequence, header.store_id, 0)
+    return sealed(body[:-4])
 
 
 def decode_header(
     data: bytes | memoryview, *, expected_id: int | None = None, expected_store: bytes | None = None
 ) -> SegmentHeader:
-    """Decode a header in the order of spec B.5; what is expected is compared last."""
+    """Decode a segment header, then compare it with the expected segment and store IDs."""
     view = memoryview(data)
     check_block(view, HEADER_MAGIC, HEADER_BYTES)
     fields = HEADER.unpack_from(view)
     header = SegmentHeader(segment_id=fields[4], first_sequence=fields[5], store_id=fields[6])
-    _check_coordinates(header.segment_id, header.first_sequence, header.store_id)
+    _check_header_fields(header.segment_id, header.first_sequence, header.store_id)
     if expected_id is not None and header.segment_id != expected_id:
         raise refuse("physical_corruption", "mismatch", "id", expected_id, header.segment_id)
     if expected_store is not None and header.store_id != expected_store:
@@ -109,19 +104,18 @@ def decode_header(
 
 
 def encode_footer(footer: SegmentFooter) -> bytes:
-    """The 64 bytes of a footer."""
     _check_footer_fields(footer)
     body = FOOTER.pack(
         FOOTER_MAGIC, 1, 0, 0, footer.segment_id, footer.first_sequence, footer.last_sequence,
         footer.record_count, footer.store_id, footer.segment_crc, 0,
     )[:-4]  # fmt: skip
-    return body + _CRC.pack(crc32c(body))
+    return sealed(body)
 
 
 def decode_footer(data: bytes | memoryview, *, observed: SegmentFooter) -> SegmentFooter:
-    """Decode a footer and compare it with what the scan of its segment observed.
+    """Decode a segment footer and compare it with the values observed while scanning the segment.
 
-    ``observed.last_sequence`` is that of an impossible last record (first - 1) when there is none.
+    For an empty segment, ``observed.last_sequence`` is ``observed.first_sequence - 1``.
     """
     view = memoryview(data)
     check_block(view, FOOTER_MAGIC, FOOTER_BYTES)
@@ -138,7 +132,7 @@ def decode_footer(data: bytes | memoryview, *, observed: SegmentFooter) -> Segme
     if footer.store_id == ZERO_ID:
         raise refuse("physical_corruption", "invalid_store_id")
     _compare("store_id", observed.store_id.hex(), footer.store_id.hex())
-    _check_relation(footer)
+    _check_record_count(footer)
     _compare("record_count", observed.record_count, footer.record_count)
     _compare("last_sequence", observed.last_sequence, footer.last_sequence)
     if footer.segment_crc != observed.segment_crc:
@@ -146,18 +140,8 @@ def decode_footer(data: bytes | memoryview, *, observed: SegmentFooter) -> Segme
     return footer
 
 
-def decode_legacy_marker(data: bytes | memoryview) -> bytes:
-    """The store id in the 28-byte ``STORE`` of Store v1. Recognised only; never an authority."""
-    view = memoryview(data)
-    check_block(view, LEGACY_MAGIC, LEGACY_BYTES)
-    store_id = bytes(LEGACY.unpack_from(view)[4])
-    if store_id == ZERO_ID:
-        raise refuse("physical_corruption", "invalid_store_id")
-    return store_id
-
-
 def check_block(view: memoryview, magic: bytes, size: int) -> None:
-    """The checks every fixed block of this format begins with (spec B.5)."""
+    """Validate the magic bytes, version, length, checksum and flags of a header or footer."""
     if bytes(view[:4]) != magic[: len(view[:4])]:
         raise refuse("physical_corruption", "invalid_magic")
     if len(view) < 5:
@@ -177,14 +161,14 @@ def check_block(view: memoryview, magic: bytes, size: int) -> None:
 
 
 def segment_name(segment_id: int) -> str:
-    """``00000000000000000001.tay`` for 1."""
+    """Return a segment's file name, such as ``00000000000000000001.tay``."""
     if not 1 <= segment_id <= MAX_U64:
         raise refuse("argument", "invalid_segment_id", segment_id)
     return f"{segment_id:020d}.tay"
 
 
 def segment_id_of(name: str) -> int | None:
-    """The id a canonical segment name says; None for every other name."""
+    """Return the ID in a segment's file name, or None if the name is not a valid segment name."""
     match = _NAME.fullmatch(name)
     if match is None or not name.isascii():
         return None
@@ -193,18 +177,21 @@ def segment_id_of(name: str) -> int | None:
 
 
 def check_topology(segments: list[tuple[int, int, int]]) -> int:
-    """The next sequence after (id, first sequence, record count) of all segments, in file order."""
-    following = 1
+    """Check that segment IDs and sequence numbers have no gaps, and return the next sequence number.
+
+    ``segments`` holds (ID, first sequence number, record count) for each segment, in order.
+    """
+    next_sequence = 1
     for expected_id, (segment_id, first, count) in enumerate(segments, start=1):
         if segment_id != expected_id:
             raise refuse("discovery", "noncontiguous_ids", expected_id, segment_id)
-        if first != following:
-            raise refuse("continuity", "first_sequence", segment_id, following, first)
-        following = first + count
-    return following
+        if first != next_sequence:
+            raise refuse("continuity", "first_sequence", segment_id, next_sequence, first)
+        next_sequence = first + count
+    return next_sequence
 
 
-def _check_coordinates(segment_id: int, first: int, store_id: bytes) -> None:
+def _check_header_fields(segment_id: int, first: int, store_id: bytes) -> None:
     if not 1 <= segment_id <= MAX_U64:
         raise refuse("physical_corruption", "invalid_segment_id", segment_id)
     if not 1 <= first <= MAX_U64:
@@ -217,7 +204,7 @@ def _check_footer_fields(footer: SegmentFooter) -> None:
     _check_footer_ranges(footer)
     if footer.store_id == ZERO_ID:
         raise refuse("physical_corruption", "invalid_store_id")
-    _check_relation(footer)
+    _check_record_count(footer)
 
 
 def _check_footer_ranges(footer: SegmentFooter) -> None:
@@ -231,11 +218,11 @@ def _check_footer_ranges(footer: SegmentFooter) -> None:
         raise refuse("physical_corruption", "invalid_record_count", footer.record_count)
 
 
-def _check_relation(footer: SegmentFooter) -> None:
+def _check_record_count(footer: SegmentFooter) -> None:
     if footer.first_sequence + footer.record_count - 1 != footer.last_sequence:
         raise refuse("physical_corruption", "count_sequence_relation")
 
 
-def _compare(field: str, want: object, got: object) -> None:
-    if want != got:
-        raise refuse("physical_corruption", "mismatch", field, want, got)
+def _compare(field: str, expected: object, actual: object) -> None:
+    if expected != actual:
+        raise refuse("physical_corruption", "mismatch", field, expected, actual)

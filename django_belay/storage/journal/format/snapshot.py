@@ -1,4 +1,4 @@
-"""Snapshot, pair (7,1): a whole core job in a base segment (spec E.3).
+"""Snapshot records (type 7, schema 1), each holding the full state of a core job in a base segment.
 
 ====== ===== =============================================
 offset width field
@@ -26,7 +26,6 @@ from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, READING, ValueLimits
 from .template import Template, map_of, text
 from .value import Value, decode_value, encode_value
 
-PAIR: Final = (7, 1)
 PREFIX: Final = struct.Struct(">16sQQB")
 TOKEN: Final = struct.Struct(">Q")
 
@@ -58,8 +57,8 @@ KEYS: Final = frozenset(
         "terminal_at",
     }
 )
-# next_attempt, eligible_at, order, execution, completed_at: which are set (spec E.3, first table).
-_SHAPE: Final[dict[str, tuple[bool, bool, bool, bool, bool]]] = {
+# For each state, whether next_attempt, eligible_at, availability_order, execution and completed_at are set.
+_FIELDS_BY_STATE: Final[dict[str, tuple[bool, bool, bool, bool, bool]]] = {
     "scheduled": (True, True, False, False, False),
     "retryable": (True, True, False, False, False),
     "available": (True, True, True, False, False),
@@ -70,11 +69,11 @@ _SHAPE: Final[dict[str, tuple[bool, bool, bool, bool, bool]]] = {
 }
 
 
-# Never changed once made, but not frozen: every mutation makes one, and freezing fifteen
-# fields costs 2.6 us instead of 0.7.
+# Treat instances as immutable. The class is not frozen because every job event creates an instance,
+# and freezing raises that cost from 0.7 to 2.6 microseconds.
 @dataclass(slots=True, kw_only=True)
 class Job:
-    """A core job as the contract's own records can say it. Times are UTC milliseconds."""
+    """A core job (a job that needs no extension records). Timestamps are Unix time in milliseconds."""
 
     job_id: bytes
     revision: int
@@ -94,7 +93,6 @@ class Job:
 
 
 def decode_snapshot(payload: bytes, limits: ValueLimits = READING) -> Job:
-    """Decode a (7,1) payload; the checks come in the order of spec E.3."""
     size = len(payload)
     if size > MAX_PAYLOAD_BYTES:
         raise refuse("invalid_payload", "payload_too_large", size)
@@ -123,19 +121,18 @@ def decode_snapshot(payload: bytes, limits: ValueLimits = READING) -> Job:
 
 
 def encode_snapshot(job: Job) -> bytes:
-    """The (7,1) payload of a job."""
     check_job(job)
     prefix = PREFIX.pack(job.job_id, job.revision, job.cycle, job.execution is not None)
     token = b"" if job.execution is None else TOKEN.pack(job.execution)
     payload = b"".join(
         (
             prefix, token, _K_ATTEMPT, _U64.pack(job.attempt),
-            _K_ATTEMPTED, _optional(job.attempted_at), _K_ORDER, _optional(job.availability_order),
-            _K_COMPLETED, _optional(job.completed_at), _K_DEFINITION, job.definition.encoded,
+            _K_ATTEMPTED, _pack_optional(job.attempted_at), _K_ORDER, _pack_optional(job.availability_order),
+            _K_COMPLETED, _pack_optional(job.completed_at), _K_DEFINITION, job.definition.encoded,
             _K_DIAGNOSTIC, encode_value(diagnostic_value(job.diagnostic)),
-            _K_ELIGIBLE, _optional(job.eligible_at), _K_INSERTED, _U64.pack(job.inserted_at),
-            _K_NEXT, _optional(job.next_attempt), _K_STATE, text(job.state),
-            _K_TERMINAL, _optional(job.terminal_at),
+            _K_ELIGIBLE, _pack_optional(job.eligible_at), _K_INSERTED, _U64.pack(job.inserted_at),
+            _K_NEXT, _pack_optional(job.next_attempt), _K_STATE, text(job.state),
+            _K_TERMINAL, _pack_optional(job.terminal_at),
         )
     )  # fmt: skip
     if len(payload) > MAX_PAYLOAD_BYTES:
@@ -144,7 +141,7 @@ def encode_snapshot(job: Job) -> bytes:
 
 
 def check_job(job: Job) -> None:
-    """Every rule of E.3 from the state on, in its order."""
+    """Check that a job's fields are valid and consistent with its state."""
     if job.state not in STATES:
         raise refuse("invalid_payload", "snapshot_state")
     if not is_id(job.job_id):
@@ -160,18 +157,18 @@ def check_job(job: Job) -> None:
     if not (job.diagnostic is None or (type(job.diagnostic) is int and 1 <= job.diagnostic <= 7)):
         raise refuse("invalid_payload", "diagnostic")
     _check_terminal(job)
-    if not _has_shape(job):
+    if not _fields_match_state(job):
         raise refuse("invalid_payload", "state_fields", job.state)
 
 
 def _check_counters(job: Job) -> None:
     if not (is_seq(job.revision) and is_seq(job.cycle) and job.cycle <= job.revision):
         raise refuse("invalid_payload", "revision")
-    most = job.definition.max_attempts
-    if type(job.attempt) is not int or not 0 <= job.attempt <= most:
+    max_attempts = job.definition.max_attempts
+    if type(job.attempt) is not int or not 0 <= job.attempt <= max_attempts:
         raise refuse("invalid_payload", "attempt")
-    following = job.next_attempt
-    if following is not None and (type(following) is not int or not 1 <= following <= most):
+    next_attempt = job.next_attempt
+    if next_attempt is not None and (type(next_attempt) is not int or not 1 <= next_attempt <= max_attempts):
         raise refuse("invalid_payload", "next_attempt")
 
 
@@ -188,16 +185,16 @@ def _check_times(job: Job) -> None:
 
 def _check_terminal(job: Job) -> None:
     if job.state == "completed":
-        good = job.terminal_at is not None and job.terminal_at == job.completed_at
+        is_valid = job.terminal_at is not None and job.terminal_at == job.completed_at
     elif job.state in TERMINAL:
-        good = job.terminal_at is not None and job.completed_at is None
+        is_valid = job.terminal_at is not None and job.completed_at is None
     else:
-        good = job.terminal_at is None
-    if not good:
+        is_valid = job.terminal_at is None
+    if not is_valid:
         raise refuse("invalid_payload", "terminal_at")
 
 
-def _has_shape(job: Job) -> bool:
+def _fields_match_state(job: Job) -> bool:
     present = (
         job.next_attempt is not None,
         job.eligible_at is not None,
@@ -205,7 +202,7 @@ def _has_shape(job: Job) -> bool:
         job.execution is not None,
         job.completed_at is not None,
     )
-    if present != _SHAPE[job.state]:
+    if present != _FIELDS_BY_STATE[job.state]:
         return False
     tried = job.attempt > 0 and job.attempted_at is not None
     untried = job.attempt == 0 and job.attempted_at is None
@@ -236,7 +233,7 @@ def _from_map(
     job = Job(
         job_id=job_id, revision=revision, cycle=cycle, execution=execution, definition=definition,
         diagnostic=diagnostic_of(value["diagnostic"]), state=state,
-        **fields,  # type: ignore[arg-type]  # check_job looks at every one of them
+        **fields,  # type: ignore[arg-type]  # Validated by check_job().
     )  # fmt: skip
     check_job(job)
     return job
@@ -271,30 +268,30 @@ _DIAGNOSTICS: Final = {
 _STATE_BY_BYTES: Final[dict[bytes, JobState]] = {text(state): state for state in STATES}
 
 
-def _optional(number: int | None) -> bytes:
+def _pack_optional(number: int | None) -> bytes:
     return b"\x00" if number is None else b"\x04" + _U64.pack(number)
 
 
-class _Miss(Exception):
-    """The payload does not have the usual shape; the full decoder says what it has."""
+class _NoMatch(Exception):
+    """Raised when a payload does not match the fast path and needs the full decoder."""
 
 
 def _match(
     payload: bytes, start: int, job_id: bytes, revision: int, cycle: int, execution: int | None
 ) -> Job | None:
-    """The job when its payload has the usual shape, else None. Its rules are checked either way."""
+    """Decode and validate a job on the fast path, or return None if the full decoder is needed."""
     try:
         fields, definition, diagnostic, state = _match_completed(payload, start) or _match_fields(
             payload, start
         )
-    except _Miss:
+    except _NoMatch:
         return None
-    attempt, attempted, order, completed, eligible, inserted, following, terminal = fields
+    attempt, attempted, order, completed, eligible, inserted, next_attempt, terminal = fields
     if attempt is None or inserted is None:
         return None
     job = Job(
         job_id=job_id, revision=revision, cycle=cycle, execution=execution, state=state,
-        attempt=attempt, next_attempt=following, definition=definition, diagnostic=diagnostic,
+        attempt=attempt, next_attempt=next_attempt, definition=definition, diagnostic=diagnostic,
         eligible_at=eligible, inserted_at=inserted, attempted_at=attempted, completed_at=completed,
         terminal_at=terminal, availability_order=order,
     )  # fmt: skip
@@ -306,12 +303,12 @@ _Fields: TypeAlias = tuple[tuple[int | None, ...], JobDefinition, int | None, Jo
 
 
 def _match_completed(payload: bytes, start: int) -> _Fields | None:
-    """What most snapshots say, in two steps: a job that succeeded at its first attempt."""
+    """Decode the most common snapshot, a job that succeeded on its first attempt, or return None."""
     head = _COMPLETED_HEAD.match(payload, start)
     end = len(payload) - _COMPLETED_TAIL.size
-    at = start + _COMPLETED_HEAD.size
-    tail = _COMPLETED_TAIL.match(payload, end) if head is not None and end > at else None
-    definition = None if tail is None else match_definition(payload, at, end)
+    offset = start + _COMPLETED_HEAD.size
+    tail = _COMPLETED_TAIL.match(payload, end) if head is not None and end > offset else None
+    definition = None if tail is None else match_definition(payload, offset, end)
     if head is None or tail is None or definition is None:
         return None
     (attempt, attempted, completed), (inserted, terminal) = head, tail
@@ -324,61 +321,62 @@ def _match_completed(payload: bytes, start: int) -> _Fields | None:
 
 
 def _match_fields(payload: bytes, start: int) -> _Fields:
-    attempt, at = _match_number(payload, start, _K_ATTEMPT[:-1])
-    attempted, at = _match_number(payload, at, _K_ATTEMPTED)
-    order, at = _match_number(payload, at, _K_ORDER)
-    completed, at = _match_number(payload, at, _K_COMPLETED)
-    if not payload.startswith(_K_DEFINITION, at):
-        raise _Miss
-    # No key of a definition holds these bytes (nor may one hold a zero), and no later field does.
+    attempt, offset = _match_number(payload, start, _K_ATTEMPT[:-1])
+    attempted, offset = _match_number(payload, offset, _K_ATTEMPTED)
+    order, offset = _match_number(payload, offset, _K_ORDER)
+    completed, offset = _match_number(payload, offset, _K_COMPLETED)
+    if not payload.startswith(_K_DEFINITION, offset):
+        raise _NoMatch
+    # The last match is the real key. It contains NUL bytes, so it cannot occur in a queue or worker
+    # name, and no later field contains it.
     end = payload.rfind(_K_DIAGNOSTIC)
-    definition = match_definition(payload, at + len(_K_DEFINITION), end)
+    definition = match_definition(payload, offset + len(_K_DEFINITION), end)
     if definition is None:
-        raise _Miss
-    diagnostic, at = _match_diagnostic(payload, end)
-    eligible, at = _match_number(payload, at, _K_ELIGIBLE)
-    inserted, at = _match_number(payload, at, _K_INSERTED[:-1])
-    following, at = _match_number(payload, at, _K_NEXT)
-    state, at = _match_state(payload, at)
-    terminal, at = _match_number(payload, at, _K_TERMINAL)
-    if at != len(payload):
-        raise _Miss
-    numbers = (attempt, attempted, order, completed, eligible, inserted, following, terminal)
+        raise _NoMatch
+    diagnostic, offset = _match_diagnostic(payload, end)
+    eligible, offset = _match_number(payload, offset, _K_ELIGIBLE)
+    inserted, offset = _match_number(payload, offset, _K_INSERTED[:-1])
+    next_attempt, offset = _match_number(payload, offset, _K_NEXT)
+    state, offset = _match_state(payload, offset)
+    terminal, offset = _match_number(payload, offset, _K_TERMINAL)
+    if offset != len(payload):
+        raise _NoMatch
+    numbers = (attempt, attempted, order, completed, eligible, inserted, next_attempt, terminal)
     return numbers, definition, diagnostic, state
 
 
 def _match_number(payload: bytes, pos: int, key: bytes) -> tuple[int | None, int]:
     if not payload.startswith(key, pos):
-        raise _Miss
-    at = pos + len(key)
-    tag = payload[at : at + 1]
+        raise _NoMatch
+    offset = pos + len(key)
+    tag = payload[offset : offset + 1]
     if tag == b"\x00":
-        return None, at + 1
-    if tag != b"\x04" or len(payload) < at + 9:
-        raise _Miss
-    (number,) = _U64.unpack_from(payload, at + 1)
+        return None, offset + 1
+    if tag != b"\x04" or len(payload) < offset + 9:
+        raise _NoMatch
+    (number,) = _U64.unpack_from(payload, offset + 1)
     if number > MAX_TIME:
-        raise _Miss
-    return number, at + 9
+        raise _NoMatch
+    return number, offset + 9
 
 
 def _match_diagnostic(payload: bytes, pos: int) -> tuple[int | None, int]:
-    at = pos + len(_K_DIAGNOSTIC)
+    offset = pos + len(_K_DIAGNOSTIC)
     if not payload.startswith(_K_DIAGNOSTIC, pos):
-        raise _Miss
-    size = 1 if payload[at : at + 1] == b"\x00" else 44
-    body = payload[at : at + size]
+        raise _NoMatch
+    size = 1 if payload[offset : offset + 1] == b"\x00" else 44
+    body = payload[offset : offset + size]
     if body not in _DIAGNOSTICS:
-        raise _Miss
-    return _DIAGNOSTICS[body], at + size
+        raise _NoMatch
+    return _DIAGNOSTICS[body], offset + size
 
 
 def _match_state(payload: bytes, pos: int) -> tuple[JobState, int]:
     if not payload.startswith(_K_STATE, pos):
-        raise _Miss
-    at = pos + len(_K_STATE)
-    end = at + 5 + int.from_bytes(payload[at + 1 : at + 5])
-    state = _STATE_BY_BYTES.get(payload[at:end])
+        raise _NoMatch
+    offset = pos + len(_K_STATE)
+    end = offset + 5 + int.from_bytes(payload[offset + 1 : offset + 5])
+    state = _STATE_BY_BYTES.get(payload[offset:end])
     if state is None:
-        raise _Miss
+        raise _NoMatch
     return state, end

@@ -1,9 +1,8 @@
-"""Fixed runs of bytes with unsigned 64-bit numbers between them.
+"""Byte templates, the fast path for encoding and decoding common payloads.
 
-Most payloads are maps with exact keys in one order, so all but a few numbers is
-constant. Matching the constant pieces in one unpack is several times faster than
-walking the Value, and a payload that does not match is walked as usual: the slow
-path alone decides what is wrong with it.
+Most payloads are maps with fixed keys in a fixed order, so only a few integers vary. Matching them with
+one ``struct`` call is several times faster than generic decoding. A payload that does not match goes to
+the full decoder, which reports any errors.
 """
 
 from __future__ import annotations
@@ -15,18 +14,18 @@ _U32: Final = struct.Struct(">I")
 
 
 def text(body: str) -> bytes:
-    """The tag-06 encoding of a short text."""
+    """Encode a string with its type tag and length."""
     encoded = body.encode()
     return b"\x06" + _U32.pack(len(encoded)) + encoded
 
 
 def map_of(count: int) -> bytes:
-    """The head of a tag-09 map."""
+    """Encode the header of a map with ``count`` entries."""
     return b"\x09" + _U32.pack(count)
 
 
 class Template:
-    """Constant pieces, with one u64 after each of them but perhaps the last."""
+    """A byte pattern in which constant pieces alternate with unsigned 64-bit integers."""
 
     __slots__ = ("_constants", "_struct", "size")
 
@@ -37,14 +36,14 @@ class Template:
         self.size = self._struct.size
 
     def match(self, data: bytes, pos: int = 0) -> tuple[int, ...] | None:
-        """The numbers, when the bytes at ``pos`` have exactly this shape."""
+        """Return the integers if the bytes at ``pos`` match the template, or None if they do not."""
         if len(data) - pos < self.size:
             return None
         fields = self._struct.unpack_from(data, pos)
         return fields[1::2] if fields[::2] == self._constants else None
 
     def pack(self, *numbers: int) -> bytes:
-        """The bytes of this shape with these numbers."""
+        """Return the template's bytes with the given integers filled in."""
         constants = self._constants
         if len(constants) == 2:
             return self._struct.pack(constants[0], numbers[0], constants[1], *numbers[1:])

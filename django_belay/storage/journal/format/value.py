@@ -1,4 +1,4 @@
-"""Canonical values: the body of every payload and of the manifest (spec D).
+"""The canonical binary encoding of values, used in record payloads and the manifest.
 
 === ============================================ ====================
 tag body                                         Python
@@ -35,7 +35,7 @@ _TAGGED_U32: Final = struct.Struct(">BI")
 
 
 class _Reader:
-    """One decoding: the bytes, where it stands, and what it may still spend."""
+    """A single-use value decoder that tracks its position and remaining limits."""
 
     __slots__ = ("binary", "data", "depth", "end", "nodes", "pos")
 
@@ -67,9 +67,9 @@ class _Reader:
             return self._map(depth + 1)
         if tag == 8:
             return self._list(depth + 1)
-        return self._rare(tag)
+        return self._read_uncommon(tag)
 
-    def _rare(self, tag: int) -> Value:
+    def _read_uncommon(self, tag: int) -> Value:
         if tag == 7:
             return self._body()
         if tag == 3:
@@ -136,11 +136,11 @@ _SCALARS: Final[tuple[None, bool, bool]] = (None, False, True)
 
 
 def decode_value(data: bytes | memoryview, limits: ValueLimits = READING) -> Value:
-    """Decode exactly one Value that fills ``data``.
+    """Decode ``data`` as exactly one value.
 
     Raises:
-        CorruptRecord: The bytes are not a canonical Value.
-        JournalError: A budget is exceeded; says nothing about the bytes.
+        CorruptRecord: The data is not a canonically encoded value.
+        JournalError: A limit was exceeded. The data may still be valid.
     """
     size = len(data)
     if size > MAX_PAYLOAD_BYTES:
@@ -155,14 +155,14 @@ def decode_value(data: bytes | memoryview, limits: ValueLimits = READING) -> Val
 
 
 def decode_value_at(data: bytes, pos: int, limits: ValueLimits = READING) -> tuple[Value, int]:
-    """Decode the Value that starts at ``pos``; returns it and where it ends."""
+    """Decode the value that starts at ``pos`` and return it with its end offset."""
     reader = _Reader(data, pos, limits)
     value = reader.read(1)
     return value, reader.pos
 
 
 class _Writer:
-    """One encoding: the parts written so far and what may still be spent."""
+    """A single-use value encoder that tracks its output and remaining limits."""
 
     __slots__ = ("binary", "depth", "nodes", "parts")
 
@@ -184,11 +184,11 @@ class _Writer:
         elif kind is bool:
             self.parts.append(b"\x02" if value else b"\x01")
         elif kind is int:
-            self.parts.append(_integer(value))  # type: ignore[arg-type]
+            self.parts.append(_encode_integer(value))  # type: ignore[arg-type]
         elif kind is float:
-            self.parts.append(_float(value))  # type: ignore[arg-type]
+            self.parts.append(_encode_float(value))  # type: ignore[arg-type]
         elif kind is str:
-            self._body(6, _utf8(value))  # type: ignore[arg-type]
+            self._body(6, _encode_utf8(value))  # type: ignore[arg-type]
         elif kind is bytes:
             self._body(7, value)  # type: ignore[arg-type]
         elif kind is list or kind is tuple:
@@ -217,7 +217,7 @@ class _Writer:
             raise refuse("resource_limit", "resource_limit", "output_nodes")
         if items and depth > self.depth:
             raise refuse("resource_limit", "resource_limit", "depth")
-        pairs = sorted((_key(key), key) for key in items)
+        pairs = sorted((_encode_key(key), key) for key in items)
         self.parts.append(_TAGGED_U32.pack(9, len(pairs)))
         for body, key in pairs:
             if self.nodes == 0:
@@ -228,7 +228,7 @@ class _Writer:
 
 
 def encode_value(value: object, limits: ValueLimits = READING) -> bytes:
-    """The one canonical encoding of ``value``; refuses what has none or costs too much."""
+    """Encode a value in canonical form. Raise JournalError if it is unsupported or exceeds the limits."""
     writer = _Writer(limits)
     writer.write(value, 1)
     encoded = b"".join(writer.parts)
@@ -240,7 +240,7 @@ def encode_value(value: object, limits: ValueLimits = READING) -> bytes:
 
 
 def holds_opaque(value: Value) -> bool:
-    """Whether a tag-07 byte string lies anywhere inside ``value``."""
+    """Return whether ``value`` contains a ``bytes`` object at any depth."""
     if type(value) is bytes:
         return True
     if type(value) is list:
@@ -250,7 +250,7 @@ def holds_opaque(value: Value) -> bool:
     return False
 
 
-def _integer(number: int) -> bytes:
+def _encode_integer(number: int) -> bytes:
     if 0 <= number <= MAX_U64:
         return _TAGGED_U64.pack(4, number)
     if -(2**63) <= number < 0:
@@ -258,20 +258,20 @@ def _integer(number: int) -> bytes:
     raise refuse("invalid_payload", "invalid_value", "integer outside -2^63..2^64-1")
 
 
-def _float(number: float) -> bytes:
+def _encode_float(number: float) -> bytes:
     if number != number or number in (float("inf"), float("-inf")):
         raise refuse("invalid_payload", "nonfinite_float")
     return b"\x05" + _F64.pack(number)
 
 
-def _utf8(text: str) -> bytes:
+def _encode_utf8(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError:
         raise refuse("invalid_payload", "utf8") from None
 
 
-def _key(key: object) -> bytes:
+def _encode_key(key: object) -> bytes:
     if type(key) is not str:
         raise refuse("invalid_payload", "map_key")
-    return _utf8(key)
+    return _encode_utf8(key)
