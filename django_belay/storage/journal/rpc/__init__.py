@@ -1,3 +1,7 @@
-"""One owner, many processes: the owner of a directory, its socket, and who dials it."""
+"""Access to a journal from several processes.
+
+One process, the journal owner, opens the store and serves it on a Unix socket (``owner``, ``server``).
+All other processes send their storage calls to the owner (``client``).
+"""
 
 import django_belay.storage.journal.files  # noqa: F401 - rejects unsupported platforms

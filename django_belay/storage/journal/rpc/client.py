@@ -1,53 +1,44 @@
-"""The Storage protocol through the owner of a store: what another process uses.
+"""The storage backend used by processes that don't own the journal.
 
-Each connection is a client of the owner with a request open at a time. Where it is lost, the same
-request goes out again under the same number, and the owner, or the one that took over, answers it once.
+Each connection carries one request at a time. If the connection is lost, the request is resent with the same
+number, so that the journal owner (or its successor) can recognize it as a duplicate.
 """
 
 from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import datetime
+from functools import wraps
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
 from django_belay.contract.admission import Limits
 from django_belay.contract.error_entry import storable_entry
-from django_belay.contract.job import JSON, Event, Job, Lease, NewJob, Signal, Standing, Step
+from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried
-from django_belay.contract.state import State
 from django_belay.exceptions import ConfigurationError
 from django_belay.storage.base import (
     Ack,
     AckResult,
     Backoff,
     Capabilities,
-    ChildEnd,
     Claimed,
     ClaimRound,
     Controlled,
-    CronRow,
     Demand,
     FollowUps,
     Inserted,
     JobFilter,
     Listener,
-    MemberState,
-    NewStep,
-    NodeRow,
-    QueueRow,
-    QueueStats,
     Reclaimed,
     Renewal,
-    StepWritten,
     Storage,
     no_follow_ups,
 )
 from django_belay.storage.journal.store import read
-from django_belay.storage.journal.store.claims import Expired
 from django_belay.storage.journal.store.ids import LAST_NUMBER
 from django_belay.storage.journal.store.served import MOST_IDS
 from django_belay.storage.journal.store.store import ATOMIC_STEP, CAPABILITIES, JournalStore
@@ -57,71 +48,84 @@ from .frames import REQUEST_BYTES, TooMuch, frame
 from .handshake import USUAL, Terms
 from .leases import HeldLeases
 from .listener import RemoteListener
-from .operations import OPERATIONS
+from .operations import get_operation
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 _MARK: Final = struct.Struct(">Q")
-#: How many expired leases are looked at for each that may be taken back: some cannot be.
-_SPARE: Final = 20
+#: Expired leases are fetched up to this multiple of the limit, because some may fail to be reclaimed.
+_EXPIRED_OVERFETCH: Final = 20
+
+
+def _remote(method: Callable[Concatenate[JournalStore, P], T]) -> Callable[Concatenate[RemoteStore, P], T]:
+    """Return a ``RemoteStore`` method that calls ``method`` in the journal owner's process."""
+
+    @wraps(method)
+    def forward(self: RemoteStore, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._call(method, *args, **kwargs)
+
+    return forward
 
 
 class RemoteStore:
-    """A :class:`~django_belay.storage.base.Storage` whose owner is reached by a socket.
+    """A :class:`~django_belay.storage.base.Storage` that forwards calls to the journal owner over a socket.
 
-    Safe to use from many threads, and after a fork.
+    Thread-safe and fork-safe.
 
     Args:
-        dial: Gives a connected socket within so many seconds, or raises ``Unavailable``.
-        connections: How many there are at most; a call beyond them waits for one.
-        patience_s: How long an owner is looked for and an answer waited for, before a call raises ``Unavailable``.
-        terms: What an owner has to keep; calls to one that does not raise ``Unavailable``.
+        connect: Takes a timeout in seconds and returns a connected socket, or raises ``Unavailable``.
+        connections: The maximum number of connections. Further calls wait for a free connection.
+        timeout_s: How long a call may take to connect and get a response before it raises ``Unavailable``.
+        write_settings: The durability and profile that the owner must provide. Calls raise ``Unavailable``
+            if it doesn't.
     """
 
     def __init__(
         self, dial: Dial, *, connections: int = 64, patience_s: float = 10.0, terms: Terms = USUAL
     ) -> None:
-        self._held = HeldLeases()
-        self._lines = Lines(dial, most=connections, patience_s=patience_s, terms=terms)
-        self._lines.on_take_over = self._tell_of_runs
+        self._held_leases = HeldLeases()
+        self._pool = Lines(dial, most=connections, patience_s=patience_s, terms=terms)
+        self._pool.on_take_over = self._send_held_leases
 
-    def _tell_of_runs(self, line: Line) -> None:
-        """Whose core jobs run is in the memory of their owner alone: the next one is told."""
-        leases = self._held.all()
+    def _send_held_leases(self, session: Line) -> None:
+        """Send this process's leases to a new owner, because lease holders of core jobs aren't persisted."""
+        leases = self._held_leases.all()
         if leases:
-            operation = OPERATIONS["adopt_leases"]
-            line.ask(operation, operation.encode_call([leases], {}))
+            operation = get_operation(JournalStore.adopt_leases)
+            session.ask(operation, operation.encode_call([leases], {}))
 
-    def _ask(self, method: Callable[Concatenate[JournalStore, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
-        operation = OPERATIONS[method.__name__]
-        answer: T = self._lines.ask(operation, operation.encode_call(args, kwargs))
-        return answer
+    def _call(
+        self, method: Callable[Concatenate[JournalStore, P], T], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        operation = get_operation(method)
+        result: T = self._pool.ask(operation, operation.encode_call(args, kwargs))
+        return result
 
     @property
     def capabilities(self) -> Capabilities:
         return CAPABILITIES
 
     def listener(self) -> Listener | None:
-        return RemoteListener(self._lines)
+        return RemoteListener(self._pool)
 
     def close(self) -> None:
-        self._lines.close()
+        self._pool.close()
 
     def atomic_step(self) -> AbstractContextManager[Storage]:
         raise ConfigurationError(ATOMIC_STEP)
 
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
-        """Each with a mark of its own: so a call that is sent again inserts nothing twice."""
+        """Insert jobs, giving each a random marker so that a resent request doesn't insert it twice."""
         marks = [mark for (mark,) in _MARK.iter_unpack(os.urandom(_MARK.size * len(jobs)))]
         return self._insert(JournalStore.insert_marked, jobs, marks, now)
 
     def _insert(
         self, method: Callable[..., list[Inserted]], jobs: Sequence[NewJob], ids: Sequence[int], now: datetime
     ) -> list[Inserted]:
-        """At once, or, where no request holds them all, one half after the other."""
+        """Insert jobs in one request, or split them in half recursively if the request is too large."""
         try:
-            return self._ask(method, jobs, ids, now=now)
+            return self._call(method, jobs, ids, now=now)
         except TooMuch:
             if len(jobs) == 1:
                 raise
@@ -137,308 +141,159 @@ class RemoteStore:
         follow_ups: FollowUps = no_follow_ups,
         limit: int = 200,
     ) -> list[Reclaimed]:
-        expired = self.find_expired(now=now, limit=_SPARE * limit)
-        delays = {one.job_id: backoff(one.attempt) for one in expired}
-        following = {one.job_id: jobs for one in expired if (jobs := follow_ups(one.job_id, one.kind))}
-        return self.reclaim(delays, following, now=now, limit=limit) if delays else []
+        expired = self.find_expired(now=now, limit=_EXPIRED_OVERFETCH * limit)
+        delays = {lease.job_id: backoff(lease.attempt) for lease in expired}
+        follow_up_jobs = {
+            lease.job_id: jobs for lease in expired if (jobs := follow_ups(lease.job_id, lease.kind))
+        }
+        return self.reclaim(delays, follow_up_jobs, now=now, limit=limit) if delays else []
 
     def ack(self, ack: Ack, *, now: datetime) -> AckResult:
-        result = self._ask(JournalStore.ack, _storable(ack), now=now)
-        self._held.drop([ack.lease])
+        result = self._call(JournalStore.ack, _sanitize_ack(ack), now=now)
+        self._held_leases.drop([ack.lease])
         return result
 
     def ack_group(self, acks: Sequence[Ack], *, now: datetime) -> list[AckResult]:
-        results = self._ask(JournalStore.ack_group, [_storable(ack) for ack in acks], now=now)
-        self._held.drop([ack.lease for ack in acks])
+        results = self._call(JournalStore.ack_group, [_sanitize_ack(ack) for ack in acks], now=now)
+        self._held_leases.drop([ack.lease for ack in acks])
         return results
 
-    # -- as they stand
-
-    def durable_sequence(self) -> tuple[str, int]:
-        return self._ask(JournalStore.durable_sequence)
-
-    def check_schema(self) -> None:
-        return self._ask(JournalStore.check_schema)
-
-    def read_clock(self) -> datetime:
-        return self._ask(JournalStore.read_clock)
-
-    def facts(self) -> dict[str, JSON]:
-        return self._ask(JournalStore.facts)
-
     def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
-        found: list[int] = []
-        while len(found) < count:
-            found += self._ask(JournalStore.reserve_ids, min(count - len(found), MOST_IDS), now=now)
-        return found
+        ids: list[int] = []
+        while len(ids) < count:
+            ids += self._call(JournalStore.reserve_ids, min(count - len(ids), MOST_IDS), now=now)
+        return ids
 
     def insert_reserved(self, jobs: Sequence[NewJob], ids: Sequence[int], *, now: datetime) -> list[Inserted]:
         return self._insert(JournalStore.insert_reserved, jobs, ids, now)
 
-    def insert_members(
-        self, jobs: Sequence[NewJob], ids: Sequence[int], *, workflow_id: str, now: datetime
-    ) -> list[Inserted]:
-        return self._ask(JournalStore.insert_members, jobs, ids, workflow_id=workflow_id, now=now)
-
-    def get_job(self, job_id: int) -> Job:
-        return self._ask(JournalStore.get_job, job_id)
-
     def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
         return read.list_jobs(self.look_at_jobs, jobs, limit=limit)
-
-    def look_at_jobs(self, jobs: JobFilter, *, limit: int) -> read.Look:
-        return self._ask(JournalStore.look_at_jobs, jobs, limit=limit)
-
-    def find_by_unique_key(self, key: str) -> Job | None:
-        return self._ask(JournalStore.find_by_unique_key, key)
-
-    def children(self, parent_id: int) -> list[Job]:
-        return self._ask(JournalStore.children, parent_id)
-
-    def has_incomplete_child(self, parent_id: int, *, spawns: Sequence[str] | None = None) -> bool:
-        return self._ask(JournalStore.has_incomplete_child, parent_id, spawns=spawns)
-
-    def find_spawned(self, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
-        return self._ask(JournalStore.find_spawned, parent_id, keys)
-
-    def child_ends(self, parent_id: int, ids: Sequence[int]) -> list[ChildEnd]:
-        return self._ask(JournalStore.child_ends, parent_id, ids)
-
-    def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
-        return self._ask(JournalStore.has_retry_ahead, queues, now=now)
-
-    def workflow_jobs(self, workflow_id: str) -> list[Job]:
-        return self._ask(JournalStore.workflow_jobs, workflow_id)
-
-    def workflow_states(self, workflow_id: str) -> list[MemberState]:
-        return self._ask(JournalStore.workflow_states, workflow_id)
-
-    def has_open_member(self, workflow_id: str) -> bool:
-        return self._ask(JournalStore.has_open_member, workflow_id)
-
-    def queue_stats(self, *, now: datetime) -> list[QueueStats]:
-        return self._ask(JournalStore.queue_stats, now=now)
-
-    def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:
-        return self._ask(JournalStore.register_waiter, job_id, until=until, now=now)
 
     def claim(
         self, round_: ClaimRound, *, demands: Sequence[Demand], limited: Sequence[str] = (), now: datetime
     ) -> Claimed:
-        claimed = self._ask(JournalStore.claim, round_, demands=demands, limited=limited, now=now)
-        self._held.add(claimed.jobs)
+        claimed = self._call(JournalStore.claim, round_, demands=demands, limited=limited, now=now)
+        self._held_leases.add(claimed.jobs)
         return claimed
 
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
     ) -> list[Job]:
-        jobs = self._ask(
+        jobs = self._call(
             JournalStore.claim_limited, round_, demand=demand, limits=limits, local_limit=local_limit, now=now
         )
-        self._held.add(jobs)
+        self._held_leases.add(jobs)
         return jobs
 
-    def find_claimed(self, rounds: Sequence[ClaimRound]) -> list[Lease]:
-        return self._ask(JournalStore.find_claimed, rounds)
-
     def renew_leases(self, leases: Sequence[Lease], *, until: datetime) -> Renewal:
-        renewal = self._ask(JournalStore.renew_leases, leases, until=until)
-        self._held.drop([lease for lease in leases if lease.key in renewal.lost])
+        renewal = self._call(JournalStore.renew_leases, leases, until=until)
+        self._held_leases.drop([lease for lease in leases if lease.key in renewal.lost])
         return renewal
 
-    def adopt_leases(self, leases: Sequence[Lease]) -> None:
-        return self._ask(JournalStore.adopt_leases, leases)
-
-    def find_expired(self, *, now: datetime, limit: int) -> list[Expired]:
-        return self._ask(JournalStore.find_expired, now=now, limit=limit)
-
-    def reclaim(
-        self,
-        delays: Mapping[int, timedelta],
-        follow_ups: Mapping[int, Sequence[NewJob]],
-        *,
-        now: datetime,
-        limit: int = 200,
-    ) -> list[Reclaimed]:
-        return self._ask(JournalStore.reclaim, delays, follow_ups, now=now, limit=limit)
-
     def hand_back(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
-        results = self._ask(JournalStore.hand_back, leases, now=now)
-        self._held.drop(leases)
+        results = self._call(JournalStore.hand_back, leases, now=now)
+        self._held_leases.drop(leases)
         return results
-
-    def retry(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._ask(JournalStore.retry, job_id, now=now)
 
     def request_cancel(
         self, job_id: int, *, reason: str, tree: bool = False, now: datetime
     ) -> list[Controlled]:
-        return self._ask(
-            JournalStore.request_cancel, job_id, reason=_storable_reason(reason), tree=tree, now=now
+        return self._call(
+            JournalStore.request_cancel, job_id, reason=_sanitize_reason(reason), tree=tree, now=now
         )
 
-    def retry_many(self, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
-        return self._ask(JournalStore.retry_many, job_ids, now=now)
-
     def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
-        return self._ask(JournalStore.cancel_many, job_ids, reason=_storable_reason(reason), now=now)
+        return self._call(JournalStore.cancel_many, job_ids, reason=_sanitize_reason(reason), now=now)
 
-    def reschedule(self, job_id: int, *, ready_at: datetime, now: datetime) -> Controlled:
-        return self._ask(JournalStore.reschedule, job_id, ready_at=ready_at, now=now)
-
-    def move(
-        self, job_id: int, *, queue: str | None = None, priority: int | None = None, now: datetime
-    ) -> Controlled:
-        return self._ask(JournalStore.move, job_id, queue=queue, priority=priority, now=now)
-
-    def freeze(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._ask(JournalStore.freeze, job_id, now=now)
-
-    def unfreeze(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._ask(JournalStore.unfreeze, job_id, now=now)
-
-    def erase_payload(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._ask(JournalStore.erase_payload, job_id, now=now)
-
-    def get_standing(self, job_id: int) -> Standing:
-        return self._ask(JournalStore.get_standing, job_id)
-
-    def get_steps(self, job_id: int) -> list[Step]:
-        return self._ask(JournalStore.get_steps, job_id)
-
-    def get_short_journals(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
-        return self._ask(JournalStore.get_short_journals, job_ids)
-
-    def find_step(self, job_id: int, name: str) -> Step | None:
-        return self._ask(JournalStore.find_step, job_id, name)
-
-    def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
-        return self._ask(JournalStore.put_step, job_id, step, now=now)
-
-    def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
-        return self._ask(JournalStore.append_event, job_id, payload, now=now)
-
-    def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
-        return self._ask(JournalStore.list_events, job_id, after=after, limit=limit)
-
-    def find_signal(
-        self, scopes: Sequence[str], name: str, *, newer_than: datetime | None = None
-    ) -> Signal | None:
-        return self._ask(JournalStore.find_signal, scopes, name, newer_than=newer_than)
-
-    def list_signals(self, scope: str) -> list[Signal]:
-        return self._ask(JournalStore.list_signals, scope)
-
-    def put_signal(
-        self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
-    ) -> list[int]:
-        return self._ask(JournalStore.put_signal, scope, name, payload, to_job=to_job, now=now)
-
-    def write_signal(
-        self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
-    ) -> None:
-        return self._ask(JournalStore.write_signal, scope, name, payload, to_job=to_job, now=now)
-
-    def wake_awaiting(self, scope: str, name: str, *, now: datetime) -> list[int]:
-        return self._ask(JournalStore.wake_awaiting, scope, name, now=now)
-
-    def clear_signal(self, scope: str, name: str) -> bool:
-        return self._ask(JournalStore.clear_signal, scope, name)
-
-    def clear_signal_in_run(
-        self, lease: Lease, scope: str, name: str, *, step: str | None = None, now: datetime
-    ) -> bool | None:
-        return self._ask(JournalStore.clear_signal_in_run, lease, scope, name, step=step, now=now)
-
-    def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
-        return self._ask(JournalStore.debit_rate, bucket, amount=amount, period_s=period_s, now=now)
-
-    def prune_jobs(
-        self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
-    ) -> int:
-        return self._ask(JournalStore.prune_jobs, retention, now=now, limit=limit)
-
-    def prune_signals(self, *, older_than: datetime, limit: int = 500) -> int:
-        return self._ask(JournalStore.prune_signals, older_than=older_than, limit=limit)
-
-    def prune_rate(self, *, older_than: datetime) -> int:
-        return self._ask(JournalStore.prune_rate, older_than=older_than)
-
-    def prune_nodes(self, *, older_than: datetime) -> int:
-        return self._ask(JournalStore.prune_nodes, older_than=older_than)
-
-    def resettle_parents(self, *, now: datetime, limit: int = 500) -> int:
-        return self._ask(JournalStore.resettle_parents, now=now, limit=limit)
-
-    def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:
-        return self._ask(JournalStore.resettle_signals, now=now, limit=limit)
-
-    def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
-        return self._ask(JournalStore.resettle_workflows, now=now, limit=limit)
-
-    def put_queue(self, name: str, opts: JSON, *, now: datetime) -> None:
-        return self._ask(JournalStore.put_queue, name, opts, now=now)
-
-    def delete_queue(self, name: str) -> bool:
-        return self._ask(JournalStore.delete_queue, name)
-
-    def list_queues(self) -> list[QueueRow]:
-        return self._ask(JournalStore.list_queues)
-
-    def pause_queue(self, name: str, *, node: str | None = None, now: datetime) -> None:
-        return self._ask(JournalStore.pause_queue, name, node=node, now=now)
-
-    def resume_queue(self, name: str, *, node: str | None = None, now: datetime) -> None:
-        return self._ask(JournalStore.resume_queue, name, node=node, now=now)
-
-    def put_cron(self, cron: CronRow, *, now: datetime) -> None:
-        return self._ask(JournalStore.put_cron, cron, now=now)
-
-    def delete_cron(self, name: str) -> bool:
-        return self._ask(JournalStore.delete_cron, name)
-
-    def list_crons(self) -> list[CronRow]:
-        return self._ask(JournalStore.list_crons)
-
-    def pause_cron(self, name: str, *, now: datetime) -> bool:
-        return self._ask(JournalStore.pause_cron, name, now=now)
-
-    def resume_cron(self, name: str, *, now: datetime) -> bool:
-        return self._ask(JournalStore.resume_cron, name, now=now)
-
-    def last_cron_slots(self) -> dict[str, datetime]:
-        return self._ask(JournalStore.last_cron_slots)
-
-    def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
-        return self._ask(JournalStore.fire_cron, job, now=now)
-
-    def beat(self, node: NodeRow) -> None:
-        return self._ask(JournalStore.beat, node)
-
-    def list_nodes(self) -> list[NodeRow]:
-        return self._ask(JournalStore.list_nodes)
+    durable_sequence = _remote(JournalStore.durable_sequence)
+    check_schema = _remote(JournalStore.check_schema)
+    read_clock = _remote(JournalStore.read_clock)
+    facts = _remote(JournalStore.facts)
+    insert_members = _remote(JournalStore.insert_members)
+    get_job = _remote(JournalStore.get_job)
+    look_at_jobs = _remote(JournalStore.look_at_jobs)
+    find_by_unique_key = _remote(JournalStore.find_by_unique_key)
+    children = _remote(JournalStore.children)
+    has_incomplete_child = _remote(JournalStore.has_incomplete_child)
+    find_spawned = _remote(JournalStore.find_spawned)
+    child_ends = _remote(JournalStore.child_ends)
+    has_retry_ahead = _remote(JournalStore.has_retry_ahead)
+    workflow_jobs = _remote(JournalStore.workflow_jobs)
+    workflow_states = _remote(JournalStore.workflow_states)
+    has_open_member = _remote(JournalStore.has_open_member)
+    queue_stats = _remote(JournalStore.queue_stats)
+    register_waiter = _remote(JournalStore.register_waiter)
+    find_claimed = _remote(JournalStore.find_claimed)
+    adopt_leases = _remote(JournalStore.adopt_leases)
+    find_expired = _remote(JournalStore.find_expired)
+    reclaim = _remote(JournalStore.reclaim)
+    retry = _remote(JournalStore.retry)
+    retry_many = _remote(JournalStore.retry_many)
+    reschedule = _remote(JournalStore.reschedule)
+    move = _remote(JournalStore.move)
+    freeze = _remote(JournalStore.freeze)
+    unfreeze = _remote(JournalStore.unfreeze)
+    erase_payload = _remote(JournalStore.erase_payload)
+    get_standing = _remote(JournalStore.get_standing)
+    get_steps = _remote(JournalStore.get_steps)
+    get_short_journals = _remote(JournalStore.get_short_journals)
+    find_step = _remote(JournalStore.find_step)
+    put_step = _remote(JournalStore.put_step)
+    append_event = _remote(JournalStore.append_event)
+    list_events = _remote(JournalStore.list_events)
+    find_signal = _remote(JournalStore.find_signal)
+    list_signals = _remote(JournalStore.list_signals)
+    put_signal = _remote(JournalStore.put_signal)
+    write_signal = _remote(JournalStore.write_signal)
+    wake_awaiting = _remote(JournalStore.wake_awaiting)
+    clear_signal = _remote(JournalStore.clear_signal)
+    clear_signal_in_run = _remote(JournalStore.clear_signal_in_run)
+    debit_rate = _remote(JournalStore.debit_rate)
+    prune_jobs = _remote(JournalStore.prune_jobs)
+    prune_signals = _remote(JournalStore.prune_signals)
+    prune_rate = _remote(JournalStore.prune_rate)
+    prune_nodes = _remote(JournalStore.prune_nodes)
+    resettle_parents = _remote(JournalStore.resettle_parents)
+    resettle_signals = _remote(JournalStore.resettle_signals)
+    resettle_workflows = _remote(JournalStore.resettle_workflows)
+    put_queue = _remote(JournalStore.put_queue)
+    delete_queue = _remote(JournalStore.delete_queue)
+    list_queues = _remote(JournalStore.list_queues)
+    pause_queue = _remote(JournalStore.pause_queue)
+    resume_queue = _remote(JournalStore.resume_queue)
+    put_cron = _remote(JournalStore.put_cron)
+    delete_cron = _remote(JournalStore.delete_cron)
+    list_crons = _remote(JournalStore.list_crons)
+    pause_cron = _remote(JournalStore.pause_cron)
+    resume_cron = _remote(JournalStore.resume_cron)
+    last_cron_slots = _remote(JournalStore.last_cron_slots)
+    fire_cron = _remote(JournalStore.fire_cron)
+    beat = _remote(JournalStore.beat)
+    list_nodes = _remote(JournalStore.list_nodes)
 
 
 def check_members(jobs: Sequence[NewJob], *, workflow_id: str, now: datetime) -> None:
-    """Refuse a workflow that one request will not hold: its members come all at once, or not at all.
+    """Raise ``StorageError`` if a workflow is too large to send in one request.
 
-    Raises:
-        StorageError: Says how large it is.
+    A workflow is inserted atomically, so its jobs can't be split across requests.
     """
-    operation = OPERATIONS["insert_members"]
-    cells = operation.encode_call([jobs, [LAST_NUMBER] * len(jobs)], {"workflow_id": workflow_id, "now": now})
-    frame([LAST_NUMBER, operation.name, cells, False], limit=REQUEST_BYTES)
+    operation = get_operation(JournalStore.insert_members)
+    arguments = operation.encode_call(
+        [jobs, [LAST_NUMBER] * len(jobs)], {"workflow_id": workflow_id, "now": now}
+    )
+    frame([LAST_NUMBER, operation.name, arguments, False], limit=REQUEST_BYTES)
 
 
-def _storable(ack: Ack) -> Ack:
-    """An ack whose error entry can be sent: what the store makes of one is made of it here (rule 25)."""
+def _sanitize_ack(ack: Ack) -> Ack:
+    """Return the ack with its error or cancel reason sanitized, so that it can be encoded and stored."""
     match ack.outcome:
-        case Retried() | Failed() as ended:
-            return replace(ack, outcome=replace(ended, error=storable_entry(ended.error)))
+        case Retried() | Failed() as outcome:
+            return replace(ack, outcome=replace(outcome, error=storable_entry(outcome.error)))
         case Cancelled(reason=reason):
-            return replace(ack, outcome=Cancelled(reason=_storable_reason(reason)))
+            return replace(ack, outcome=Cancelled(reason=_sanitize_reason(reason)))
     return ack
 
 
-def _storable_reason(reason: str) -> str:
+def _sanitize_reason(reason: str) -> str:
     return str(storable_entry({"reason": reason})["reason"])

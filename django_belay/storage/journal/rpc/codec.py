@@ -1,10 +1,11 @@
-"""Typed values as JSON: the form of a type is derived from its hint, once.
+"""JSON codecs for RPC arguments and results, derived from type hints.
 
-An instant is microseconds since 1970 (UTC), bytes are base64, a dataclass is the list of its
-fields in their order, JSON stays as it is, a union of dataclasses names the one. What an owner reads is
-checked; a client takes its owner's answers, which only the same code gives, without a look at each
-value: that is most of what reading a claim costs. A class is never found by a name that came with the
-data but in the union's own table.
+Timestamps are encoded as microseconds since the Unix epoch, bytes as base64, and dataclasses as lists of
+their fields. A member of a union of dataclasses is tagged with its class name, which is only ever looked
+up among that union's members.
+
+The journal owner validates everything it decodes. Clients skip validation, because responses are produced by
+these same codecs and validation would dominate the cost of decoding a claim.
 """
 
 from __future__ import annotations
@@ -34,17 +35,17 @@ _MAPS: Final = frozenset({dict, Mapping})
 
 
 class Unreadable(ValueError):
-    """A value that does not have the form of its type."""
+    """A JSON value doesn't match the expected type."""
 
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """How the values of one type are written and read.
+    """The functions that convert values of one type to and from JSON.
 
     Attributes:
-        encode: The JSON value; ``None`` where that is the value itself.
-        decode: The value; raises :class:`Unreadable`. ``None`` where it is the JSON value itself.
-        plain: What types ``decode`` lets through, where that is all it does.
+        encode: Converts a value to JSON. ``None`` if no conversion is needed.
+        decode: Converts JSON to a value or raises :class:`DecodeError`. ``None`` if no conversion is needed.
+        plain: The accepted types, if ``decode`` is only a type check.
     """
 
     encode: Convert | None
@@ -52,252 +53,243 @@ class Form:
     plain: tuple[type, ...] | None = None
 
     def to_json(self, value: Any) -> Any:
-        """The JSON value of a value."""
         return value if self.encode is None else self.encode(value)
 
     def of_json(self, found: Any) -> Any:
-        """The value. Raises :class:`Unreadable`."""
         return found if self.decode is None else self.decode(found)
 
 
 def form_of(hint: Any, *, where: str, trusting: bool = False) -> Form:
-    """The form of a type.
+    """Return the codec for a type.
 
     Args:
-        hint: Resolved, without forward references.
-        where: Who needs it, for the message.
-        trusting: What is read was written by this very form: values that need no conversion are taken
-            as they come, and a fault shows as whatever error it brings about.
+        hint: A type hint without forward references.
+        where: The field or parameter that has this type, for error messages.
+        trusted: Skip validation because the data was written by the same codec. Invalid data may then go
+            unnoticed or raise any exception.
 
     Raises:
-        TypeError: The type has no form.
+        TypeError: The type isn't supported.
     """
     if hint is Any:
         return Form(None, None)
     if hint in _PLAIN:
         allowed = _PLAIN[hint]
-        return Form(None, None) if trusting else Form(None, _checking(allowed), allowed)
+        return Form(None, None) if trusting else Form(None, _type_checker(allowed), allowed)
     if hint in _SPECIAL:
         return _SPECIAL[hint]
     if isinstance(hint, type) and is_dataclass(hint):
-        return _record(hint, trusting)
-    return _composed(hint, partial(form_of, where=where, trusting=trusting), where, trusting)
+        return _dataclass_codec(hint, trusting)
+    return _compound_codec(hint, partial(form_of, where=where, trusting=trusting), where, trusting)
 
 
-def _composed(hint: Any, form: Callable[[Any], Form], where: str, trusting: bool) -> Form:
-    """The form of a type that is made of others, whose forms ``form`` gives."""
+def _compound_codec(hint: Any, build: Callable[[Any], Form], where: str, trusted: bool) -> Form:
+    """Return the codec for a literal, union or container type."""
     origin, arguments = get_origin(hint), get_args(hint)
     if origin is Literal:
-        return Form(None, None if trusting else _choosing(arguments))
+        return Form(None, None if trusted else _choice_checker(arguments))
     if origin in (Union, types.UnionType):
-        return _union(arguments, form, where, trusting)
+        return _union_codec(arguments, build, where, trusted)
     if origin in _LISTS:
-        return _list(form(arguments[0]), list)
+        return _list_codec(build(arguments[0]), list)
     if origin is frozenset:
-        return _list(form(arguments[0]), frozenset)
+        return _list_codec(build(arguments[0]), frozenset)
     if origin is tuple and arguments[1:] == (Ellipsis,):
-        return _list(form(arguments[0]), tuple)
+        return _list_codec(build(arguments[0]), tuple)
     if origin is tuple:
-        return _row(tuple(form(one) for one in arguments))
+        return _tuple_codec(tuple(build(argument) for argument in arguments))
     if origin in _MAPS:
-        return _map(arguments[0], form(arguments[0]), form(arguments[1]))
-    raise TypeError(f"{where}: {hint!r} has no form on the wire")
+        return _mapping_codec(arguments[0], build(arguments[0]), build(arguments[1]))
+    raise TypeError(f"{where}: {hint!r} is not supported in RPC calls.")
 
 
-# -- single values ----------------------------------------------------------------
-
-
-def _checking(allowed: tuple[type, ...]) -> Convert:
-    def decode(found: Any) -> Any:
-        if type(found) not in allowed:
-            raise Unreadable(f"{allowed[0].__name__} expected, {_told(found)} found")
-        return found
+def _type_checker(allowed: tuple[type, ...]) -> Convert:
+    def decode(data: Any) -> Any:
+        if type(data) not in allowed:
+            raise Unreadable(f"expected {allowed[0].__name__}, got {_describe(data)}")
+        return data
 
     return decode
 
 
-def _choosing(choices: tuple[Any, ...]) -> Convert:
+def _choice_checker(choices: tuple[Any, ...]) -> Convert:
     known = frozenset(choices)
 
-    def decode(found: Any) -> Any:
-        if type(found) is not str or found not in known:
-            raise Unreadable(f"one of {', '.join(sorted(known))} expected, {_told(found)} found")
-        return found
+    def decode(data: Any) -> Any:
+        if type(data) is not str or data not in known:
+            raise Unreadable(f"expected one of {', '.join(sorted(known))}, got {_describe(data)}")
+        return data
 
     return decode
 
 
-def _told(found: Any) -> str:
-    """What was found, in words that give no text of a user away."""
-    return f"int {found}" if type(found) is int else type(found).__name__
+def _describe(data: Any) -> str:
+    """Describe a value for an error message without revealing user-supplied text."""
+    return f"int {data}" if type(data) is int else type(data).__name__
 
 
-def _encode_instant(value: datetime) -> int:
+def _encode_timestamp(value: datetime) -> int:
     return (value - _EPOCH) // _MICROSECOND
 
 
-def _decode_instant(found: Any) -> datetime:
-    if type(found) is not int:
-        raise Unreadable(f"microseconds expected, {_told(found)} found")
-    return _instant_at(found)
+def _decode_timestamp(data: Any) -> datetime:
+    if type(data) is not int:
+        raise Unreadable(f"expected microseconds, got {_describe(data)}")
+    return _to_datetime(data)
 
 
-@lru_cache(maxsize=4096)  # jobs that are claimed or were inserted together share theirs
-def _instant_at(microseconds: int) -> datetime:
+@lru_cache(maxsize=4096)  # Jobs that are inserted or claimed together share timestamps.
+def _to_datetime(microseconds: int) -> datetime:
     try:
         return _EPOCH + timedelta(microseconds=microseconds)
     except OverflowError:
-        raise Unreadable(f"microseconds since 1970 expected, {microseconds} found") from None
+        raise Unreadable(f"a timestamp of {microseconds} microseconds is out of range") from None
 
 
 def _encode_duration(value: timedelta) -> int:
     return value // _MICROSECOND
 
 
-def _decode_duration(found: Any) -> timedelta:
-    if type(found) is not int:
-        raise Unreadable(f"microseconds expected, {_told(found)} found")
+def _decode_duration(data: Any) -> timedelta:
+    if type(data) is not int:
+        raise Unreadable(f"expected microseconds, got {_describe(data)}")
     try:
-        return timedelta(microseconds=found)
+        return timedelta(microseconds=data)
     except OverflowError:
-        raise Unreadable(f"microseconds expected, {found} found") from None
+        raise Unreadable(f"a duration of {data} microseconds is out of range") from None
 
 
 def _encode_bytes(value: bytes) -> str:
     return base64.b64encode(value).decode()
 
 
-def _decode_bytes(found: Any) -> bytes:
-    if type(found) is not str:
-        raise Unreadable(f"base64 expected, {_told(found)} found")
+def _decode_bytes(data: Any) -> bytes:
+    if type(data) is not str:
+        raise Unreadable(f"expected base64, got {_describe(data)}")
     try:
-        return base64.b64decode(found, validate=True)
+        return base64.b64decode(data, validate=True)
     except ValueError:
-        raise Unreadable("base64 expected, another text found") from None
+        raise Unreadable("the string is not valid base64") from None
 
 
 _SPECIAL: Final[dict[Any, Form]] = {
-    datetime: Form(_encode_instant, _decode_instant),
+    datetime: Form(_encode_timestamp, _decode_timestamp),
     timedelta: Form(_encode_duration, _decode_duration),
     bytes: Form(_encode_bytes, _decode_bytes),
 }
 
 
-# -- containers -------------------------------------------------------------------
-
-
-def _list(item: Form, make: Callable[[list[Any]], Any]) -> Form:
+def _list_codec(item: Form, make: Callable[[list[Any]], Any]) -> Form:
     encode, decode = item.encode, item.decode
 
     def encode_all(values: Any) -> list[Any]:
         return list(values) if encode is None else [encode(value) for value in values]
 
-    def decode_all(found: Any) -> Any:
-        if type(found) is not list:
-            raise Unreadable(f"array expected, {_told(found)} found")
-        return make(found if decode is None else [decode(one) for one in found])
+    def decode_all(data: Any) -> Any:
+        if type(data) is not list:
+            raise Unreadable(f"expected an array, got {_describe(data)}")
+        return make(data if decode is None else [decode(element) for element in data])
 
     return Form(encode_all, decode_all)
 
 
-def _row(cells: tuple[Form, ...]) -> Form:
-    """A tuple with a type for each place."""
+def _tuple_codec(codecs: tuple[Form, ...]) -> Form:
+    """Return the codec for a fixed-length tuple."""
 
     def encode(values: Any) -> list[Any]:
-        return [form.to_json(value) for form, value in zip(cells, values, strict=True)]
+        return [codec.to_json(value) for codec, value in zip(codecs, values, strict=True)]
 
-    def decode(found: Any) -> tuple[Any, ...]:
-        if type(found) is not list or len(found) != len(cells):
-            raise Unreadable(f"array of {len(cells)} expected, {_told(found)} found")
-        return tuple(form.of_json(one) for form, one in zip(cells, found, strict=True))
+    def decode(data: Any) -> tuple[Any, ...]:
+        if type(data) is not list or len(data) != len(codecs):
+            raise Unreadable(f"expected an array of length {len(codecs)}, got {_describe(data)}")
+        return tuple(codec.of_json(element) for codec, element in zip(codecs, data, strict=True))
 
     return Form(encode, decode)
 
 
-def _map(key_hint: Any, key: Form, value: Form) -> Form:
-    """An object where the keys are texts and the values JSON; else an array of pairs."""
+def _mapping_codec(key_hint: Any, key: Form, value: Form) -> Form:
+    """Return a mapping codec that uses an object for string keys with JSON values, and pairs otherwise."""
     if key_hint is str and value.decode is None:
-        return Form(dict, _checking((dict,)))
-    pairs = _list(_row((key, value)), dict)
-    return Form(lambda found: pairs.to_json(found.items()), pairs.decode)
-
-
-# -- dataclasses and unions ---------------------------------------------------------
+        return Form(dict, _type_checker((dict,)))
+    pairs = _list_codec(_tuple_codec((key, value)), dict)
+    return Form(lambda data: pairs.to_json(data.items()), pairs.decode)
 
 
 @cache
-def _record(cls: type[Any], trusting: bool) -> Form:
-    """A dataclass as the list of its fields."""
+def _dataclass_codec(cls: type[Any], trusted: bool) -> Form:
+    """Return a codec that encodes a dataclass as the list of its fields."""
     name = cls.__name__
     hints = get_type_hints(cls)
     names = tuple(field.name for field in fields(cls))
-    forms = [form_of(hints[field], where=f"{name}.{field}", trusting=trusting) for field in names]
-    writing = [(at, form.encode) for at, form in enumerate(forms) if form.encode is not None]
-    reading = [(at, form.decode) for at, form in enumerate(forms) if form.decode and not form.plain]
-    plain = [(at, form.plain) for at, form in enumerate(forms) if form.plain]
-    cells_of = attrgetter(*names)
+    codecs = [form_of(hints[field], where=f"{name}.{field}", trusting=trusted) for field in names]
+    encoders = [(index, codec.encode) for index, codec in enumerate(codecs) if codec.encode is not None]
+    decoders = [
+        (index, codec.decode) for index, codec in enumerate(codecs) if codec.decode and not codec.plain
+    ]
+    plain = [(index, codec.plain) for index, codec in enumerate(codecs) if codec.plain]
+    get_values = attrgetter(*names)
     is_single = len(names) == 1
     is_positional = not any(field.kw_only for field in fields(cls))
 
     def encode(value: Any) -> list[Any]:
-        cells = [cells_of(value)] if is_single else list(cells_of(value))
-        for at, convert in writing:
-            cells[at] = convert(cells[at])
-        return cells
+        values = [get_values(value)] if is_single else list(get_values(value))
+        for index, convert in encoders:
+            values[index] = convert(values[index])
+        return values
 
-    def make(cells: list[Any]) -> Any:
-        return cls(*cells) if is_positional else cls(**dict(zip(names, cells, strict=True)))
+    def make(values: list[Any]) -> Any:
+        return cls(*values) if is_positional else cls(**dict(zip(names, values, strict=True)))
 
-    def decode(found: Any) -> Any:
-        if type(found) is not list or len(found) != len(names):
-            raise Unreadable(f"{name}: array of {len(names)} expected, {_told(found)} found")
-        at = 0
+    def decode(data: Any) -> Any:
+        if type(data) is not list or len(data) != len(names):
+            raise Unreadable(f"{name}: expected an array of length {len(names)}, got {_describe(data)}")
+        index = 0
         try:
-            for at, allowed in plain:
-                if type(found[at]) not in allowed:
-                    _checking(allowed)(found[at])
-            for at, convert in reading:
-                found[at] = convert(found[at])
+            for index, allowed in plain:
+                if type(data[index]) not in allowed:
+                    _type_checker(allowed)(data[index])
+            for index, convert in decoders:
+                data[index] = convert(data[index])
         except Unreadable as error:
-            raise Unreadable(f"{name}.{names[at]}: {error}") from None
-        return make(found)
+            raise Unreadable(f"{name}.{names[index]}: {error}") from None
+        return make(data)
 
-    def take(found: Any) -> Any:
-        for at, convert in reading:
-            found[at] = convert(found[at])
-        return make(found)
+    def decode_trusted(data: Any) -> Any:
+        for index, convert in decoders:
+            data[index] = convert(data[index])
+        return make(data)
 
-    return Form(encode, take if trusting else decode)
-
-
-def _union(members: tuple[Any, ...], form: Callable[[Any], Form], where: str, trusting: bool) -> Form:
-    some = tuple(member for member in members if member is not type(None))
-    found = form(some[0]) if len(some) == 1 else _tagged(some, where, trusting)
-    return _optional(found) if len(some) < len(members) else found
+    return Form(encode, decode_trusted if trusted else decode)
 
 
-def _optional(form: Form) -> Form:
-    plain = None if form.plain is None else (*form.plain, type(None))
-    return Form(_unless_none(form.encode), _unless_none(form.decode), plain)
+def _union_codec(members: tuple[Any, ...], build: Callable[[Any], Form], where: str, trusted: bool) -> Form:
+    non_null = tuple(member for member in members if member is not type(None))
+    codec = build(non_null[0]) if len(non_null) == 1 else _tagged_codec(non_null, where, trusted)
+    return _optional_codec(codec) if len(non_null) < len(members) else codec
+
+
+def _optional_codec(codec: Form) -> Form:
+    plain = None if codec.plain is None else (*codec.plain, type(None))
+    return Form(_unless_none(codec.encode), _unless_none(codec.decode), plain)
 
 
 def _unless_none(convert: Convert | None) -> Convert | None:
     return None if convert is None else lambda value: None if value is None else convert(value)
 
 
-def _tagged(members: tuple[Any, ...], where: str, trusting: bool) -> Form:
-    """One of several dataclasses: its name, then itself."""
+def _tagged_codec(members: tuple[Any, ...], where: str, trusted: bool) -> Form:
+    """Return a codec that encodes a union of dataclasses as ``[class name, fields]``."""
     if not all(isinstance(member, type) and is_dataclass(member) for member in members):
-        raise TypeError(f"{where}: {members!r} has no form on the wire: only dataclasses can be told apart")
-    forms = {member.__name__: _record(member, trusting) for member in members}
+        raise TypeError(f"{where}: unions in RPC calls may only contain dataclasses, got {members!r}.")
+    codecs = {member.__name__: _dataclass_codec(member, trusted) for member in members}
 
     def encode(value: Any) -> list[Any]:
         name = type(value).__name__
-        return [name, forms[name].to_json(value)]
+        return [name, codecs[name].to_json(value)]
 
-    def decode(found: Any) -> Any:
-        if type(found) is not list or len(found) != 2 or type(found[0]) is not str or found[0] not in forms:
-            raise Unreadable(f"one of {', '.join(forms)} expected, {_told(found)} found")
-        return forms[found[0]].of_json(found[1])
+    def decode(data: Any) -> Any:
+        if type(data) is not list or len(data) != 2 or type(data[0]) is not str or data[0] not in codecs:
+            raise Unreadable(f"expected one of {', '.join(codecs)}, got {_describe(data)}")
+        return codecs[data[0]].of_json(data[1])
 
     return Form(encode, decode)

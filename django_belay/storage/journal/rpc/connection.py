@@ -1,4 +1,4 @@
-"""A client's connections to the owner: asked one at a time, dialled again when they are lost."""
+"""Client connections to the journal owner, with pooling and automatic reconnection."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from .frames import ANSWER_BYTES, REQUEST_BYTES, BadFrame, FrameReader, frame
 from .handshake import Refused, Role, Terms, read_welcome, say_hello
 from .operations import Operation
 
-#: Gives a connected socket within so many seconds, or raises ``Unavailable``.
+#: Takes a timeout in seconds and returns a connected socket, or raises ``Unavailable``.
 Dial: TypeAlias = Callable[[float], socket.socket]
 
 _READ_BYTES: Final = 256 * 1024
 
 
 class Lost(Exception):
-    """The connection is gone; whether the owner has done what it was asked is unknown."""
+    """The connection was lost. The journal owner may or may not have executed the request."""
 
 
 class Connection:
-    """A greeted connection: frames there and back, each within a time.
+    """A connection to the journal owner that has completed the handshake.
 
     Attributes:
-        store: The id of the store that is owned there.
+        store: The ID of the store that the owner serves.
     """
 
     def __init__(
@@ -41,7 +41,8 @@ class Connection:
         self._process_id = os.getpid()
         self._reader = FrameReader(ANSWER_BYTES)
         try:
-            with contextlib.suppress(Lost):  # who refuses at once has hung up by now, and said why
+            # The owner may already have sent a rejection and disconnected. Go on to read the reason.
+            with contextlib.suppress(Lost):
                 self.send(frame(say_hello(client, role, terms), limit=REQUEST_BYTES), timeout_s=timeout_s)
             welcome = read_welcome(self.receive(timeout_s=timeout_s))
         except BaseException:
@@ -51,7 +52,7 @@ class Connection:
         self.epoch = welcome.epoch
 
     def send(self, data: bytes, *, timeout_s: float) -> None:
-        """Raises :class:`Lost`."""
+        """Send ``data`` within the timeout, or raise :class:`ConnectionLost`."""
         try:
             self._socket.settimeout(max(timeout_s, 0.001))
             self._socket.sendall(data)
@@ -59,20 +60,20 @@ class Connection:
             raise Lost(str(error)) from error
 
     def receive(self, *, timeout_s: float) -> Any:
-        """The next frame.
+        """Return the content of the next frame.
 
         Raises:
-            TimeoutError: It has not come.
-            Lost: It will not come.
+            TimeoutError: No complete frame arrived in time.
+            ConnectionLost: The connection was closed or the frame is invalid.
         """
         deadline = time.monotonic() + timeout_s
         while True:
             try:
-                found = self._reader.next()
+                response = self._reader.next()
             except BadFrame as error:
-                raise Lost(f"the owner sent {error}") from error
-            if found is not None:
-                return found
+                raise Lost(f"the owner sent an invalid frame: {error}") from error
+            if response is not None:
+                return response
             self._reader.feed(self._receive_some(deadline))
 
     def _receive_some(self, deadline: float) -> bytes:
@@ -88,7 +89,7 @@ class Connection:
         return data
 
     def close(self) -> None:
-        """Let it go; another thread that receives is woken. A forked child hangs up on nobody."""
+        """Close the socket and wake any blocked reader. After a fork, the parent stays connected."""
         if self._process_id == os.getpid():
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
@@ -96,194 +97,195 @@ class Connection:
 
 
 class Line:
-    """One client of the owner, whatever connection it has just now. For one thread at a time."""
+    """A client ID and request counter that persist across reconnections. Not thread-safe."""
 
     def __init__(self, lines: Lines) -> None:
-        self._lines = lines
+        self._pool = lines
         self._client = os.urandom(16).hex()
-        self._number = 0
+        self._request_number = 0
         self._connection: Connection | None = None
 
     def ask(self, operation: Operation, cells: list[Any]) -> Any:
-        """What the owner answers; the request goes out again until it does, or patience ends.
+        """Send a request and return its result, resending the request if the connection is lost.
 
         Raises:
-            Unavailable: Nobody answered in time.
+            Unavailable: No response arrived before the timeout.
         """
-        self._number += 1
-        deadline = time.monotonic() + self._lines.patience_s
-        content = [self._number, operation.name, cells, False]
+        self._request_number += 1
+        deadline = time.monotonic() + self._pool.patience_s
+        content = [self._request_number, operation.name, cells, False]
         data = frame(content, limit=REQUEST_BYTES)
         while True:
             try:
-                found = self._exchange(data, deadline)
+                response = self._exchange(data, deadline)
             except Lost as lost:
                 self.close()
                 if time.monotonic() >= deadline:
-                    raise _gave_up(operation, str(lost)) from lost
+                    raise _unavailable_error(operation, str(lost)) from lost
             except TimeoutError as error:
-                raise _gave_up(operation, f"no answer in {self._lines.patience_s:g} s") from error
+                raise _unavailable_error(
+                    operation, f"no response within {self._pool.patience_s:g} s"
+                ) from error
             else:
-                return self._read(operation, found)
+                return self._decode_response(operation, response)
             content[3] = True
             data = frame(content, limit=REQUEST_BYTES)
 
     def _exchange(self, data: bytes, deadline: float) -> Any:
         if self._connection is None:
-            self._connection = self._lines.connect(self._client, "calls", deadline)
+            self._connection = self._pool.connect(self._client, "calls", deadline)
         self._connection.send(data, timeout_s=deadline - time.monotonic())
         return self._connection.receive(timeout_s=deadline - time.monotonic())
 
-    def _read(self, operation: Operation, found: Any) -> Any:
-        match found:
-            case [int(number), 0, answer] if number == self._number:
+    def _decode_response(self, operation: Operation, response: Any) -> Any:
+        match response:
+            case [int(number), 0, result] if number == self._request_number:
                 try:
-                    return operation.answer.of_json(answer)
-                except (ValueError, TypeError, LookupError) as error:  # it was not written by this code
+                    return operation.answer.of_json(result)
+                except (ValueError, TypeError, LookupError) as error:  # Raised by unvalidated decoding.
                     raise StorageError(
-                        f"{operation.name}: the owner's answer is not readable: {error}"
+                        f"Could not decode the journal owner's response to {operation.method}(): {error}"
                     ) from error
-            case [int(number), 1, failure] if number == self._number:
+            case [int(number), 1, failure] if number == self._request_number:
                 raise decode_error(failure)
-            case {"refused": str(why)}:
+            case {"refused": str(reason)}:
                 self.close()
-                raise StorageError(f"{operation.name}: the journal's owner refused: {why}")
+                raise StorageError(f"The journal owner rejected {operation.method}(): {reason}")
         self.close()
-        raise StorageError(f"{operation.name}: the owner's answer is to another question")
+        raise StorageError(f"The journal owner's response does not match the {operation.method}() request.")
 
     def close(self) -> None:
-        """Hang up."""
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
 
 
-def _gave_up(operation: Operation, why: str) -> Unavailable:
-    done = "" if operation.is_reading else "; whether it was done is not known"
-    return Unavailable(f"{operation.name}: the journal's owner cannot be reached: {why}{done}")
+def _unavailable_error(operation: Operation, reason: str) -> Unavailable:
+    caveat = "" if operation.is_reading else " The operation may or may not have been applied."
+    return Unavailable(f"Could not reach the journal owner for {operation.method}(): {reason}.{caveat}")
 
 
 class Lines:
-    """The lines of one process, shared by its threads: the one used last is used next."""
+    """A thread-safe pool of client sessions. The most recently used session is reused first."""
 
     def __init__(self, dial: Dial, *, most: int, patience_s: float, terms: Terms) -> None:
         self.patience_s = patience_s
-        self._terms = terms
-        self._dial = dial
-        self._most = most
+        self._write_settings = terms
+        self._connect = dial
+        self._max_size = most
         self._store: str | None = None
         self._is_closed = False
         self._epoch: str | None = None
-        #: Called with a line of its own before anything else is asked of an owner that took over.
-        self.on_take_over: Callable[[Line], None] = lambda line: None
+        #: Called with a dedicated session before any other request is sent to a new journal owner.
+        self.on_take_over: Callable[[Line], None] = lambda session: None
         self._begin()
 
     def _begin(self) -> None:
         self._free: list[Line] = []
         self._lock = threading.Lock()
-        self._meeting = threading.RLock()
-        self._room = threading.Semaphore(self._most)
-        self._process_id = os.getpid()  # last: another thread that finds it uses the rest
+        self._takeover_lock = threading.RLock()
+        self._slots = threading.Semaphore(self._max_size)
+        self._process_id = os.getpid()  # Set last, because other threads take it to mean the pool is ready.
 
     def ask(self, operation: Operation, cells: list[Any]) -> Any:
-        """Ask on a free line; see :meth:`Line.ask`."""
+        """Send a request on a free session and return its result."""
         if self._process_id != os.getpid():
-            self._begin()  # a child forgets its parent's lines: two would speak on one
-        room = self._room
-        if not room.acquire(timeout=self.patience_s):
+            self._begin()  # A forked process must not share its parent's connections.
+        slots = self._slots
+        if not slots.acquire(timeout=self.patience_s):
             raise Unavailable(
-                f"{operation.name}: all {self._most} connections to the journal's owner were busy for "
-                f"{self.patience_s:g} s"
+                f"{operation.method}() timed out after {self.patience_s:g} s waiting for a free connection "
+                f"to the journal owner (pool size: {self._max_size})."
             )
         try:
-            line = self._take()
+            session = self._acquire()
             try:
-                answer = line.ask(operation, cells)
+                result = session.ask(operation, cells)
             except StorageError as error:
                 if isinstance(error, Unavailable):
-                    line.close()
+                    session.close()
                 else:
-                    self._put_back(line)
+                    self._release(session)
                 raise
             except BaseException:
-                line.close()  # what it has asked may be answered yet: nobody asks on it any more
+                session.close()  # A late response may still arrive, so the connection can't be reused.
                 raise
-            self._put_back(line)
-            return answer
+            self._release(session)
+            return result
         finally:
-            room.release()
+            slots.release()
 
-    def _take(self) -> Line:
+    def _acquire(self) -> Line:
         with self._lock:
             return self._free.pop() if self._free else Line(self)
 
-    def _put_back(self, line: Line) -> None:
+    def _release(self, session: Line) -> None:
         with self._lock:
             if not self._is_closed:
-                self._free.append(line)
+                self._free.append(session)
                 return
-        line.close()
+        session.close()
 
     def connect(self, client: str, role: Role, deadline: float) -> Connection:
-        """A new connection.
+        """Open a new connection to the journal owner.
 
         Raises:
-            Unavailable: Nobody answers, or who does is not to be talked with.
-            Lost: It was lost at once; dial again.
-            StorageError: Another store is there now.
+            Unavailable: No owner responded, or the handshake was rejected.
+            ConnectionLost: The connection dropped during the handshake. The caller should retry.
+            StorageError: The directory now contains a different store.
         """
-        left_s = max(deadline - time.monotonic(), 0.001)
-        connected = self._dial(left_s)
+        remaining_s = max(deadline - time.monotonic(), 0.001)
+        connected = self._connect(remaining_s)
         try:
             connection = Connection(
                 connected,
                 client=client,
                 role=role,
-                terms=self._terms,
+                terms=self._write_settings,
                 timeout_s=max(deadline - time.monotonic(), 0.001),
             )
         except TimeoutError as error:
-            raise Unavailable("the journal's owner takes connections but does not answer") from error
+            raise Unavailable("The journal owner accepted the connection but did not respond.") from error
         except Refused as error:
-            raise Unavailable(f"the journal's owner refuses this process: {error}") from error
+            raise Unavailable(f"The handshake with the journal owner failed: {error}") from error
         if self._store is None:
             self._store = connection.store
         if connection.store != self._store:
             connection.close()
             raise StorageError(
-                f"the journal's directory holds store {connection.store} now, this process began with "
-                f"{self._store}: start it anew"
+                f"The store in the journal directory has changed from {self._store} to {connection.store} "
+                "since this process first connected. Restart this process."
             )
         if role == "calls":
             try:
-                self._meet(connection.epoch)
+                self._handle_takeover(connection.epoch)
             except BaseException:
                 connection.close()
                 raise
         return connection
 
-    def _meet(self, epoch: str) -> None:
-        """Tell an owner that took over what it has to know first; others wait until it does."""
-        with self._meeting:
-            before = self._epoch
-            if epoch == before:
+    def _handle_takeover(self, epoch: str) -> None:
+        """Call ``on_take_over`` if the owner has changed, blocking other new connections until it returns."""
+        with self._takeover_lock:
+            previous_epoch = self._epoch
+            if epoch == previous_epoch:
                 return
             self._epoch = epoch
-            if before is None:
+            if previous_epoch is None:
                 return
-            line = Line(self)
+            session = Line(self)
             try:
-                self.on_take_over(line)
+                self.on_take_over(session)
             except BaseException:
-                self._epoch = before  # whoever comes next tells it
+                self._epoch = previous_epoch  # The next connection tries again.
                 raise
             finally:
-                line.close()
+                session.close()
 
     def close(self) -> None:
-        """Hang up: at once what nobody uses now, the others once they are answered."""
+        """Close idle connections now, and busy connections when their requests complete."""
         with self._lock:
             self._is_closed = True
-            lines, self._free = self._free, []
-        for line in lines:
-            line.close()
+            sessions, self._free = self._free, []
+        for session in sessions:
+            session.close()

@@ -1,13 +1,13 @@
-"""The directory of a journal: the store, the owner's socket and log, the inspection index.
+"""The layout of a journal directory.
 
 ====================== =====================================================================
-``store/``             the Store-v2 root; nothing foreign may lie in it
-``run/owner.sock``     the owner's socket
-``run/owner.json``     what an owner that does not serve yet is at
-``run/owner.log``      the output of owners that were started on demand, and of the one before
-``run/ids``            the number that no owner has drawn an id beyond
-``run/*.lock``         held by who makes the store, starts an owner, or has left word: one at a time
-``index.sqlite3``      the disposable inspection index
+``store/``             The Store-v2 root, which must not contain any other files
+``run/owner.sock``     The journal owner's socket
+``run/owner.json``     The progress of an owner that is still starting
+``run/owner.log``      The output of owners that were started on demand
+``run/ids``            An upper bound on the job IDs allocated so far
+``run/*.lock``         Locks for creating the store, starting an owner and reporting progress
+``index.sqlite3``      The inspection index, which can be rebuilt
 ====================== =====================================================================
 """
 
@@ -37,24 +37,24 @@ from django_belay.storage.journal.format.manifest import Retention
 
 from .peer_credentials import ROOT, is_trusted, peer_process, peer_user
 
-#: A log that has grown beyond this is kept once as ``owner.log.1`` and begun anew.
+#: A log larger than this is rotated to ``owner.log.1`` when an owner is started.
 LOG_BYTES: Final = 4 * 2**20
-# sun_path with its final zero: 108 bytes on Linux, 104 elsewhere.
+# sun_path holds 108 bytes on Linux and 104 elsewhere, including the terminating NUL.
 _LONGEST_ADDRESS: Final = 107 if sys.platform.startswith("linux") else 103
 _BACKLOG: Final = 512
 _DESCRIPTORS: Final = "/proc/self/fd"
-_MAKING: Final = ".new"
-_WORD: Final = "owner.json"
-_SPEAKING: Final = "owner.lock"
-_IDS: Final = "ids"
+_TEMP_SUFFIX: Final = ".new"
+_STATUS_FILE: Final = "owner.json"
+_STATUS_LOCK: Final = "owner.lock"
+_ID_LIMIT_FILE: Final = "ids"
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A journal's directory. Nothing is made or read before a method is called.
+    """The paths, socket and locks of a journal directory. Instantiating this class creates no files.
 
     Args:
-        directory: Its links are resolved once, here: a store's path has none.
+        directory: Symbolic links are resolved, because a store's path must not contain any.
     """
 
     directory: Path
@@ -69,12 +69,11 @@ class Place:
 
     @property
     def run(self) -> Path:
-        """What belongs to the processes at work, not to the data."""
+        """The directory for runtime files, such as the socket and locks."""
         return self.directory / "run"
 
     @property
     def socket(self) -> Path:
-        """The owner's socket."""
         return self.run / "owner.sock"
 
     @property
@@ -84,30 +83,27 @@ class Place:
 
     @property
     def index(self) -> Path:
-        """The inspection index."""
         return self.directory / "index.sqlite3"
-
-    # -- importing ----------------------------------------------------------
 
     @contextlib.contextmanager
     def importing(self) -> Iterator[None]:
-        """While rows of another storage are written: what is left by a process that dies there is opened by nobody."""
-        self._half.touch()
+        """Mark the journal as incomplete during an import, so that a partial import can't be opened."""
+        self._import_marker.touch()
         self._sync_directory()
         yield
-        self._half.unlink()
+        self._import_marker.unlink()
         self._sync_directory()
 
     def check_whole(self) -> None:
-        """Raises ``StorageError`` where an import has not come to its end."""
-        if self._half.exists():
+        """Raise ``StorageError`` if an import into this journal didn't finish."""
+        if self._import_marker.exists():
             raise StorageError(
-                f"an import into the journal {self.directory} did not come to its end, and half of an installation "
-                "is none: remove that directory, and import again"
+                f"An import into the journal at {self.directory} did not finish, so its data is incomplete. "
+                "Remove the directory and run the import again."
             )
 
     @property
-    def _half(self) -> Path:
+    def _import_marker(self) -> Path:
         return self.directory / "importing"
 
     def _sync_directory(self) -> None:
@@ -117,24 +113,22 @@ class Place:
         finally:
             os.close(directory)
 
-    # -- making -------------------------------------------------------------
-
     def prepare(self) -> None:
-        """Make the directory and ``run/`` where they are missing, mode 0700.
+        """Create the directory and its ``run/`` subdirectory with mode 0700 if they're missing.
 
         Raises:
-            ConfigurationError: What is there belongs to somebody else, or is no directory.
+            ConfigurationError: An existing path belongs to another user or isn't a directory.
         """
         try:
             self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.run.mkdir(mode=0o700, exist_ok=True)
         except OSError as error:
             raise ConfigurationError(
-                f"the journal's directory {self.directory} cannot be made: {error.strerror}; make it for the "
-                "user that runs Django and the workers, or name another one"
+                f"Could not create the journal directory {self.directory}: {error.strerror}. Create it for "
+                "the user that runs Django and the workers, or configure a different directory."
             ) from error
         for path in (self.run, self.store):
-            self._check_mine(path)
+            self._check_ownership(path)
         if stat.S_IMODE(self.run.stat().st_mode) != 0o700:
             self.run.chmod(0o700)
 
@@ -146,130 +140,130 @@ class Place:
         durability: Durability = "sync",
         validated_filesystem: bool = False,
     ) -> bool:
-        """Make the store unless it is there; whether it was made now.
+        """Create the store if it doesn't exist, and return whether it was created.
 
-        It appears whole or not at all, whenever the process is killed; of several that make it, one does.
+        Creation is atomic, even if the process is killed or several processes try at once.
 
         Raises:
-            JournalError: The file system is refused, or has no room.
-            ConfigurationError: The directory is closed to this user.
+            JournalError: The file system is unsupported or full.
+            ConfigurationError: The current user can't access the directory.
         """
-        self._check_mine(self.store)
+        self._check_ownership(self.store)
         if self.store.exists():
             return False
         check_place(str(self.store), durability, validated=validated_filesystem)
         self.prepare()
-        with self._holding("make.lock"):
+        with self._hold_lock("make.lock"):
             if self.store.exists():
                 return False
-            for left in self.directory.glob(f"store.*{_MAKING}"):
-                shutil.rmtree(left)
-            making = self.directory / f"store.{os.getpid()}{_MAKING}"
+            for leftover in self.directory.glob(f"store.*{_TEMP_SUFFIX}"):
+                shutil.rmtree(leftover)
+            temp_path = self.directory / f"store.{os.getpid()}{_TEMP_SUFFIX}"
             initialise(
-                str(making), now_ms=now_ms, retention=retention, durability=durability,
+                str(temp_path), now_ms=now_ms, retention=retention, durability=durability,
                 validated_filesystem=validated_filesystem,
             )  # fmt: skip
-            self._publish(making)
+            self._publish(temp_path)
         return True
 
     def check_still_there(self) -> None:
-        """For who has used the store: where it is gone, an owner would make an empty one in its place.
+        """Raise ``Unavailable`` if the store has disappeared.
 
-        Raises:
-            Unavailable: It is gone.
+        A process that has already used the store calls this before starting an owner, which would otherwise
+        create an empty store.
         """
         if not self.store.exists():
             raise Unavailable(
-                f"the journal {self.directory} was there and is gone. Bring it back (is its file system mounted?); "
-                "if it is gone for good, end this process and start it anew: then an empty one is made"
+                f"The journal at {self.directory} no longer exists. Check that its file system is mounted, "
+                "or restart this process to create a new, empty journal."
             )
 
-    def _publish(self, making: Path) -> None:
+    def _publish(self, temp_path: Path) -> None:
         directory = disk.open_directory(str(self.directory))
         try:
-            rename_noreplace(directory.fd, making.name, directory.fd, self.store.name)
+            rename_noreplace(directory.fd, temp_path.name, directory.fd, self.store.name)
             fsync(directory.fd)
         except OSError as error:
             raise disk.io_error(error, str(self.store)) from error
         finally:
             directory.close()
 
-    def _check_mine(self, path: Path) -> None:
+    def _check_ownership(self, path: Path) -> None:
         try:
             info = path.lstat()
         except (FileNotFoundError, NotADirectoryError):
             return
         except PermissionError as error:
             raise ConfigurationError(
-                f"{path} is closed to user {os.geteuid()}, as whom this process runs: run it as the user whose "
-                "journal it is, or name another directory"
+                f"User {os.geteuid()} does not have permission to access {path}. Run this process as the "
+                "user that the journal belongs to, or configure a different directory."
             ) from error
         if not stat.S_ISDIR(info.st_mode):
-            raise ConfigurationError(f"{path} is not a directory: move it away, the journal makes its own")
+            raise ConfigurationError(
+                f"{path} is not a directory. Move it so that the journal can create a directory there."
+            )
         if info.st_uid != os.geteuid():
             raise ConfigurationError(
-                f"{path} belongs to user {info.st_uid}, this process runs as user {os.geteuid()}: an owner of "
-                "another user would leave files there that the first cannot read; run it as that user"
+                f"{path} belongs to user {info.st_uid}, but this process runs as user {os.geteuid()}. Run it "
+                f"as user {info.st_uid} to avoid creating files that this user cannot read."
             )
 
-    # -- the socket ---------------------------------------------------------
-
     def listen(self) -> sockets.socket:
-        """A listening socket at :attr:`socket`, mode 0600, in place of whatever lay there.
+        """Return a socket listening at :attr:`socket` with mode 0600, replacing any existing socket file.
 
-        Call it only while the store's lock is held: that is what makes the one before dead.
+        The caller must hold the store's lock, which guarantees that the previous owner has stopped.
         """
         self.prepare()
         for pattern in ("owner.*.sock", "owner.*.json"):
-            for left in self.run.glob(pattern):
-                left.unlink(missing_ok=True)
-        making = self._name_kept()
+            for leftover in self.run.glob(pattern):
+                leftover.unlink(missing_ok=True)
+        temp_path = self._private_socket()
         listener = sockets.socket(sockets.AF_UNIX, sockets.SOCK_STREAM)
         try:
-            with _address(self.run, making.name) as address:
+            with _address(self.run, temp_path.name) as address:
                 listener.bind(address)
-            making.chmod(0o600)
+            temp_path.chmod(0o600)
             listener.listen(_BACKLOG)
             self.restore_socket()
         except BaseException:
             listener.close()
-            making.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
             raise
         return listener
 
     def restore_socket(self) -> None:
-        """Give the socket that this process listens on its name again; it has another that nobody knows.
+        """Hard-link :attr:`socket` to the private socket path that this process listens on.
 
         Raises:
-            OSError: That one is gone, too: nobody can find the owner any more.
+            OSError: The private path was deleted too, so clients can no longer reach this owner.
         """
-        making = self._name_kept().with_suffix(".link.sock")
-        os.link(self._name_kept(), making)
-        making.replace(self.socket)
+        temp_path = self._private_socket().with_suffix(".link.sock")
+        os.link(self._private_socket(), temp_path)
+        temp_path.replace(self.socket)
 
     def is_reachable(self) -> bool:
-        """Whether :attr:`socket` is the socket that this process listens on."""
+        """Return whether :attr:`socket` is the socket that this process listens on."""
         try:
-            return self.socket.lstat().st_ino == self._name_kept().lstat().st_ino
+            return self.socket.lstat().st_ino == self._private_socket().lstat().st_ino
         except FileNotFoundError:
             return False
 
     def remove_socket(self) -> None:
-        """Remove this process's socket; that of another owner stays."""
+        """Remove this process's socket files, leaving another owner's socket in place."""
         if self.is_reachable():
             self.socket.unlink(missing_ok=True)
-        self._name_kept().unlink(missing_ok=True)
+        self._private_socket().unlink(missing_ok=True)
 
-    def _name_kept(self) -> Path:
+    def _private_socket(self) -> Path:
         return self.run / f"owner.{os.getpid()}.sock"
 
     def connect(self, timeout_s: float) -> sockets.socket:
-        """A connection to the owner.
+        """Return a socket connected to the journal owner.
 
         Raises:
-            OSError: Nobody listens (``FileNotFoundError``, ``ConnectionRefusedError``), or who
-                listens takes no more connections (``TimeoutError``, ``BlockingIOError``).
-            Unavailable: Another user listens, who would get every input.
+            OSError: No process is listening (``FileNotFoundError``, ``ConnectionRefusedError``), or the owner
+                isn't accepting more connections (``TimeoutError``, ``BlockingIOError``).
+            Unavailable: The listening process belongs to another user, who must not receive job inputs.
         """
         connection = sockets.socket(sockets.AF_UNIX, sockets.SOCK_STREAM)
         try:
@@ -288,32 +282,33 @@ class Place:
         if is_trusted(uid):
             return
         if os.geteuid() == ROOT and self.store.exists() and self.store.lstat().st_uid == uid:
-            return  # root looks after a service's journal
+            return  # Root may administer the journal of a service account.
         raise Unavailable(
-            f"{self.socket} is listened on by user {uid}, and this process runs as user {os.geteuid()}: nothing was "
-            f"sent. Keep others from writing to {self.directory}, and remove {self.run}; or run this as that user"
+            f"The process listening on {self.socket} belongs to user {uid}, but this process runs as user "
+            f"{os.geteuid()}. The request was not sent. Either run this process as user {uid}, or revoke "
+            f"other users' write access to {self.directory} and remove {self.run}."
         )
 
     def has_owner(self) -> bool:
-        """Whether somebody listens on the socket."""
+        """Return whether a process is listening on the socket."""
         try:
             self.connect(1.0).close()
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
             return False
         except OSError:
-            return True  # it is there, and too busy to answer
+            return True  # The owner exists but is too busy to accept the connection.
         return True
 
     def find_owner(self) -> int | None:
-        """The process that listens on the socket; ``None`` for nobody, or one too busy to answer."""
+        """Return the journal owner's process ID, or ``None`` if no owner accepts a connection."""
         with contextlib.suppress(OSError), self.connect(5.0) as connection:
             return peer_process(connection)
         return None
 
     def is_held(self) -> bool:
-        """Whether a process holds the store, be it an owner or the scribe of a dead one.
+        """Return whether the store is locked, either by an owner or by a previous owner's writer process.
 
-        Looking takes the lock for an instant where nobody holds it: who wants to own the store tries again.
+        This check briefly takes the lock if it's free, so a process that is opening the store must retry.
         """
         try:
             lock = os.open(self.store / layout.LOCK, os.O_RDONLY | os.O_CLOEXEC)
@@ -327,10 +322,8 @@ class Place:
             os.close(lock)
         return False
 
-    # -- one at a time ------------------------------------------------------
-
     @contextlib.contextmanager
-    def _holding(self, name: str) -> Iterator[None]:
+    def _hold_lock(self, name: str) -> Iterator[None]:
         lock = _Lock(self.run / name)
         try:
             fcntl.flock(lock.fd, fcntl.LOCK_EX)
@@ -340,71 +333,62 @@ class Place:
 
     @contextlib.contextmanager
     def starting(self) -> Iterator[bool]:
-        """Whether this process is the one that starts an owner now, for as long as the block lasts."""
+        """Try to take the lock for starting an owner, and yield whether it was acquired."""
         self.prepare()
         lock = _Lock(self.run / "start.lock")
         try:
-            yield lock.take()
+            yield lock.try_acquire()
         finally:
             lock.close()
 
-    # -- ids ----------------------------------------------------------------
-
     def given_ids(self) -> int | None:
-        """The number that no owner has drawn an id beyond; ``None`` where nothing says so."""
+        """Return the upper bound on the job IDs allocated so far, or ``None`` if none is recorded."""
         try:
-            return int((self.run / _IDS).read_bytes())
+            return int((self.run / _ID_LIMIT_FILE).read_bytes())
         except (OSError, ValueError):
             return None
 
     def promise_ids(self, number: int) -> None:
-        """Draw no id beyond ``number`` before this is called again.
+        """Record ``number`` as the upper bound on allocated job IDs.
 
-        Who was given an id and has not inserted it yet dies with the machine, so nothing is synced.
+        The file isn't synced, because a machine crash also ends every process that holds an unused ID.
 
         Raises:
-            JournalError: It cannot be written down.
+            JournalError: The file can't be written.
         """
-        path = self.run / _IDS
+        path = self.run / _ID_LIMIT_FILE
         try:
             fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
-                os.pwrite(fd, b"%016d\n" % number, 0)  # as long each time: a kill leaves the old or the new
+                os.pwrite(fd, b"%016d\n" % number, 0)  # Fixed width, so a kill leaves the old or new value.
             finally:
                 os.close(fd)
         except OSError as error:
             raise disk.io_error(error, str(path)) from error
 
-    # -- what an owner is at ------------------------------------------------
-
     def told(self) -> dict[str, Any] | None:
-        """What an owner that does not serve yet is at (see :class:`Word`); ``None`` when there is none."""
+        """Return the progress of an owner that is still starting, or ``None`` if there is no such owner."""
         try:
-            lock = os.open(self.run / _SPEAKING, os.O_RDONLY | os.O_CLOEXEC)
+            lock = os.open(self.run / _STATUS_LOCK, os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
             return None
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            return None  # whoever held it is dead, or serves
+            return None  # The owner has exited or finished starting.
         except BlockingIOError:
-            return self._read_word()
+            return self._read_status_file()
         finally:
             os.close(lock)
 
-    def _read_word(self) -> dict[str, Any] | None:
+    def _read_status_file(self) -> dict[str, Any] | None:
         try:
-            told = json.loads((self.run / _WORD).read_bytes())
-            return {"pid": told["pid"], "doing": told["doing"], **told}
+            status = json.loads((self.run / _STATUS_FILE).read_bytes())
+            return {"pid": status["pid"], "doing": status["doing"], **status}
         except (OSError, ValueError, KeyError, TypeError):
             return None
 
-    # -- log ----------------------------------------------------------------
-
     def open_log(self) -> int:
-        """A descriptor that appends to the log, for an owner that is being started.
-
-        A log beyond :data:`LOG_BYTES` is kept once, as ``owner.log.1``.
-        """
+        """Rotate the owner's log if it's too large, and return a file descriptor that appends to it."""
         self.prepare()
         with contextlib.suppress(FileNotFoundError):
             if self.log.stat().st_size > LOG_BYTES:
@@ -412,7 +396,7 @@ class Place:
         return os.open(self.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
     def last_words(self, lines: int = 3) -> str:
-        """The last lines of the log: why an owner that was started did not come up."""
+        """Return the last lines of the owner's log, joined into one line for an error message."""
         try:
             with self.log.open("rb") as file:
                 file.seek(max(self.log.stat().st_size - 2000, 0))
@@ -423,9 +407,9 @@ class Place:
 
 
 class Word:
-    """What an owner leaves for clients that wait while it does not serve yet.
+    """A status file that shows waiting clients the progress of a starting journal owner.
 
-    It counts for as long as the owner lives and has not ended it, however it dies.
+    The status is valid only while the owner holds a lock, so it can't outlive a crashed owner.
     """
 
     def __init__(self, place: Place) -> None:
@@ -433,32 +417,32 @@ class Word:
         self._lock: _Lock | None = None
 
     def tell(self, doing: str, **facts: Any) -> None:
-        """Say what this process is at, in place of what it said before. Raises OSError."""
-        told = {"pid": os.getpid(), "doing": doing, **facts}
-        making = self._run / f"owner.{os.getpid()}.json"
-        making.write_text(json.dumps(told))
-        making.replace(self._run / _WORD)
+        """Replace the published status. Raise ``OSError`` if the file can't be written."""
+        status = {"pid": os.getpid(), "doing": doing, **facts}
+        temp_path = self._run / f"owner.{os.getpid()}.json"
+        temp_path.write_text(json.dumps(status))
+        temp_path.replace(self._run / _STATUS_FILE)
         if self._lock is None:
-            self._lock = _Lock(self._run / _SPEAKING)
+            self._lock = _Lock(self._run / _STATUS_LOCK)
             fcntl.flock(self._lock.fd, fcntl.LOCK_EX)
 
     def end(self) -> None:
-        """There is nothing to say any more. Safe to call twice."""
+        """Remove the status. Safe to call more than once."""
         if self._lock is not None:
-            (self._run / _WORD).unlink(missing_ok=True)
+            (self._run / _STATUS_FILE).unlink(missing_ok=True)
             self._lock.close()
             self._lock = None
 
 
 class _Lock:
-    """A lock file, held until it is closed or the process ends; its forked children let go of it."""
+    """A file lock that is held until it's closed or the process exits. Forked processes don't keep it."""
 
     def __init__(self, path: Path) -> None:
         self.fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         forked.hold(self.fd)
 
-    def take(self) -> bool:
-        """Take it, unless another holds it."""
+    def try_acquire(self) -> bool:
+        """Try to acquire the lock without blocking, and return whether it was acquired."""
         try:
             fcntl.flock(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -472,37 +456,39 @@ class _Lock:
 
 @contextlib.contextmanager
 def _address(directory: Path, name: str) -> Iterator[str]:
-    """A path to ``name`` that a socket's address can hold, however deep the directory lies."""
+    """Yield a path to ``directory / name`` that is short enough for a Unix socket address."""
     if os.path.isdir(_DESCRIPTORS):
         fd = os.open(directory, disk.DIRECTORY_FLAGS)
         try:
             yield f"{_DESCRIPTORS}/{fd}/{name}"
         finally:
             os.close(fd)
-    elif _fits(directory / name):
+    elif _is_short_enough(directory / name):
         yield str(directory / name)
     else:
         yield str(_short_link(directory, name) / name)
 
 
-def _fits(path: Path) -> bool:
+def _is_short_enough(path: Path) -> bool:
     return len(os.fsencode(path)) <= _LONGEST_ADDRESS
 
 
 def _short_link(directory: Path, name: str) -> Path:
-    """A link to the directory in a folder of this user's that lies less deep. Others may use another link."""
-    own, link = f"belay-{os.geteuid()}", sha256(os.fsencode(directory)).hexdigest()[:16]
-    candidates = [Path(root) / own for root in (os.environ.get("XDG_RUNTIME_DIR"), *_temporary()) if root]
+    """Return a short symbolic link to ``directory``. Different processes may use different links."""
+    user_folder, link = f"belay-{os.geteuid()}", sha256(os.fsencode(directory)).hexdigest()[:16]
+    candidates = [
+        Path(root) / user_folder for root in (os.environ.get("XDG_RUNTIME_DIR"), *_temp_directories()) if root
+    ]
     for folder in candidates:
-        if _fits(folder / link / name) and folder.parent.is_dir():
+        if _is_short_enough(folder / link / name) and folder.parent.is_dir():
             return _link(directory, folder, link)
     raise Unavailable(
-        f"no address of a socket can hold {directory / name}, nor a link to it from {candidates[-1].parent}: "
-        "name a directory less deep, or set XDG_RUNTIME_DIR to one"
+        f"The socket path {directory / name} is too long, even through a link in {candidates[-1].parent}. "
+        "Use a shorter journal path, or set XDG_RUNTIME_DIR to a directory with a short path."
     )
 
 
-def _temporary() -> tuple[str, str]:
+def _temp_directories() -> tuple[str, str]:
     return tempfile.gettempdir(), "/tmp"  # noqa: S108 - the folder's owner and mode are checked
 
 
@@ -510,7 +496,9 @@ def _link(directory: Path, folder: Path, name: str) -> Path:
     folder.mkdir(mode=0o700, exist_ok=True)
     info = folder.lstat()
     if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.geteuid() or stat.S_IMODE(info.st_mode) & 0o077:
-        raise Unavailable(f"{folder} must be a directory of this user alone (mode 0700): remove it")
+        raise Unavailable(
+            f"{folder} must be a directory owned by the current user with mode 0700. Remove it."
+        )
     link = folder / name
     with contextlib.suppress(FileExistsError):
         link.symlink_to(directory)

@@ -1,4 +1,4 @@
-"""What an owner does with one request: read it, apply it once, say what came of it."""
+"""Decode and execute RPC requests in the journal owner."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ FAILED: Final = 1
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One request of a client.
+    """A decoded client request.
 
     Attributes:
-        number: 1, 2, 3…: with it the client says that all below are answered.
-        is_resent: Whether it was sent before, on a connection that was lost.
+        number: Counts up from 1 for each client. It implies that all earlier responses were received.
+        is_resent: Whether the request was already sent on a connection that was then lost.
     """
 
     number: int
@@ -42,61 +42,61 @@ class Request:
 
     @classmethod
     def read(cls, found: Any) -> Request:
-        """Raises ``Unreadable``."""
+        """Build a request from a frame's content, or raise ``DecodeError``."""
         match found:
-            case [int(number), str(name), list(cells), bool(is_resent)] if number > 0:
+            case [int(number), str(name), list(arguments), bool(is_resent)] if number > 0:
                 if name not in OPERATIONS:
-                    raise Unreadable(f"no operation is called {name!r:.60}")
+                    raise Unreadable(f"unknown operation {name!r:.60}")
                 operation = OPERATIONS[name]
-                return cls(number, operation, operation.decode_call(cells), is_resent)
-        raise Unreadable("a request is [number, operation, arguments, whether it is resent]")
+                return cls(number, operation, operation.decode_call(arguments), is_resent)
+        raise Unreadable("a request must have the form [number, operation, arguments, is_resent]")
 
 
 class Desk:
-    """Applies requests, each once."""
+    """Executes requests on the store, answering duplicate write requests from a cache."""
 
     def __init__(self, store: JournalStore) -> None:
         self._store = ServedStore(store)
-        self._answers = Answers()
+        self._responses = Answers()
 
     def answer(self, client: str, request: Request) -> bytes:
-        """The frame to send once it may go.
+        """Execute a request and return the response frame, to be sent once the changes are durable.
 
         Raises:
-            Refused: The number is not one that this client may use now.
+            ConnectionRejected: The request is older than the client's last write request.
         """
-        last = self._answers.last_request(client)
+        last = self._responses.last_request(client)
         if request.number < last:
-            raise Refused(f"request {request.number} came after {last}")
-        kept = self._answers.find(client, request.number)
-        if kept is None:
-            kept = self._apply(client, request)
+            raise Refused(f"request {request.number} arrived out of order, after request {last}")
+        response = self._responses.find(client, request.number)
+        if response is None:
+            response = self._apply(client, request)
             if not request.operation.is_reading:
-                self._answers.keep(client, request.number, kept)
-        return _framed(request.number, kept)
+                self._responses.keep(client, request.number, response)
+        return _encode_response(request.number, response)
 
     def forget_idle(self) -> None:
-        """Forget the answers in the journal that nobody will ask for again."""
+        """Delete the stored responses of idle clients from the journal."""
         try:
             self._store.forget_answers(now=datetime.now(UTC))
-        except StorageError as error:  # a full disk ends no owner: reads go on, and this is tried again
-            logger.debug("Idle clients' answers are kept for now: %s", error)
+        except StorageError as error:  # A full disk must not stop the owner from serving reads.
+            logger.debug("Could not prune the stored responses of idle clients (will retry): %s", error)
 
     def _apply(self, client: str, request: Request) -> list[Any]:
         operation = request.operation
         call = Call(client, request.number, request.is_resent)
         try:
             with nullcontext() if operation.is_repeatable else self._store.calling(call):
-                answer = getattr(self._store, operation.name)(**request.arguments)
+                result = getattr(self._store, operation.method)(**request.arguments)
         except Exception as error:
             if not isinstance(error, StorageError):
-                logger.debug("%s failed", operation.name, exc_info=True)
+                logger.debug("Journal operation %s() failed.", operation.method, exc_info=True)
             return [FAILED, encode_error(error)]
-        return [DONE, operation.answer.to_json(answer)]
+        return [DONE, operation.answer.to_json(result)]
 
 
-def _framed(number: int, kept: list[Any]) -> bytes:
+def _encode_response(number: int, response: list[Any]) -> bytes:
     try:
-        return frame([number, *kept], limit=ANSWER_BYTES)
+        return frame([number, *response], limit=ANSWER_BYTES)
     except StorageError as error:
         return frame([number, FAILED, encode_error(error)], limit=ANSWER_BYTES)

@@ -1,4 +1,4 @@
-"""Errors between processes: by name out of a closed table, with their text and attributes."""
+"""Serialize exceptions for RPC responses. Only the classes on an allow-list are reconstructed."""
 
 from __future__ import annotations
 
@@ -24,41 +24,41 @@ _SCALARS: Final = (str, int, float, bool, type(None))
 
 
 def encode_error(error: Exception) -> list[Any]:
-    """Name, text and attributes. An error that no table knows becomes a ``StorageError`` that names it."""
+    """Return ``[class name, message, attributes]``. Unlisted classes are encoded as ``StorageError``."""
     if isinstance(error, AckGroupError):
         failures = [[index, encode_error(failure)] for index, failure in error.failures.items()]
         return [_GROUP, str(error), {"results": _RESULTS.to_json(error.results), "failures": failures}]
     name = type(error).__name__
     if _CLASSES.get(name) is not type(error):
-        return ["StorageError", f"the journal's owner failed: {name}: {error!s:.2000}", {}]
-    return [name, str(error), {key: _plain(value) for key, value in vars(error).items()}]
+        return ["StorageError", f"Unexpected error in the journal owner: {name}: {error!s:.2000}", {}]
+    return [name, str(error), {key: _to_json(value) for key, value in vars(error).items()}]
 
 
-def _plain(value: object) -> Any:
-    """An attribute as JSON: what it cannot hold is told in words."""
+def _to_json(value: object) -> Any:
+    """Convert an exception attribute to JSON, falling back to its ``repr()``."""
     if isinstance(value, tuple | list):
-        return [_plain(one) for one in value]
+        return [_to_json(item) for item in value]
     return value if isinstance(value, _SCALARS) else repr(value)
 
 
 def decode_error(found: Any) -> Exception:
-    """The error, to be raised here."""
+    """Reconstruct an exception that was encoded by :func:`encode_error`."""
     match found:
         case [str(name), str(text), dict(attributes)] if name in _CLASSES:
-            return _rebuilt(_CLASSES[name], text, attributes)
+            return _rebuild(_CLASSES[name], text, attributes)
         case [str(name), str(), {"results": results, "failures": list(failures)}] if name == _GROUP:
             try:
                 return AckGroupError(
                     _RESULTS.of_json(results),
                     {int(index): decode_error(failure) for index, failure in failures},
                 )
-            except (TypeError, ValueError):  # Unreadable is one
+            except (TypeError, ValueError):  # Includes DecodeError.
                 pass
-    return StorageError("the journal's owner answered with an error that this version does not know")
+    return StorageError("The journal owner returned an error that this version does not recognize.")
 
 
-def _rebuilt(cls: type[BelayError], text: str, attributes: dict[str, Any]) -> BelayError:
-    """The same class, text and attributes; constructors build their texts from other arguments."""
+def _rebuild(cls: type[BelayError], text: str, attributes: dict[str, Any]) -> BelayError:
+    """Create an exception without calling ``__init__()``, which may not accept a formatted message."""
     error = cls.__new__(cls)
     error.args = (text,)
     for key, value in attributes.items():

@@ -1,4 +1,4 @@
-"""Frames on a stream: ``u32 length (big endian) | body``, the body JSON."""
+"""RPC message framing. A frame is a 32-bit big-endian length followed by a JSON body."""
 
 from __future__ import annotations
 
@@ -9,47 +9,52 @@ import orjson
 
 from django_belay.exceptions import StorageError
 
-#: What a client may send at once, and what an owner may answer.
+#: The maximum sizes of a request and a response.
 REQUEST_BYTES: Final = 16 * 2**20
 ANSWER_BYTES: Final = 64 * 2**20
-#: Depth is bounded by the JSON reader (1,024 on reading, 254 on writing), values by this.
+#: The maximum number of values in a frame. orjson limits the depth (1,024 to decode, 254 to encode).
 MAX_VALUES: Final = 4_000_000
 
 _LENGTH: Final = struct.Struct(">I")
 _OPTIONS: Final = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
-_OPENING: Final = (b",", b"[", b"{")
+_VALUE_DELIMITERS: Final = (b",", b"[", b"{")
 
 
 class BadFrame(ValueError):
-    """What came is no frame, or over its limits."""
+    """A received frame is malformed or too large."""
 
 
 class TooMuch(StorageError):
-    """What is to be sent is over the limits of a frame; nothing was sent."""
+    """A message is too large for one frame and was not sent."""
 
 
 def frame(content: object, *, limit: int) -> bytes:
-    """The bytes of a frame.
+    """Encode ``content`` as a frame.
 
     Raises:
-        StorageError: The content cannot be said in JSON.
-        TooMuch: It takes more than ``limit`` bytes, or holds more values than are read.
+        StorageError: The content isn't JSON-serializable.
+        TooMuch: The content exceeds ``limit`` bytes or :data:`MAX_VALUES` values.
     """
     try:
         body = orjson.dumps(content, option=_OPTIONS)
     except TypeError as error:
-        raise StorageError(f"this cannot be sent between processes: {error}; nothing was done") from None
+        raise StorageError(
+            f"Could not encode the journal request or response, so it was not sent: {error}"
+        ) from None
     if len(body) > limit:
         raise TooMuch(
-            f"{len(body):,} bytes are too much to send at once, {limit:,} are allowed: ask for less"
+            f"The journal request or response is {len(body):,} bytes, but the limit is {limit:,}. "
+            "Use smaller batches."
         )
     if _has_too_many_values(body):
-        raise TooMuch(f"more than {MAX_VALUES:,} values are too much to send at once: ask for less")
+        raise TooMuch(
+            f"The journal request or response has more than {MAX_VALUES:,} values. Use smaller batches."
+        )
     return _LENGTH.pack(len(body)) + body
 
 
 class FrameReader:
-    """Cuts a stream into frames. Holds what has come of the next one, no more than its limit."""
+    """Splits a byte stream into frames of at most ``limit`` bytes, buffering incomplete frames."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -57,25 +62,23 @@ class FrameReader:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no part of a frame has come."""
         return not self._buffer
 
     def feed(self, data: bytes) -> None:
-        """Take in what has come."""
         self._buffer += data
 
     def next(self) -> Any:
-        """The content of the next whole frame; ``None`` until it is there. (No content is ``null``.)
+        """Return the content of the next frame, or ``None`` if the frame is incomplete.
 
         Raises:
-            BadFrame: Its length is over the limit, or it holds no JSON.
+            BadFrame: The frame is too large, or its body is invalid JSON or ``null``.
         """
         buffer = self._buffer
         if len(buffer) < _LENGTH.size:
             return None
         (length,) = _LENGTH.unpack_from(buffer)
         if not 0 < length <= self._limit:
-            raise BadFrame(f"a frame of {length:,} bytes, 1 to {self._limit:,} are allowed")
+            raise BadFrame(f"the frame length must be between 1 and {self._limit:,} bytes, got {length:,}")
         end = _LENGTH.size + length
         if len(buffer) < end:
             return None
@@ -86,16 +89,18 @@ class FrameReader:
 
 
 def _has_too_many_values(body: bytes) -> bool:
-    return len(body) > MAX_VALUES and sum(body.count(sign) for sign in _OPENING) > MAX_VALUES
+    return (
+        len(body) > MAX_VALUES and sum(body.count(delimiter) for delimiter in _VALUE_DELIMITERS) > MAX_VALUES
+    )
 
 
 def _decode(body: memoryview) -> Any:
     if len(body) > MAX_VALUES and _has_too_many_values(bytes(body)):
-        raise BadFrame(f"more than {MAX_VALUES:,} values in one frame")
+        raise BadFrame(f"the frame has more than {MAX_VALUES:,} values")
     try:
         content = orjson.loads(body)
     except ValueError as error:
-        raise BadFrame(f"no JSON: {error}") from None
+        raise BadFrame(f"the frame is not valid JSON: {error}") from None
     if content is None:
-        raise BadFrame("null")
+        raise BadFrame("the frame's content must not be null")
     return content

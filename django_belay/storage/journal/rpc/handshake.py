@@ -1,4 +1,4 @@
-"""What both sides say first, and whom an owner listens to."""
+"""The handshake between a client and the journal owner, and the owner's checks on new connections."""
 
 from __future__ import annotations
 
@@ -15,40 +15,39 @@ from django_belay.storage.journal.store.memory import Profile
 
 from .peer_credentials import is_trusted, peer_user
 
-#: Raised with every change of what goes over the wire.
+#: Increment this whenever the wire format changes.
 PROTOCOL: Final = 4
 
 Role = Literal["calls", "hints"]
 
 _CLIENT_ID: Final = re.compile(r"[0-9a-f]{32}")
-#: Segments that are opened and read, the index, a compaction.
+#: File descriptors reserved for segments, the inspection index and compaction.
 _SPARE_FILES: Final = 64
-_SAID_EARLY: Final = "answers before the disk has it"
-_WRITTEN: Final = {
-    "belay": "writes records that other readers of the format refuse",
-    "strict": "refuses or shortens what the format's own records cannot say",
+_WRITE_DURABILITY_EFFECT: Final = "confirms writes before they are synced to disk"
+_PROFILE_EFFECTS: Final = {
+    "belay": "writes records that other Store-v2 readers reject",
+    "strict": "rejects or truncates data that standard Store-v2 records cannot hold",
 }
 
 
 class Refused(Exception):
-    """The other side is not to be talked with; the message says why."""
+    """One side rejected the connection. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Terms:
-    """What a client's settings promise of every write, or how an owner writes."""
+    """The durability and profile that a client requires or that a journal owner provides."""
 
     durability: Durability = "write"
     profile: Profile = "belay"
 
 
-#: What a client asks for that says nothing else.
 USUAL: Final = Terms()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """Who a client is, what it comes for, and on what terms."""
+    """A client's handshake message."""
 
     client: str
     role: Role
@@ -58,11 +57,11 @@ class Hello:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Welcome:
-    """Whom a client has reached.
+    """The journal owner's reply to a client's handshake.
 
     Attributes:
-        store: The id of the store.
-        epoch: Tells one owner of it from another.
+        store: The ID of the store.
+        epoch: A random ID that changes with each new owner.
     """
 
     store: str
@@ -70,7 +69,7 @@ class Welcome:
 
 
 def say_hello(client: str, role: Role, terms: Terms) -> dict[str, Any]:
-    """A client's first frame."""
+    """Return the content of a client's first frame."""
     return {
         "belay": PROTOCOL,
         "version": __version__,
@@ -83,8 +82,8 @@ def say_hello(client: str, role: Role, terms: Terms) -> dict[str, Any]:
 
 
 def read_hello(found: Any) -> Hello:
-    """Raises :class:`Refused`."""
-    _check_protocol(found, other="client")
+    """Parse a client's first frame, or raise :class:`ConnectionRejected`."""
+    _check_protocol(found, peer="client")
     match found:
         case {
             "client": str(client),
@@ -93,89 +92,81 @@ def read_hello(found: Any) -> Hello:
             "durability": "sync" | "write" as durability,
             "profile": "belay" | "strict" as profile,
         } if _CLIENT_ID.fullmatch(client):
-            terms = Terms(durability=durability, profile=profile)
-            return Hello(client=client, role=role, pid=pid, terms=terms)
-    raise Refused(
-        "the first frame is no greeting: client id, role, pid, durability and profile were expected"
-    )
+            write_settings = Terms(durability=durability, profile=profile)
+            return Hello(client=client, role=role, pid=pid, terms=write_settings)
+    raise Refused("the client's handshake must contain a valid client ID, role, pid, durability and profile")
 
 
 def say_welcome(*, store: str, epoch: str) -> dict[str, Any]:
-    """The owner's first frame."""
+    """Return the content of the owner's first frame."""
     return {"belay": PROTOCOL, "version": __version__, "store": store, "epoch": epoch}
 
 
 def say_refused(why: str) -> dict[str, Any]:
-    """An owner's last frame."""
+    """Return the content of the frame that the owner sends before closing a rejected connection."""
     return {"refused": why}
 
 
 def read_welcome(found: Any) -> Welcome:
-    """Raises :class:`Refused`."""
+    """Parse the owner's first frame, or raise :class:`ConnectionRejected`."""
     if isinstance(found, dict) and isinstance(found.get("refused"), str):
         raise Refused(found["refused"])
-    _check_protocol(found, other="owner")
+    _check_protocol(found, peer="owner")
     match found:
         case {"store": str(store), "epoch": str(epoch)}:
             return Welcome(store=store, epoch=epoch)
-    raise Refused("the owner's first frame is no greeting: store and epoch were expected")
+    raise Refused("the owner's handshake must contain a store ID and an epoch")
 
 
-def _check_protocol(found: Any, *, other: str) -> None:
-    spoken = found.get("belay") if isinstance(found, dict) else None
-    if spoken != PROTOCOL:
-        version = found.get("version") if isinstance(found, dict) else None
+def _check_protocol(data: Any, *, peer: str) -> None:
+    protocol = data.get("belay") if isinstance(data, dict) else None
+    if protocol != PROTOCOL:
+        version = data.get("version") if isinstance(data, dict) else None
         raise Refused(
-            f"the {other} (version {version!r:.40}) speaks protocol {spoken!r:.40}, this {__version__} speaks "
-            f"{PROTOCOL}: let all processes of a directory run the same version"
+            f"the {peer} (version {version!r:.40}) uses protocol {protocol!r:.40}, but version {__version__} "
+            f"requires protocol {PROTOCOL}. Run the same version in all processes that share the journal."
         )
 
 
 def check_terms(*, asked: Terms, given: Terms) -> None:
-    """Refuse a client whose settings promise what this process, the owner, does not keep.
+    """Raise ``ConnectionRejected`` if the owner's write settings don't satisfy the client's.
 
-    One that asks for less than a sync is served with a sync. The profiles are no more and less: ``strict``
-    keeps a code of an error and its own delays, ``belay`` writes what other readers refuse.
-
-    Raises:
-        Refused: With what is asked for, what is found and what to do.
+    Durability ``sync`` also satisfies a client that requires ``write``. Profiles must match exactly, because
+    ``strict`` drops error details and imposes its own retry delays, while ``belay`` writes records that other
+    readers reject.
     """
-    found = []
+    mismatches = []
     if asked.durability == "sync" != given.durability:
-        found.append(_differing("durability", asked.durability, given.durability, _SAID_EARLY))
+        mismatches.append(
+            _describe_mismatch("durability", asked.durability, given.durability, _WRITE_DURABILITY_EFFECT)
+        )
     if asked.profile != given.profile:
-        found.append(_differing("profile", asked.profile, given.profile, _WRITTEN[given.profile]))
-    if found:
+        mismatches.append(
+            _describe_mismatch("profile", asked.profile, given.profile, _PROFILE_EFFECTS[given.profile])
+        )
+    if mismatches:
         raise Refused(
-            f"{'; '.join(found)}. Let all settings of a directory agree, then end process {os.getpid()}: "
-            "the next owner has them"
+            f"{'; '.join(mismatches)}. Use the same settings in all processes that share the journal, then stop "
+            f"process {os.getpid()} so that a new owner starts with those settings."
         )
 
 
-def _differing(option: str, asked: str, given: str, meaning: str) -> str:
-    return f"it asks for {option} {asked!r}, the owner has {given!r}, which {meaning}"
+def _describe_mismatch(option: str, required: str, provided: str, effect: str) -> str:
+    return f"the client requires {option} {required!r}, but the owner uses {provided!r}, which {effect}"
 
 
 def check_room(connection: socket.socket) -> None:
-    """Refuse a connection that would take one of the last descriptors: the store needs some to go on.
-
-    Raises:
-        Refused: With what to do.
-    """
-    most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if most != resource.RLIM_INFINITY and connection.fileno() >= most - _SPARE_FILES:
+    """Raise ``ConnectionRejected`` if the connection would leave too few file descriptors for the store."""
+    max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if max_files != resource.RLIM_INFINITY and connection.fileno() >= max_files - _SPARE_FILES:
         raise Refused(
-            f"too many connections: process {os.getpid()}, the owner, may open {most:,} files; raise that limit "
-            "('ulimit -n'), or let fewer processes and threads use the journal"
+            f"too many connections. The journal owner (process {os.getpid()}) is limited to {max_files:,} open "
+            "files. Raise the limit with 'ulimit -n', or use the journal from fewer processes and threads."
         )
 
 
 def check_user(connection: socket.socket) -> None:
-    """Refuse another user's process.
-
-    Raises:
-        Refused: With both users' numbers.
-    """
+    """Raise ``ConnectionRejected`` unless the client runs as the current user or as root."""
     uid = peer_user(connection)
     if not is_trusted(uid):
-        raise Refused(f"user {uid} may not use a journal of user {os.geteuid()}")
+        raise Refused(f"user {uid} is not allowed to use a journal that belongs to user {os.geteuid()}")

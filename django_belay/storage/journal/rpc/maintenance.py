@@ -1,4 +1,4 @@
-"""What an owner does beside serving: it looks whether it still owns, has room, and what to compact."""
+"""The journal owner's background tasks: ownership checks, disk space warnings and compaction."""
 
 from __future__ import annotations
 
@@ -25,26 +25,28 @@ logger = get_logger("django_belay.journal")
 
 _MEBIBYTE: Final = 2**20
 _LOOK_EVERY_S: Final = 1.0
-_SAMPLE: Final = 1000
-#: Free space beyond the reserve below which a warning is given.
-_LITTLE_ROOM_BYTES: Final = 64 * _MEBIBYTE
-_LONGEST_PAUSE_S: Final = 6 * 3600.0
+_SAMPLE_SIZE: Final = 1000
+#: Log a warning when the free space, excluding the reserve, drops below this.
+_LOW_SPACE_BYTES: Final = 64 * _MEBIBYTE
+_MAX_INTERVAL_S: Final = 6 * 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """When a store is compacted: when one of three bounds is passed, and not too often.
+    """The thresholds for automatic compaction: bytes written, sealed segments and expired jobs.
+
+    Reaching any one of the three triggers a compaction.
 
     Attributes:
-        check_every_s: How often the bounds are looked at.
-        min_interval_s: Between the ends of two compactions, or from the opening to the first; after a
-            failure twice as long, and so on up to six hours.
-        growth: The first bound: what was written since the last compaction, to what that one left…
-        min_bytes: …and at least so much.
-        most_segments: The second bound: sealed segments written since.
-        expired_share: The third bound: jobs past their retention, to all jobs…
-        min_expired: …and at least so many.
-        share: Which part of the time a compaction works; the rest is for whoever is served.
+        check_every_s: How often the thresholds are checked.
+        min_interval_s: The minimum time since the last compaction, or since the store was opened. It doubles
+            after each failure, up to six hours.
+        growth: The bytes written since the last compaction, as a multiple of that compaction's output.
+        min_bytes: The lower bound for the ``growth`` threshold.
+        max_segments: The number of segments sealed since the last compaction.
+        expired_share: The fraction of jobs that are past their retention period.
+        min_expired: The lower bound, in jobs, for the ``expired_share`` threshold.
+        share: The fraction of time that a compaction may use. The rest is left for serving clients.
     """
 
     enabled: bool = True
@@ -60,7 +62,7 @@ class Policy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Figures:
-    """What a store has to gain from a compaction."""
+    """The store measurements that determine whether to compact."""
 
     base_bytes: int
     tail_bytes: int
@@ -70,28 +72,29 @@ class Figures:
 
 
 def find_reason(policy: Policy, figures: Figures) -> str | None:
-    """Why to compact now, for the log; ``None`` when no bound is passed."""
-    least = max(policy.min_bytes, int(policy.growth * figures.base_bytes))
-    if figures.tail_bytes >= least:
-        return f"{figures.tail_bytes:,} bytes were written since the last one, {least:,} are let be"
+    """Return a description of the compaction threshold that was reached, or ``None`` if none was."""
+    byte_threshold = max(policy.min_bytes, int(policy.growth * figures.base_bytes))
+    if figures.tail_bytes >= byte_threshold:
+        return f"{figures.tail_bytes:,} bytes were written since the last compaction (threshold: {byte_threshold:,})"
     if figures.sealed >= policy.most_segments:
         return (
-            f"{figures.sealed:,} segments were sealed since the last one, {policy.most_segments:,} are let be"
+            f"the number of segments sealed since the last compaction is {figures.sealed:,} "
+            f"(threshold: {policy.most_segments:,})"
         )
-    fewest = max(policy.min_expired, int(policy.expired_share * figures.jobs))
-    if figures.expired >= fewest:
-        return f"about {figures.expired:,} of {figures.jobs:,} jobs are past their retention"
+    expired_threshold = max(policy.min_expired, int(policy.expired_share * figures.jobs))
+    if figures.expired >= expired_threshold:
+        return f"about {figures.expired:,} of {figures.jobs:,} jobs are past their retention period"
     return None
 
 
 def measure(store: JournalStore, *, retention: Retention, now_ms: int) -> Figures:
-    """Measure a store in a few milliseconds; how many jobs have expired is told from a sample."""
+    """Return the store's compaction metrics. The number of expired jobs is estimated from a sample."""
     journal = store.journal
     with journal.lock:
         authority = journal.recovered.authority
         segments = layout.list_segments(authority.segments)
         jobs = len(journal.state.jobs) + len(journal.state.extended)
-        expired = _expired(store, retention, now_ms)
+        expired = _estimate_expired(store, retention, now_ms)
     first = authority.manifest.tail_segment_id
     tail = [size for segment_id, _, size in segments if segment_id >= first]
     return Figures(
@@ -103,17 +106,17 @@ def measure(store: JournalStore, *, retention: Retention, now_ms: int) -> Figure
     )
 
 
-def _expired(store: JournalStore, retention: Retention, now_ms: int) -> int:
-    """How many hidden jobs a compaction would leave out, about."""
-    hidden, kept_ms = store.memory.hidden, retention.milliseconds
-    if kept_ms is None or not hidden:
+def _estimate_expired(store: JournalStore, retention: Retention, now_ms: int) -> int:
+    """Estimate how many pruned jobs a compaction would remove."""
+    pruned, retention_ms = store.memory.hidden, retention.milliseconds
+    if retention_ms is None or not pruned:
         return 0
-    sample = list(islice(hidden, _SAMPLE))
-    gone = sum(_ended_at(store, job_id) <= now_ms - kept_ms for job_id in sample)
-    return len(hidden) * gone // len(sample)
+    sample = list(islice(pruned, _SAMPLE_SIZE))
+    expired = sum(_get_finished_at(store, job_id) <= now_ms - retention_ms for job_id in sample)
+    return len(pruned) * expired // len(sample)
 
 
-def _ended_at(store: JournalStore, job_id: int) -> int:
+def _get_finished_at(store: JournalStore, job_id: int) -> int:
     key = store.memory.key_of(job_id)
     extended = store.journal.state.extended.get(key)
     if extended is not None:
@@ -123,7 +126,7 @@ def _ended_at(store: JournalStore, job_id: int) -> int:
 
 
 def recheck(journal: Journal) -> None:
-    """:meth:`Journal.recheck`, but not while a compaction switches generations."""
+    """Verify that this process still owns the journal. Skip the check while a compaction is running."""
     if journal.compacting.acquire(blocking=False):
         try:
             journal.recheck()
@@ -132,13 +135,13 @@ def recheck(journal: Journal) -> None:
 
 
 class Upkeep:
-    """A thread that looks after a store until it is stopped.
+    """A background thread that checks ownership and disk space, and starts compactions.
 
     Args:
-        retention: What a compaction keeps.
-        look: Raises when the store is not owned any more.
-        failed: Told then, and when the store cannot be written.
-        clock: Now; what has expired is told by it.
+        retention: How long compaction keeps finished jobs.
+        check_ownership: Raises an exception if this process no longer owns the store.
+        on_failure: Called with the exception when ownership is lost or the store can't be written.
+        clock: Returns the current time, which determines the jobs that have expired.
     """
 
     def __init__(
@@ -155,71 +158,70 @@ class Upkeep:
         self._journal = store.journal
         self._retention = retention
         self._policy = policy
-        self._look = look
-        self._failed = failed
+        self._check_ownership = look
+        self._on_failure = failed
         self._clock = clock or store.read_clock
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="belay-journal-upkeep", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="belay-journal-maintenance", daemon=True)
         self._compaction: threading.Thread | None = None
         self._pause_s = policy.min_interval_s
         self._next_at = time.monotonic() + policy.min_interval_s
-        self._has_room = True
-        self._facts: dict[str, Any] = {}
+        self._has_space = True
+        self._stats: dict[str, Any] = {}
 
     def start(self) -> None:
-        """Begin."""
         self._thread.start()
 
     def stop(self) -> None:
-        """End; a compaction is given up, the old generation stays in force."""
+        """Stop the thread. A running compaction is aborted, leaving the current generation in use."""
         self._stop.set()
         for thread in (self._thread, self._compaction):
             if thread is not None and thread.ident is not None and thread is not threading.current_thread():
                 thread.join()
 
     def facts(self) -> dict[str, Any]:
-        """What the last compaction did, for ``belay_stats``; empty before the first."""
-        return dict(self._facts)
+        """Return statistics about the last compaction, or an empty dictionary if none has run."""
+        return dict(self._stats)
 
     def _run(self) -> None:
         check_at = time.monotonic() + self._policy.check_every_s
         while not self._stop.wait(_LOOK_EVERY_S):
             try:
-                self._look()
+                self._check_ownership()
             except Exception as error:
-                self._failed(error)
+                self._on_failure(error)
                 return
             try:
-                self._notice_room()
+                self._check_disk_space()
                 if time.monotonic() >= check_at:
                     check_at = time.monotonic() + self._policy.check_every_s
-                    self._consider()
+                    self._compact_if_due()
             except Exception:
-                logger.exception("Looking after the journal %s failed; it is tried again", self._journal.path)
+                logger.exception(
+                    "Maintenance of the journal at %s failed and will be retried.", self._journal.path
+                )
 
-    def _notice_room(self) -> None:
-        room = free_bytes(self._journal)
-        if self._has_room and room < _LITTLE_ROOM_BYTES:
-            self._has_room = False
+    def _check_disk_space(self) -> None:
+        available = free_bytes(self._journal)
+        if self._has_space and available < _LOW_SPACE_BYTES:
+            self._has_space = False
             logger.warning(
-                "The file system of the journal %s has %s bytes left beyond the reserve of %s: free space, "
-                "or writes will be refused (reads go on)",
-                self._journal.path, f"{max(room, 0):,}", f"{self._journal.options.reserve_bytes:,}",
+                "The journal at %s is low on disk space: %s bytes are free, excluding a reserve of %s bytes. "
+                "Free up space, or writes will be rejected. Reads are not affected.",
+                self._journal.path, f"{max(available, 0):,}", f"{self._journal.options.reserve_bytes:,}",
             )  # fmt: skip
-        elif not self._has_room and room >= 2 * _LITTLE_ROOM_BYTES:
-            self._has_room = True
-            logger.info("The file system of the journal %s has room again", self._journal.path)
+        elif not self._has_space and available >= 2 * _LOW_SPACE_BYTES:
+            self._has_space = True
+            logger.info("The journal at %s has enough disk space again.", self._journal.path)
 
-    # -- compaction ---------------------------------------------------------
-
-    def _consider(self) -> None:
-        """Begin a compaction, in a thread of its own, when there is a reason and the time has come."""
+    def _compact_if_due(self) -> None:
+        """Start a compaction thread if a threshold is reached and the minimum interval has passed."""
         if not self._policy.enabled or time.monotonic() < self._next_at:
             return
         if self._compaction is not None and self._compaction.is_alive():
             return
-        figures = measure(self._store, retention=self._retention, now_ms=floor_ms(self._clock()))
-        reason = find_reason(self._policy, figures)
+        metrics = measure(self._store, retention=self._retention, now_ms=floor_ms(self._clock()))
+        reason = find_reason(self._policy, metrics)
         if reason is not None:
             self._compaction = threading.Thread(
                 target=self._try_compact, args=(reason,), name="belay-journal-compaction", daemon=True
@@ -233,27 +235,27 @@ class Upkeep:
         except Exception as error:
             if self._stop.is_set():
                 return
-            self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
-            self._facts = {**self._facts, "failed_at": self._clock().isoformat(), "failure": str(error)}
+            self._pause_s = min(2 * self._pause_s, _MAX_INTERVAL_S)
+            self._stats = {**self._stats, "failed_at": self._clock().isoformat(), "failure": str(error)}
             logger.warning(
-                "Compacting the journal %s failed: %s; the store is as it was, the next try is in %.0f s",
-                self._journal.path, error, self._pause_s, exc_info=not isinstance(error, JournalError),
+                "Could not compact the journal at %s (no data was changed; retrying in %.0f s): %s",
+                self._journal.path, self._pause_s, error, exc_info=not isinstance(error, JournalError),
             )  # fmt: skip
             if self._journal.tail.poisoned:
-                self._failed(error)
+                self._on_failure(error)
         finally:
             self._next_at = time.monotonic() + self._pause_s
 
     def compact(self, reason: str) -> CompactionReport:
-        """Compact now, whatever the bounds say.
+        """Compact the store now, regardless of the thresholds.
 
         Raises:
-            JournalError: Given up with the store as it was; or, when the journal is poisoned after
-                it, in the middle of the switch: the owner must end.
+            JournalError: The compaction failed and the store is unchanged. If it failed while switching
+                generations, the journal is poisoned instead and the owner must shut down.
         """
-        limit = self._room_for_candidate()
-        began = time.monotonic()
-        logger.info("Compacting the journal %s: %s", self._journal.path, reason)
+        limit = self._get_compaction_limit()
+        started_at = time.monotonic()
+        logger.info("Compacting the journal at %s: %s", self._journal.path, reason)
         report = compact(
             self._journal,
             now_ms=floor_ms(self._clock()),
@@ -263,33 +265,30 @@ class Upkeep:
             is_cancelled=self._stop.is_set,
             pace=keep_share(self._policy.share),
         )
-        took_s = time.monotonic() - began
-        self._facts = {
+        elapsed_s = time.monotonic() - started_at
+        self._stats = {
             "compacted_at": self._clock().isoformat(),
-            "took_s": round(took_s, 3),
+            "took_s": round(elapsed_s, 3),
             "kept_records": report.kept_records,
             "expired_jobs": report.expired_jobs,
             "base_bytes": report.base_bytes,
         }
         logger.info(
-            "Compacted the journal %s in %.1f s: %s records kept, %s jobs gone, %s bytes",
-            self._journal.path, took_s, f"{report.kept_records:,}", f"{report.expired_jobs:,}",
+            "Compacted the journal at %s in %.1f s (records kept: %s, jobs removed: %s, size: %s bytes).",
+            self._journal.path, elapsed_s, f"{report.kept_records:,}", f"{report.expired_jobs:,}",
             f"{report.base_bytes:,}",
         )  # fmt: skip
         return report
 
-    def _room_for_candidate(self) -> int:
-        """How many bytes the new generation may take beside the old one.
-
-        What is written meanwhile keeps the reserve and as much again.
-        """
-        room = free_bytes(self._journal) - _LITTLE_ROOM_BYTES
-        if room <= 0:
+    def _get_compaction_limit(self) -> int:
+        """Return how many bytes a compaction may write, leaving headroom for concurrent writes."""
+        available = free_bytes(self._journal) - _LOW_SPACE_BYTES
+        if available <= 0:
             raise JournalError(
-                f"no room for a second generation beside the first: {max(room, 0):,} bytes are left on the "
-                f"file system of {self._journal.path}; free space, a compaction then frees more",
+                f"Not enough disk space to compact the journal at {self._journal.path}. Compaction writes a "
+                "new copy before deleting the old one. Free up space so that it can run.",
                 refusal="insufficient_headroom",
                 kind="resource_limit",
                 path=self._journal.path,
             )
-        return room
+        return available

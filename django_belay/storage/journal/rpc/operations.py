@@ -1,4 +1,4 @@
-"""The operations that a client may ask an owner for: a closed table, by name."""
+"""The allow-list of store methods that clients may call on the journal owner."""
 
 from __future__ import annotations
 
@@ -12,35 +12,45 @@ from django_belay.storage.journal.store.store import JournalStore
 
 from .codec import Form, Unreadable, form_of
 
-#: What a client does by itself, or by other operations.
+#: Storage members that the client implements locally or in terms of other operations.
 LOCAL: Final = frozenset(
     {"atomic_step", "capabilities", "close", "insert_jobs", "list_jobs", "listener", "reclaim_expired"}
 )
-#: What the journal has beside the protocol.
-BESIDE: Final = (
-    "adopt_leases",
-    "durable_sequence",
-    "find_expired",
-    "insert_marked",
-    "insert_members",
-    "insert_reserved",
-    "look_at_jobs",
-    "reclaim",
-    "reserve_ids",
+#: Operations that aren't part of the Storage protocol.
+JOURNAL_ONLY: Final[tuple[Callable[..., Any], ...]] = (
+    JournalStore.adopt_leases,
+    JournalStore.durable_sequence,
+    JournalStore.find_expired,
+    JournalStore.insert_marked,
+    JournalStore.insert_members,
+    JournalStore.insert_reserved,
+    JournalStore.look_at_jobs,
+    JournalStore.reclaim,
+    JournalStore.reserve_ids,
 )
-#: What changes nothing: asked again, it is done again.
-READING: Final = frozenset(
+#: Methods whose wire name differs from their Python name. Released versions depend on the wire names.
+WIRE_NAMES: Final = {
+    "child_outcomes": "child_ends",
+    "get_run_status": "get_standing",
+    "get_short_histories": "get_short_journals",
+    "heartbeat": "beat",
+    "release": "hand_back",
+    "scan_jobs": "look_at_jobs",
+    "stats": "facts",
+}
+#: The wire names of read-only operations, which are executed again when resent.
+READ_ONLY: Final = frozenset(
     {
         "check_schema", "child_ends", "children", "durable_sequence", "facts", "find_by_unique_key",
-        "find_claimed", "find_expired", "find_signal", "find_spawned", "find_step", "get_job", "get_short_journals",
-        "get_standing", "get_steps", "has_incomplete_child", "has_open_member", "has_retry_ahead",
-        "last_cron_slots", "list_crons", "list_events", "list_nodes", "list_queues",
+        "find_claimed", "find_expired", "find_signal", "find_spawned", "find_step", "get_job",
+        "get_short_journals", "get_standing", "get_steps", "has_incomplete_child", "has_open_member",
+        "has_retry_ahead", "last_cron_slots", "list_crons", "list_events", "list_nodes", "list_queues",
         "list_signals", "look_at_jobs", "queue_stats", "read_clock", "workflow_jobs", "workflow_states",
     }
 )  # fmt: skip
 
-#: What may be applied again without harm: it finds what it did, looks for what is there now, or, a claim,
-#: runs out with its lease.
+#: The wire names of writes that are safe to execute twice. They detect their earlier effects or act only on
+#: the current state. Jobs from a claim whose response was lost are reclaimed when their leases expire.
 REPEATABLE: Final = frozenset(
     {
         "adopt_leases", "beat", "claim", "claim_limited", "insert_members", "insert_reserved", "prune_jobs",
@@ -61,70 +71,80 @@ class Parameter:
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One operation and the forms of what goes there and comes back."""
+    """An RPC operation, with the codecs for its arguments and result.
+
+    Attributes:
+        name: The name that is sent on the wire.
+        method: The name of the ``JournalStore`` method that implements the operation.
+    """
 
     name: str
+    method: str
     parameters: tuple[Parameter, ...]
     answer: Form
 
     @property
     def is_reading(self) -> bool:
-        """Whether it changes nothing."""
-        return self.name in READING
+        return self.name in READ_ONLY
 
     @property
     def is_repeatable(self) -> bool:
-        """Whether the next owner may apply it again without knowing what the one before answered."""
-        return self.name in READING or self.name in REPEATABLE
+        """Whether a new owner can safely execute the operation again without the previous response."""
+        return self.name in READ_ONLY or self.name in REPEATABLE
 
     def encode_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
-        """The arguments of a call in the order of the parameters.
-
-        Raises:
-            TypeError: They are not what the operation takes.
-        """
-        given = dict(zip((parameter.name for parameter in self.parameters), args, strict=False))
-        if len(args) > len(self.parameters) or given.keys() & kwargs.keys():
-            raise TypeError(f"{self.name}() was given too many arguments")
-        given.update(kwargs)
-        cells = []
+        """Encode a call's arguments in parameter order. Raise ``TypeError`` if they don't match."""
+        arguments = dict(zip((parameter.name for parameter in self.parameters), args, strict=False))
+        if len(args) > len(self.parameters) or arguments.keys() & kwargs.keys():
+            raise TypeError(f"{self.method}() got too many arguments.")
+        arguments.update(kwargs)
+        encoded = []
         for parameter in self.parameters:
-            value = given.pop(parameter.name, parameter.default)
+            value = arguments.pop(parameter.name, parameter.default)
             if value is inspect.Parameter.empty:
-                raise TypeError(f"{self.name}() needs {parameter.name!r}")
-            cells.append(parameter.form.to_json(value))
-        if given:
-            raise TypeError(f"{self.name}() takes no {sorted(given)[0]!r}")
-        return cells
+                raise TypeError(f"{self.method}() is missing the required argument {parameter.name!r}.")
+            encoded.append(parameter.form.to_json(value))
+        if arguments:
+            raise TypeError(f"{self.method}() got an unexpected keyword argument {sorted(arguments)[0]!r}.")
+        return encoded
 
     def decode_call(self, cells: Any) -> dict[str, Any]:
-        """The arguments by name. Raises ``Unreadable``."""
+        """Decode a request's argument list into keyword arguments, or raise ``DecodeError``."""
         if type(cells) is not list or len(cells) != len(self.parameters):
-            raise Unreadable(f"{self.name}: {len(self.parameters)} arguments expected")
-        given: dict[str, Any] = {}
-        for parameter, found in zip(self.parameters, cells, strict=True):
+            raise Unreadable(f"{self.name}: expected an argument list of length {len(self.parameters)}")
+        arguments: dict[str, Any] = {}
+        for parameter, value in zip(self.parameters, cells, strict=True):
             try:
-                given[parameter.name] = parameter.form.of_json(found)
+                arguments[parameter.name] = parameter.form.of_json(value)
             except Unreadable as error:
-                raise Unreadable(f"{self.name}, {parameter.name}: {error}") from None
-        return given
+                raise Unreadable(f"{self.name}: invalid argument {parameter.name!r}: {error}") from None
+        return arguments
 
 
-def _operation(name: str, method: Callable[..., Any]) -> Operation:
+def _build_operation(name: str) -> Operation:
+    method = getattr(JournalStore, name)
     where = f"JournalStore.{name}"
     hints = get_type_hints(method)
     parameters = [
-        Parameter(one.name, form_of(hints[one.name], where=f"{where}, {one.name}"), one.default)
-        for one in inspect.signature(method).parameters.values()
-        if one.name != "self"
+        Parameter(param.name, form_of(hints[param.name], where=f"{where}, {param.name}"), param.default)
+        for param in inspect.signature(method).parameters.values()
+        if param.name != "self"
     ]
-    return Operation(name, tuple(parameters), form_of(hints["return"], where=where, trusting=True))
+    result_codec = form_of(hints["return"], where=where, trusting=True)
+    return Operation(WIRE_NAMES.get(name, name), name, tuple(parameters), result_codec)
 
 
-def _names() -> list[str]:
-    """The protocol's own methods that go over the wire, and those beside."""
+def _list_allowed_methods() -> list[str]:
     public = (name for name in dir(Storage) if not name.startswith("_") and name not in LOCAL)
-    return sorted({*public, *BESIDE})
+    return sorted({*public, *(method.__name__ for method in JOURNAL_ONLY)})
 
 
-OPERATIONS: Final = {name: _operation(name, getattr(JournalStore, name)) for name in _names()}
+#: All allowed operations, by wire name.
+OPERATIONS: Final = {
+    operation.name: operation for operation in map(_build_operation, _list_allowed_methods())
+}
+
+
+def get_operation(method: Callable[..., Any]) -> Operation:
+    """Return the RPC operation for a ``JournalStore`` method."""
+    return OPERATIONS[WIRE_NAMES.get(method.__name__, method.__name__)]

@@ -1,4 +1,4 @@
-"""The owner of a directory: opens its store, serves it, looks after it, and gives it up."""
+"""The journal owner, which opens a store, serves it to clients and runs its maintenance."""
 
 from __future__ import annotations
 
@@ -31,34 +31,34 @@ logger = get_logger("django_belay.journal")
 
 Progress: TypeAlias = Callable[[int, int, int], None]
 _HOUR: Final = timedelta(hours=1)
-_LOOK_AGAIN_S: Final = 0.005
-#: How long a disk that takes nothing keeps an owner from ending.
+_LOCK_RETRY_S: Final = 0.005
+#: How long shutdown waits for a stalled disk.
 LONGEST_END_S: Final = 10.0
-# An opening that takes longer is spoken of, as often.
-_TELL_EVERY_S: Final = 1.0
+# How often the status file and the log report progress while the store is being opened.
+_STATUS_EVERY_S: Final = 1.0
 _LOG_EVERY_S: Final = 5.0
 
 
 class Closable(Protocol):
-    """What lives as long as the owner does."""
+    """A resource that is closed when the owner shuts down."""
 
-    def close(self) -> None:
-        """End it."""
+    def close(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OwnerOptions:
-    """How a directory is owned.
+    """Configuration for a journal owner.
 
     Attributes:
-        segment_bytes: When a segment is sealed and the next begun.
-        retention: How long ended jobs are kept, by state; ``None`` for ever. A store that is made
-            and compactions keep by the longest of them.
-        lease_ttl: How long the runs of the time before are given to come forward.
-        idle_exit_s: :meth:`Owner.join_until_idle` ends after so long without a client; ``None`` never.
-        index: Makes the inspection index of the store in the file; closed with the owner.
-        policy: When the store is compacted.
-        clock: Tells a compaction what has expired; by default the store's.
+        segment_bytes: The size at which a segment is sealed and a new segment is started.
+        retention: How long finished jobs are kept, by state (``None`` means forever). New stores and
+            compactions use the longest of these periods.
+        lease_ttl: How long workers have after a takeover to renew the leases of running jobs.
+        idle_exit_s: :meth:`Owner.join_until_idle` returns after this long without clients. ``None`` disables
+            the timeout.
+        index: Opens the store's inspection index at the given path. The owner closes it on shutdown.
+        policy: The thresholds for automatic compaction.
+        clock: The clock that compaction uses to find expired jobs. Defaults to the store's clock.
     """
 
     durability: Durability = "sync"
@@ -74,22 +74,22 @@ class OwnerOptions:
 
 
 def longest(retention: Mapping[State, timedelta | None]) -> Retention:
-    """The retention of the store itself, in whole hours: that of the state that is kept longest."""
+    """Return the longest retention period of any state, rounded up to whole hours."""
     periods = list(retention.values())
     if not periods or None in periods:
         return INFINITY
-    most = max(period for period in periods if period is not None)
-    return Retention(unit="hours", amount=max(1, -(-most // _HOUR)))
+    max_period = max(period for period in periods if period is not None)
+    return Retention(unit="hours", amount=max(1, -(-max_period // _HOUR)))
 
 
 class Owner:
-    """The one process that owns a journal's directory. Made by :meth:`open`.
+    """Exclusive ownership of a journal directory. Use :meth:`open` to create an instance.
 
     Attributes:
-        storage: The store, for whoever works in this process.
-        epoch: Tells one owner of the directory from another.
-        failure: Why this owner ended by itself; ``None`` while it is well.
-        ended: Set once it does not serve any more, whatever the reason.
+        storage: The store, for direct use within this process.
+        epoch: A random ID that distinguishes this owner from earlier and later owners.
+        failure: The exception that forced the owner to shut down, if any.
+        stopped: Set once the owner has stopped serving, for any reason.
     """
 
     def __init__(self, place: Place, options: OwnerOptions, storage: JournalStore, word: Word) -> None:
@@ -99,14 +99,14 @@ class Owner:
         self.epoch = os.urandom(8).hex()
         self.failure: BaseException | None = None
         self.ended = threading.Event()
-        self._word = word
+        self._startup_status = word
         self._journal = storage.journal
-        self._closing = threading.Lock()
+        self._close_lock = threading.Lock()
         self._server: Server | None = None
         self._thread: threading.Thread | None = None
-        self._upkeep: Upkeep | None = None
+        self._maintenance: Upkeep | None = None
         self._index: Closable | None = None
-        self._follows: Callable[[], None] | None = None
+        self._unsubscribe: Callable[[], None] | None = None
 
     @classmethod
     def open(
@@ -118,18 +118,18 @@ class Owner:
         wait_s: float = 0.0,
         progress: Progress | None = None,
     ) -> Owner:
-        """Own the directory, made on first use; nothing is served before :meth:`start`.
+        """Lock and open the store, creating it if needed. Call :meth:`start` to serve clients.
 
         Args:
-            wait_s: How long to wait for an owner that is dead or handing over (its scribe finishes the
-                batch in hand). One that answers on the socket is not waited for.
-            progress: Called while a store is read with records so far, bytes done and bytes in all.
+            wait_s: How long to wait for a previous owner or its writer process to release the lock. There is
+                no wait if an owner is accepting connections.
+            progress: Called while the store is loading, with the records read, bytes read and total bytes.
 
         Raises:
-            JournalLocked: Another owner lives, or has not let go within ``wait_s``.
-            JournalError: The store, or its file system, is refused.
-            ConfigurationError: The directory is not this user's.
-            StorageError: An import did not come to its end.
+            JournalLocked: Another owner is running or didn't release the lock within ``wait_s``.
+            JournalError: The store is invalid or its file system is unsupported.
+            ConfigurationError: The directory belongs to another user.
+            StorageError: An import into the journal didn't finish.
         """
         place.make_store(
             now_ms=floor_ms(now),
@@ -139,15 +139,15 @@ class Owner:
         )
         place.prepare()
         place.check_whole()
-        teller = _Teller(place, progress)
+        reporter = _ProgressReporter(place, progress)
         try:
-            journal = _open_within(place, options, wait_s, teller)
+            journal = _open_within(place, options, wait_s, reporter)
             try:
-                teller.say("building its indexes")
+                reporter.publish("building its indexes")
                 storage = JournalStore(journal, now=now, lease_ttl=options.lease_ttl, profile=options.profile)
                 storage.prune_anew(options.retention, now=now)
                 storage.memory.ids.begin(
-                    floor_ms(now) + int(teller.took_s * 1000),
+                    floor_ms(now) + int(reporter.elapsed_s * 1000),
                     given=place.given_ids(),
                     promise=place.promise_ids,
                 )
@@ -155,84 +155,86 @@ class Owner:
                 journal.close()
                 raise
         except BaseException:
-            teller.word.end()
+            reporter.status.end()
             raise
         logger.info(
-            "Process %s owns the journal %s: %s records, %.1f s", os.getpid(), place.directory,
-            f"{journal.recovered.records:,}", teller.took_s,
+            "Process %s now owns the journal at %s (records: %s, loaded in %.1f s).",
+            os.getpid(), place.directory, f"{journal.recovered.records:,}", reporter.elapsed_s,
         )  # fmt: skip
-        return cls(place, options, storage, teller.word)
+        return cls(place, options, storage, reporter.status)
 
     @property
     def clients(self) -> int:
-        """Connections served now."""
+        """The number of connected clients."""
         return self._server.clients if self._server is not None else 0
 
     def start(self) -> None:
-        """Serve the socket, look after the store, and make its index: in threads of this process."""
+        """Start the indexer, server and maintenance threads."""
         if self.options.index is not None:
             self._index = self.options.index(self.storage, self.place.index)
         self._journal.recheck()
         listener = self._listen()
-        from .server import Server
-
         self._server = Server(self.storage, listener, epoch=self.epoch)
-        self._follows = self._journal.follow(self._on_batch)
+        self._unsubscribe = self._journal.follow(self._on_batch)
         self._thread = threading.Thread(target=self._serve, name="belay-journal-server", daemon=True)
         self._thread.start()
-        self._upkeep = Upkeep(
+        self._maintenance = Upkeep(
             self.storage,
             retention=longest(self.options.retention),
             policy=self.options.policy,
-            look=self._look,
+            look=self._check_ownership,
             failed=self._fail,
             clock=self.options.clock,
         )
-        self._upkeep.start()
-        self._word.end()
+        self._maintenance.start()
+        self._startup_status.end()
 
     def join_until_idle(self, stop: threading.Event) -> None:
-        """Return when ``stop`` is set, or nobody has been connected for ``idle_exit_s``.
+        """Block until ``stop`` is set or no client has been connected for ``idle_exit_s``.
 
         Raises:
-            JournalError: The owner ended by itself: it lost the store, or could not write it.
+            JournalError: The owner shut down because it lost the store or couldn't write to it.
         """
         limit_s = self.options.idle_exit_s
         while not stop.wait(0.1):
             if self.ended.is_set():
                 break
             if limit_s is not None and self._server is not None and self._server.idle_for_s >= limit_s:
-                logger.info("Nobody has asked for the journal %s in %g s", self.place.directory, limit_s)
+                logger.info(
+                    "Closing the journal at %s after %g s without clients.", self.place.directory, limit_s
+                )
                 break
         if self.failure is not None:
             raise self.failure
 
     def close(self) -> None:
-        """Hand over: answer what is in hand, close the clients, write what is pending, release the store.
+        """Finish pending requests, disconnect the clients, flush writes and release the store.
 
-        What a disk has not taken after :data:`LONGEST_END_S` is left to the scribe, as by an owner that is
-        killed: nobody was told that it is done. Safe to call twice, and from any thread but the owner's own.
+        Writes still pending after :data:`SHUTDOWN_TIMEOUT_S` are left to the writer process, as if the owner
+        had been killed. No client has received a confirmation for them.
+
+        Safe to call more than once, from any thread except the owner's background threads.
         """
         failures: list[BaseException] = []
 
-        def end() -> None:
+        def shut_down() -> None:
             try:
-                with self._closing:
-                    self._end(grace_s=1.0)
+                with self._close_lock:
+                    self._shut_down(grace_s=1.0)
             except BaseException as error:
                 failures.append(error)
 
-        ending = threading.Thread(target=end, name="belay-journal-end", daemon=True)
+        thread = threading.Thread(target=shut_down, name="belay-journal-end", daemon=True)
         try:
-            ending.start()
-        except RuntimeError:  # the system gives no thread: then in this one, however long it takes
-            end()
+            thread.start()
+        except RuntimeError:  # No thread is available, so shut down in this one without a timeout.
+            shut_down()
         else:
-            ending.join(LONGEST_END_S)
-        if ending.is_alive():
+            thread.join(LONGEST_END_S)
+        if thread.is_alive():
             logger.error(
-                "The disk of the journal %s has taken nothing for %g s: its scribe writes what is left, and holds "
-                "the store until then",
+                "The journal at %s did not finish writing to disk within %g s. It stays locked until its "
+                "writer process completes the remaining writes.",
                 self.place.directory, LONGEST_END_S,
             )  # fmt: skip
         if failures:
@@ -246,14 +248,12 @@ class Owner:
     ) -> None:
         self.close()
 
-    # -- serving ------------------------------------------------------------
-
     def _listen(self) -> socket.socket:
         try:
             return self.place.listen()
         except OSError as error:
             raise JournalError(
-                f"the socket {self.place.socket} cannot be made: {error.strerror}",
+                f"Could not create the socket {self.place.socket}: {error.strerror}",
                 path=str(self.place.socket),
             ) from error
 
@@ -262,54 +262,52 @@ class Owner:
         try:
             self._server.serve()
         except Exception as error:
-            logger.exception("The journal's server ended")
+            logger.exception("The journal server stopped unexpectedly.")
             self._fail(error)
 
     def _on_batch(self, through: int, error: BaseException | None) -> None:
-        """In the thread that writes: nothing more becomes durable after an error."""
+        """Shut down after a failed write, since no later write can succeed. Runs in the writer thread."""
         if error is not None:
             self._fail(error)
 
-    # -- ending -------------------------------------------------------------
-
-    def _look(self) -> None:
-        """Refuse when the directory is no longer what is owned; mend the socket's name."""
+    def _check_ownership(self) -> None:
+        """Verify that this process still owns the store, and restore the socket file if it's missing."""
         recheck(self._journal)
         if not self.place.is_reachable():
-            logger.warning("The socket %s was gone: it is put back", self.place.socket)
+            logger.warning("Restoring the missing journal socket %s.", self.place.socket)
             self.place.restore_socket()
 
     def _fail(self, error: BaseException) -> None:
-        """The owner cannot go on: end, so that another takes over. Called by its own threads."""
+        """Shut down asynchronously after a background thread fails, so that another owner can take over."""
         if self.failure is not None or self.ended.is_set():
             return
         self.failure = error
         logger.error(
-            "Process %s gives the journal %s up: %s; clients go on with the next owner",
+            "Process %s is releasing the journal at %s after an error, so a new owner can take over: %s",
             os.getpid(), self.place.directory, error,
         )  # fmt: skip
         threading.Thread(target=self._close_failed, name="belay-journal-end", daemon=True).start()
 
     def _close_failed(self) -> None:
-        with self._closing:
+        with self._close_lock:
             try:
-                self._end(grace_s=0.0)
+                self._shut_down(grace_s=0.0)
             except Exception as error:
-                logger.error("The journal %s was not closed in order: %s", self.place.directory, error)
+                logger.error("Could not close the journal at %s cleanly: %s", self.place.directory, error)
 
-    def _end(self, *, grace_s: float) -> None:
+    def _shut_down(self, *, grace_s: float) -> None:
         if self.ended.is_set():
             return
         try:
-            if self._upkeep is not None:
-                self._upkeep.stop()
+            if self._maintenance is not None:
+                self._maintenance.stop()
             if self._server is not None and self._thread is not None:
                 self._server.stop(grace_s)
                 self._thread.join()
-            if self._follows is not None:
-                self._follows()
+            if self._unsubscribe is not None:
+                self._unsubscribe()
             self.place.remove_socket()
-            self._word.end()
+            self._startup_status.end()
             if self._index is not None:
                 self._index.close()
         finally:
@@ -319,62 +317,62 @@ class Owner:
                 self.ended.set()
 
 
-def _open_within(place: Place, options: OwnerOptions, wait_s: float, teller: _Teller) -> Journal:
-    """Take the lock, waiting for an owner that does not answer any more."""
+def _open_within(
+    journal_dir: Place, options: OwnerOptions, wait_s: float, reporter: _ProgressReporter
+) -> Journal:
+    """Open the journal, waiting up to ``wait_s`` for a previous owner to release the lock."""
     deadline = time.monotonic() + wait_s
     while True:
         try:
             return open_journal(
-                str(place.store),
+                str(journal_dir.store),
                 JournalOptions(
                     durability=options.durability,
                     validated_filesystem=options.validated_filesystem,
                     rotation_target_bytes=options.segment_bytes,
                 ),
-                progress=teller,
+                progress=reporter,
             )
         except JournalLocked:
-            if time.monotonic() >= deadline or place.has_owner():
+            if time.monotonic() >= deadline or journal_dir.has_owner():
                 raise
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_LOCK_RETRY_S)
 
 
-class _Teller:
-    """Says how far an opening is: to who asked, to the log, and to clients that wait."""
+class _ProgressReporter:
+    """Reports the progress of opening a store to a callback, the log and the startup status file."""
 
     def __init__(self, place: Place, progress: Progress | None) -> None:
-        self._place = place
+        self._journal_dir = place
         self._progress = progress
-        self._began = time.monotonic()
-        self.word = Word(place)
-        self._told_at = float("-inf")
-        self._logged_at = self._began
+        self._started_at = time.monotonic()
+        self.status = Word(place)
+        self._published_at = float("-inf")
+        self._logged_at = self._started_at
 
     @property
-    def took_s(self) -> float:
-        """Seconds since the opening began."""
-        return time.monotonic() - self._began
+    def elapsed_s(self) -> float:
+        return time.monotonic() - self._started_at
 
     def __call__(self, records: int, done: int, total: int) -> None:
         percent = done * 100 // total if total else 100
         now = time.monotonic()
-        if now - self._told_at >= _TELL_EVERY_S:
-            self._tell("reading the store", percent=percent, records=records)
+        if now - self._published_at >= _STATUS_EVERY_S:
+            self.publish("reading the store", percent=percent, records=records)
         if now - self._logged_at >= _LOG_EVERY_S:
             self._logged_at = now
             logger.info(
-                "Reading the journal %s: %s records, %s %%", self._place.directory, f"{records:,}", percent
+                "Reading the journal at %s: %s%% done (records: %s).",
+                self._journal_dir.directory,
+                percent,
+                f"{records:,}",
             )
         if self._progress is not None:
             self._progress(records, done, total)
 
-    def say(self, doing: str) -> None:
-        """The lock is held and the opening goes on."""
-        self._tell(doing)
-
-    def _tell(self, doing: str, **facts: int) -> None:
-        self._told_at = time.monotonic()
+    def publish(self, activity: str, **details: int) -> None:
+        self._published_at = time.monotonic()
         try:
-            self.word.tell(doing, **facts)
-        except OSError as error:  # a full disk keeps nobody from opening the store
-            logger.debug("Could not leave word in %s: %s", self._place.run, error)
+            self.status.tell(activity, **details)
+        except OSError as error:  # A full disk must not prevent the store from opening.
+            logger.debug("Could not write the startup status file in %s: %s", self._journal_dir.run, error)

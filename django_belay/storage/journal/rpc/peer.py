@@ -1,4 +1,4 @@
-"""One connection of an owner: what has come of its next frame, and what it has not taken yet."""
+"""The journal owner's side of a client connection."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from typing import Any, Final
 from .frames import REQUEST_BYTES, FrameReader
 from .handshake import Hello
 
-#: How long a connection may take to greet, to finish a frame it began, and to take an answer on.
+#: How long a client may take to send its handshake, and to finish sending a frame or read pending data.
 GREETING_S: Final = 5.0
 STALLED_S: Final = 30.0
-#: What a listener may leave unread; it polls when it comes back.
+#: A listener with more unread bytes than this is disconnected. It polls after reconnecting.
 HINT_BYTES: Final = 2**20
 
 _READ_BYTES: Final = 256 * 1024
 
 
 class Peer:
-    """A connection that never blocks its owner.
+    """A buffered, non-blocking connection to a client.
 
     Attributes:
-        hello: Who it is; ``None`` until it has greeted.
-        is_asking: Whether its request waits for an answer.
-        is_ending: Whether it is closed once it has taken what there is for it.
+        hello: The client's handshake, or ``None`` until it's received.
+        has_pending_request: Whether the client is waiting for a response.
+        is_closing: Whether to close the connection once the send buffer is empty.
     """
 
     def __init__(self, connection: socket.socket) -> None:
@@ -36,16 +36,15 @@ class Peer:
         self.is_ending = False
         self.is_closed = False
         self.reader = FrameReader(REQUEST_BYTES)
-        self._out: deque[memoryview] = deque()
-        #: By when what it began to say has to be whole, and by when it has to take something on.
-        self._say_by: float | None = time.monotonic() + GREETING_S
-        self._take_by: float | None = None
+        self._send_buffer: deque[memoryview] = deque()
+        self._receive_deadline: float | None = time.monotonic() + GREETING_S
+        self._send_deadline: float | None = None
 
     def receive(self) -> bool:
-        """Take in what has come; ``False`` when nothing more will.
+        """Read the available data into the buffer. Return ``False`` if the client has disconnected.
 
         Raises:
-            OSError: The connection is gone.
+            OSError: The connection failed.
         """
         try:
             data = self.connection.recv(_READ_BYTES)
@@ -56,52 +55,52 @@ class Peer:
         was_empty = self.reader.is_empty
         self.reader.feed(data)
         if was_empty and self.hello is not None:
-            self._say_by = time.monotonic() + STALLED_S
+            self._receive_deadline = time.monotonic() + STALLED_S
         return True
 
     def next_frame(self) -> Any:
-        """The next whole frame; ``None`` until it is there. Raises ``BadFrame``."""
-        found = self.reader.next()
+        """Return the next complete frame's content, or ``None``. Raise ``BadFrame`` if it's invalid."""
+        content = self.reader.next()
         if self.hello is not None and self.reader.is_empty:
-            self._say_by = None
-        return found
+            self._receive_deadline = None
+        return content
 
     def greeted(self, hello: Hello) -> None:
-        """Its first frame was well."""
         self.hello = hello
-        self._say_by = None if self.reader.is_empty else time.monotonic() + STALLED_S
+        self._receive_deadline = None if self.reader.is_empty else time.monotonic() + STALLED_S
 
     def send(self, data: bytes) -> bool:
-        """Send now what goes, keep the rest; whether all has gone. Raises ``OSError``."""
-        self._out.append(memoryview(data))
+        """Add ``data`` to the send buffer, flush it, and return whether everything was sent."""
+        self._send_buffer.append(memoryview(data))
         return self.flush()
 
     def flush(self) -> bool:
-        """Send on; whether all has gone. Raises ``OSError``."""
-        while self._out:
+        """Send buffered data without blocking, and return whether all was sent. May raise ``OSError``."""
+        while self._send_buffer:
             try:
-                sent = self.connection.send(self._out[0])
+                sent = self.connection.send(self._send_buffer[0])
             except (BlockingIOError, InterruptedError):
-                if self._take_by is None:
-                    self._take_by = time.monotonic() + STALLED_S
+                if self._send_deadline is None:
+                    self._send_deadline = time.monotonic() + STALLED_S
                 return False
-            self._take_by = None
-            if sent < len(self._out[0]):
-                self._out[0] = self._out[0][sent:]
+            self._send_deadline = None
+            if sent < len(self._send_buffer[0]):
+                self._send_buffer[0] = self._send_buffer[0][sent:]
             else:
-                self._out.popleft()
+                self._send_buffer.popleft()
         return True
 
     @property
     def unsent_bytes(self) -> int:
-        """What it has not taken yet."""
-        return sum(len(part) for part in self._out)
+        return sum(len(part) for part in self._send_buffer)
 
     def is_stalled(self, now: float) -> bool:
-        """Whether it has kept its owner waiting for too long."""
-        return any(by is not None and now >= by for by in (self._say_by, self._take_by))
+        """Return whether the client has missed its deadline for sending or reading data."""
+        return any(
+            deadline is not None and now >= deadline
+            for deadline in (self._receive_deadline, self._send_deadline)
+        )
 
     def close(self) -> None:
-        """Let it go."""
         self.is_closed = True
         self.connection.close()

@@ -1,4 +1,4 @@
-"""Whose process is at the other end of a socket."""
+"""Identify the process at the other end of a Unix socket."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ ROOT: Final = 0
 
 
 def peer_user(connection: socket.socket) -> int | None:
-    """The user of the process that connected, or that listens; ``None`` where the system names none."""
-    return _peer(connection)[1]
+    """Return the peer's user ID, or ``None`` if the platform doesn't report it."""
+    return _get_credentials(connection)[1]
 
 
 def peer_process(connection: socket.socket) -> int | None:
-    """That process."""
-    return _peer(connection)[0]
+    """Return the peer's process ID, or ``None`` if the platform doesn't report it."""
+    return _get_credentials(connection)[0]
 
 
-def _peer(connection: socket.socket) -> tuple[int | None, int | None]:
+def _get_credentials(connection: socket.socket) -> tuple[int | None, int | None]:
     if not hasattr(socket, "SO_PEERCRED"):
         return None, None
     packed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
@@ -29,5 +29,8 @@ def _peer(connection: socket.socket) -> tuple[int | None, int | None]:
 
 
 def is_trusted(uid: int | None) -> bool:
-    """Whether a user may have what this process has; where none is named, the socket's mode alone guards."""
+    """Return whether ``uid`` is the current user, root or unknown.
+
+    On platforms that don't report the user, only the socket's file mode restricts access.
+    """
     return uid in (os.geteuid(), ROOT, None)

@@ -1,4 +1,4 @@
-"""The last answer of each client, so that a request that is sent again is not done again."""
+"""An in-memory cache of responses, which prevents a resent request from being executed twice."""
 
 from __future__ import annotations
 
@@ -7,17 +7,13 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Any, Final
 
-#: A client that was not heard of for so long comes back to nothing.
+#: A client's cached response is evicted after this long.
 IDLE_S: Final = 3600.0
 
 
 @dataclass(slots=True)
-class Kept:
-    """A client's last request.
-
-    Attributes:
-        answer: What was answered, in the form that is kept.
-    """
+class CachedResponse:
+    """A client's last write request number and the response to it."""
 
     request: int
     answer: Any
@@ -25,25 +21,25 @@ class Kept:
 
 
 class Answers:
-    """The last answer of each client. A client has one request open: an answer frees those before it."""
+    """The latest response for each client. One is enough, because a client sends one request at a time."""
 
     def __init__(self) -> None:
-        self._by_client: OrderedDict[str, Kept] = OrderedDict()
+        self._by_client: OrderedDict[str, CachedResponse] = OrderedDict()
 
     def last_request(self, client: str) -> int:
-        """The number of its last request that changed something; 0 for none."""
-        kept = self._by_client.get(client)
-        return 0 if kept is None else kept.request
+        """Return the number of the client's last write request, or 0 if there is none."""
+        cached = self._by_client.get(client)
+        return 0 if cached is None else cached.request
 
     def find(self, client: str, request: int) -> Any | None:
-        """What was answered to this very request; ``None`` when it is new here."""
-        kept = self._by_client.get(client)
-        return kept.answer if kept is not None and kept.request == request else None
+        """Return the cached response to this request, or ``None``."""
+        cached = self._by_client.get(client)
+        return cached.answer if cached is not None and cached.request == request else None
 
     def keep(self, client: str, request: int, answer: Any) -> None:
-        """Remember it in place of the one before; forget who was idle for long."""
+        """Replace the client's cached response, and evict the responses of idle clients."""
         now = time.monotonic()
-        self._by_client[client] = Kept(request, answer, now)
+        self._by_client[client] = CachedResponse(request, answer, now)
         self._by_client.move_to_end(client)
         while self._by_client:
             oldest = next(iter(self._by_client))
