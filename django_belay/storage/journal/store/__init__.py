@@ -1,1 +1,1 @@
-"""The Storage protocol on a Store-v2 journal: decisions over rows in memory, records as their proof."""
+"""The Storage protocol on a Store-v2 journal: in-memory rows whose changes are persisted as records."""

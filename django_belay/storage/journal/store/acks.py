@@ -1,4 +1,4 @@
-"""The end of a run: fenced acks (§7, rules 15, 21, 22)."""
+"""Record the outcomes of job attempts, fenced by their leases (§7)."""
 
 from __future__ import annotations
 
@@ -18,70 +18,68 @@ from .transaction import Unit
 
 
 def lone_successes(acks: Sequence[Ack]) -> list[int]:
-    """Which of these change their own row and nothing else, by place: one unit may end them all.
+    """Return the indexes of successful acks that affect only their own job and can share a transaction.
 
-    It is told by the request alone, so that the same one, sent again, is cut in the same parts. Such an end
-    needs no answer in the journal: its token tells it (:func:`find_written`).
-
-    Contract: §7; rule 21.
+    The result depends only on the request, so a resent request is split the same way. These acks need no
+    stored response, because :func:`find_applied` recognizes them by their attempt number.
     """
     seen: set[int] = set()
-    places = []
-    for place, one in enumerate(acks):
-        lease = one.lease
-        is_lone = lease.workflow_id is None and lease.parent_id is None and not one.enqueue
-        if is_lone and type(one.outcome) is Succeeded and lease.job_id not in seen:
-            places.append(place)
+    indexes = []
+    for index, job_ack in enumerate(acks):
+        lease = job_ack.lease
+        is_independent = lease.workflow_id is None and lease.parent_id is None and not job_ack.enqueue
+        if is_independent and type(job_ack.outcome) is Succeeded and lease.job_id not in seen:
+            indexes.append(index)
         seen.add(lease.job_id)
-    return places
+    return indexes
 
 
-def ack(unit: Unit, one: Ack) -> AckResult:
-    """Fenced terminal or park write, settlement, parent told, follow-ups inserted: one unit.
+def apply_ack(txn: Unit, one: Ack) -> AckResult:
+    """Apply an attempt's outcome if its lease is still held (§7).
+
+    The same transaction settles the job's workflow, signals its parent and inserts any follow-up jobs.
 
     Raises:
-        PayloadTooLarge: The result; the run still stands.
-
-    Contract: §7; rules 6, 15, 22.
+        PayloadTooLarge: The result is too large. The job is still running.
     """
     job_id = one.lease.job_id
-    row = unit.view.open.get(job_id)
+    row = txn.view.open.get(job_id)
     if row is None or not is_fenced(row, one.lease):
         return Stale(job_id)
     outcome = one.outcome
     if type(outcome) is Succeeded:
         _check_result(job_id, outcome.result or b"")
-    is_there = isinstance(outcome, Awaiting) and transitions.is_signal_there(unit, outcome)
+    signal_present = isinstance(outcome, Awaiting) and transitions.is_signal_there(txn, outcome)
     cancel = row["cancel_requested"]
-    changes = apply_outcome(outcome, now=unit.now, cancel_requested=cancel, signal_present=is_there)
-    transitions.change(unit, row, changes)
+    changes = apply_outcome(outcome, now=txn.now, cancel_requested=cancel, signal_present=signal_present)
+    transitions.change(txn, row, changes)
     if row["workflow_id"] is not None or row["parent_id"] is not None:
-        transitions.conclude(unit)
+        transitions.conclude(txn)
     if one.enqueue:
-        Inserter(unit).insert(one.enqueue)
-    return Applied(job_id, unit.rows[job_id]["state"])
+        Inserter(txn).insert(one.enqueue)
+    return Applied(job_id, txn.rows[job_id]["state"])
 
 
 def _check_result(job_id: int, result: bytes) -> None:
     limit = MAX_JOURNAL_RESULT_BYTES
     if len(result) > limit:
-        what, ceiling = f"the result of job {job_id}", "the journal's ceiling"
-        raise PayloadTooLarge(what, size=len(result), limit=limit, setting=ceiling)
+        subject, limit_name = f"the result of job {job_id}", "the journal backend's limit"
+        raise PayloadTooLarge(subject, size=len(result), limit=limit, setting=limit_name)
 
 
-def find_written(unit: Unit, one: Ack) -> Applied | None:
-    """The answer to an end that this very lease has written before; ``None`` where it has not.
+def find_written(txn: Unit, one: Ack) -> Applied | None:
+    """Return the result of an ack that has already been applied, or ``None`` if it hasn't been.
 
-    The attempt is the token: only its holder could bring the job from there to where it is.
+    A matching state and attempt number identify the ack, because only the lease holder could have set them.
     """
-    row = unit.find(one.lease.job_id)
+    row = txn.find(one.lease.job_id)
     if row is None or isinstance(one.outcome, Awaiting):
         return None
-    changes = apply_outcome(one.outcome, now=unit.now, cancel_requested=row["cancel_requested"])
-    is_so = row["state"] == changes.state and row["attempt"] == one.lease.attempt + changes.attempt_delta
-    return Applied(row["id"], row["state"]) if is_so else None
+    changes = apply_outcome(one.outcome, now=txn.now, cancel_requested=row["cancel_requested"])
+    is_applied = row["state"] == changes.state and row["attempt"] == one.lease.attempt + changes.attempt_delta
+    return Applied(row["id"], row["state"]) if is_applied else None
 
 
 def is_fenced(row: Row, lease: Lease) -> bool:
-    """Whether the row is still held under the lease (§7, rule 15)."""
+    """Return whether the job is still running under this lease (§7)."""
     return is_held(lease, state=row["state"], attempt=row["attempt"], leased_by=row["leased_by"])

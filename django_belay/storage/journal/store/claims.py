@@ -1,4 +1,4 @@
-"""Claims, leases, and taking back what ran out (§6)."""
+"""Claim jobs, renew their leases and reclaim expired leases (§6)."""
 
 from __future__ import annotations
 
@@ -30,57 +30,59 @@ from .transaction import Unit
 
 logger = get_logger("django_belay.journal")
 
-#: An attempt at the column's bound stays there (rule 4).
+#: The attempt counter stops at the column's maximum instead of overflowing.
 LAST_ATTEMPT = 2**31 - 1
 
 
-def claim(unit: Unit, round_: ClaimRound, demands: Sequence[Demand], limited: Sequence[str]) -> Claimed:
-    """Contract: §6, plain; rules 12, 15, 17."""
+def claim(txn: Unit, round_: ClaimRound, demands: Sequence[Demand], limited: Sequence[str]) -> Claimed:
+    """Claim due jobs from queues without limits, and report which ``limited`` queues have due jobs."""
     jobs: list[Job] = []
     for demand in demands:
         if demand.take > 0:
-            rows = unit.view.lane(demand.queue).take(demand.take, unit.at)
-            jobs += _start_all(unit, rows, round_)
+            rows = txn.view.lane(demand.queue).take(demand.take, txn.at)
+            jobs += _start_all(txn, rows, round_)
     claimable = [
-        queue for queue in limited if queue in unit.view.lanes and unit.view.lanes[queue].has_due(unit.at)
+        queue for queue in limited if queue in txn.view.lanes and txn.view.lanes[queue].has_due(txn.at)
     ]
     return Claimed(jobs=jobs, claimable=tuple(claimable))
 
 
 def claim_limited(
-    unit: Unit, round_: ClaimRound, demand: Demand, limits: Limits, local_limit: int
+    txn: Unit, round_: ClaimRound, demand: Demand, limits: Limits, local_limit: int
 ) -> list[Job]:
-    """Contract: §6; rules 12-14."""
-    take = _admitted(unit, demand, limits)
+    """Claim due jobs from one queue, subject to its global concurrency, rate and partition limits."""
+    take = _count_admitted(txn, demand, limits)
     if take <= 0:
         return []
-    lane = unit.view.lane(demand.queue)
+    ready_queue = txn.view.lane(demand.queue)
     if limits.partition is None:
-        rows = lane.take(take, unit.at)
+        rows = ready_queue.take(take, txn.at)
     else:
         per_key = limits.global_limit if limits.global_limit is not None else local_limit
-        running = count_by_key(unit.view.live(demand.queue, unit.at), limits.partition)
-        rows = lane.take_partitioned(limits.partition, take, unit.at, per_key=per_key, running=running)
-    jobs = _start_all(unit, rows, round_)
+        running = count_by_key(txn.view.live(demand.queue, txn.at), limits.partition)
+        rows = ready_queue.take_partitioned(limits.partition, take, txn.at, per_key=per_key, running=running)
+    jobs = _start_all(txn, rows, round_)
     if limits.rate is not None and jobs:
         rate = limits.rate
-        debit_rate(unit, rate.bucket(demand.queue), amount=len(jobs) * rate.estimate, period_s=rate.period_s)
+        debit_rate(txn, rate.bucket(demand.queue), amount=len(jobs) * rate.estimate, period_s=rate.period_s)
     return jobs
 
 
-def _start_all(unit: Unit, rows: Sequence[Row], round_: ClaimRound) -> list[Job]:
-    mine = [row for row in rows if not _is_beyond(unit, row)]
-    unit.taken += mine
-    return [job_of(_start(unit, row, round_)) for row in mine]
+def _start_all(txn: Unit, rows: Sequence[Row], round_: ClaimRound) -> list[Job]:
+    claimable = [row for row in rows if not _skip_unsupported(txn, row)]
+    txn.taken += claimable
+    return [job_of(_start(txn, row, round_)) for row in claimable]
 
 
-def _is_beyond(unit: Unit, row: Row) -> bool:
-    """Whether no record of this owner can say the claim: the job waits for an owner who can, and holds up
-    no other (rule 4)."""
-    if unit.memory.profile != "strict" or unit.memory.is_core(row["id"]):
+def _skip_unsupported(txn: Unit, row: Row) -> bool:
+    """Log a warning and return ``True`` if the ``strict`` profile can't record a claim of this job.
+
+    Such a job is skipped, so that it doesn't block the rest of its queue.
+    """
+    if txn.memory.profile != "strict" or txn.memory.is_core(row["id"]):
         return False
     logger.warning(
-        "Job %s (%s) needs the journal's profile 'belay', which wrote it: it waits for an owner with that profile",
+        "Skipping job %s (%s). It can only run when the journal uses the 'belay' profile.",
         row["id"],
         row["kind"],
         extra={"belay_job_id": row["id"], "belay_kind": row["kind"]},
@@ -88,34 +90,39 @@ def _is_beyond(unit: Unit, row: Row) -> bool:
     return True
 
 
-def _start(unit: Unit, row: Row, round_: ClaimRound) -> Row:
-    mine = unit.edit(row)
-    mine["state"] = "running"
-    mine["attempt"] = min(row["attempt"], LAST_ATTEMPT - 1) + 1
-    mine["lease_until"] = ceil_ms(round_.lease_until)
-    mine["leased_by"] = round_.leased_by
+def _start(txn: Unit, row: Row, round_: ClaimRound) -> Row:
+    updated = txn.edit(row)
+    updated["state"] = "running"
+    updated["attempt"] = min(row["attempt"], LAST_ATTEMPT - 1) + 1
+    updated["lease_until"] = ceil_ms(round_.lease_until)
+    updated["leased_by"] = round_.leased_by
     if row["started_at"] is None:
-        mine["started_at"] = unit.at
-    return mine
+        updated["started_at"] = txn.at
+    return updated
 
 
-def _admitted(unit: Unit, demand: Demand, limits: Limits) -> int:
-    """How many jobs the global limit and the rate admit; with a partition the limit caps each key."""
+def _count_admitted(txn: Unit, demand: Demand, limits: Limits) -> int:
+    """Return how many jobs the global concurrency and rate limits allow to be claimed.
+
+    For a partitioned queue, the caller applies the global concurrency limit per key.
+    """
     take = demand.take
     if limits.global_limit is not None and limits.partition is None:
-        running = len(unit.view.live(demand.queue, unit.at))
+        running = len(txn.view.live(demand.queue, txn.at))
         take = admit_under_global_limit(limits.global_limit, running, demand=take)
     if limits.rate is not None:
-        take = admit_under_rate(limits.rate, _use(unit, demand.queue, limits), demand=take, now=unit.now)
+        take = admit_under_rate(
+            limits.rate, _get_rate_usage(txn, demand.queue, limits), demand=take, now=txn.now
+        )
     return take
 
 
-def _use(unit: Unit, queue: str, limits: Limits) -> WindowUse:
+def _get_rate_usage(txn: Unit, queue: str, limits: Limits) -> WindowUse:
     assert limits.rate is not None
     bucket, period_s = limits.rate.bucket(queue), limits.rate.period_s
-    window = window_start(unit.now, period_s)
+    window = window_start(txn.now, period_s)
     current, previous = (
-        unit.table_row("rate", rate_key(bucket, start)) for start in (window, window - period_s)
+        txn.table_row("rate", rate_key(bucket, start)) for start in (window, window - period_s)
     )
     return WindowUse(
         current=0 if current is None else current["count"],
@@ -124,109 +131,104 @@ def _use(unit: Unit, queue: str, limits: Limits) -> WindowUse:
 
 
 def rate_key(bucket: str, window: int) -> str:
-    """The key of a bucket's window."""
+    """Return the table key of a rate limit bucket's counter for one window."""
     return f"{bucket}\0{window}"
 
 
-def debit_rate(unit: Unit, bucket: str, *, amount: int, period_s: int) -> None:
-    """Add to the bucket's current window; a negative amount credits (§6)."""
-    window = window_start(unit.now, period_s)
+def debit_rate(txn: Unit, bucket: str, *, amount: int, period_s: int) -> None:
+    """Add ``amount``, which may be negative, to a rate limit bucket's current window (§6)."""
+    window = window_start(txn.now, period_s)
     key = rate_key(bucket, window)
-    before = unit.table_row("rate", key)
+    before = txn.table_row("rate", key)
     count = debit(0 if before is None else before["count"], amount)
-    unit.put("rate", key, {"bucket": bucket, "window_start": window, "count": count})
+    txn.put("rate", key, {"bucket": bucket, "window_start": window, "count": count})
 
 
-def prune_rate(unit: Unit, *, older_than: datetime) -> int:
-    """Delete counters of windows that began before; how many (§8.7).
+def prune_rate(txn: Unit, *, older_than: datetime) -> int:
+    """Delete the rate limit counters of old windows, and return how many were deleted (§8.7).
 
-    A bucket's two newest stay: they count for now, however long ago they began.
+    Each bucket's two newest windows are kept regardless of age, because they may still affect the limit.
     """
-    before = int(older_than.timestamp())
+    cutoff = int(older_than.timestamp())
     buckets: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
-    for key, row in unit.table("rate"):
+    for key, row in txn.table("rate"):
         buckets[row["bucket"]].append((row["window_start"], key))
-    old = [key for windows in buckets.values() for start, key in sorted(windows)[:-2] if start < before]
+    old = [key for windows in buckets.values() for start, key in sorted(windows)[:-2] if start < cutoff]
     for key in old:
-        unit.drop("rate", key)
+        txn.drop("rate", key)
     return len(old)
 
 
-# -- leases ---------------------------------------------------------------------
+def find_claimed(txn: Unit, rounds: Sequence[ClaimRound]) -> list[Lease]:
+    """Return the leases that were created by these claim rounds and haven't been renewed since."""
+    known = {(round_.leased_by, ceil_ms(round_.lease_until)) for round_ in rounds}
+    rows = (txn.view.open[job_id] for ids in txn.view.running.values() for job_id in ids)
+    leases = (Lease.of(job_of(row)) for row in rows if (row["leased_by"], row["lease_until"]) in known)
+    return sorted(leases, key=lambda lease: lease.job_id)
 
 
-def find_claimed(unit: Unit, rounds: Sequence[ClaimRound]) -> list[Lease]:
-    """What these rounds took and nobody has renewed since."""
-    known = {(one.leased_by, ceil_ms(one.lease_until)) for one in rounds}
-    rows = (unit.view.open[job_id] for ids in unit.view.running.values() for job_id in ids)
-    found = (Lease.of(job_of(row)) for row in rows if (row["leased_by"], row["lease_until"]) in known)
-    return sorted(found, key=lambda lease: lease.job_id)
+def renew(txn: Unit, leases: Sequence[Lease], until: datetime) -> Renewal:
+    """Extend leases in memory. Renewals aren't persisted, because a new owner extends all leases anyway.
 
-
-def renew(unit: Unit, leases: Sequence[Lease], until: datetime) -> Renewal:
-    """Prolong leases, in memory alone: a lease is no promise that outlives its owner by much.
-
-    Who renews may be the first to speak of these runs to an owner that took over: a supervisor, while all
-    its children are busy.
-
-    Contract: §6; rules 15, 16.
+    The leases are adopted first. If all worker processes are busy, the supervisor's renewal may be the first
+    request that a new owner receives about these jobs.
     """
-    adopt(unit, leases)
+    adopt(txn, leases)
     renewed, lost = set(), set()
     until_ms = ceil_ms(until)
     for lease in leases:
-        row = unit.view.open.get(lease.job_id)
+        row = txn.view.open.get(lease.job_id)
         if row is not None and row["state"] == "running" and row["leased_by"] == lease.leased_by:
-            unit.view.renew(row, until_ms)
+            txn.view.renew(row, until_ms)
             renewed.add(lease.key)
         else:
             lost.add(lease.key)
     return Renewal(renewed=frozenset(renewed), lost=frozenset(lost))
 
 
-def adopt(unit: Unit, leases: Sequence[Lease]) -> None:
-    """Whose runs these are, told to an owner that took over while core jobs ran.
+def adopt(txn: Unit, leases: Sequence[Lease]) -> None:
+    """Restore the lease holders of running core jobs after a change of journal owner.
 
-    Their records name no holder. A core job has been claimed once, so its attempt tells it.
+    Core records don't store the holder. A core job is claimed once, so its attempt identifies the lease.
     """
     for lease in leases:
-        row = unit.view.open.get(lease.job_id)
+        row = txn.view.open.get(lease.job_id)
         if row is None or row["state"] != "running" or row["leased_by"] is not None:
             continue
         if row["attempt"] == lease.attempt:
-            unit.view.open[lease.job_id] = {**row, "leased_by": lease.leased_by}
+            txn.view.open[lease.job_id] = {**row, "leased_by": lease.leased_by}
 
 
 @dataclass(slots=True, frozen=True)
 class Expired:
-    """A running job whose lease ran out, and what its delay is reckoned from."""
+    """A running job whose lease has expired, with the fields needed to plan its retry or failure."""
 
     job_id: int
     kind: str
     attempt: int
 
 
-def find_expired(unit: Unit, *, limit: int) -> list[Expired]:
-    """At most so many leases that ran out."""
+def find_expired(txn: Unit, *, limit: int) -> list[Expired]:
+    """Return up to ``limit`` jobs with expired leases."""
     return [
-        Expired(row["id"], row["kind"], row["attempt"]) for row in islice(unit.view.expired(unit.at), limit)
+        Expired(row["id"], row["kind"], row["attempt"]) for row in islice(txn.view.expired(txn.at), limit)
     ]
 
 
-def reclaim_one(unit: Unit, row: Row, delay: timedelta, follow_ups: Sequence[NewJob]) -> Reclaimed:
-    """Take back one lease that ran out, with full settlement (§6); where the job fails, others follow."""
+def reclaim_one(txn: Unit, row: Row, delay: timedelta, follow_ups: Sequence[NewJob]) -> Reclaimed:
+    """Retry or fail a job whose lease has expired (§6). Insert ``follow_ups`` if the job fails."""
     outcome = reclaim_outcome(
         attempt=row["attempt"],
         max_attempts=row["max_attempts"],
-        now=unit.now,
-        ready_at=unit.now + delay,
+        now=txn.now,
+        ready_at=txn.now + delay,
     )
     holder = row["leased_by"]
     transitions.change(
-        unit, row, apply_outcome(outcome, now=unit.now, cancel_requested=row["cancel_requested"])
+        txn, row, apply_outcome(outcome, now=txn.now, cancel_requested=row["cancel_requested"])
     )
-    transitions.conclude(unit)
-    state = unit.get(row["id"])["state"]
+    transitions.conclude(txn)
+    state = txn.get(row["id"])["state"]
     if state == "failed" and follow_ups:
-        Inserter(unit).insert(inherit_meta(follow_ups, row["meta"]))
+        Inserter(txn).insert(inherit_meta(follow_ups, row["meta"]))
     return Reclaimed(job_id=row["id"], kind=row["kind"], leased_by=holder, state=state)

@@ -1,6 +1,7 @@
-"""Core jobs: those that the contract's own records can say everything about (mapping page).
+"""Convert between job rows and standard Store-v2 records.
 
-One place decides whether a row, or a change of one, is core, and which records say it.
+A core job is fully described by standard records. Any other job is an extended job and is stored in extension
+records. A core job is promoted to an extended job by the first change that standard records can't represent.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from django_belay.storage.journal.format.value import Value, encode_value
 
 from .row import COLUMNS, Row, pack, unpack
 
-#: A result beyond these promotes its job: a record past the reading budgets keeps a store from opening.
+#: A larger result promotes its job, because a record over the read limits would stop the store from opening.
 RESULT_LIMITS: Final = ValueLimits(depth=32, nodes=50_000, encoded_bytes=8_388_608)
-#: What a core cancellation says; any other reason needs the ``errors`` of an extended job.
+#: The ``errors`` value of a cancelled core job. Any other cancel reason requires an extended job.
 CANCELLED: Final = [{"reason": "cancelled"}]
 
 _STATES: Final[dict[str, State]] = {
@@ -38,11 +39,11 @@ _STATES: Final[dict[str, State]] = {
     "discarded": "failed",
     "cancelled": "cancelled",
 }
-_CODES: Final = {
+_DIAGNOSTIC_ERRORS: Final = {
     1: "failure", 2: "failure", 3: "failure", 4: "lease_expired", 5: "timeout", 6: "failure", 7: "interrupted",
 }  # fmt: skip
-# What must stand in these columns for the contract's records to say all of a row.
-_PLAIN: Final[dict[str, Any]] = {
+# The values that these columns must have in a core job.
+_CORE_VALUES: Final[dict[str, Any]] = {
     "priority": 0, "meta": {}, "partition_key": None, "await_scope": None, "await_name": None,
     "workflow_id": None, "wf_name": None, "wf_deps": [], "wf_ignore": [], "cron_name": None,
     "cron_slot": None, "unique_key": None, "unique_mode": None, "parent_id": None,
@@ -56,16 +57,16 @@ def _all_but(*names: str) -> Callable[[Row], tuple[Any, ...]]:
     return itemgetter(*(name for name in COLUMNS if name not in names))
 
 
-# What stays as it is when a core job starts, ends well and is cancelled.
-_beside_start: Final = _all_but("state", "attempt", "lease_until", "leased_by", "started_at", "order")
-_beside_end: Final = _all_but("state", "result", "finished_at", "lease_until", "leased_by")
-_beside_cancel: Final = _all_but("state", "errors", "finished_at", "order")
+# Getters for the columns that must not change when a core job starts, succeeds or is cancelled.
+_unchanged_by_start: Final = _all_but("state", "attempt", "lease_until", "leased_by", "started_at", "order")
+_unchanged_by_success: Final = _all_but("state", "result", "finished_at", "lease_until", "leased_by")
+_unchanged_by_cancel: Final = _all_but("state", "errors", "finished_at", "order")
 
 
 def row_of(number: int, job: CoreJob, result: Value | ResultRecorded | None = None) -> Row:
-    """The wire columns of a core job."""
+    """Build the job row for a core job."""
     definition = job.definition
-    asked_at = definition.scheduled_at if definition.scheduled_at is not None else job.inserted_at
+    scheduled_at = definition.scheduled_at if definition.scheduled_at is not None else job.inserted_at
     recorded = result if isinstance(result, ResultRecorded) else None
     return {
         "id": number,
@@ -75,11 +76,11 @@ def row_of(number: int, job: CoreJob, result: Value | ResultRecorded | None = No
         "input": definition.args,
         "meta": {},
         "priority": 0,
-        # The contract keeps the number of an attempt that was interrupted and is to run again.
+        # Store-v2 reuses the number of an interrupted attempt when the job runs again.
         "attempt": job.attempt if job.state not in _WAITING else (job.next_attempt or 1) - 1,
         "max_attempts": definition.max_attempts,
         "partition_key": None,
-        "ready_at": asked_at if job.eligible_at is None else job.eligible_at,
+        "ready_at": scheduled_at if job.eligible_at is None else job.eligible_at,
         "lease_until": None,
         "leased_by": None,
         "await_scope": None,
@@ -98,7 +99,7 @@ def row_of(number: int, job: CoreJob, result: Value | ResultRecorded | None = No
         "spent_usd_micros": 0,
         "spent_tokens": 0,
         "result": None if recorded is None else pack(envelope.encode(recorded.result)),
-        "errors": _errors_of(job),
+        "errors": _build_errors(job),
         "cancel_requested": False,
         "inserted_at": job.inserted_at,
         "started_at": job.attempted_at,
@@ -107,20 +108,17 @@ def row_of(number: int, job: CoreJob, result: Value | ResultRecorded | None = No
     }
 
 
-def _errors_of(job: CoreJob) -> list[dict[str, Any]]:
+def _build_errors(job: CoreJob) -> list[dict[str, Any]]:
     if job.state == "cancelled":
         return list(CANCELLED)
     if job.diagnostic is None:
         return []
-    return [{"error": _CODES.get(job.diagnostic, "failure"), "attempt": job.attempt}]
-
-
-# -- inserting ------------------------------------------------------------------
+    return [{"error": _DIAGNOSTIC_ERRORS.get(job.diagnostic, "failure"), "attempt": job.attempt}]
 
 
 def definition_of(row: Row) -> JobDefinition | None:
-    """The definition that says all of a new row; ``None`` when it needs an extended one."""
-    if row["state"] != "ready" or any(row[name] != plain for name, plain in _PLAIN.items()):  # type: ignore[literal-required]
+    """Return the Store-v2 definition of a new job, or ``None`` if it must be stored as an extended job."""
+    if row["state"] != "ready" or any(row[name] != expected for name, expected in _CORE_VALUES.items()):  # type: ignore[literal-required]
         return None
     ready_at, inserted_at = row["ready_at"], row["inserted_at"]
     if ready_at is None or not isinstance(row["input"], dict):
@@ -139,13 +137,13 @@ def definition_of(row: Row) -> JobDefinition | None:
 
 
 def beyond(row: Row, names: Mapping[str, str]) -> str | None:
-    """The name of the first thing in a row that the contract's records have no place for."""
-    odd = (name for name, plain in _PLAIN.items() if row[name] != plain and name in names)  # type: ignore[literal-required]
-    return next((names[name] for name in odd), None)
+    """Return the label in ``names`` of the first column whose value a core job can't have, if any."""
+    extended = (name for name, expected in _CORE_VALUES.items() if row[name] != expected and name in names)  # type: ignore[literal-required]
+    return next((names[name] for name in extended), None)
 
 
 def inserted(key: bytes, row: Row, definition: JobDefinition, order: int | None) -> Inserted:
-    """The record of a new core row; it has an order when it is due at once."""
+    """Build the record that inserts a core job. ``order`` is set only if the job is due immediately."""
     due_at = row["ready_at"]
     assert due_at is not None
     return Inserted(
@@ -157,37 +155,33 @@ def inserted(key: bytes, row: Row, definition: JobDefinition, order: int | None)
     )
 
 
-# -- changing -------------------------------------------------------------------
-
-
 @dataclass(slots=True)
 class Orders:
-    """The availability orders that one batch hands out."""
+    """A counter that assigns availability orders, which break ties between jobs due at the same time."""
 
     following: int
 
     def take(self) -> int:
-        """The next one."""
         self.following += 1
         return self.following - 1
 
 
 def events_of(job: CoreJob, before: Row, after: Row, *, at: int, orders: Orders) -> list[Payload] | None:
-    """The contract's records that say this change of a core job; ``None`` when none can."""
-    move = (before["state"], after["state"])
-    if move == ("ready", "running") and _beside_start(before) == _beside_start(after):
-        return _started(job, after, at, orders)
-    if move == ("running", "succeeded") and _beside_end(before) == _beside_end(after):
-        return _finished(job, after, at)
-    if move == ("ready", "cancelled") and after["errors"] == CANCELLED:
-        if _beside_cancel(before) != _beside_cancel(after):
+    """Return the standard records for a change to a core job, or ``None`` if they can't represent it."""
+    states = (before["state"], after["state"])
+    if states == ("ready", "running") and _unchanged_by_start(before) == _unchanged_by_start(after):
+        return _build_start_events(job, after, at, orders)
+    if states == ("running", "succeeded") and _unchanged_by_success(before) == _unchanged_by_success(after):
+        return _build_success_events(job, after, at)
+    if states == ("ready", "cancelled") and after["errors"] == CANCELLED:
+        if _unchanged_by_cancel(before) != _unchanged_by_cancel(after):
             return None
         cancelled = Cancelled(job_id=job.job_id, expected_revision=job.revision, at=at, execution_token=None)
         return [cancelled]
     return None
 
 
-def _started(job: CoreJob, after: Row, at: int, orders: Orders) -> list[Payload] | None:
+def _build_start_events(job: CoreJob, after: Row, at: int, orders: Orders) -> list[Payload] | None:
     due_at = job.eligible_at
     if due_at is None or due_at > at or after["attempt"] != job.next_attempt or after["started_at"] != at:
         return None
@@ -218,7 +212,7 @@ def _started(job: CoreJob, after: Row, at: int, orders: Orders) -> list[Payload]
     return events
 
 
-def _finished(job: CoreJob, after: Row, at: int) -> list[Payload] | None:
+def _build_success_events(job: CoreJob, after: Row, at: int) -> list[Payload] | None:
     assert job.execution is not None
     events: list[Payload] = [
         Finished(
@@ -235,7 +229,7 @@ def _finished(job: CoreJob, after: Row, at: int) -> list[Payload] | None:
     ]
     if after["result"] is not None:
         value = result_value(unpack(after["result"]))
-        if value is _NONE:
+        if value is _UNSUPPORTED:
             return None
         events.append(
             ResultRecorded(at=at, expected_revision=job.revision + 1, job_id=job.job_id, result=value)  # type: ignore[arg-type]
@@ -243,17 +237,17 @@ def _finished(job: CoreJob, after: Row, at: int) -> list[Payload] | None:
     return events
 
 
-_NONE: Final = object()
+_UNSUPPORTED: Final = object()
 
 
 def result_value(data: bytes | None) -> Value | object:
-    """The Value that says a result; a private mark where none can."""
+    """Convert a job result to a Store-v2 value, or return ``_UNSUPPORTED`` if that isn't possible."""
     assert data is not None
     if envelope.is_etf(data):
-        return _NONE
+        return _UNSUPPORTED
     try:
         value: Value = loads(data)
         encode_value(value, RESULT_LIMITS)
     except (JsonError, JournalError, UnicodeEncodeError):
-        return _NONE
+        return _UNSUPPORTED
     return value

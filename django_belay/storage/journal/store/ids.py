@@ -1,8 +1,7 @@
-"""The integer ids of jobs and their 16-byte ids in the records (mapping page, Identity).
+"""Map integer job IDs to the 16-byte keys that identify jobs in journal records.
 
-A number is ``milliseconds since 2020-01-01 << 12 | counter``: ascending, and exact in 53 bits.
-The first eight bytes of an id are its number, the last eight random. A foreign id gets a number
-of its own.
+An ID is ``milliseconds since 2020-01-01 << 12 | counter``, so IDs ascend and fit in 53 bits. A key is the ID
+in eight bytes followed by eight random bytes. For a key from another writer, an ID is derived from the key.
 """
 
 from __future__ import annotations
@@ -19,173 +18,170 @@ from django_belay.exceptions import StorageError
 
 BITS: Final = 53
 LAST_NUMBER: Final = 2**BITS - 1
-_BEGIN_MS: Final = 1_577_836_800_000  # 2020-01-01T00:00:00Z
+_EPOCH_MS: Final = 1_577_836_800_000  # 2020-01-01T00:00:00Z
 _COUNTER_BITS: Final = 12
 _HALF: Final = 8
 _AHEAD_MS: Final = 1000
-# Numbers that one promise covers: at most sixty promises a second where the clock leads.
-_PROMISED: Final = 1 << 16
+# How far the recorded ID limit advances at a time. This is 16 ms of IDs, or about 60 writes per second.
+_LIMIT_STEP: Final = 1 << 16
 
 
 class IdBook:
-    """Which number belongs to which id. Sixteen bytes a job, for ids that came in ascending order."""
+    """A job ID allocator and a two-way map between IDs and keys. Ascending IDs take 16 bytes each."""
 
     def __init__(self) -> None:
-        self._numbers = array("Q")
-        self._halves = bytearray()
-        self._odd: dict[int, bytes] = {}
-        self._numbers_of: dict[bytes, int] = {}
+        self._ids = array("Q")
+        self._suffixes = bytearray()
+        self._irregular_keys: dict[int, bytes] = {}
+        self._foreign_ids: dict[bytes, int] = {}
         self._last = 0
-        self._promised = LAST_NUMBER
-        self._promise: Callable[[int], None] = lambda number: None
+        self._limit = LAST_NUMBER
+        self._save_limit: Callable[[int], None] = lambda number: None
 
     def begin(self, now_ms: int, *, given: int | None, promise: Callable[[int], None]) -> None:
-        """Draw none that an owner before may have given out to somebody who has not inserted it yet.
+        """Start allocating above any ID that a previous owner may have reserved for a pending insert.
 
         Args:
-            given: What the owner before promised not to draw beyond; ``None`` where that is not known.
-                Then this one begins a second ahead, and somewhere in the next one: the one before drew
-                by clients' clocks, a moment ago.
-            promise: Called before a number is drawn that is beyond what was promised.
+            previous_limit: The upper bound that the previous owner recorded. If it's ``None``, allocation
+                starts randomly one to two seconds ahead, because that owner used its clients' clocks.
+            save_limit: Called with a new upper bound before an ID above the current bound is allocated.
         """
         if given is None:
-            spread = _AHEAD_MS << _COUNTER_BITS
-            given = _first_number(now_ms) + spread
-            given += int.from_bytes(os.urandom(4)) % spread
-        self._last = self._promised = max(self._last, given)
-        self._promise = promise
+            window = _AHEAD_MS << _COUNTER_BITS
+            given = _first_id_at(now_ms) + window
+            given += int.from_bytes(os.urandom(4)) % window
+        self._last = self._limit = max(self._last, given)
+        self._save_limit = promise
 
     def draw(self, now_ms: int) -> int:
-        """The next number: above every one drawn before, whatever the clock does.
+        """Return a new job ID that is higher than all earlier IDs, even if the clock moves backward.
 
         Raises:
-            JournalError: It could not be promised to nobody else.
-            StorageError: The clock is past the last id there is, in 2089.
+            JournalError: The new upper bound couldn't be recorded.
+            StorageError: The clock is past the end of the ID range, in 2089.
         """
-        number = max(self._last + 1, _first_number(now_ms))
-        while number in self._odd:
+        number = max(self._last + 1, _first_id_at(now_ms))
+        while number in self._irregular_keys:
             number += 1
         check_number(number)
-        if number > self._promised:
-            self._promise(number + _PROMISED)
-            self._promised = number + _PROMISED
+        if number > self._limit:
+            self._save_limit(number + _LIMIT_STEP)
+            self._limit = number + _LIMIT_STEP
         self._last = number
         return number
 
     def new_key(self, number: int, mark: int | None = None) -> bytes:
-        """A fresh id for a drawn number; it counts once :meth:`add` is told of it.
+        """Return a key for an allocated ID. Call :meth:`add` to register it.
 
         Args:
-            mark: Its last eight bytes, drawn at random by whoever wants to find the id by them.
+            mark: A random marker to use as the last eight bytes, for lookup with :meth:`find_marked`.
         """
         return number.to_bytes(_HALF) + (os.urandom(_HALF) if mark is None else mark.to_bytes(_HALF))
 
     def find_marked(self, mark: int, *, since_ms: int) -> int | None:
-        """The newest number whose id ends in ``mark``, of those that were drawn at that instant or later."""
-        half = mark.to_bytes(_HALF)
-        begin = _HALF * bisect_left(self._numbers, _first_number(since_ms))
-        end = len(self._halves)
-        while (end := self._halves.rfind(half, begin, end)) >= 0:
+        """Return the newest ID allocated at or after ``since_ms`` whose key ends with ``mark``, if any."""
+        suffix = mark.to_bytes(_HALF)
+        begin = _HALF * bisect_left(self._ids, _first_id_at(since_ms))
+        end = len(self._suffixes)
+        while (end := self._suffixes.rfind(suffix, begin, end)) >= 0:
             if end % _HALF == 0:
-                return self._numbers[end // _HALF]
+                return self._ids[end // _HALF]
             end += _HALF - 1
         return None
 
     def add(self, key: bytes, *, recorded: Mapping[bytes, int] | None = None) -> int:
-        """Take an id in; its number.
+        """Register a key and return its job ID.
 
         Args:
-            recorded: Numbers that are no plain reduction, as the table ``ids`` has them.
+            recorded: IDs from the ``ids`` table, which take precedence over the ID derived from the key.
         """
-        number = (recorded or {}).get(key) or self._free_number(key)
+        number = (recorded or {}).get(key) or self._find_free_id(key)
         if number.to_bytes(_HALF) != key[:_HALF]:
-            self._odd[number] = key  # another writer's, which may be anywhere: it does not lead the drawing
-            self._numbers_of[key] = number
+            self._irregular_keys[number] = (
+                key  # Another writer's ID is arbitrary, so it doesn't affect allocation.
+            )
+            self._foreign_ids[key] = number
             return number
         self._last = max(self._last, number)
-        if not self._numbers or number > self._numbers[-1]:
-            self._numbers.append(number)
-            self._halves += key[_HALF:]
+        if not self._ids or number > self._ids[-1]:
+            self._ids.append(number)
+            self._suffixes += key[_HALF:]
         else:
-            self._odd[number] = key
+            self._irregular_keys[number] = key
         return number
 
     def remove(self, keys: Iterable[bytes]) -> set[int]:
-        """Take ids out, which nobody may ask for any more; their numbers."""
+        """Unregister keys and return their job IDs. The keys must not be looked up afterward."""
         removed: set[int] = set()
-        places: list[int] = []
+        indexes: list[int] = []
         for key in keys:
             number = self.number_of(key)
             removed.add(number)
-            if self._odd.pop(number, None) is None:
-                places.append(bisect_left(self._numbers, number))
+            if self._irregular_keys.pop(number, None) is None:
+                indexes.append(bisect_left(self._ids, number))
             else:
-                self._numbers_of.pop(key, None)
-        self._cut(sorted(places))
+                self._foreign_ids.pop(key, None)
+        self._delete_indexes(sorted(indexes))
         return removed
 
-    def _cut(self, places: list[int]) -> None:
-        """Leave out these places of the arrays: copied in stretches, for old jobs go side by side."""
-        if not places:
+    def _delete_indexes(self, indexes: list[int]) -> None:
+        """Delete these indexes from the arrays. Copy by slice, because old jobs tend to be adjacent."""
+        if not indexes:
             return
-        numbers, halves = array("Q"), bytearray()
+        numbers, suffixes = array("Q"), bytearray()
         begin = 0
-        for place in (*places, len(self._numbers)):
-            numbers += self._numbers[begin:place]
-            halves += self._halves[_HALF * begin : _HALF * place]
-            begin = place + 1
-        self._numbers, self._halves = numbers, halves
+        for index in (*indexes, len(self._ids)):
+            numbers += self._ids[begin:index]
+            suffixes += self._suffixes[_HALF * begin : _HALF * index]
+            begin = index + 1
+        self._ids, self._suffixes = numbers, suffixes
 
     def key_of(self, number: int) -> bytes | None:
-        """The id; ``None`` for a number that no job has."""
-        odd = self._odd.get(number)
-        if odd is not None:
-            return odd
-        at = bisect_left(self._numbers, number) if 0 < number <= LAST_NUMBER else len(self._numbers)
-        if at == len(self._numbers) or self._numbers[at] != number:
+        """Return the key for a job ID, or ``None`` if the ID is unknown."""
+        key = self._irregular_keys.get(number)
+        if key is not None:
+            return key
+        index = bisect_left(self._ids, number) if 0 < number <= LAST_NUMBER else len(self._ids)
+        if index == len(self._ids) or self._ids[index] != number:
             return None
-        return number.to_bytes(_HALF) + bytes(self._halves[_HALF * at : _HALF * (at + 1)])
+        return number.to_bytes(_HALF) + bytes(self._suffixes[_HALF * index : _HALF * (index + 1)])
 
     def number_of(self, key: bytes) -> int:
-        """The number of an id that was added."""
-        found = self._numbers_of.get(key)
-        return _reduced(key) if found is None else found
+        """Return the job ID for a registered key."""
+        job_id = self._foreign_ids.get(key)
+        return _derive_id(key) if job_id is None else job_id
 
     def newest_first(self, *, below: int = LAST_NUMBER + 1) -> Iterator[int]:
-        """Every number below one, descending."""
-        odd = sorted((number for number in self._odd if number < below), reverse=True)
-        for number in reversed(self._numbers[: bisect_left(self._numbers, below)]):
-            while odd and odd[0] > number:
-                yield odd.pop(0)
+        """Yield all job IDs less than ``below``, in descending order."""
+        irregular = sorted((number for number in self._irregular_keys if number < below), reverse=True)
+        for number in reversed(self._ids[: bisect_left(self._ids, below)]):
+            while irregular and irregular[0] > number:
+                yield irregular.pop(0)
             yield number
-        yield from odd
+        yield from irregular
 
-    def _free_number(self, key: bytes) -> int:
-        number = _reduced(key)
+    def _find_free_id(self, key: bytes) -> int:
+        number = _derive_id(key)
         tries = count()
         while number == 0 or self.key_of(number) is not None:
             digest = hashlib.sha256(key + next(tries).to_bytes(_HALF)).digest()
-            number = _reduced(digest)
+            number = _derive_id(digest)
         return number
 
 
-def _first_number(ms: int) -> int:
-    """The lowest number that is drawn at an instant."""
-    return max(ms - _BEGIN_MS, 0) << _COUNTER_BITS
+def _first_id_at(ms: int) -> int:
+    """Return the lowest ID that can be allocated at this timestamp."""
+    return max(ms - _EPOCH_MS, 0) << _COUNTER_BITS
 
 
 def check_number(number: int) -> None:
-    """Refuse what no job's id can be: it would be taken for another one.
-
-    Raises:
-        StorageError: Names the number.
-    """
+    """Raise ``StorageError`` if a job ID is out of range, since it could collide with another ID."""
     if not 0 < number <= LAST_NUMBER:
         raise StorageError(
-            f"{number} is no id of a journal, they go from 1 to {LAST_NUMBER} (in the year 2089): look at the "
-            "clock of whoever inserts; nothing was inserted"
+            f"Job ID {number} is outside the journal's range of 1 to {LAST_NUMBER}, which lasts until 2089. "
+            "No jobs were inserted. Check the clock of the process that enqueued the job."
         )
 
 
-def _reduced(key: bytes) -> int:
+def _derive_id(key: bytes) -> int:
     return int.from_bytes(key[:_HALF]) & LAST_NUMBER

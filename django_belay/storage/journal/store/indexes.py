@@ -1,7 +1,7 @@
-"""Indexes over the rows in memory: what a decision looks up without reading all of them.
+"""In-memory indexes that let operations find jobs without scanning the store.
 
-Open jobs are held whole. Of a finished one only what decisions need stays here, and only where
-it has it: its place in a workflow, its parent, its unique key, its cron slot.
+Unfinished ("open") jobs are kept as full rows. For a finished job, only its finish time, workflow membership,
+parent, unique key and schedule slot are indexed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from django_belay.contract.state import TERMINAL, State, sources
 from .ready_queue import Lane, is_claimable
 from .row import Row
 
-#: Times and ids that are sorted at one go.
+#: The number of array items that are sorted at a time.
 _PIECE: Final = 1 << 16
 RETRIABLE: Final = sources("retry")
 WINDOWED: Final = frozenset({"window", "always"})
@@ -29,34 +29,34 @@ WINDOWED: Final = frozenset({"window", "always"})
 
 @dataclass(slots=True)
 class Workflow:
-    """The members of a workflow, and which held ones wait for whom (§8.3)."""
+    """The members of a workflow and the dependencies of its held jobs (§8.3)."""
 
     states: dict[int, State] = field(default_factory=dict)
     names: dict[int, str | None] = field(default_factory=dict)
     newest: dict[str, int] = field(default_factory=dict)
     dependents: defaultdict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
-    #: Of a held member, the dep that was open when it was last looked at.
+    #: For each held member, a dependency that was unfinished when it was last checked.
     open_deps: dict[int, str] = field(default_factory=dict)
     open: int = 0
-    #: How many have failed or were cancelled.
+    #: The number of failed or cancelled members.
     retriable: int = 0
 
     def count(self, state: State, by: int) -> None:
-        """One member more, or less, is in a state."""
+        """Adjust the member counts for a job that enters (``by=1``) or leaves (``by=-1``) a state."""
         self.open += by * (state not in TERMINAL)
         self.retriable += by * (state in RETRIABLE)
 
 
 @dataclass(slots=True)
 class Children:
-    """How the children of a job stand (§8.4)."""
+    """The states of a job's child jobs (§8.4)."""
 
     states: dict[int, State] = field(default_factory=dict)
     open: set[int] = field(default_factory=set)
 
 
 class View:
-    """What is in the store, found by what is asked for."""
+    """The store's indexes by queue, lease, signal, workflow, parent and unique key."""
 
     def __init__(self) -> None:
         self.open: dict[int, Row] = {}
@@ -72,31 +72,29 @@ class View:
         self.failed: Counter[str] = Counter()
         self.steps: defaultdict[int, dict[str, str]] = defaultdict(dict)
         self.events: Counter[int] = Counter()
-        # finished_at and id in turn, in the order in which the jobs ended: 16 bytes a job.
+        # Alternating finished_at and job ID values in finishing order, which takes 16 bytes per job.
         self.ended: dict[State, array[int]] = {state: array("q") for state in TERMINAL}
 
     def lane(self, queue: str) -> Lane:
-        """The backlog of a queue."""
-        found = self.lanes.get(queue)
-        if found is None:
-            found = self.lanes[queue] = Lane(queue, self.open.get)
-        return found
-
-    # -- changes ------------------------------------------------------------
+        """Return the claimable jobs of a queue, creating an empty backlog on first use."""
+        backlog = self.lanes.get(queue)
+        if backlog is None:
+            backlog = self.lanes[queue] = Lane(queue, self.open.get)
+        return backlog
 
     def replace(self, before: Row | None, after: Row | None) -> None:
-        """A job is now as in ``after``; ``before`` is what it was, ``None`` for one that was not."""
+        """Reindex a changed job. ``before`` is ``None`` for an insert, and ``after`` for a removal."""
         if before is not None:
             self._leave_state(before)
         if after is not None:
             self._enter_state(after)
         if before is None:
             assert after is not None
-            self._relate(after)
+            self._add_relations(after)
         elif after is None:
-            self._part(before)
+            self._remove_relations(before)
         else:
-            self._move_relations(before, after)
+            self._update_relations(before, after)
 
     def _enter_state(self, row: Row) -> None:
         job_id, state = row["id"], row["state"]
@@ -113,8 +111,8 @@ class View:
             self.running[row["queue"]].add(job_id)
             heapq.heappush(self.leases, (row["lease_until"] or 0, job_id))
         elif state == "awaiting":
-            for place in waits_of(row):
-                self.waiting[place].add(job_id)
+            for signal in waits_of(row):
+                self.waiting[signal].add(job_id)
         if row["unique_mode"] == "incomplete" and row["unique_key"] is not None:
             self.open_keys[row["unique_key"]] = job_id
 
@@ -128,16 +126,16 @@ class View:
         if state == "running":
             self.running[row["queue"]].discard(job_id)
         elif state == "awaiting":
-            for place in waits_of(row):
-                found = self.waiting[place]
-                found.discard(job_id)
-                if not found:
-                    del self.waiting[place]
+            for signal in waits_of(row):
+                waiters = self.waiting[signal]
+                waiters.discard(job_id)
+                if not waiters:
+                    del self.waiting[signal]
         key = row["unique_key"]
         if row["unique_mode"] == "incomplete" and key is not None and self.open_keys.get(key) == job_id:
             del self.open_keys[key]
 
-    def _relate(self, row: Row) -> None:
+    def _add_relations(self, row: Row) -> None:
         job_id, is_open = row["id"], row["state"] not in TERMINAL
         if row["unique_key"] is not None and row["unique_mode"] in WINDOWED:
             self.kept_keys[row["unique_key"]] = job_id
@@ -155,9 +153,9 @@ class View:
             workflow.count(row["state"], +1)
             if name is not None:
                 workflow.newest[name] = max(job_id, workflow.newest.get(name, 0))
-            self._wait_for_deps(workflow, row)
+            self._add_dependent(workflow, row)
 
-    def _part(self, row: Row) -> None:
+    def _remove_relations(self, row: Row) -> None:
         job_id = row["id"]
         key = row["unique_key"]
         if key is not None and row["unique_mode"] in WINDOWED and self.kept_keys.get(key) == job_id:
@@ -179,17 +177,17 @@ class View:
         del workflow.states[job_id]
         name = workflow.names.pop(job_id)
         workflow.count(row["state"], -1)
-        self._wait_for_no_dep(workflow, row)
+        self._remove_dependent(workflow, row)
         if not workflow.states:
             del self.workflows[workflow_id]
         elif name is not None and workflow.newest[name] == job_id:
-            left = [other for other, its_name in workflow.names.items() if its_name == name]
+            remaining = [other for other, other_name in workflow.names.items() if other_name == name]
             workflow.newest.pop(name)
-            if left:
-                workflow.newest[name] = max(left)
+            if remaining:
+                workflow.newest[name] = max(remaining)
 
-    def _move_relations(self, before: Row, after: Row) -> None:
-        """The same job in another state; what it is related to never changes."""
+    def _update_relations(self, before: Row, after: Row) -> None:
+        """Update a job's state in the parent and workflow indexes. The relations themselves never change."""
         job_id = after["id"]
         if after["parent_id"] is not None:
             children = self.children[after["parent_id"]]
@@ -203,26 +201,26 @@ class View:
             workflow.states[job_id] = after["state"]
             workflow.count(before["state"], -1)
             workflow.count(after["state"], +1)
-            self._wait_for_no_dep(workflow, before)
-            self._wait_for_deps(workflow, after)
+            self._remove_dependent(workflow, before)
+            self._add_dependent(workflow, after)
 
-    def _wait_for_deps(self, workflow: Workflow, row: Row) -> None:
+    def _add_dependent(self, workflow: Workflow, row: Row) -> None:
         if row["state"] == "held":
             for dep in row["wf_deps"]:
                 workflow.dependents[dep].add(row["id"])
 
-    def _wait_for_no_dep(self, workflow: Workflow, row: Row) -> None:
+    def _remove_dependent(self, workflow: Workflow, row: Row) -> None:
         if row["state"] == "held":
             for dep in row["wf_deps"]:
                 workflow.dependents[dep].discard(row["id"])
 
     def sort_ended(self) -> None:
-        """Put what has ended into the order of its ends, after it came in another."""
-        for ended in self.ended.values():
-            _sort_by_time(ended)
+        """Sort the finished jobs by finish time, after they were loaded in key order."""
+        for entries in self.ended.values():
+            _sort_by_time(entries)
 
     def renew(self, row: Row, until_ms: int) -> None:
-        """A running job's lease goes on; that is known in memory alone."""
+        """Extend a running job's lease in memory only."""
         renewed = row.copy()
         renewed["lease_until"] = until_ms
         self.open[row["id"]] = renewed
@@ -231,7 +229,7 @@ class View:
     def note_table(
         self, table: str, key: str, row: dict[str, Any] | None, before: dict[str, Any] | None
     ) -> None:
-        """A row of an extension table is now as in ``row``."""
+        """Update the step and event indexes for a changed extension table row."""
         if table == "steps":
             if row is not None:
                 self.steps[row["job_id"]][row["name"]] = key
@@ -242,50 +240,50 @@ class View:
         elif table == "events" and row is not None:
             self.events[row["job_id"]] = max(self.events[row["job_id"]], row["seq"])
 
-    # -- answers ------------------------------------------------------------
-
     def expired(self, now_ms: int) -> Iterator[Row]:
-        """Running jobs whose lease ran out, the longest ago first.
+        """Yield the running jobs whose leases have expired, oldest expiry first.
 
-        A row whose lease was taken back or renewed since it was noted is passed over; one that is
-        given out and not dealt with is given out again next time.
+        A job that the caller doesn't reclaim is yielded again by the next call.
         """
-        given: list[tuple[int, int]] = []
+        yielded: list[tuple[int, int]] = []
         try:
             while self.leases and self.leases[0][0] <= now_ms:
                 until, job_id = heapq.heappop(self.leases)
                 row = self.open.get(job_id)
                 if row is not None and row["state"] == "running" and (row["lease_until"] or 0) == until:
-                    given.append((until, job_id))
+                    yielded.append((until, job_id))
                     yield row
         finally:
-            for entry in given:
+            for entry in yielded:
                 heapq.heappush(self.leases, entry)
 
     def put_back(self, taken: Iterable[Row]) -> None:
-        """Rows that left their lanes for a claim that was refused, by a full disk say, wait there again."""
+        """Return jobs to their ready queues after a claim failed, for example because the disk is full."""
         for row in taken:
             if self.open.get(row["id"]) is row:
                 self.lane(row["queue"]).push(row)
 
     def live(self, queue: str, now_ms: int) -> list[Row]:
-        """Running jobs of a queue whose lease is in force (§6)."""
+        """Return a queue's running jobs whose leases haven't expired (§6)."""
         rows = (self.open[job_id] for job_id in self.running.get(queue, ()))
         return [row for row in rows if (row["lease_until"] or 0) > now_ms]
 
 
 def _sort_by_time(pairs: array[int]) -> None:
-    """Sort times with their ids in place. Jobs end nearly in the order of their ids: piece by piece that
-    takes next to no memory, where a million pairs at once would take more than half of what the store does."""
+    """Sort alternating timestamps and job IDs in place, by timestamp.
+
+    Jobs finish roughly in ID order, so sorting overlapping chunks is usually enough. A full sort is only the
+    fallback, because for a million jobs it needs more than half as much memory as the store itself.
+    """
     for begin in (0, _PIECE // 2):
         for start in range(begin, len(pairs), _PIECE):
-            _sort_piece(pairs, start, start + _PIECE)
+            _sort_chunk(pairs, start, start + _PIECE)
     times = pairs[::2]
     if any(map(gt, times, islice(times, 1, None))):
-        _sort_piece(pairs, 0, len(pairs))
+        _sort_chunk(pairs, 0, len(pairs))
 
 
-def _sort_piece(pairs: array[int], start: int, end: int) -> None:
+def _sort_chunk(pairs: array[int], start: int, end: int) -> None:
     times, ids = pairs[start:end:2], pairs[start + 1 : end : 2]
     order = sorted(range(len(times)), key=times.__getitem__)
     pairs[start:end:2] = array("q", map(times.__getitem__, order))
@@ -293,7 +291,7 @@ def _sort_piece(pairs: array[int], start: int, end: int) -> None:
 
 
 def waits_of(row: Row) -> list[tuple[str, str]]:
-    """Scope and name of every signal that wakes an awaiting job (rule 23)."""
+    """Return the ``(scope, name)`` of every signal that would wake an awaiting job."""
     name = row["await_name"]
     if name is None:
         return []

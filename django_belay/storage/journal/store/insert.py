@@ -19,138 +19,137 @@ from .row import Row, check_numbers, check_payloads
 from .timestamps import floor_ms
 from .transaction import Unit
 
-_TEXTS: Final = ("kind", "queue", "partition_key", "workflow_id", "wf_name", "cron_name", "unique_key")
+_TEXT_COLUMNS: Final = ("kind", "queue", "partition_key", "workflow_id", "wf_name", "cron_name", "unique_key")
 
 
 class Inserter:
-    """Inserts rows in one unit; a later row sees the keys of an earlier one."""
+    """Inserts jobs in one transaction, detecting duplicates both in the store and within the batch."""
 
-    def __init__(self, unit: Unit) -> None:
-        self._unit = unit
+    def __init__(self, txn: Unit) -> None:
+        self._txn = txn
         self._open_keys: dict[str, int] = {}
-        self._kept_keys: dict[str, int] = {}
+        self._retained_keys: dict[str, int] = {}
         self._slots: dict[tuple[str, int], int] = {}
 
     def insert_marked(
         self, jobs: Sequence[NewJob], marks: Sequence[int], *, is_resent: bool
     ) -> list[Inserted]:
-        """Insert rows under ids that end in the caller's marks.
+        """Insert jobs with keys that end in the caller's random markers.
 
         Args:
-            is_resent: An earlier sending of the same call may have inserted some of them: they are found
-                by their marks.
+            is_resent: Look up each marker first, in case the original request already inserted the job.
         """
         if len(marks) != len(jobs):
-            raise ValueError(f"{len(jobs)} jobs and {len(marks)} marks")
-        find = partial(self._unit.memory.ids.find_marked, since_ms=self._unit.at)
-        found = [find(mark) if is_resent else None for mark in marks]
-        return [self._insert(job, there, mark) for job, mark, there in zip(jobs, marks, found, strict=True)]
+            raise ValueError(f"Expected one marker per job ({len(jobs)}), got {len(marks)}.")
+        find = partial(self._txn.memory.ids.find_marked, since_ms=self._txn.at)
+        existing_ids = [find(mark) if is_resent else None for mark in marks]
+        return [
+            self._insert(job, job_id, mark)
+            for job, mark, job_id in zip(jobs, marks, existing_ids, strict=True)
+        ]
 
     def insert(self, jobs: Sequence[NewJob], *, ids: Sequence[int] | None = None) -> list[Inserted]:
-        """Insert rows, all or none, and answer each by its index.
+        """Insert jobs atomically and return one result per job, in order (§5).
 
         Args:
-            ids: Reserved before; one that a job has already is that job, inserted by an earlier
-                sending of the same call.
-
-        Contract: §5; rules 7-9.
+            ids: Reserved job IDs. If an ID already exists, the request is being resent and the existing job
+                is returned.
         """
         if ids is not None and len(ids) != len(jobs):
-            raise ValueError(f"{len(jobs)} jobs and {len(ids)} reserved ids")
+            raise ValueError(f"Expected one reserved ID per job ({len(jobs)}), got {len(ids)}.")
         return [self._insert(job, None if ids is None else ids[n]) for n, job in enumerate(jobs)]
 
     def insert_members(
         self, jobs: Sequence[NewJob], ids: Sequence[int], *, workflow_id: str
     ) -> list[Inserted]:
-        """Insert a new workflow's members, all under their own ids; sent again, it finds them there.
+        """Insert a new workflow's jobs with reserved IDs (§5.1, §8.3). Safe to repeat.
 
         Raises:
-            InvalidWorkflow: The id is taken, or another job holds a member's key; nothing was inserted.
-
-        Contract: §5.1, §8.3.
+            InvalidWorkflow: The workflow ID or a member's unique key is in use. Nothing was inserted.
         """
-        is_resent = all(self._state_of(job_id) is not None for job_id in ids)
-        if not is_resent and workflow_states(self._unit, workflow_id):
+        is_resent = all(self._get_state(job_id) is not None for job_id in ids)
+        if not is_resent and workflow_states(self._txn, workflow_id):
             raise id_taken(workflow_id)
         inserted = self.insert(jobs, ids=ids)
-        for job, answer in zip(jobs, inserted, strict=True):
-            if answer.duplicate:
-                raise duplicate_member(job, answer.job_id, answer.state)
+        for job, result in zip(jobs, inserted, strict=True):
+            if result.duplicate:
+                raise duplicate_member(job, result.job_id, result.state)
         return inserted
 
     def _insert(self, job: NewJob, reserved: int | None, mark: int | None = None) -> Inserted:
-        unit = self._unit
+        txn = self._txn
         if reserved is not None:
             check_number(reserved)
-            there = self._state_of(reserved)
-            if there is not None:
+            existing_state = self._get_state(reserved)
+            if existing_state is not None:
                 self._remember(job, reserved)
-                return Inserted(job_id=reserved, state=there)
+                return Inserted(job_id=reserved, state=existing_state)
         _check_texts(job)
-        holder = self._holder(job)
+        holder = self._find_duplicate(job)
         if holder is not None:
-            state = self._state_of(holder)
+            state = self._get_state(holder)
             assert state is not None
             return Inserted(job_id=holder, state=state, duplicate=True)
-        book = unit.memory.ids
-        job_id = book.draw(unit.at) if reserved is None else reserved
-        row = _row(job, job_id, unit)
+        id_map = txn.memory.ids
+        job_id = id_map.draw(txn.at) if reserved is None else reserved
+        row = _build_row(job, job_id, txn)
         check_numbers(row)
         check_payloads(row["input"], row["meta"])
-        unit.add(row, book.new_key(job_id, mark))
+        txn.add(row, id_map.new_key(job_id, mark))
         self._remember(job, job_id)
-        if row["state"] == "ready" and (row["ready_at"] or 0) <= unit.at:
-            unit.queues_due.add(row["queue"])
+        if row["state"] == "ready" and (row["ready_at"] or 0) <= txn.at:
+            txn.queues_due.add(row["queue"])
         return Inserted(job_id=job_id, state=row["state"])
 
-    def _holder(self, job: NewJob) -> int | None:
-        """The job that holds this one's key or slot (§5.2)."""
-        key, view = job.unique_key, self._unit.view
-        found: int | None = None
+    def _find_duplicate(self, job: NewJob) -> int | None:
+        """Return the ID of the job that already has this job's unique key or schedule slot (§5.2)."""
+        key, indexes = job.unique_key, self._txn.view
+        holder_id: int | None = None
         if key is not None and job.unique_mode == "incomplete":
-            found = self._open_keys.get(key) or view.open_keys.get(key)
+            holder_id = self._open_keys.get(key) or indexes.open_keys.get(key)
         elif key is not None and job.unique_mode in WINDOWED:
-            found = self._kept_keys.get(key) or view.kept_keys.get(key)
-        if found is None and job.cron_name is not None and job.cron_slot is not None:
+            holder_id = self._retained_keys.get(key) or indexes.kept_keys.get(key)
+        if holder_id is None and job.cron_name is not None and job.cron_slot is not None:
             slot = (job.cron_name, floor_ms(job.cron_slot))
-            found = self._slots.get(slot) or view.slots.get(slot)
-        if found is None:
+            holder_id = self._slots.get(slot) or indexes.slots.get(slot)
+        if holder_id is None:
             return None
-        if self._state_of(found) is None:
-            raise Conflict(f"job {found} holds the key {key!r} and cannot be read; nothing was inserted")
-        return found
+        if self._get_state(holder_id) is None:
+            raise Conflict(
+                f"The unique key {key!r} belongs to job {holder_id}, which cannot be read. No jobs were inserted."
+            )
+        return holder_id
 
-    def _state_of(self, job_id: int) -> State | None:
-        """Also of a job that was pruned since: it was inserted all the same."""
-        return self._unit.state_of(job_id) or self._unit.memory.last_state_of(job_id)
+    def _get_state(self, job_id: int) -> State | None:
+        """Return a job's state. Include pruned jobs, so that a resent request doesn't insert them again."""
+        return self._txn.state_of(job_id) or self._txn.memory.last_state_of(job_id)
 
     def _remember(self, job: NewJob, job_id: int) -> None:
-        """What the others of this call are duplicates of, also where the call comes again and this one ended."""
+        """Record a job's unique key and schedule slot, to detect duplicates later in the batch.
+
+        The indexes aren't enough for a resent request, because the job may have finished in the meantime.
+        """
         key = job.unique_key
         if key is not None and job.unique_mode == "incomplete":
             self._open_keys[key] = job_id
         elif key is not None and job.unique_mode in WINDOWED:
-            self._kept_keys[key] = job_id
+            self._retained_keys[key] = job_id
         if job.cron_name is not None and job.cron_slot is not None:
             self._slots[job.cron_name, floor_ms(job.cron_slot)] = job_id
 
 
 def _check_texts(job: NewJob) -> None:
-    """Refuse what the other storage cannot hold either: text with a NUL.
-
-    Raises:
-        StorageError: Names the column; nothing was inserted.
-    """
-    for name in _TEXTS:
+    """Raise ``StorageError`` if a text column contains a NUL character, as PostgreSQL would."""
+    for name in _TEXT_COLUMNS:
         value = getattr(job, name)
         if value is not None and "\0" in value:
             raise StorageError(
-                f"{name} {value!r:.60} holds a NUL, which no storage keeps; nothing was inserted"
+                f"{name} must not contain NUL characters, got {value!r:.60}. No jobs were inserted."
             )
 
 
-def _row(job: NewJob, job_id: int, unit: Unit) -> Row:
-    at = unit.at
+def _build_row(job: NewJob, job_id: int, txn: Unit) -> Row:
+    at = txn.at
     return {
         "id": job_id,
         "kind": job.kind,
@@ -162,7 +161,7 @@ def _row(job: NewJob, job_id: int, unit: Unit) -> Row:
         "attempt": 0,
         "max_attempts": job.max_attempts,
         "partition_key": job.partition_key,
-        "ready_at": at if job.ready_at is None else unit.due(job.ready_at),
+        "ready_at": at if job.ready_at is None else txn.due(job.ready_at),
         "lease_until": None,
         "leased_by": None,
         "await_scope": None,

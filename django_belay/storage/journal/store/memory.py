@@ -1,7 +1,7 @@
-"""What the owner has in memory, and how an operation's changes become records.
+"""The journal owner's in-memory state, and the conversion of transactions to journal records.
 
-The journal's own state is the truth, record by record; beside it stand the indexes that decisions
-use. Everything happens under the owner's lock.
+The state built from the journal's records is authoritative, and the indexes are derived from it. All access
+requires the journal's lock.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ from .indexes import View
 from .row import COLUMNS, Row
 from .transaction import Unit
 
-#: Told under the owner's lock of what an operation changed: the sequence of its last record (0: none),
-#: rows by id and table rows by table and key, ``None`` for what is gone. It must be quick, must not
-#: raise, and must change nothing that it is given.
+#: Called under the journal's lock after each change, with the last record's sequence number (0 if none was
+#: written), the job rows by ID, and the table rows by table and key. Deleted rows are ``None``. An observer
+#: must be fast, must not raise, and must not modify its arguments.
 Observer: TypeAlias = Callable[
     [int, Mapping[int, Row | None], Mapping[str, Mapping[str, dict[str, Any] | None]]], None
 ]
 
-# A record's body may take 8 MiB; an operation that needs more is framed.
 Profile: TypeAlias = Literal["belay", "strict"]
 
+# An operation with a larger body is split across records. The format allows up to 8 MiB per record.
 BODY_BYTES: Final = 4 * 2**20
-_Tie: TypeAlias = tuple[str, Any]
-_TIES: Final = ("parent_id", "workflow_id")
-_ENDED_STATES: Final[dict[str, State]] = {
+_Relation: TypeAlias = tuple[str, Any]
+_RELATION_COLUMNS: Final = ("parent_id", "workflow_id")
+_FINISHED_STATES: Final[dict[str, State]] = {
     "completed": "succeeded",
     "discarded": "failed",
     "cancelled": "cancelled",
@@ -51,13 +51,13 @@ _ENDED_STATES: Final[dict[str, State]] = {
 
 
 class Memory:
-    """The journal's state with the engine's indexes beside it.
+    """The journal's state together with the indexes derived from it.
 
     Args:
-        journal: Owned and active.
-        lease_ms: How long the lease of a job that ran when the owner before died is waited for.
-        now_ms: When this owner began.
-        profile: ``strict`` writes the contract's own records alone.
+        journal: An open journal that this process owns.
+        lease_ms: The minimum remaining lease for jobs that were running when the previous owner stopped.
+        now_ms: The time at which this owner started.
+        profile: With ``strict``, only standard Store-v2 records are written.
     """
 
     def __init__(self, journal: Journal, *, lease_ms: int, now_ms: int, profile: Profile = "belay") -> None:
@@ -67,17 +67,15 @@ class Memory:
         self.view = View()
         self.ids = IdBook()
         self.hidden: set[int] = set()
-        #: Hidden jobs by what would keep them if it ran again: a column and its value (:func:`_ties_of`).
-        self.left_by: dict[_Tie, set[int]] = {}
-        #: Those that a compaction has taken out of it.
-        self._going: list[tuple[_Tie, int]] = []
+        #: The IDs of pruned jobs, by the ``(column, value)`` that links them to a parent or workflow.
+        self.left_by: dict[_Relation, set[int]] = {}
+        #: Entries that a running compaction removed from that index. They're restored if it's aborted.
+        self._being_compacted: list[tuple[_Relation, int]] = []
         self.observers: list[Observer] = []
         self._recover(now_ms + lease_ms)
 
-    # -- reading ------------------------------------------------------------
-
     def find(self, job_id: int) -> Row | None:
-        """The whole row; a finished one is read back from the segments."""
+        """Return a job's full row, or ``None`` if it doesn't exist. Finished jobs are read from disk."""
         row = self.view.open.get(job_id)
         if row is not None:
             return row
@@ -87,55 +85,55 @@ class Memory:
         return self._read(job_id, key)
 
     def has(self, job_id: int) -> bool:
-        """Whether there is such a job."""
+        """Return whether the job exists and hasn't been pruned."""
         return job_id in self.view.open or (job_id not in self.hidden and self.ids.key_of(job_id) is not None)
 
     def is_core(self, job_id: int) -> bool:
-        """Whether the contract's own records say all of a job that is there."""
+        """Return whether an existing job is stored entirely in standard Store-v2 records."""
         return self.key_of(job_id) in self.state.jobs
 
     def ended_state_of(self, job_id: int) -> State | None:
-        """The state of a finished job, without reading it back."""
+        """Return a finished job's state without reading from disk, or ``None`` if the job was pruned."""
         return None if job_id in self.hidden else self.last_state_of(job_id)
 
     def last_state_of(self, job_id: int) -> State | None:
-        """The same, also of one that was pruned and whose bytes are there still."""
+        """Return a finished job's state, even if it was pruned, until compaction removes the job."""
         key = self.ids.key_of(job_id)
         if key is None:
             return None
         extended = self.state.extended.get(key)
         if extended is not None:
-            found: State = extended.column("state")
-            return found
+            state: State = extended.column("state")
+            return state
         entry = self.state.jobs[key]
-        return _ENDED_STATES[finished.state_of(entry) if isinstance(entry, bytes) else entry.state]
+        return _FINISHED_STATES[finished.state_of(entry) if isinstance(entry, bytes) else entry.state]
 
     def newest_first(self, *, below: int | None = None) -> Iterator[int]:
-        """The ids of all jobs, or of those below one, descending."""
+        """Return job IDs in descending order, optionally only those less than ``below``."""
         ids = self.ids.newest_first() if below is None else self.ids.newest_first(below=below)
         return (job_id for job_id in ids if job_id not in self.hidden)
 
     def relations_of(self, job_id: int) -> Row | None:
-        """What indexes know of a finished job, the rest ``None``: unlike :meth:`find` it reads nothing back."""
+        """Return a finished job's indexed columns, avoiding a disk read. Other columns may be ``None``."""
         key = self.ids.key_of(job_id)
         if key is None or job_id in self.hidden:
             return None
         entry = self.state.extended.get(key) or self.state.jobs[key]
         if isinstance(entry, FinishedRow) or not isinstance(entry, bytes):
-            return self._indexed(job_id, key, entry)
-        state = _ENDED_STATES[finished.state_of(entry)]
-        if state == "failed":  # these are counted by queue
+            return self._load_index_row(job_id, key, entry)
+        state = _FINISHED_STATES[finished.state_of(entry)]
+        if state == "failed":  # Failed jobs are counted per queue, and the queue name is only on disk.
             return self._read(job_id, key)
-        return _complete({"id": job_id, "state": state, "finished_at": finished.terminal_at_of(entry)})
+        return _fill_columns({"id": job_id, "state": state, "finished_at": finished.terminal_at_of(entry)})
 
     def table(self, name: str) -> Mapping[str, dict[str, Any]]:
-        """An extension table."""
+        """Return the rows of an extension table, by key."""
         return self.state.tables.setdefault(name, {})
 
     def _read(self, job_id: int, key: bytes) -> Row:
         extended = self.state.find_row(key)
         if extended is not None:
-            return _complete(extended.row)
+            return _fill_columns(extended.row)
         job = self.state.find_job(key)
         assert job is not None
         return core.row_of(job_id, job, self._result(key))
@@ -144,15 +142,13 @@ class Memory:
         entry = self.state.results.get(key)
         return self.journal.recovered.reader.result(entry) if isinstance(entry, int) else entry
 
-    # -- recovery -----------------------------------------------------------
-
     def _recover(self, lease_until: int) -> None:
-        """Build the indexes. Jobs that ran keep running; those without a known lease get a new one."""
+        """Build the indexes, and extend the leases of running jobs to at least ``lease_until``."""
         recorded = {bytes.fromhex(key): row["number"] for key, row in self.table("ids").items()}
         for key in sorted(chain(self.state.jobs, self.state.extended)):
             number = self.ids.add(key, recorded=recorded)
             entry = self.state.extended.get(key) or self.state.jobs[key]
-            row = self._indexed(number, key, entry)
+            row = self._load_index_row(number, key, entry)
             if row is not None:
                 if row["state"] == "running":
                     row = row.copy()
@@ -163,187 +159,194 @@ class Memory:
             for key_text, table_row in self.table(table).items():
                 self.view.note_table(table, key_text, table_row, None)
 
-    def _indexed(self, number: int, key: bytes, entry: Any) -> Row | None:
-        """The row of an entry that indexes speak of; a finished core job that did not fail is in none."""
+    def _load_index_row(self, number: int, key: bytes, entry: Any) -> Row | None:
+        """Return the row to index for a stored job.
+
+        For a succeeded or cancelled core job, index only its finish time and return ``None``.
+        """
         if isinstance(entry, FinishedRow):
-            return _complete(entry.columns())
+            return _fill_columns(entry.columns())
         if isinstance(entry, bytes):
             if finished.state_of(entry) == "discarded":
                 return self._read(number, key)
-            state = _ENDED_STATES[finished.state_of(entry)]
+            state = _FINISHED_STATES[finished.state_of(entry)]
             self.view.ended[state].extend((finished.terminal_at_of(entry), number))
             return None
         if isinstance(entry, CoreJob):
             return core.row_of(number, entry, self._result(key))
         assert isinstance(entry, ExtendedJob)
-        return _complete(entry.row)
+        return _fill_columns(entry.row)
 
-    # -- writing ------------------------------------------------------------
-
-    def commit(self, unit: Unit) -> int:
-        """Write what a unit changed; the sequence to wait for, 0 when it changed nothing.
+    def commit(self, txn: Unit) -> int:
+        """Write a transaction's changes. Return the sequence number to wait for, or 0 if nothing changed.
 
         Raises:
-            JournalError: Refused, and nothing has changed.
+            JournalError: The records were rejected and the store is unchanged.
         """
-        if unit.is_empty:
+        if txn.is_empty:
             return 0
-        records = _Records(self, unit)
+        records = _RecordBuilder(self, txn)
         batch = records.build()
         if batch:
             sequence = self.journal.submit(batch)
         else:
             sequence = 0
-        for job_id, key in unit.keys.items():
+        for job_id, key in txn.keys.items():
             number = self.ids.add(key)
             assert number == job_id
-        for job_id, after in unit.rows.items():
-            before, key = records.befores[job_id], records.keys[job_id]
+        for job_id, after in txn.rows.items():
+            before, key = records.old_rows[job_id], records.keys[job_id]
             stored = self.state.extended.get(key)
             if self.profile == "strict":
-                after = unit.rows[job_id] = strict.row_after(self.state, key, after)
+                after = txn.rows[job_id] = strict.row_after(self.state, key, after)
             if isinstance(stored, ExtendedJob):
-                after = stored.row  # type: ignore[assignment]  # one copy in memory, not two
+                after = stored.row  # type: ignore[assignment]  # Share the row to save memory.
             self.view.replace(before, after)
-        for tie in records.cut:
-            self.left_by.pop(tie, None)
-        for table, rows in unit.tables.items():
+        for relation in records.detached:
+            self.left_by.pop(relation, None)
+        for table, rows in txn.tables.items():
             for key_text, row in rows.items():
                 self.view.note_table(table, key_text, row, records.old_tables.get((table, key_text)))
         for observer in self.observers:
-            observer(sequence, unit.rows, unit.tables)
+            observer(sequence, txn.rows, txn.tables)
         return sequence
 
     def key_of(self, job_id: int) -> bytes:
-        """The 16-byte id of a job that is there."""
+        """Return the 16-byte key of an existing job."""
         key = self.ids.key_of(job_id)
         assert key is not None
         return key
 
     def hide(self, row: Row) -> None:
-        """A finished job is past its retention: gone for everyone; its bytes go by compaction."""
+        """Hide a finished job from all reads. Its records stay on disk until a compaction removes them."""
         self.view.replace(row, None)
         self.hidden.add(row["id"])
         self.view.steps.pop(row["id"], None)
         self.view.events.pop(row["id"], None)
-        self._note_ties(row)
+        self._track_pruned(row)
         for observer in self.observers:
             observer(0, {row["id"]: None}, {})
 
-    def _note_ties(self, row: Row) -> None:
-        """Know a hidden job by its parent and workflow while those are there, and may run again."""
+    def _track_pruned(self, row: Row) -> None:
+        """Track a pruned job under its parent and workflow for as long as they exist and can be retried."""
         self.left_by.pop(("parent_id", row["id"]), None)
-        for tie in _ties_of(row):
-            name, value = tie
+        for relation in _get_relations(row):
+            name, value = relation
             if self.has(value) if name == "parent_id" else value in self.view.workflows:
-                self.left_by.setdefault(tie, set()).add(row["id"])
+                self.left_by.setdefault(relation, set()).add(row["id"])
             else:
-                self.left_by.pop(tie, None)
-
-    # -- compaction ---------------------------------------------------------
+                self.left_by.pop(relation, None)
 
     def may_go(self, job_id: bytes) -> bool:
-        """Whether a compaction may leave a finished job out: only what was pruned before.
+        """Return whether compaction may remove a finished job, which requires that it has been pruned.
 
-        No record may speak of it from then on.
+        Once this returns ``True``, no new record may refer to the job.
         """
         number = self.ids.number_of(job_id)
         if number not in self.hidden:
             return False
         entry = self.state.extended.get(job_id)
-        for tie in _ties_of({name: entry.column(name) for name in _TIES}) if entry is not None else ():
-            left = self.left_by.get(tie, set())
-            if number in left:
-                left.discard(number)
-                self._going.append((tie, number))
-            if not left:
-                self.left_by.pop(tie, None)
+        for relation in (
+            _get_relations({name: entry.column(name) for name in _RELATION_COLUMNS})
+            if entry is not None
+            else ()
+        ):
+            job_ids = self.left_by.get(relation, set())
+            if number in job_ids:
+                job_ids.discard(number)
+                self._being_compacted.append((relation, number))
+            if not job_ids:
+                self.left_by.pop(relation, None)
         return True
 
     def stay(self) -> None:
-        """A compaction was given up: records may speak again of what it was to leave out."""
-        for tie, number in self._going:
-            self.left_by.setdefault(tie, set()).add(number)
-        self._going.clear()
+        """Resume tracking the pruned jobs that an aborted compaction was going to remove."""
+        for relation, number in self._being_compacted:
+            self.left_by.setdefault(relation, set()).add(number)
+        self._being_compacted.clear()
 
     def number_of(self, job_id: bytes) -> int:
-        """The number of a job that is there."""
+        """Return the integer ID for an existing job's 16-byte key."""
         return self.ids.number_of(job_id)
 
     def forget(self, job_ids: set[bytes]) -> None:
-        """A compaction left these hidden jobs out, with their steps and events."""
-        self._going.clear()
+        """Drop the IDs of the pruned jobs that a compaction has removed."""
+        self._being_compacted.clear()
         self.hidden -= self.ids.remove(job_ids)
 
 
-class _Records:
-    """The records of one unit."""
+class _RecordBuilder:
+    """Builds the journal records for one transaction."""
 
-    def __init__(self, memory: Memory, unit: Unit) -> None:
+    def __init__(self, memory: Memory, txn: Unit) -> None:
         self._memory = memory
-        self._unit = unit
+        self._txn = txn
         self._orders = core.Orders(memory.state.next_order)
         self._records: list[Payload] = []
         self._jobs: dict[str, Any] = {}
         self._promoted: dict[int, int] = {}
-        self._is_tied = False
-        self.befores: dict[int, Row | None] = {}
-        #: What nothing hidden is tied to any more.
-        self.cut: list[_Tie] = []
-        self.keys: dict[int, bytes] = dict(unit.keys)
+        self._needs_operation = False
+        self.old_rows: dict[int, Row | None] = {}
+        #: The parents and workflows whose pruned jobs this transaction detaches.
+        self.detached: list[_Relation] = []
+        self.keys: dict[int, bytes] = dict(txn.keys)
         self.old_tables: dict[tuple[str, str], dict[str, Any]] = {}
 
     def build(self) -> list[Payload]:
-        """Core records, promotions, then what the extension has to say.
+        """Return the core records and promotions, followed by the extension records.
 
-        Core records take their orders first: they are checked one by one as they are applied.
+        Core records get their availability orders first, because orders are validated in record order.
         """
-        unit = self._unit
+        txn = self._txn
         if self._memory.profile == "strict":
-            strict.refuse_tables(unit.tables)
-        # What ends one job and inserts another, nobody sends again whole after a power cut between their
-        # records: it is said by an operation. The contract's own records have nothing that ties them.
-        self._is_tied = 0 < len(unit.keys) < len(unit.rows) and self._memory.profile != "strict"
+            strict.refuse_tables(txn.tables)
+        # A transaction that finishes one job and inserts another must survive a power failure as a whole,
+        # because no client will resend it. Core records can't be grouped, so use an operation record.
+        self._needs_operation = 0 < len(txn.keys) < len(txn.rows) and self._memory.profile != "strict"
         extended: list[Row] = []
-        for job_id, row in unit.rows.items():
-            if not (self._insert(unit.keys[job_id], row) if job_id in unit.keys else self._change(row)):
+        for job_id, row in txn.rows.items():
+            if not (
+                self._try_core_insert(txn.keys[job_id], row)
+                if job_id in txn.keys
+                else self._try_core_change(row)
+            ):
                 extended.append(row)
         for row in extended:
-            self._extend(row)
-        tables = {table: self._table_effects(table, rows) for table, rows in unit.tables.items()}
-        self._operate(self._jobs, {table: rows for table, rows in tables.items() if rows})
+            self._add_extended(row)
+        tables = {table: self._table_effects(table, rows) for table, rows in txn.tables.items()}
+        self._add_operations(self._jobs, {table: rows for table, rows in tables.items() if rows})
         return self._records
 
-    def _insert(self, key: bytes, row: Row) -> bool:
-        """Write a new job as a core one; whether it is one."""
-        self.befores[row["id"]] = None
-        definition = None if self._unit.states_rows else core.definition_of(row)
+    def _try_core_insert(self, key: bytes, row: Row) -> bool:
+        """Try to record a new job as a core job, and return whether that was possible."""
+        self.old_rows[row["id"]] = None
+        definition = None if self._txn.states_rows else core.definition_of(row)
         if definition is None and self._memory.profile == "strict":
             strict.refuse_insertion(row)
         if definition is None:
             return False
-        order = self._orders.take() if _is_due(row, self._unit.at) else None
+        order = self._orders.take() if _is_due(row, self._txn.at) else None
         row["order"] = order
         self._records.append(core.inserted(key, row, definition, order))
         return True
 
-    def _change(self, row: Row) -> bool:
-        """Write a change that the contract's records can say, if it is one; promote the job if not."""
+    def _try_core_change(self, row: Row) -> bool:
+        """Try to record a change with core records. Otherwise promote the job and return ``False``."""
         memory = self._memory
         before = memory.find(row["id"])
         assert before is not None
-        self.befores[row["id"]] = before
+        self.old_rows[row["id"]] = before
         key = self.keys[row["id"]] = memory.key_of(row["id"])
         job = memory.state.find_job(key)
         if job is None and memory.profile == "strict":
-            strict.refuse("a change of an extended job, which another profile wrote")
+            strict.refuse("changing a job that uses features of the 'belay' profile")
         if job is None:
             return False
         events = None
-        if not self._is_tied:
-            events = core.events_of(job, before, row, at=self._unit.at, orders=self._orders)
+        if not self._needs_operation:
+            events = core.events_of(job, before, row, at=self._txn.at, orders=self._orders)
         if events is None and memory.profile == "strict":
-            events = strict.events_of(job, before, row, at=self._unit.at, orders=self._orders)
+            events = strict.events_of(job, before, row, at=self._txn.at, orders=self._orders)
         if events is None:
             body = encode_body({**before, "revision": job.revision})
             self._records.append(RowRecord(job_id=key, row=body))
@@ -353,17 +356,17 @@ class _Records:
         self._records += events
         return True
 
-    def _extend(self, row: Row) -> None:
-        """What an operation did to one extended job."""
-        job_id, before = row["id"], self.befores[row["id"]]
+    def _add_extended(self, row: Row) -> None:
+        """Add an extended job's changed columns to the operation record."""
+        job_id, before = row["id"], self.old_rows[row["id"]]
         if before is None:
-            row["order"] = self._orders.take() if _is_due(row, self._unit.at) else None
-            self._jobs[self._unit.keys[job_id].hex()] = {"revision": 1, "set": dict(row)}
+            row["order"] = self._orders.take() if _is_due(row, self._txn.at) else None
+            self._jobs[self._txn.keys[job_id].hex()] = {"revision": 1, "set": dict(row)}
             return
         if row["state"] != "ready":
             row["order"] = None
         elif before["state"] != "ready" or before["ready_at"] != row["ready_at"]:
-            row["order"] = self._orders.take() if _is_due(row, self._unit.at) else None
+            row["order"] = self._orders.take() if _is_due(row, self._txn.at) else None
         key = self.keys[job_id]
         revision = self._promoted.get(job_id)
         columns: Mapping[str, Any] = before
@@ -371,23 +374,25 @@ class _Records:
             stored = self._memory.state.extended[key]
             revision = stored.revision
             if isinstance(stored, ExtendedJob):
-                columns = stored.row  # what was renewed since stands in memory alone
-        _check_fits(row)
+                columns = stored.row  # ``before`` may include lease renewals that were never written.
+        _check_row_size(row)
         changes = {name: row[name] for name in COLUMNS if row[name] != columns.get(name)}  # type: ignore[literal-required]
         self._jobs[key.hex()] = {"revision": revision + 1, "set": changes}
         if before["state"] in TERMINAL and row["state"] not in TERMINAL:
-            self._cut_ties(row)
+            self._detach_pruned(row)
 
-    def _cut_ties(self, row: Row) -> None:
-        """A job runs again: children and members that were pruned must not come back for it with the next
-        owner, who would find them needed."""
-        for tie in (("parent_id", row["id"]), ("workflow_id", row["workflow_id"])):
-            for job_id in sorted(self._memory.left_by.get(tie, ())):
+    def _detach_pruned(self, row: Row) -> None:
+        """Detach the pruned child jobs and workflow members of a job that is being retried.
+
+        Otherwise the next owner would consider them still needed, and they would reappear.
+        """
+        for relation in (("parent_id", row["id"]), ("workflow_id", row["workflow_id"])):
+            for job_id in sorted(self._memory.left_by.get(relation, ())):
                 key = self._memory.key_of(job_id)
                 revision = self._memory.state.extended[key].revision
                 effect = self._jobs.setdefault(key.hex(), {"revision": revision + 1, "set": {}})
-                effect["set"][tie[0]] = None
-            self.cut.append(tie)
+                effect["set"][relation[0]] = None
+            self.detached.append(relation)
 
     def _table_effects(self, table: str, rows: Mapping[str, dict[str, Any] | None]) -> dict[str, Any]:
         stored = self._memory.table(table)
@@ -400,53 +405,53 @@ class _Records:
                 effects[key] = row
         return effects
 
-    def _operate(self, jobs: dict[str, Any], tables: dict[str, Any]) -> None:
-        """One operation record, or several in a frame."""
+    def _add_operations(self, jobs: dict[str, Any], tables: dict[str, Any]) -> None:
+        """Append the operation records, adding begin and commit markers where atomicity requires them."""
         if not jobs and not tables:
             return
-        if self._unit.answer is not None:
-            key, row = self._unit.answer
+        if self._txn.answer is not None:
+            key, row = self._txn.answer
             tables = {**tables, responses.TABLE: {key: row}}
         bodies = list(_split(jobs, tables))
         operations: list[Payload] = [
             Operation(
-                at=self._unit.at,
-                client=self._unit.client,
+                at=self._txn.at,
+                client=self._txn.client,
                 effects=body,
-                op=self._unit.name,
-                request=self._unit.request,
+                op=self._txn.name,
+                request=self._txn.request,
             )
             for body in bodies
         ]
-        if len(operations) == 1 and not (self._records and self._is_mixed()):
+        if len(operations) == 1 and not (self._records and self._has_core_records()):
             self._records += operations
             return
-        name = self._unit.name
+        name = self._txn.name
         begin, commit = Frame(mark="begin", operation=name), Frame(mark="commit", operation=name)
         self._records = [begin, *self._records, *operations, commit]
 
-    def _is_mixed(self) -> bool:
-        """Whether records of other jobs stand beside the operation: then a crash must not part them."""
+    def _has_core_records(self) -> bool:
+        """Return whether the batch has core records, which must be committed together with the operation."""
         return any(not isinstance(record, RowRecord) for record in self._records)
 
 
-def _ties_of(row: Mapping[str, Any]) -> list[_Tie]:
-    """What keeps an ended job while it is unfinished: its parent, and its workflow."""
-    return [(name, row[name]) for name in _TIES if row[name] is not None]
+def _get_relations(row: Mapping[str, Any]) -> list[_Relation]:
+    """Return the ``(column, value)`` pairs that link a job to its parent and workflow."""
+    return [(name, row[name]) for name in _RELATION_COLUMNS if row[name] is not None]
 
 
-def _check_fits(row: Row) -> None:
-    """Refuse a row that no record could hold whole, though each change of it fits: no compaction could write it."""
+def _check_row_size(row: Row) -> None:
+    """Reject a row that has grown too large for one record, since compaction couldn't write it."""
     try:
         size = len(orjson.dumps(row))
-    except orjson.JSONEncodeError:  # an integer of more than 64 bits
+    except orjson.JSONEncodeError:  # An integer exceeds 64 bits.
         size = MAX_BODY_BYTES
-    if size > MAX_BODY_BYTES // 2:  # no number is written twice as long there
+    if size > MAX_BODY_BYTES // 2:  # The record encoding is less than twice the size of orjson's.
         encode_body({**row, "revision": MAX_U64})
 
 
 def _split(jobs: dict[str, Any], tables: dict[str, Any]) -> Iterator[bytes]:
-    """Bodies that hold these effects between them, each within a record."""
+    """Yield the encoded changes, split into bodies that each fit in one record."""
     effects: dict[str, Any] = {}
     if jobs:
         effects["jobs"] = jobs
@@ -464,21 +469,20 @@ def _split(jobs: dict[str, Any], tables: dict[str, Any]) -> Iterator[bytes]:
         yield body
         return
     for half in (items[: len(items) // 2], items[len(items) // 2 :]):
-        some_jobs = {key: value for kind, key, value in half if kind == "jobs"}
-        some_tables: dict[str, Any] = {}
+        half_jobs = {key: value for kind, key, value in half if kind == "jobs"}
+        half_tables: dict[str, Any] = {}
         for kind, key, value in half:
             if kind != "jobs":
-                some_tables.setdefault(kind, {})[key] = value
-        yield from _split(some_jobs, some_tables)
+                half_tables.setdefault(kind, {})[key] = value
+        yield from _split(half_jobs, half_tables)
 
 
 def _is_due(row: Row, at: int) -> bool:
-    """Whether the row takes its place in its queue now."""
     return row["state"] == "ready" and (row["ready_at"] is None or row["ready_at"] <= at)
 
 
-def _complete(row: Mapping[str, Any]) -> Row:
-    """A stored row with every column, also one that an earlier version did not know."""
+def _fill_columns(row: Mapping[str, Any]) -> Row:
+    """Return a stored row with any missing columns, such as those added later, set to ``None``."""
     if row.keys() >= set(COLUMNS):
         return row  # type: ignore[return-value]
     return {**dict.fromkeys(COLUMNS), **row}  # type: ignore[typeddict-item]

@@ -1,4 +1,4 @@
-"""Hints inside the owner: who is told that a queue has work or that a job has ended (§9)."""
+"""Notifications within the journal owner that a queue has due jobs or that a job has finished (§9)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Subscriber = Callable[[list[Hint]], None]
 
 
 class Hub:
-    """Passes hints to subscribers. A hint about a queue that nobody has heard of yet is sent once."""
+    """Delivers notifications to subscribers in this process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -20,32 +20,34 @@ class Hub:
         self._waiters: dict[int, int] = {}
 
     def subscribe(self, subscriber: Subscriber) -> Callable[[], None]:
-        """Send hints to a subscriber, which must be quick; call the answer to stop it."""
+        """Register a callback, which must not block, and return a function that unregisters it."""
         with self._lock:
             self._subscribers.append(subscriber)
 
-        def leave() -> None:
+        def unsubscribe() -> None:
             with self._lock:
-                self._subscribers = [one for one in self._subscribers if one is not subscriber]
+                self._subscribers = [other for other in self._subscribers if other is not subscriber]
 
-        return leave
+        return unsubscribe
 
     def register_waiter(self, job_id: int, *, until_ms: int, now_ms: int) -> None:
-        """Somebody waits for a job's end (rule 11); waits that are over are forgotten."""
+        """Request a notification when a job finishes. Expired requests are discarded periodically."""
         with self._lock:
             self._waiters[job_id] = max(until_ms, self._waiters.get(job_id, until_ms))
             if len(self._waiters) % 1_000 == 0:
-                self._waiters = {one: until for one, until in self._waiters.items() if until >= now_ms}
+                self._waiters = {key: until for key, until in self._waiters.items() if until >= now_ms}
 
     def publish(self, *, queues: Iterable[str], ended: Iterable[int]) -> None:
-        """Tell everyone of queues with a claimable row, and of ended jobs that somebody waits for."""
+        """Notify subscribers of queues with due jobs, and of finished jobs that have a registered waiter."""
         with self._lock:
-            hints: list[Hint] = [Poke(queue) for queue in sorted(queues)]
-            hints += [Ended(job_id) for job_id in ended if self._waiters.pop(job_id, None) is not None]
+            notifications: list[Hint] = [Poke(queue) for queue in sorted(queues)]
+            notifications += [
+                Ended(job_id) for job_id in ended if self._waiters.pop(job_id, None) is not None
+            ]
             subscribers = self._subscribers
-        if hints:
+        if notifications:
             for subscriber in subscribers:
-                subscriber(hints)
+                subscriber(notifications)
 
 
 class HubListener:
@@ -53,35 +55,38 @@ class HubListener:
 
     def __init__(self, hub: Hub) -> None:
         self._condition = threading.Condition()
-        self._hints: dict[Hint, None] = {}
+        self._notifications: dict[Hint, None] = {}
         self._is_new = True
         self._is_closed = False
-        self._leave = hub.subscribe(self._take)
+        self._unsubscribe = hub.subscribe(self._receive)
 
     def wait(self, timeout_s: float) -> list[Hint] | None:
-        """Hints that came within the time; ``None`` the first time: what was before is unknown."""
+        """Return the notifications received within ``timeout_s``.
+
+        The first call returns ``None``, to indicate that earlier notifications may have been missed.
+        """
         with self._condition:
             if self._is_new:
                 self._is_new = False
                 return None
             deadline = time.monotonic() + timeout_s
-            while not self._hints and not self._is_closed:
-                left = deadline - time.monotonic()
-                if left <= 0:
+            while not self._notifications and not self._is_closed:
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0:
                     break
-                self._condition.wait(left)
-            hints = list(self._hints)
-            self._hints.clear()
-            return hints
+                self._condition.wait(remaining_s)
+            notifications = list(self._notifications)
+            self._notifications.clear()
+            return notifications
 
     def close(self) -> None:
-        """Stop listening; a ``wait`` in another thread returns soon."""
-        self._leave()
+        """Stop listening and wake any thread that is blocked in ``wait()``."""
+        self._unsubscribe()
         with self._condition:
             self._is_closed = True
             self._condition.notify_all()
 
-    def _take(self, hints: list[Hint]) -> None:
+    def _receive(self, notifications: list[Hint]) -> None:
         with self._condition:
-            self._hints.update(dict.fromkeys(hints))
+            self._notifications.update(dict.fromkeys(notifications))
             self._condition.notify_all()

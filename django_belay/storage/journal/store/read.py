@@ -1,4 +1,4 @@
-"""Reading jobs: lists, counts, relations."""
+"""Queries for job lists, related jobs and queue statistics."""
 
 from __future__ import annotations
 
@@ -17,69 +17,69 @@ from .row import Row, job_of, unpack
 from .timestamps import ceil_ms, to_instant
 from .transaction import Unit
 
-#: What may be looked at before somebody else's turn comes, some 20 ms: jobs, each that has to be read back
-#: counting for many.
+#: The work allowed per scan (about 20 ms) before other requests are served. Each job costs 1, plus
+#: _DISK_READ_COST if it has to be read from disk.
 _LOOK: Final = 20_000
 _READING: Final = 100
-_INDEX = re.compile(r"^(.*):[0-9]+$", re.DOTALL)
+_SPAWN_KEY = re.compile(r"^(.*):[0-9]+$", re.DOTALL)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Look:
-    """Jobs that fit, and below which id to look on; ``None`` when all were looked at."""
+    """The jobs found by one scan. The next scan starts below ``before_id``, which is ``None`` at the end."""
 
     jobs: list[Job]
     before_id: int | None
 
 
 def list_jobs(look: Callable[..., Look], jobs: JobFilter, *, limit: int) -> list[Job]:
-    """Newest first, by as many looks as it takes: others are served between them."""
-    found: list[Job] = []
-    while len(found) < limit:
-        some = look(jobs, limit=limit - len(found))
-        found += some.jobs
-        if some.before_id is None:
+    """Return matching jobs, newest first, using short scans so that other requests can run in between."""
+    matches: list[Job] = []
+    while len(matches) < limit:
+        page = look(jobs, limit=limit - len(matches))
+        matches += page.jobs
+        if page.before_id is None:
             break
-        jobs = replace(jobs, before_id=some.before_id)
-    return found
+        jobs = replace(jobs, before_id=page.before_id)
+    return matches
 
 
-def look_at_jobs(unit: Unit, jobs: JobFilter, *, limit: int) -> Look:
-    """Up to ``limit`` jobs that fit, newest first, as far as one look goes."""
-    found: list[Job] = []
-    effort = 0
-    for job_id in _candidates(unit, jobs):
+def look_at_jobs(txn: Unit, jobs: JobFilter, *, limit: int) -> Look:
+    """Return up to ``limit`` matching jobs, newest first, stopping early if the scan budget is used up."""
+    matches: list[Job] = []
+    cost = 0
+    for job_id in _candidates(txn, jobs):
         if jobs.before_id is not None and job_id >= jobs.before_id:
             continue
-        if len(found) >= limit or effort >= _LOOK:
-            return Look(jobs=found, before_id=job_id + 1)
-        effort += 1
-        if jobs.states is not None and unit.state_of(job_id) not in jobs.states:
+        if len(matches) >= limit or cost >= _LOOK:
+            return Look(jobs=matches, before_id=job_id + 1)
+        cost += 1
+        if jobs.states is not None and txn.state_of(job_id) not in jobs.states:
             continue
-        effort += 0 if job_id in unit.view.open else _READING
-        row = unit.find(job_id)
-        if row is not None and _fits(row, jobs):
-            found.append(job_of(row))
-    return Look(jobs=found, before_id=None)
+        cost += 0 if job_id in txn.view.open else _READING
+        row = txn.find(job_id)
+        if row is not None and _matches_filter(row, jobs):
+            matches.append(job_of(row))
+    return Look(jobs=matches, before_id=None)
 
 
-def _candidates(unit: Unit, jobs: JobFilter) -> Iterable[int]:
-    """Ids of all that may fit, descending."""
-    view = unit.view
+def _candidates(txn: Unit, jobs: JobFilter) -> Iterable[int]:
+    """Return the IDs of the jobs that could match the filter, in descending order."""
+    indexes = txn.view
     if jobs.ids is not None:
         return sorted(set(jobs.ids), reverse=True)
     if jobs.parent_id is not None:
-        children = view.children.get(jobs.parent_id)
+        children = indexes.children.get(jobs.parent_id)
         return [] if children is None else sorted(children.states, reverse=True)
     if jobs.workflow_id is not None:
-        workflow = view.workflows.get(jobs.workflow_id)
+        workflow = indexes.workflows.get(jobs.workflow_id)
         return [] if workflow is None else sorted(workflow.states, reverse=True)
     if jobs.states is not None and not TERMINAL & set(jobs.states):
-        return sorted(view.open, reverse=True)
-    return unit.memory.newest_first(below=jobs.before_id)
+        return sorted(indexes.open, reverse=True)
+    return txn.memory.newest_first(below=jobs.before_id)
 
 
-def _fits(row: Row, jobs: JobFilter) -> bool:
+def _matches_filter(row: Row, jobs: JobFilter) -> bool:
     return (
         (jobs.queue is None or row["queue"] == jobs.queue)
         and (jobs.kind is None or row["kind"] == jobs.kind)
@@ -89,68 +89,65 @@ def _fits(row: Row, jobs: JobFilter) -> bool:
     )
 
 
-def find_by_unique_key(unit: Unit, key: str) -> Job | None:
-    """The newest row with this key that decisions know of, else the newest there is."""
-    known = [job_id for job_id in (unit.view.open_keys.get(key), unit.view.kept_keys.get(key)) if job_id]
-    newest = max(known, default=0)
-    for job_id in unit.memory.newest_first():
+def find_by_unique_key(txn: Unit, key: str) -> Job | None:
+    """Return the newest job with this unique key, whether or not the job still holds the key."""
+    holders = [job_id for job_id in (txn.view.open_keys.get(key), txn.view.kept_keys.get(key)) if job_id]
+    newest = max(holders, default=0)
+    for job_id in txn.memory.newest_first():
         if job_id == newest:
             break
-        row = unit.memory.relations_of(job_id) if _may_have_key(unit, job_id) else None
+        row = txn.memory.relations_of(job_id) if _may_have_key(txn, job_id) else None
         if row is not None and row["unique_key"] == key:
-            return job_of(unit.get(job_id))
-    return job_of(unit.get(newest)) if newest else None
+            return job_of(txn.get(job_id))
+    return job_of(txn.get(newest)) if newest else None
 
 
-def _may_have_key(unit: Unit, job_id: int) -> bool:
-    """Whether the job is an extended one: a core job has no key."""
-    key = unit.memory.ids.key_of(job_id)
-    return key is not None and key in unit.memory.state.extended
+def _may_have_key(txn: Unit, job_id: int) -> bool:
+    """Return whether the job is an extended job. Core jobs never have a unique key."""
+    key = txn.memory.ids.key_of(job_id)
+    return key is not None and key in txn.memory.state.extended
 
 
-# -- relations ------------------------------------------------------------------
+def children(txn: Unit, parent_id: int) -> list[Job]:
+    """Return a job's child jobs, ordered by ID (§8.4)."""
+    family = txn.view.children.get(parent_id)
+    return [] if family is None else [job_of(txn.get(job_id)) for job_id in sorted(family.states)]
 
 
-def children(unit: Unit, parent_id: int) -> list[Job]:
-    """By id (§8.4)."""
-    found = unit.view.children.get(parent_id)
-    return [] if found is None else [job_of(unit.get(job_id)) for job_id in sorted(found.states)]
-
-
-def has_incomplete_child(unit: Unit, parent_id: int, *, spawns: Sequence[str] | None) -> bool:
-    """With ``spawns`` of the children of these names alone (rule 32)."""
-    found = unit.view.children.get(parent_id)
-    if found is None or not found.open:
+def has_incomplete_child(txn: Unit, parent_id: int, *, spawns: Sequence[str] | None) -> bool:
+    """Return whether a job has an unfinished child, optionally only among the named ``spawns``."""
+    family = txn.view.children.get(parent_id)
+    if family is None or not family.open:
         return False
     if spawns is None:
         return True
     stems = {spawn_stem(parent_id, name) for name in spawns}
-    return any(_stem(unit.view.open[job_id]["unique_key"]) in stems for job_id in found.open)
+    return any(_stem(txn.view.open[job_id]["unique_key"]) in stems for job_id in family.open)
 
 
 def _stem(key: str | None) -> str | None:
-    match = None if key is None else _INDEX.match(key)
+    match = None if key is None else _SPAWN_KEY.match(key)
     return None if match is None else match[1]
 
 
-def find_spawned(unit: Unit, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
-    """The ids of a job's children by their unique keys (§8.4)."""
-    family = unit.view.children.get(parent_id)
+def find_spawned(txn: Unit, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
+    """Return the IDs of the child jobs that have these unique keys, by key (§8.4)."""
+    family = txn.view.children.get(parent_id)
     if family is None:
         return {}
-    found = ((key, unit.view.kept_keys.get(key)) for key in keys)
-    return {key: job_id for key, job_id in found if job_id is not None and job_id in family.states}
+    matches = ((key, txn.view.kept_keys.get(key)) for key in keys)
+    return {key: job_id for key, job_id in matches if job_id is not None and job_id in family.states}
 
 
-def child_ends(unit: Unit, parent_id: int, ids: Sequence[int]) -> list[ChildEnd]:
-    """Those of the children that are there (§8.4)."""
-    family = unit.view.children.get(parent_id)
+def child_ends(txn: Unit, parent_id: int, ids: Sequence[int]) -> list[ChildEnd]:
+    """Return the outcomes of the given child jobs, omitting jobs that don't exist (§8.4)."""
+    family = txn.view.children.get(parent_id)
     if family is None:
         return []
-    return [_child_end(unit.get(job_id)) for job_id in dict.fromkeys(ids) if job_id in family.states]
+    return [_to_child_outcome(txn.get(job_id)) for job_id in dict.fromkeys(ids) if job_id in family.states]
 
 
-def _child_end(row: Row) -> ChildEnd:
+def _to_child_outcome(row: Row) -> ChildEnd:
     return ChildEnd(
         job_id=row["id"],
         kind=row["kind"],
@@ -158,75 +155,72 @@ def _child_end(row: Row) -> ChildEnd:
         attempt=row["attempt"],
         max_attempts=row["max_attempts"],
         result=unpack(row["result"]),
-        # As on PostgreSQL: those of a success are of attempts that no longer matter.
+        # As on PostgreSQL, omit the errors of earlier attempts once the job has succeeded.
         errors=[] if row["state"] == "succeeded" else row["errors"],
     )
 
 
-def workflow_jobs(unit: Unit, workflow_id: str) -> list[Job]:
-    """By id (§8.3)."""
-    found = unit.view.workflows.get(workflow_id)
-    return [] if found is None else [job_of(unit.get(job_id)) for job_id in sorted(found.states)]
+def workflow_jobs(txn: Unit, workflow_id: str) -> list[Job]:
+    """Return a workflow's jobs, ordered by ID (§8.3)."""
+    workflow = txn.view.workflows.get(workflow_id)
+    return [] if workflow is None else [job_of(txn.get(job_id)) for job_id in sorted(workflow.states)]
 
 
-def workflow_states(unit: Unit, workflow_id: str) -> list[MemberState]:
-    """By id (§8.3)."""
-    found = unit.view.workflows.get(workflow_id)
-    if found is None:
+def workflow_states(txn: Unit, workflow_id: str) -> list[MemberState]:
+    """Return the name and state of each job in a workflow, ordered by ID (§8.3)."""
+    workflow = txn.view.workflows.get(workflow_id)
+    if workflow is None:
         return []
     return [
-        MemberState(job_id=job_id, name=found.names[job_id], state=state)
-        for job_id, state in sorted(found.states.items())
+        MemberState(job_id=job_id, name=workflow.names[job_id], state=state)
+        for job_id, state in sorted(workflow.states.items())
     ]
 
 
-# -- counts ---------------------------------------------------------------------
-
-
-def has_retry_ahead(unit: Unit, queues: Sequence[str]) -> bool:
-    """Whether a job whose attempt failed is due again later in one of the queues."""
+def has_retry_ahead(txn: Unit, queues: Sequence[str]) -> bool:
+    """Return whether any of the queues has a retry scheduled for the future."""
     wanted = frozenset(queues)
     return any(
         row["state"] == "ready"
         and row["queue"] in wanted
-        and (row["ready_at"] or 0) > unit.at
+        and (row["ready_at"] or 0) > txn.at
         and row["started_at"] is not None
         and row["attempt"] > 0
-        for row in unit.view.open.values()
+        for row in txn.view.open.values()
     )
 
 
-def queue_stats(unit: Unit) -> list[QueueStats]:
-    """Counts of every queue that has a job which is not succeeded or cancelled."""
+def queue_stats(txn: Unit) -> list[QueueStats]:
+    """Return job counts by state for each queue that has unfinished or failed jobs."""
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     oldest: dict[str, int] = {}
-    for queue, word, ready_at in _open_rows(unit):
-        counts[queue][word] += 1
-        if word == "ready" and ready_at is not None:
+    for queue, status, ready_at in _open_rows(txn):
+        counts[queue][status] += 1
+        if status == "ready" and ready_at is not None:
             oldest[queue] = min(ready_at, oldest.get(queue, ready_at))
-    for queue, failed in unit.view.failed.items():
+    for queue, failed in txn.view.failed.items():
         if failed:
             counts[queue]["failed"] = failed
     return [
         QueueStats(
             queue=queue,
-            ready=of_queue["ready"],
-            scheduled=of_queue["scheduled"],
-            running=of_queue["running"],
-            awaiting=of_queue["awaiting"],
-            held=of_queue["held"],
-            paused=of_queue["paused"],
-            failed=of_queue["failed"],
+            ready=by_status["ready"],
+            scheduled=by_status["scheduled"],
+            running=by_status["running"],
+            awaiting=by_status["awaiting"],
+            held=by_status["held"],
+            paused=by_status["paused"],
+            failed=by_status["failed"],
             oldest_ready_at=to_instant(oldest.get(queue)),
         )
-        for queue, of_queue in sorted(counts.items())
+        for queue, by_status in sorted(counts.items())
     ]
 
 
-def _open_rows(unit: Unit) -> Iterator[tuple[str, str, int | None]]:
-    for row in unit.view.open.values():
+def _open_rows(txn: Unit) -> Iterator[tuple[str, str, int | None]]:
+    for row in txn.view.open.values():
         ready_at = row["ready_at"]
-        word: str = row["state"]
-        if word == "ready" and ready_at is not None and ready_at > unit.at:
-            word = "scheduled"
-        yield row["queue"], word, ready_at
+        status: str = row["state"]
+        if status == "ready" and ready_at is not None and ready_at > txn.at:
+            status = "scheduled"
+        yield row["queue"], status, ready_at

@@ -1,7 +1,6 @@
-"""The backlog of one queue in claim order (§6; mapping page, order).
+"""A queue's claimable jobs in claim order (§6).
 
-Entries are never removed from the middle: one whose row has changed since is passed over when
-it comes up.
+Heap entries are deleted lazily. An entry whose job has changed is skipped when it reaches the top.
 """
 
 from __future__ import annotations
@@ -21,47 +20,46 @@ _NULL: Final = -(2**63)
 
 
 def is_claimable(row: Row) -> bool:
-    """Whether the row may be claimed once it is due: ready, or awaiting with a deadline (§4)."""
+    """Return whether a job can be claimed once it's due: it's ready, or awaiting with a deadline (§4)."""
     return row["state"] == "ready" or (row["state"] == "awaiting" and row["ready_at"] is not None)
 
 
 def entry_of(row: Row) -> Entry:
-    """Where the row stands in its queue."""
+    """Return the heap entry that determines a job's position in the claim order."""
     ready_at = row["ready_at"]
     return (row["priority"], _NULL if ready_at is None else ready_at, row["order"] or 0, row["id"])
 
 
 class Lane:
-    """What may be claimed of a queue, now or later.
+    """The jobs in one queue that can be claimed now or later.
 
     Args:
-        find: The open row of an id.
+        find: Returns the row of an unfinished job, given its ID.
     """
 
     def __init__(self, queue: str, find: Callable[[int], Row | None]) -> None:
         self._queue = queue
         self._find = find
         self._due: dict[str, list[Entry]] = {}
-        self._later: list[tuple[int, int]] = []
+        self._scheduled: list[tuple[int, int]] = []
         self._partition: Partition | None = None
 
     def push(self, row: Row) -> None:
-        """Put a claimable row where it belongs."""
-        heapq.heappush(self._later, (entry_of(row)[1], row["id"]))
+        heapq.heappush(self._scheduled, (entry_of(row)[1], row["id"]))
 
     def has_due(self, now_ms: int) -> bool:
-        """Whether a row may be claimed now."""
-        self._ripen(now_ms)
-        return any(self._head(heap, now_ms) is not None for heap in list(self._due.values()))
+        """Return whether any job can be claimed now."""
+        self._collect_due(now_ms)
+        return any(self._peek(heap, now_ms) is not None for heap in list(self._due.values()))
 
     def take(self, count: int, now_ms: int) -> list[Row]:
-        """Up to ``count`` rows in claim order. They leave the lane: the caller claims them."""
-        self._turn_to(None)
-        self._ripen(now_ms)
+        """Remove and return up to ``count`` due jobs in claim order. The caller must claim them."""
+        self._set_partition(None)
+        self._collect_due(now_ms)
         heap = self._due.get("")
-        taken: dict[int, Row] = {}  # an entry may stand in the heap twice
+        taken: dict[int, Row] = {}  # The heap may contain duplicates.
         while heap and len(taken) < count:
-            row = self._head(heap, now_ms)
+            row = self._peek(heap, now_ms)
             if row is None:
                 break
             heapq.heappop(heap)
@@ -71,25 +69,22 @@ class Lane:
     def take_partitioned(
         self, partition: Partition, count: int, now_ms: int, *, per_key: int, running: dict[str, int]
     ) -> list[Row]:
-        """Up to ``count`` rows in claim order, of each key at most its limit less what runs.
-
-        Contract: §6, partitioned; rule 14.
-        """
-        self._turn_to(partition)
-        self._ripen(now_ms)
+        """Remove and return up to ``count`` due jobs, so that at most ``per_key`` run per partition key."""
+        self._set_partition(partition)
+        self._collect_due(now_ms)
         rows: dict[int, Row] = {}
         candidates: list[tuple[Entry, str]] = []
         for key, heap in self._due.items():
-            room = min(per_key - running.get(key, 0), count)
-            while room > 0:
-                row = self._head(heap, now_ms)
+            capacity = min(per_key - running.get(key, 0), count)
+            while capacity > 0:
+                row = self._peek(heap, now_ms)
                 if row is None:
                     break
                 entry = heapq.heappop(heap)
-                if row["id"] not in rows:  # an entry may stand in the heap twice
+                if row["id"] not in rows:  # The heap may contain duplicates.
                     rows[row["id"]] = row
                     candidates.append((entry, key))
-                    room -= 1
+                    capacity -= 1
         candidates.sort()
         ranked = [(entry[3], key) for entry, key in candidates]
         picked = set(pick_partitioned(ranked, per_key_limit=per_key, running=running, take=count))
@@ -98,8 +93,8 @@ class Lane:
                 heapq.heappush(self._due[key], entry)
         return [rows[entry[3]] for entry, _ in candidates if entry[3] in picked]
 
-    def _head(self, heap: list[Entry], now_ms: int) -> Row | None:
-        """The first row of a heap that is due; what has changed since goes, and what is not due now waits."""
+    def _peek(self, heap: list[Entry], now_ms: int) -> Row | None:
+        """Return the first due job in a heap, dropping stale entries and deferring jobs that aren't due."""
         while heap:
             entry = heap[0]
             row = self._find(entry[3])
@@ -111,25 +106,25 @@ class Lane:
             ):
                 if entry[1] <= now_ms:
                     return row
-                heapq.heappush(self._later, (entry[1], entry[3]))
+                heapq.heappush(self._scheduled, (entry[1], entry[3]))
             heapq.heappop(heap)
         return None
 
-    def _ripen(self, now_ms: int) -> None:
-        """Move what has become due into its heap."""
-        later = self._later
-        while later and later[0][0] <= now_ms:
-            _, job_id = heapq.heappop(later)
+    def _collect_due(self, now_ms: int) -> None:
+        """Move the jobs that have become due to the heap for their partition key."""
+        scheduled = self._scheduled
+        while scheduled and scheduled[0][0] <= now_ms:
+            _, job_id = heapq.heappop(scheduled)
             row = self._find(job_id)
             if row is None or row["queue"] != self._queue or not is_claimable(row):
                 continue
             entry = entry_of(row)
             if entry[1] > now_ms:
-                continue  # rescheduled since, with an entry of its own
+                continue  # The job was rescheduled and has a newer entry.
             heapq.heappush(self._due.setdefault(self._key(row), []), entry)
 
-    def _turn_to(self, partition: Partition | None) -> None:
-        """Keep the due rows by another field from now on."""
+    def _set_partition(self, partition: Partition | None) -> None:
+        """Regroup the due jobs if the partition field has changed."""
         if partition == self._partition:
             return
         self._partition = partition
@@ -147,14 +142,14 @@ class Lane:
 
 
 def partition_key(row: Row, partition: Partition) -> str:
-    """The key that a row's fairness is counted by, as ``->>`` gives it."""
+    """Return a job's partition key as text, formatted like the result of PostgreSQL's ``->>`` operator."""
     document = row["input"] if partition.column == "input" else row["meta"]
     value = document.get(partition.key) if isinstance(document, dict) else None
     return _text(value)
 
 
 def count_by_key(rows: Iterable[Row], partition: Partition) -> dict[str, int]:
-    """How many rows there are of each key."""
+    """Return the number of jobs for each partition key."""
     counts: dict[str, int] = {}
     for row in rows:
         key = partition_key(row, partition)

@@ -1,8 +1,8 @@
-"""Answers that stand in the journal, so that the next owner knows what a request that comes again has done.
+"""Responses stored in the journal, so that a new owner doesn't execute a resent request a second time.
 
-An answer is written in the same operation record as what it speaks of. It holds ids and outcomes, not
-rows. What the contract's own records say needs none: there an insert is known by its id and an end by
-its token.
+A response is written in the same operation record as the request's changes, and contains only IDs and
+outcomes. Core records need no stored response, because an insert is recognized by its job key and an ack by
+its attempt number.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from django_belay.contract.job import Standing
 from django_belay.storage.base import Applied, Controlled, Inserted, Stale, StepWritten
 
 TABLE: Final = "answers"
-#: A client that was not heard of for so long comes back to nothing.
+#: A stored response is deleted after this long.
 IDLE_MS: Final = 3_600_000
 
 # The keys, and the order of each class's fields, are part of the stored format.
@@ -32,11 +32,11 @@ _STORED_NAMES: Final = {record: name for name, record in _RECORDS.items()}
 
 @dataclass(slots=True, frozen=True)
 class Call:
-    """A client's request, while it is applied.
+    """The identity of the client request that is being executed.
 
     Attributes:
-        client: Its id, which no other client has.
-        is_resent: Whether an owner before this one may have applied it, or a part of it.
+        client: The client's unique ID.
+        is_resent: Whether a previous owner may already have applied some or all of the request.
     """
 
     client: str
@@ -44,41 +44,41 @@ class Call:
     is_resent: bool
 
     def key(self, part: int) -> str:
-        """Where the answer of a part stands: each is one for the disk, and another may be cut off or refused."""
+        """Return the table key for one part of the request. Each part commits or fails independently."""
         return f"{self.client}/{part}"
 
 
 @dataclass(slots=True, frozen=True)
 class Known:
-    """An answer that was given before."""
+    """A stored response, wrapped so that a ``None`` result is distinct from a missing response."""
 
     answer: Any
 
 
 def find(answers: Mapping[str, Mapping[str, Any]], key: str, request: int) -> Known | None:
-    """What was answered at this place of this very request."""
+    """Return the response stored under ``key`` if it belongs to this request number."""
     row = answers.get(key)
     return Known(_unpack(row["answer"])) if row is not None and row["request"] == request else None
 
 
 def row_of(request: int, answer: Any, *, at: int) -> dict[str, Any]:
-    """The row that says it."""
+    """Build the table row that stores a response."""
     return {"request": request, "answer": _pack(answer), "at": at}
 
 
 def idle_keys(answers: Mapping[str, Mapping[str, Any]], *, now_ms: int) -> list[str]:
-    """Answers that nobody will ask for again."""
+    """Return the keys of the responses that are old enough to delete."""
     return [key for key, row in answers.items() if row["at"] < now_ms - IDLE_MS]
 
 
-def _pack(answer: Any) -> Any:
-    if name := _STORED_NAMES.get(type(answer)):
-        return {"of": name, "is": [_pack(getattr(answer, field.name)) for field in fields(answer)]}
-    if isinstance(answer, list):
-        return [_pack(one) for one in answer]
-    if answer is None or isinstance(answer, bool | int | str):
-        return answer
-    raise TypeError(f"an answer of type {type(answer).__name__} is not kept")
+def _pack(value: Any) -> Any:
+    if name := _STORED_NAMES.get(type(value)):
+        return {"of": name, "is": [_pack(getattr(value, field.name)) for field in fields(value)]}
+    if isinstance(value, list):
+        return [_pack(item) for item in value]
+    if value is None or isinstance(value, bool | int | str):
+        return value
+    raise TypeError(f"Cannot store a response of type {type(value).__name__} in the journal.")
 
 
 def _unpack(packed: Any) -> Any:
@@ -86,4 +86,4 @@ def _unpack(packed: Any) -> Any:
         record = _RECORDS[packed["of"]]
         names = (field.name for field in fields(record))
         return record(**dict(zip(names, map(_unpack, packed["is"]), strict=True)))
-    return [_unpack(one) for one in packed] if isinstance(packed, list) else packed
+    return [_unpack(item) for item in packed] if isinstance(packed, list) else packed

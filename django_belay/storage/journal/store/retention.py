@@ -1,6 +1,6 @@
-"""What has been kept long enough (§8.7, rule 36).
+"""Prune finished jobs that are past their retention period (§8.7).
 
-A job past its retention is gone for everyone at once; its bytes go with the next compaction.
+A pruned job is hidden immediately. Its records stay on disk until a compaction removes them.
 """
 
 from __future__ import annotations
@@ -28,38 +28,40 @@ def prune_jobs(
     limit: int,
     began: dict[str, int] | None = None,
 ) -> int:
-    """Hide at most ``limit`` ended jobs past their retention; how many.
+    """Prune up to ``limit`` finished jobs that are past their retention period, and return the count.
 
-    Spared are children of an unfinished parent, members of an unfinished workflow, what succeeded and a
-    retry of its parent or of another member would need, and ``window`` keys whose window is not over.
+    A job is kept if its parent or workflow is unfinished, if it succeeded and a retry of its parent or of
+    another workflow member would need it, or if its uniqueness window hasn't ended.
 
     Args:
-        began: When workflows were inserted, as far as that was looked for. Given by :func:`prune_anew` alone.
+        workflow_times: A cache of workflow insertion times. Only :func:`prune_on_startup` passes it.
     """
     pruned = 0
-    # What succeeded comes last: it may be kept for what failed alone.
-    for state, kept_for in sorted(retention.items(), key=lambda one: one[0] == "succeeded"):
-        if kept_for is not None and is_terminal(state):
-            pruned += _prune_state(memory, state, kept_for, now=now, limit=limit - pruned, began=began)
+    # Prune succeeded jobs last, because some are only kept for a failed job that is pruned first.
+    for state, period in sorted(retention.items(), key=lambda item: item[0] == "succeeded"):
+        if period is not None and is_terminal(state):
+            pruned += _prune_state(memory, state, period, now=now, limit=limit - pruned, workflow_times=began)
     return pruned
 
 
 def prune_anew(memory: Memory, retention: Mapping[State, timedelta | None], *, now: datetime) -> None:
-    """Hide what an owner before this one has pruned, which was known in its memory alone.
+    """Prune the jobs that the previous owner had pruned, because pruning isn't persisted.
 
-    The id of a workflow may have been given to another one since: what was pruned is no member of that.
+    If a workflow ID has been reused, the pruned jobs don't count as members of the new workflow.
     """
     prune_jobs(memory, retention, now=now, limit=sys.maxsize, began={})
 
 
 def prune_at_rest(journal: Journal, retention: Retention, *, now_ms: int) -> Memory:
-    """The memory of a store that nobody works on, with all jobs past ``retention`` pruned: the keeper of a
-    compaction that leaves them out, with their steps and events."""
+    """Load an offline store and prune all jobs that are past ``retention``.
+
+    Pass the result to a compaction to remove those jobs along with their steps and events.
+    """
     memory = Memory(journal, lease_ms=0, now_ms=now_ms)
     milliseconds = retention.milliseconds
     if milliseconds is not None and milliseconds <= now_ms:
-        kept_for = timedelta(milliseconds=milliseconds)
-        states = dict.fromkeys(TERMINAL, kept_for)
+        period = timedelta(milliseconds=milliseconds)
+        states = dict.fromkeys(TERMINAL, period)
         prune_anew(memory, states, now=to_instant(now_ms))
     return memory
 
@@ -67,69 +69,71 @@ def prune_at_rest(journal: Journal, retention: Retention, *, now_ms: int) -> Mem
 def _prune_state(
     memory: Memory,
     state: State,
-    kept_for: timedelta,
+    period: timedelta,
     *,
     now: datetime,
     limit: int,
-    began: dict[str, int] | None,
+    workflow_times: dict[str, int] | None,
 ) -> int:
-    now_ms, kept_ms = floor_ms(now), kept_for // timedelta(milliseconds=1)
-    before = floor_ms(now - kept_for)
-    ended = memory.view.ended[state]
-    pruned = at = 0
-    spared: list[int] = []
-    while at < len(ended) and pruned < limit and not before < ended[at] <= now_ms:
-        finished_at, job_id = ended[at], ended[at + 1]
-        at += 2
-        if finished_at > now_ms:  # the clock was put back since: those that ended later come after it
-            spared += (finished_at, job_id)
+    now_ms, period_ms = floor_ms(now), period // timedelta(milliseconds=1)
+    cutoff = floor_ms(now - period)
+    entries = memory.view.ended[state]
+    pruned = index = 0
+    retained: list[int] = []
+    while index < len(entries) and pruned < limit and not cutoff < entries[index] <= now_ms:
+        finished_at, job_id = entries[index], entries[index + 1]
+        index += 2
+        if finished_at > now_ms:  # The clock moved backward, so later entries may still have expired.
+            retained += (finished_at, job_id)
             continue
         if memory.ended_state_of(job_id) != state:
-            continue  # retried since
+            continue  # The job has been retried.
         row = memory.relations_of(job_id)
         if row is None or row["finished_at"] != finished_at:
             continue
-        is_left_over = began is not None and _is_left_over(memory, row, finished_at + kept_ms, began)
-        if _is_needed(memory, row, now, is_left_over=is_left_over):
-            spared += (finished_at, job_id)
+        is_id_reused = workflow_times is not None and _is_workflow_id_reused(
+            memory, row, finished_at + period_ms, workflow_times
+        )
+        if _is_needed(memory, row, now, is_id_reused=is_id_reused):
+            retained += (finished_at, job_id)
             continue
         memory.hide(row)
         pruned += 1
-    ended[:at] = type(ended)("q", spared)
+    entries[:index] = type(entries)("q", retained)
     return pruned
 
 
-def _is_left_over(memory: Memory, row: Row, until: int, began: dict[str, int]) -> bool:
-    """Whether the workflow of this id was inserted when the job, kept until then, had made room for it."""
+def _is_workflow_id_reused(memory: Memory, row: Row, until: int, workflow_times: dict[str, int]) -> bool:
+    """Return whether a job's workflow ID was reused after the job's retention ended at ``until``."""
     workflow_id, name = row["workflow_id"], row["wf_name"]
     if workflow_id is None:
         return False
     workflow = memory.view.workflows[workflow_id]
     if not (workflow.open or workflow.retriable):
-        return False  # needs nobody, and to find out would read a row of each workflow back
+        return False  # This workflow retains no jobs, so avoid the disk read below.
     if name is not None and workflow.newest[name] == row["id"] and workflow.dependents.get(name):
-        return False  # rows of another SDK, which may add to a workflow later
-    if workflow_id not in began:
+        return False  # Another SDK may add jobs to an existing workflow.
+    if workflow_id not in workflow_times:
         newest = memory.find(max(workflow.states))
         assert newest is not None
-        began[workflow_id] = newest["inserted_at"]
-    return began[workflow_id] >= until
+        workflow_times[workflow_id] = newest["inserted_at"]
+    return workflow_times[workflow_id] >= until
 
 
-def _is_needed(memory: Memory, row: Row, now: datetime, *, is_left_over: bool) -> bool:
-    view, parent_id, has_succeeded = memory.view, row["parent_id"], row["state"] == "succeeded"
+def _is_needed(memory: Memory, row: Row, now: datetime, *, is_id_reused: bool) -> bool:
+    indexes, parent_id, has_succeeded = memory.view, row["parent_id"], row["state"] == "succeeded"
     if parent_id is not None:
-        if parent_id in view.open:
+        if parent_id in indexes.open:
             return True
         if has_succeeded and memory.ended_state_of(parent_id) in RETRIABLE:
             return True
-    is_member = row["workflow_id"] is not None and not is_left_over
-    workflow = view.workflows.get(row["workflow_id"] or "") if is_member else None
+    is_member = row["workflow_id"] is not None and not is_id_reused
+    workflow = indexes.workflows.get(row["workflow_id"] or "") if is_member else None
     if workflow is not None and (workflow.open or (has_succeeded and workflow.retriable)):
         return True
     if row["unique_mode"] != "window" or row["unique_key"] is None:
         return False
-    whole = memory.find(row["id"])
-    assert whole is not None
-    ends_at = window_ends_at(row["unique_key"], to_instant(whole["inserted_at"]))
+    full_row = memory.find(row["id"])
+    assert full_row is not None
+    ends_at = window_ends_at(row["unique_key"], to_instant(full_row["inserted_at"]))
     return ends_at is not None and ends_at > now

@@ -1,7 +1,7 @@
-"""A job as the journal's engine holds it: its wire columns in their JSON forms.
+"""The in-memory representation of a job: a dictionary of its columns as JSON values.
 
-Instants are milliseconds, ``result`` is the envelope as text (``{"base64": …}`` where it is no
-text). A row is never changed in place: whoever changes one copies it first.
+Timestamps are in milliseconds. ``result`` is the result envelope as text, or ``{"base64": ...}`` if it isn't
+UTF-8. Stored rows are never modified in place, so copy a row before changing it.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from django_belay.exceptions import StorageError
 
 from .timestamps import to_instant
 
-#: Bytes in JSON: text where they are UTF-8, as all but foreign envelopes are.
+#: Bytes as a JSON value. Only envelopes from other SDKs can be invalid UTF-8 and need the base64 form.
 Packed: TypeAlias = "str | dict[str, str]"
 
 
 class Row(TypedDict):
-    """Every wire column (§3), and the contract's availability order."""
+    """A job's columns (§3) and its Store-v2 availability order."""
 
     id: int
     kind: str
@@ -65,7 +65,7 @@ class Row(TypedDict):
 COLUMNS: Final[tuple[str, ...]] = tuple(Row.__annotations__)
 
 
-_MOST: Final[Mapping[str, int]] = {
+_MAX_VALUES: Final[Mapping[str, int]] = {
     **dict.fromkeys(("priority", "max_attempts"), 2**31 - 1),
     **dict.fromkeys(
         ("parent_id", "budget_usd_micros", "budget_tokens", "spent_usd_micros", "spent_tokens"), 2**63 - 1
@@ -74,36 +74,28 @@ _MOST: Final[Mapping[str, int]] = {
 
 
 def check_numbers(row: Row) -> None:
-    """Refuse what the other storage cannot hold either: a number beyond its column.
-
-    Raises:
-        StorageError: Names the column; nothing was written.
-    """
-    for name, most in _MOST.items():
+    """Raise ``StorageError`` if a number is out of range for its column, as PostgreSQL would."""
+    for name, maximum in _MAX_VALUES.items():
         value: int | None = row[name]  # type: ignore[literal-required]
-        if value is not None and not -most - 1 <= value <= most:
-            raise StorageError(f"{name} would be {value}, beyond what a storage keeps; nothing was written")
+        if value is not None and not -maximum - 1 <= value <= maximum:
+            raise StorageError(f"The value {value} is out of range for {name}. Nothing was written.")
 
 
 def check_payloads(*values: JSON) -> None:
-    """Refuse what no answer to another process could hold: it would keep a whole claim from whoever asked.
+    """Reject values that can't be sent in an RPC response, where one would make an entire claim fail.
 
     Raises:
-        StorageError: Nested too deep, or an integer beyond 64 bits; nothing was written.
+        StorageError: A value is nested too deeply or contains an integer that exceeds 64 bits.
     """
     try:
-        orjson.dumps([[[values]]])  # as deep as an answer has them
+        orjson.dumps([[[values]]])  # Match the nesting depth of a response.
     except orjson.JSONEncodeError as error:
-        raise StorageError(f"other processes could not read this: {error}; nothing was written") from None
-
-
-def copy_of(row: Row) -> Row:
-    """A row of its own, to be changed."""
-    return row.copy()
+        raise StorageError(
+            f"The payload was not stored because it cannot be encoded as JSON: {error}"
+        ) from None
 
 
 def job_of(row: Row) -> Job:
-    """The record that the protocol answers with."""
     return Job(
         row["id"],
         row["kind"],
@@ -143,7 +135,7 @@ def job_of(row: Row) -> Job:
 
 
 def pack(data: bytes | None) -> Packed | None:
-    """Bytes as a JSON value."""
+    """Convert bytes to a JSON value, using base64 if they aren't valid UTF-8."""
     if data is None:
         return None
     try:
@@ -153,7 +145,7 @@ def pack(data: bytes | None) -> Packed | None:
 
 
 def unpack(packed: Packed | None) -> bytes | None:
-    """What :func:`pack` packed."""
+    """Convert a JSON value created by :func:`pack` back to bytes."""
     if packed is None:
         return None
     return packed.encode() if isinstance(packed, str) else base64.b64decode(packed["base64"])

@@ -1,4 +1,4 @@
-"""Rows that are set at run time: queues, crons and their slots (§3, §8.5; rules 2, 35)."""
+"""Queue options, schedules and fired schedule slots, which can change at runtime (§3, §8.5)."""
 
 from __future__ import annotations
 
@@ -12,25 +12,23 @@ from .insert import Inserter
 from .timestamps import floor_ms, to_instant
 from .transaction import Unit
 
-# -- queues
+
+def put_queue(txn: Unit, name: str, opts: JSON) -> None:
+    """Save a queue's options without changing whether it's paused."""
+    txn.put("queues", name, {**_get_queue_row(txn, name), "opts": opts, "updated_at": txn.at})
 
 
-def put_queue(unit: Unit, name: str, opts: JSON) -> None:
-    """Write a queue's row; its pauses stay."""
-    unit.put("queues", name, {**_queue(unit, name), "opts": opts, "updated_at": unit.at})
-
-
-def delete_queue(unit: Unit, name: str) -> bool:
-    """Forget what was set about a queue, its pauses included; whether there was anything."""
-    row = unit.table_row("queues", name)
+def delete_queue(txn: Unit, name: str) -> bool:
+    """Delete a queue's options and pauses, and return whether it had any."""
+    row = txn.table_row("queues", name)
     if row is None:
         return False
-    unit.drop("queues", name)
-    return _says_anything(row)
+    txn.drop("queues", name)
+    return _is_configured(row)
 
 
-def list_queues(unit: Unit) -> list[QueueRow]:
-    """By name; one that is only paused has empty ``opts``."""
+def list_queues(txn: Unit) -> list[QueueRow]:
+    """Return the queues that have options or are paused, ordered by name."""
     return [
         QueueRow(
             name=name,
@@ -39,42 +37,39 @@ def list_queues(unit: Unit) -> list[QueueRow]:
             paused_nodes=tuple(row["paused_nodes"]),
             updated_at=to_instant(row["updated_at"]),
         )
-        for name, row in unit.table("queues")
-        if _says_anything(row)
+        for name, row in txn.table("queues")
+        if _is_configured(row)
     ]
 
 
-def _says_anything(row: dict[str, Any]) -> bool:
+def _is_configured(row: dict[str, Any]) -> bool:
     return row["opts"] is not None or row["paused"] or bool(row["paused_nodes"])
 
 
-def pause_queue(unit: Unit, name: str, node: str | None) -> None:
-    """Pause a queue for every node, or for one."""
-    before = _queue(unit, name)
+def pause_queue(txn: Unit, name: str, node: str | None) -> None:
+    """Pause a queue on one node, or on all nodes if ``node`` is ``None``."""
+    before = _get_queue_row(txn, name)
     nodes = before["paused_nodes"] if node is None else sorted({*before["paused_nodes"], node})
     paused = before["paused"] or node is None
-    unit.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": unit.at})
+    txn.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": txn.at})
 
 
-def resume_queue(unit: Unit, name: str, node: str | None) -> None:
-    """Take back the pause for every node, or the one for this node."""
-    before = _queue(unit, name)
-    nodes = [one for one in before["paused_nodes"] if one != node]
+def resume_queue(txn: Unit, name: str, node: str | None) -> None:
+    """Remove a queue's pause for one node, or its global pause if ``node`` is ``None``."""
+    before = _get_queue_row(txn, name)
+    nodes = [other for other in before["paused_nodes"] if other != node]
     paused = before["paused"] and node is not None
-    unit.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": unit.at})
+    txn.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": txn.at})
 
 
-def _queue(unit: Unit, name: str) -> dict[str, Any]:
-    found = unit.table_row("queues", name)
-    return {"opts": None, "paused": False, "paused_nodes": []} if found is None else found
+def _get_queue_row(txn: Unit, name: str) -> dict[str, Any]:
+    row = txn.table_row("queues", name)
+    return {"opts": None, "paused": False, "paused_nodes": []} if row is None else row
 
 
-# -- crons
-
-
-def put_cron(unit: Unit, cron: CronRow) -> None:
-    """Write an entry's row."""
-    unit.put(
+def put_cron(txn: Unit, cron: CronRow) -> None:
+    """Create or replace a schedule."""
+    txn.put(
         "crons",
         cron.name,
         {
@@ -85,21 +80,21 @@ def put_cron(unit: Unit, cron: CronRow) -> None:
             "paused": cron.paused,
             "timezone": cron.timezone,
             "catch_up": cron.catch_up,
-            "updated_at": unit.at,
+            "updated_at": txn.at,
         },
     )
 
 
-def delete_cron(unit: Unit, name: str) -> bool:
-    """Whether there was one."""
-    if unit.table_row("crons", name) is None:
+def delete_cron(txn: Unit, name: str) -> bool:
+    """Delete a schedule and return whether it existed."""
+    if txn.table_row("crons", name) is None:
         return False
-    unit.drop("crons", name)
+    txn.drop("crons", name)
     return True
 
 
-def list_crons(unit: Unit) -> list[CronRow]:
-    """By name."""
+def list_crons(txn: Unit) -> list[CronRow]:
+    """Return the stored schedules, ordered by name."""
     return [
         CronRow(
             name=name,
@@ -112,45 +107,40 @@ def list_crons(unit: Unit) -> list[CronRow]:
             catch_up=row["catch_up"],
             updated_at=to_instant(row["updated_at"]),
         )
-        for name, row in unit.table("crons")
+        for name, row in txn.table("crons")
     ]
 
 
-def set_cron_paused(unit: Unit, name: str, *, paused: bool) -> bool:
-    """Whether the entry has a row to pause."""
-    row = unit.table_row("crons", name)
+def set_cron_paused(txn: Unit, name: str, *, paused: bool) -> bool:
+    """Pause or resume a stored schedule, and return whether it exists."""
+    row = txn.table_row("crons", name)
     if row is None:
         return False
-    unit.put("crons", name, {**row, "paused": paused, "updated_at": unit.at})
+    txn.put("crons", name, {**row, "paused": paused, "updated_at": txn.at})
     return True
 
 
-# -- slots
-
-
-def last_cron_slots(unit: Unit) -> dict[str, datetime]:
-    """The newest slot of each entry that was fired, remembered or still seen on a job."""
-    newest = {name: row["slot"] for name, row in unit.table("slots")}
-    for name, slot in unit.view.slots:
+def last_cron_slots(txn: Unit) -> dict[str, datetime]:
+    """Return the latest fired slot of each schedule, from the ``slots`` table and from existing jobs."""
+    newest = {name: row["slot"] for name, row in txn.table("slots")}
+    for name, slot in txn.view.slots:
         newest[name] = max(slot, newest.get(name, slot))
     return {name: to_instant(slot) for name, slot in newest.items()}
 
 
-def fire_cron(unit: Unit, job: NewJob) -> Inserted | None:
-    """Insert an entry's job and remember its slot together; ``None`` when it was fired before.
+def fire_cron(txn: Unit, job: NewJob) -> Inserted | None:
+    """Insert a schedule's job and record its slot, or return ``None`` if the slot already fired (§8.5).
 
-    A job whose unique key is held counts as fired: the answer is its holder.
-
-    Contract: §8.5; rule 35.
+    If another job holds the unique key, the slot still counts as fired and that job is returned.
     """
     assert job.cron_name is not None
     assert job.cron_slot is not None
     slot = floor_ms(job.cron_slot)
-    before = unit.table_row("slots", job.cron_name)
+    before = txn.table_row("slots", job.cron_name)
     if before is not None and before["slot"] >= slot:
         return None
-    unit.put("slots", job.cron_name, {"slot": slot, "fired_at": unit.at})
-    [inserted] = Inserter(unit).insert([job])
-    if inserted.duplicate and unit.view.slots.get((job.cron_name, slot)) == inserted.job_id:
+    txn.put("slots", job.cron_name, {"slot": slot, "fired_at": txn.at})
+    [inserted] = Inserter(txn).insert([job])
+    if inserted.duplicate and txn.view.slots.get((job.cron_name, slot)) == inserted.job_id:
         return None
     return inserted

@@ -1,4 +1,4 @@
-"""The store as its server uses it: nothing waits, and a request that comes again is not applied again."""
+"""The store variant used by the RPC server, which doesn't wait for the disk and detects resent requests."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from .store import JournalStore
 from .timestamps import floor_ms
 from .transaction import Unit
 
-#: Ids that one request may reserve.
+#: The maximum number of job IDs that one request may reserve.
 MOST_IDS: Final = 100_000
 
 T = TypeVar("T")
 
 
 class ServedStore(JournalStore):
-    """The same store as another, for one loop that must not block.
+    """A non-blocking view of a ``JournalStore``, for the server's event loop.
 
-    Its operations return before their records are durable; the loop holds their answers until
-    :meth:`durable_sequence` as it was then is durable.
+    Methods return before their records are durable. The server holds each response until the journal is
+    durable up to the position that :meth:`durable_sequence` returned after the call.
     """
 
     def __init__(self, store: JournalStore) -> None:
@@ -35,7 +35,7 @@ class ServedStore(JournalStore):
         self.hub = store.hub
         self.memory = store.memory
         self._nodes = store._nodes
-        self.index_lag = lambda: store.index_lag()  # set when there is an index, perhaps later
+        self.index_lag = lambda: store.index_lag()  # The indexer may replace store.index_lag later.
         self._call: Call | None = None
 
     @property
@@ -44,7 +44,7 @@ class ServedStore(JournalStore):
 
     @contextmanager
     def calling(self, call: Call) -> Iterator[None]:
-        """Whose request is applied meanwhile: its answers are kept, and found again."""
+        """Store the results of operations in this block under ``call``, or reuse them if it was resent."""
         self._call = call
         try:
             yield
@@ -52,16 +52,16 @@ class ServedStore(JournalStore):
             self._call = None
 
     def forget_answers(self, *, now: datetime) -> None:
-        """Drop those of clients that were idle for an hour."""
+        """Delete the stored responses of clients that have been idle for an hour."""
 
-        def forget(unit: Unit) -> None:
+        def prune(txn: Unit) -> None:
             for key in responses.idle_keys(self.memory.table(responses.TABLE), now_ms=floor_ms(now)):
-                unit.drop(responses.TABLE, key)
+                txn.drop(responses.TABLE, key)
 
-        self._apply("forget_answers", now, forget)
+        self._apply("forget_answers", now, prune)
 
     def _wait(self) -> None:
-        """The loop does."""
+        """Do nothing, because the server waits for durability before it sends the response."""
 
     def _apply(self, name: str, now: datetime, operation: Callable[[Unit], T], *, part: int = 1) -> T:
         call = self._call
@@ -70,57 +70,57 @@ class ServedStore(JournalStore):
         key = call.key(part)
         if call.is_resent:
             with self.journal.lock:
-                known = responses.find(self.memory.table(responses.TABLE), key, call.request)
-            if known is not None:
-                told: T = known.answer
-                return told
+                stored = responses.find(self.memory.table(responses.TABLE), key, call.request)
+            if stored is not None:
+                stored_result: T = stored.answer
+                return stored_result
 
-        def keeping(unit: Unit) -> T:
-            answer = operation(unit)
-            unit.client, unit.request = call.client, call.request
-            unit.answer = (key, responses.row_of(call.request, answer, at=unit.at))
-            return answer
+        def run_and_store(txn: Unit) -> T:
+            result = operation(txn)
+            txn.client, txn.request = call.client, call.request
+            txn.answer = (key, responses.row_of(call.request, result, at=txn.at))
+            return result
 
-        return super()._apply(name, now, keeping)
+        return super()._apply(name, now, run_and_store)
 
-    def _end(self, unit: Unit, ack: Ack) -> AckResult:
-        """An end that the owner before has written is told by its token."""
-        answer = super()._end(unit, ack)
-        if isinstance(answer, Stale) and self._is_resent:
-            return acks.find_written(unit, ack) or answer
-        return answer
+    def _apply_ack(self, txn: Unit, ack: Ack) -> AckResult:
+        """Apply an ack. Report a resent ack as applied, not stale, if the previous owner recorded it."""
+        result = super()._apply_ack(txn, ack)
+        if isinstance(result, Stale) and self._is_resent:
+            return acks.find_written(txn, ack) or result
+        return result
 
     def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
-        """Everybody waits while they are drawn: who needs more asks again."""
+        """Reserve job IDs. The count is limited because allocation blocks all other clients."""
         if count > MOST_IDS:
-            raise StorageError(
-                f"{count:,} ids are too many at once, {MOST_IDS:,} are given; nothing was done"
-            )
+            raise StorageError(f"Cannot reserve {count:,} job IDs in one request. The limit is {MOST_IDS:,}.")
         return super().reserve_ids(count, now=now)
 
     def request_cancel(
         self, job_id: int, *, reason: str, tree: bool = False, now: datetime
     ) -> list[Controlled]:
-        return self._known(super().request_cancel(job_id, reason=reason, tree=tree, now=now))
+        return self._resolve_resent_cancels(super().request_cancel(job_id, reason=reason, tree=tree, now=now))
 
     def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
-        return self._known(super().cancel_many(job_ids, reason=reason, now=now))
+        return self._resolve_resent_cancels(super().cancel_many(job_ids, reason=reason, now=now))
 
-    def _known(self, answers: list[Controlled]) -> list[Controlled]:
-        """A core job's cancellation has no answer in the journal: asked for again, it is there."""
+    def _resolve_resent_cancels(self, results: list[Controlled]) -> list[Controlled]:
+        """Treat already cancelled core jobs as successes in a resent request. No response was stored."""
         if not self._is_resent:
-            return answers
+            return results
         return [
-            replace(one, reason=None) if one.state == "cancelled" and self.memory.is_core(one.job_id) else one
-            for one in answers
+            replace(result, reason=None)
+            if result.state == "cancelled" and self.memory.is_core(result.job_id)
+            else result
+            for result in results
         ]
 
     def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
-        def put(unit: Unit) -> StepWritten:
-            return replace(steps.put_step(unit, job_id, step), value=None)  # no answer holds a value
+        def put(txn: Unit) -> StepWritten:
+            return replace(steps.put_step(txn, job_id, step), value=None)  # Stored responses omit values.
 
         written = self._write("put_step", now, put)
         if written.inserted:
             return replace(written, value=step.value)
-        there: Any = self.find_step(job_id, step.name)
-        return replace(written, value=there.value)
+        existing: Any = self.find_step(job_id, step.name)
+        return replace(written, value=existing.value)

@@ -1,4 +1,4 @@
-"""How a store stands, in numbers for who looks after it."""
+"""Journal statistics for monitoring."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from .memory import Memory
 
 
 def free_bytes(journal: Journal) -> int:
-    """Free space beyond the reserve, where the store lies; below 0 when the reserve is touched."""
+    """Return the store's free disk space minus the reserve. The result may be negative."""
     info = os.fstatvfs(journal.ownership.root.fd)
     return info.f_bavail * info.f_frsize - journal.options.reserve_bytes
 
 
 def facts_of(journal: Journal, memory: Memory) -> dict[str, JSON]:
-    """The facts by name; call it under the owner's lock.
+    """Return the store's statistics. The caller must hold the journal's lock.
 
-    ``generation`` is that of the last compaction, ``last_sequence`` counts the records since it, bytes
-    are those of all segments, ``room_bytes`` may still be written before writes are refused, and
-    ``last_write_s`` is how long the last batch took with its fsync.
+    ``generation`` identifies the last compaction, and ``last_sequence`` counts the records since then.
+    ``bytes`` is the size of all segments, and ``room_bytes`` is the space left before writes are rejected.
+    ``last_write_s`` is the time that the last batch took to write, including fsync.
     """
     authority = journal.recovered.authority
     segments = layout.list_segments(authority.segments)

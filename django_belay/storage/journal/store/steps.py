@@ -1,4 +1,4 @@
-"""The journal of a job: memoized steps with what they cost, and its stream of events (§8.2, §3)."""
+"""A job's step history and event stream (§8.2, §3)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .transaction import Unit
 
 
 def standing_of(row: Row) -> Standing:
-    """The pre-flight re-read (§8.2)."""
+    """Return the job fields that a worker checks before running each step (§8.2)."""
     return Standing(
         state=row["state"],
         leased_by=row["leased_by"],
@@ -27,62 +27,61 @@ def standing_of(row: Row) -> Standing:
     )
 
 
-def get_steps(unit: Unit, job_id: int) -> list[Step]:
-    """By ``seq``."""
-    rows = (unit.table_row("steps", key) for key in unit.view.steps.get(job_id, {}).values())
-    return sorted((_step(row) for row in rows if row is not None), key=lambda step: step.seq)
+def get_steps(txn: Unit, job_id: int) -> list[Step]:
+    """Return a job's recorded steps in order."""
+    rows = (txn.table_row("steps", key) for key in txn.view.steps.get(job_id, {}).values())
+    return sorted((_to_step(row) for row in rows if row is not None), key=lambda step: step.seq)
 
 
-def get_short_journals(unit: Unit, job_ids: Sequence[int]) -> dict[int, list[Step]]:
-    """One request of a client for all; see ``Storage``."""
-    found: dict[int, list[Step]] = {}
+def get_short_journals(txn: Unit, job_ids: Sequence[int]) -> dict[int, list[Step]]:
+    """Return the step histories of several jobs, omitting jobs with many steps or a large step value."""
+    histories: dict[int, list[Step]] = {}
     for job_id in job_ids:
-        if len(unit.view.steps.get(job_id, {})) > SHORT_JOURNAL_STEPS:
+        if len(txn.view.steps.get(job_id, {})) > SHORT_JOURNAL_STEPS:
             continue
-        steps = get_steps(unit, job_id)
+        steps = get_steps(txn, job_id)
         if all(len(step.value or b"") <= SHORT_STEP_BYTES for step in steps):
-            found[job_id] = steps
-    return found
+            histories[job_id] = steps
+    return histories
 
 
-def find_step(unit: Unit, job_id: int, name: str) -> Step | None:
-    """The step of that name."""
-    key = unit.view.steps.get(job_id, {}).get(name)
-    row = None if key is None else unit.table_row("steps", key)
-    return None if row is None else _step(row)
+def find_step(txn: Unit, job_id: int, name: str) -> Step | None:
+    key = txn.view.steps.get(job_id, {}).get(name)
+    row = None if key is None else txn.table_row("steps", key)
+    return None if row is None else _to_step(row)
 
 
-def put_step(unit: Unit, job_id: int, step: NewStep) -> StepWritten:
-    """Journal and charge together; the first value of a name stays, a body that ran twice is charged twice.
+def put_step(txn: Unit, job_id: int, step: NewStep) -> StepWritten:
+    """Record a step and add its cost to the job's spending (§8.2).
+
+    If the step is already recorded, the first value is kept but the cost is charged again.
 
     Raises:
-        JobNotFound: The job is gone; nothing was written (rule 30).
-        StorageError: The job would have spent more than a row can say.
-
-    Contract: §8.2; rules 29, 30.
+        JobNotFound: The job doesn't exist. Nothing was written.
+        StorageError: The job's total spending would overflow its column.
     """
-    row = unit.get(job_id)
+    row = txn.get(job_id)
     if step.usd_micros or step.tokens:
-        row = unit.edit(row)
+        row = txn.edit(row)
         row["spent_usd_micros"] += step.usd_micros
         row["spent_tokens"] += step.tokens
         check_numbers(row)
-    there = find_step(unit, job_id, step.name)
-    if there is not None:
-        return StepWritten(value=there.value, inserted=False, standing=standing_of(row))
-    _add_step(unit, job_id, step)
+    existing = find_step(txn, job_id, step.name)
+    if existing is not None:
+        return StepWritten(value=existing.value, inserted=False, standing=standing_of(row))
+    _add_step(txn, job_id, step)
     return StepWritten(value=step.value, inserted=True, standing=standing_of(row))
 
 
-def note_step(unit: Unit, job_id: int, name: str, value: bytes) -> None:
-    """Journal a step that is not there and costs nothing."""
-    _add_step(unit, job_id, NewStep(name=name, value=value))
+def note_step(txn: Unit, job_id: int, name: str, value: bytes) -> None:
+    """Record a step that has no cost. The caller must check that it isn't already recorded."""
+    _add_step(txn, job_id, NewStep(name=name, value=value))
 
 
-def _add_step(unit: Unit, job_id: int, step: NewStep) -> None:
-    # Steps of a job are only ever pruned together, so their count is their highest number.
-    seq = len(unit.view.steps.get(job_id, {})) + 1
-    unit.put(
+def _add_step(txn: Unit, job_id: int, step: NewStep) -> None:
+    # A job's steps are only pruned together, so their count equals the highest sequence number.
+    seq = len(txn.view.steps.get(job_id, {})) + 1
+    txn.put(
         "steps",
         f"{job_id}/{seq}",
         {
@@ -92,26 +91,26 @@ def _add_step(unit: Unit, job_id: int, step: NewStep) -> None:
             "value": pack(step.value),
             "usd_micros": step.usd_micros,
             "tokens": step.tokens,
-            "inserted_at": unit.at,
+            "inserted_at": txn.at,
         },
     )
 
 
-def append_event(unit: Unit, job_id: int, payload: JSON) -> int:
-    """The event's ``seq``. Raises ``JobNotFound`` (rule 30)."""
-    if not unit.has(job_id):
+def append_event(txn: Unit, job_id: int, payload: JSON) -> int:
+    """Append an event to a job's stream and return its sequence number, or raise ``JobNotFound``."""
+    if not txn.has(job_id):
         raise JobNotFound(job_id)
-    seq = unit.view.events.get(job_id, 0) + 1
-    row = {"job_id": job_id, "seq": seq, "payload": payload, "inserted_at": unit.at}
-    unit.put("events", f"{job_id}/{seq}", row)
+    seq = txn.view.events.get(job_id, 0) + 1
+    row = {"job_id": job_id, "seq": seq, "payload": payload, "inserted_at": txn.at}
+    txn.put("events", f"{job_id}/{seq}", row)
     return seq
 
 
-def list_events(unit: Unit, job_id: int, *, after: int, limit: int) -> list[Event]:
-    """By ``seq``, from the one after ``after`` on."""
-    last = unit.view.events.get(job_id, 0)
+def list_events(txn: Unit, job_id: int, *, after: int, limit: int) -> list[Event]:
+    """Return up to ``limit`` of a job's events with sequence numbers above ``after``, in order."""
+    last = txn.view.events.get(job_id, 0)
     numbers = range(max(after, 0) + 1, min(last, max(after, 0) + limit) + 1)
-    rows = (unit.table_row("events", f"{job_id}/{seq}") for seq in numbers)
+    rows = (txn.table_row("events", f"{job_id}/{seq}") for seq in numbers)
     return [
         Event(
             job_id=job_id,
@@ -124,7 +123,7 @@ def list_events(unit: Unit, job_id: int, *, after: int, limit: int) -> list[Even
     ]
 
 
-def _step(row: dict[str, Any]) -> Step:
+def _to_step(row: dict[str, Any]) -> Step:
     return Step(
         job_id=row["job_id"],
         seq=row["seq"],

@@ -1,8 +1,7 @@
-"""The Storage protocol on a journal that this process owns: a facade, one line a method.
+"""The storage backend used by the process that owns the journal.
 
-What a method does stands in the module it calls; what it promises in
-:class:`django_belay.storage.base.Storage`. Each method is one operation under the owner's lock,
-answered once its records are durable.
+See :class:`django_belay.storage.base.Storage` for each method's contract. Most methods run a function from a
+sibling module in one transaction, under the journal's lock, and return once its records are durable.
 """
 
 from __future__ import annotations
@@ -48,16 +47,14 @@ from django_belay.storage.base import (
 )
 from django_belay.storage.journal.files.journal import Journal
 
-from . import acks as ending
 from . import claims, control, read, runtime, signals, steps, transitions
-from . import (
-    retention as keeping,
-)
+from .acks import apply_ack, lone_successes
 from .claims import Expired
 from .insert import Inserter
 from .memory import Memory, Observer, Profile
 from .notify import Hub, HubListener
 from .read import Look
+from .retention import prune_anew, prune_jobs
 from .row import Row, job_of
 from .stats import facts_of
 from .timestamps import floor_ms
@@ -71,20 +68,19 @@ CAPABILITIES: Final = Capabilities(
     transactional_enqueue=False, hints=True, resolution=timedelta(milliseconds=1)
 )
 
-#: Why there is no atomic step.
 ATOMIC_STEP: Final = (
-    "an atomic step needs a storage in the database of your models; the journal is no such "
-    "database: make the step's database work safe to repeat, and leave out atomic=True"
+    "The journal backend does not support atomic steps, because it cannot share a transaction with your "
+    "database. Remove atomic=True and make the step's database writes safe to repeat."
 )
 
 
 class JournalStore:
-    """A :class:`~django_belay.storage.base.Storage` over a journal.
+    """A :class:`~django_belay.storage.base.Storage` backed by a journal.
 
     Args:
-        journal: Owned and active; closed with the store.
-        now: When this owner began: what ran then keeps running for ``lease_ttl``.
-        profile: ``strict`` writes nothing but the contract's own records, and refuses what they cannot say.
+        journal: An open journal that this process owns. Closing the store closes the journal.
+        now: The time at which this owner started. Running jobs keep their leases for ``lease_ttl`` from then.
+        profile: ``strict`` writes only standard Store-v2 records and rejects features that need extensions.
     """
 
     def __init__(
@@ -105,7 +101,7 @@ class JournalStore:
                 profile=profile,
             )
         self._nodes: dict[str, NodeRow] = {}
-        #: How many seconds the inspection index is behind; ``None`` where nobody writes one.
+        #: Returns the inspection index's lag in seconds, or ``None`` if there is no index.
         self.index_lag: Callable[[], float | None] = lambda: None
 
     @property
@@ -113,7 +109,7 @@ class JournalStore:
         return CAPABILITIES
 
     def check_schema(self) -> None:
-        """A store of another version is refused when it is opened."""
+        """Do nothing, because the format version is checked when the store is opened."""
 
     def read_clock(self) -> datetime:
         return datetime.now(UTC)
@@ -124,78 +120,74 @@ class JournalStore:
     def close(self) -> None:
         self.journal.close()
 
-    # -- watching
-
     def watch(self, observer: Observer) -> Callable[[], None]:
-        """Tell an observer of every change from now on; call the answer to stop it."""
+        """Call ``observer`` after every change, and return a function that unregisters it."""
         with self.journal.lock:
             self.memory.observers = [*self.memory.observers, observer]
 
-        def leave() -> None:
+        def unsubscribe() -> None:
             with self.journal.lock:
-                self.memory.observers = [one for one in self.memory.observers if one is not observer]
+                self.memory.observers = [other for other in self.memory.observers if other is not observer]
 
-        return leave
+        return unsubscribe
 
     def durable_sequence(self) -> tuple[str, int]:
-        """Generation and sequence that everything acknowledged so far stands at or before.
+        """Return the journal's current ``(generation, sequence)``, which covers every confirmed write.
 
-        Sequences of two generations cannot be compared: a compaction begins a new count.
+        Sequence numbers restart after a compaction, so they're only comparable within a generation.
         """
         with self.journal.lock:
             generation = self.journal.recovered.authority.current.epoch_id.hex()
             return generation, self.journal.tail.planned.next_sequence - 1
 
     def is_durable(self, mark: tuple[str, int]) -> bool:
-        """Whether everything is that :meth:`durable_sequence` spoke of then.
+        """Return whether all records up to a position from :meth:`durable_sequence` are durable.
 
-        A compaction begins once everything before it is durable.
+        An earlier generation is always durable, because compaction waits for pending writes.
         """
         with self.journal.lock:
             generation, _ = self.durable_sequence()
             return generation != mark[0] or self.journal.through >= mark[1]
 
     def facts(self) -> dict[str, JSON]:
-        """How the store stands, for who looks after it: JSON by name."""
+        """Return the journal's statistics for monitoring."""
         with self.journal.lock:
-            found = facts_of(self.journal, self.memory)
-        return {**found, "index_lag_s": self.index_lag()}
-
-    # -- one operation ------------------------------------------------------
+            values = facts_of(self.journal, self.memory)
+        return {**values, "index_lag_s": self.index_lag()}
 
     def _apply(self, name: str, now: datetime, operation: Callable[[Unit], T], *, part: int = 1) -> T:
-        """One change that a client may send again.
+        """Run a transaction that a client may resend. ``ServedStore`` overrides this to detect duplicates.
 
         Args:
-            part: Which one of the request it is, told by the request alone.
+            part: The transaction's number within the request. It must be the same if the request is resent.
         """
-        return self._change(name, now, operation)
+        return self._transact(name, now, operation)
 
-    def _change(self, name: str, now: datetime, operation: Callable[[Unit], T]) -> T:
-        """Decide and write; the answer holds once :meth:`_wait` has waited."""
+    def _transact(self, name: str, now: datetime, operation: Callable[[Unit], T]) -> T:
+        """Run ``operation`` in a transaction and commit it. Call :meth:`_wait` before using the result."""
         with self.journal.deciding():
-            unit = Unit(self.memory, name, now)
+            txn = Unit(self.memory, name, now)
             try:
-                answer = operation(unit)
-                written = self.memory.commit(unit)
+                result = operation(txn)
+                written = self.memory.commit(txn)
             except BaseException:
-                self.memory.view.put_back(unit.taken)
+                self.memory.view.put_back(txn.taken)
                 raise
             if written:
                 self._written = written, self.journal.turn
-        if unit.queues_due or unit.ended:
-            self.hub.publish(queues=unit.queues_due, ended=unit.ended)
-        return answer
+        if txn.queues_due or txn.ended:
+            self.hub.publish(queues=txn.queues_due, ended=txn.ended)
+        return result
 
     _written: tuple[int, int] | None = None
 
     def _write(self, name: str, now: datetime, operation: Callable[[Unit], T]) -> T:
-        answer = self._apply(name, now, operation)
+        result = self._apply(name, now, operation)
         self._wait()
-        return answer
+        return result
 
     def _wait(self) -> None:
-        """Answer nothing that is not durable, what others wrote and this answer saw included."""
+        """Wait until all writes are durable, including other threads' writes that the caller has read."""
         if self._written is not None:
             self.journal.wait(*self._written)
 
@@ -203,77 +195,75 @@ class JournalStore:
         with self.journal.lock:
             return operation(Unit(self.memory, "read", now if now is not None else _NEVER))
 
-    # -- jobs
-
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
-        return self._write("insert", now, lambda unit: Inserter(unit).insert(jobs))
+        return self._write("insert", now, lambda txn: Inserter(txn).insert(jobs))
 
     def insert_marked(self, jobs: Sequence[NewJob], marks: Sequence[int], *, now: datetime) -> list[Inserted]:
-        """Insert under ids that end in the caller's random marks, 64 bits each.
+        """Insert jobs with keys that end in the caller's random 64-bit markers.
 
-        Sent again, it finds by them what was inserted: the same owner by its answer, the next by the marks.
+        If the request is resent, a new owner uses the markers to find the jobs that were already inserted.
         """
-        inserted = self._change(
+        inserted = self._transact(
             "insert",
             now,
-            lambda unit: Inserter(unit).insert_marked(jobs, marks, is_resent=self._is_resent),
+            lambda txn: Inserter(txn).insert_marked(jobs, marks, is_resent=self._is_resent),
         )
         self._wait()
         return inserted
 
-    #: Whether an owner before this one may have applied what is asked now.
+    #: Whether a previous owner may already have applied the current request.
     _is_resent = False
 
     def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
-        """Ids for jobs that will be inserted once the caller's transaction has committed."""
+        """Reserve IDs for jobs that will be inserted after the caller's database transaction commits."""
         with self.journal.lock:
             return [self.memory.ids.draw(floor_ms(now)) for _ in range(count)]
 
     def insert_reserved(self, jobs: Sequence[NewJob], ids: Sequence[int], *, now: datetime) -> list[Inserted]:
-        """Insert under reserved ids; sent again, it finds them there."""
-        return self._write("insert", now, lambda unit: Inserter(unit).insert(jobs, ids=ids))
+        """Insert jobs with reserved IDs. Repeating the call doesn't insert them twice."""
+        return self._write("insert", now, lambda txn: Inserter(txn).insert(jobs, ids=ids))
 
     def insert_members(
         self, jobs: Sequence[NewJob], ids: Sequence[int], *, workflow_id: str, now: datetime
     ) -> list[Inserted]:
-        """Insert a new workflow under reserved ids, or refuse with ``InvalidWorkflow``."""
+        """Insert a new workflow's jobs with reserved IDs, or raise ``InvalidWorkflow``."""
         return self._write(
-            "insert", now, lambda unit: Inserter(unit).insert_members(jobs, ids, workflow_id=workflow_id)
+            "insert", now, lambda txn: Inserter(txn).insert_members(jobs, ids, workflow_id=workflow_id)
         )
 
     def get_job(self, job_id: int) -> Job:
-        return self._read(lambda unit: job_of(unit.get(job_id)))
+        return self._read(lambda txn: job_of(txn.get(job_id)))
 
     def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
         return read.list_jobs(self.look_at_jobs, jobs, limit=limit)
 
     def look_at_jobs(self, jobs: JobFilter, *, limit: int) -> Look:
-        """A part of :meth:`list_jobs` that keeps nobody waiting for long."""
-        return self._read(lambda unit: read.look_at_jobs(unit, jobs, limit=limit))
+        """Run one scan for :meth:`list_jobs`, bounded so that it holds the journal's lock only briefly."""
+        return self._read(lambda txn: read.look_at_jobs(txn, jobs, limit=limit))
 
     def find_by_unique_key(self, key: str) -> Job | None:
-        return self._read(lambda unit: read.find_by_unique_key(unit, key))
+        return self._read(lambda txn: read.find_by_unique_key(txn, key))
 
     def children(self, parent_id: int) -> list[Job]:
-        return self._read(lambda unit: read.children(unit, parent_id))
+        return self._read(lambda txn: read.children(txn, parent_id))
 
     def has_incomplete_child(self, parent_id: int, *, spawns: Sequence[str] | None = None) -> bool:
-        return self._read(lambda unit: read.has_incomplete_child(unit, parent_id, spawns=spawns))
+        return self._read(lambda txn: read.has_incomplete_child(txn, parent_id, spawns=spawns))
 
     def find_spawned(self, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
-        return self._read(lambda unit: read.find_spawned(unit, parent_id, keys))
+        return self._read(lambda txn: read.find_spawned(txn, parent_id, keys))
 
     def child_ends(self, parent_id: int, ids: Sequence[int]) -> list[ChildEnd]:
-        return self._read(lambda unit: read.child_ends(unit, parent_id, ids))
+        return self._read(lambda txn: read.child_ends(txn, parent_id, ids))
 
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
-        return self._read(lambda unit: read.has_retry_ahead(unit, queues), now)
+        return self._read(lambda txn: read.has_retry_ahead(txn, queues), now)
 
     def workflow_jobs(self, workflow_id: str) -> list[Job]:
-        return self._read(lambda unit: read.workflow_jobs(unit, workflow_id))
+        return self._read(lambda txn: read.workflow_jobs(txn, workflow_id))
 
     def workflow_states(self, workflow_id: str) -> list[MemberState]:
-        return self._read(lambda unit: read.workflow_states(unit, workflow_id))
+        return self._read(lambda txn: read.workflow_states(txn, workflow_id))
 
     def has_open_member(self, workflow_id: str) -> bool:
         workflow = self.memory.view.workflows.get(workflow_id)
@@ -285,8 +275,6 @@ class JournalStore:
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:
         self.hub.register_waiter(job_id, until_ms=floor_ms(until), now_ms=floor_ms(now))
 
-    # -- work
-
     def claim(
         self,
         round_: ClaimRound,
@@ -295,26 +283,26 @@ class JournalStore:
         limited: Sequence[str] = (),
         now: datetime,
     ) -> Claimed:
-        return self._write("claim", now, lambda unit: claims.claim(unit, round_, demands, limited))
+        return self._write("claim", now, lambda txn: claims.claim(txn, round_, demands, limited))
 
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
     ) -> list[Job]:
         return self._write(
-            "claim", now, lambda unit: claims.claim_limited(unit, round_, demand, limits, local_limit)
+            "claim", now, lambda txn: claims.claim_limited(txn, round_, demand, limits, local_limit)
         )
 
     def find_claimed(self, rounds: Sequence[ClaimRound]) -> list[Lease]:
-        return self._read(lambda unit: claims.find_claimed(unit, rounds))
+        return self._read(lambda txn: claims.find_claimed(txn, rounds))
 
     def renew_leases(self, leases: Sequence[Lease], *, until: datetime) -> Renewal:
         with self.journal.lock:
-            renewal = self._read(lambda unit: claims.renew(unit, leases, until))
-            self._tell_of_leases(leases)
+            renewal = self._read(lambda txn: claims.renew(txn, leases, until))
+            self._publish_leases(leases)
         return renewal
 
-    def _tell_of_leases(self, leases: Sequence[Lease]) -> None:
-        """Renewals stand in no record; whoever watches sees them all the same."""
+    def _publish_leases(self, leases: Sequence[Lease]) -> None:
+        """Notify observers of lease changes, which aren't written to the journal."""
         if not self.memory.observers:
             return
         rows = self.memory.view.open
@@ -323,10 +311,10 @@ class JournalStore:
             observer(0, renewed, {})
 
     def adopt_leases(self, leases: Sequence[Lease]) -> None:
-        """Tell an owner that took over whose runs these are."""
+        """Restore the lease holders of running jobs after a change of journal owner."""
         with self.journal.lock:
-            self._read(lambda unit: claims.adopt(unit, leases))
-            self._tell_of_leases(leases)
+            self._read(lambda txn: claims.adopt(txn, leases))
+            self._publish_leases(leases)
 
     def reclaim_expired(
         self,
@@ -339,8 +327,8 @@ class JournalStore:
         return self._reclaim(lambda row: backoff(row["attempt"]), follow_ups, now=now, limit=limit)
 
     def find_expired(self, *, now: datetime, limit: int) -> list[Expired]:
-        """Whose leases ran out; for a caller that cannot send its functions, see :meth:`reclaim`."""
-        return self._read(lambda unit: claims.find_expired(unit, limit=limit), now)
+        """Return jobs with expired leases, so that a remote client can pass them to :meth:`reclaim`."""
+        return self._read(lambda txn: claims.find_expired(txn, limit=limit), now)
 
     def reclaim(
         self,
@@ -350,7 +338,10 @@ class JournalStore:
         now: datetime,
         limit: int = 200,
     ) -> list[Reclaimed]:
-        """As :meth:`reclaim_expired`, with the delay of each job that may be taken back, and what follows it."""
+        """Reclaim the expired leases of the jobs in ``delays``.
+
+        This is the RPC form of :meth:`reclaim_expired`, with mappings by job ID in place of callbacks.
+        """
         return self._reclaim(
             lambda row: delays.get(row["id"]),
             lambda job_id, _kind: follow_ups.get(job_id, ()),
@@ -360,7 +351,7 @@ class JournalStore:
 
     def _reclaim(
         self,
-        delay_of: Callable[[Row], timedelta | None],
+        get_delay: Callable[[Row], timedelta | None],
         follow_ups: FollowUps,
         *,
         now: datetime,
@@ -371,47 +362,47 @@ class JournalStore:
             for row in self.memory.view.expired(floor_ms(now)):
                 if len(reclaimed) == limit:
                     break
-                if (taken := self._take_back(row, delay_of, follow_ups, now)) is not None:
-                    reclaimed.append(taken)
+                if (result := self._reclaim_job(row, get_delay, follow_ups, now)) is not None:
+                    reclaimed.append(result)
         self._wait()
         return reclaimed
 
-    def _take_back(
-        self, row: Row, delay_of: Callable[[Row], timedelta | None], follow_ups: FollowUps, now: datetime
+    def _reclaim_job(
+        self, row: Row, get_delay: Callable[[Row], timedelta | None], follow_ups: FollowUps, now: datetime
     ) -> Reclaimed | None:
-        following = follow_ups(row["id"], row["kind"])
-        # What cannot be inserted with a failure keeps no job running (rule 25).
-        for jobs in (following, ()) if following else ((),):
+        follow_up_jobs = follow_ups(row["id"], row["kind"])
+        # If the follow-up jobs can't be inserted, try without them so that the job isn't left running.
+        for jobs in (follow_up_jobs, ()) if follow_up_jobs else ((),):
             try:
-                delay = delay_of(row)
+                delay = get_delay(row)
                 if delay is None:
                     return None
-                take_back = partial(claims.reclaim_one, row=row, delay=delay, follow_ups=jobs)
-                return self._apply("reclaim", now, take_back)
+                reclaim = partial(claims.reclaim_one, row=row, delay=delay, follow_ups=jobs)
+                return self._apply("reclaim", now, reclaim)
             except Exception as error:
                 logger.warning(
-                    "The expired lease of job %s (%s) could not be taken back%s: %s",
+                    "Could not reclaim the expired lease of job %s (%s)%s: %s",
                     row["id"],
                     row["kind"],
-                    " with what follows a failure" if jobs else "",
+                    " and enqueue its follow-up jobs" if jobs else "",
                     error,
                     extra={"belay_job_id": row["id"], "belay_kind": row["kind"]},
                 )
         return None
 
     def ack(self, ack: Ack, *, now: datetime) -> AckResult:
-        return self._write("ack", now, lambda unit: self._end(unit, ack))
+        return self._write("ack", now, lambda txn: self._apply_ack(txn, ack))
 
     def ack_group(self, acks: Sequence[Ack], *, now: datetime) -> list[AckResult]:
         results: list[AckResult | None] = [None] * len(acks)
         failures: dict[int, Exception] = {}
-        for index, result in self._end_successes(acks, now):
+        for index, result in self._ack_successes(acks, now):
             results[index] = result
-        for index, one in enumerate(acks):
+        for index, ack in enumerate(acks):
             if results[index] is not None:
                 continue
             try:
-                results[index] = self._apply("ack", now, partial(self._end, ack=one), part=index + 1)
+                results[index] = self._apply("ack", now, partial(self._apply_ack, ack=ack), part=index + 1)
             except Exception as error:
                 failures[index] = error
         self._wait()
@@ -419,24 +410,27 @@ class JournalStore:
             raise AckGroupError(results, failures)
         return [result for result in results if result is not None]
 
-    def _end_successes(self, acks: Sequence[Ack], now: datetime) -> list[tuple[int, AckResult]]:
-        """What may share one unit, by place; nothing where one of them is refused: then each goes alone."""
-        places = ending.lone_successes(acks)
-        if len(places) < 2:
+    def _ack_successes(self, acks: Sequence[Ack], now: datetime) -> list[tuple[int, AckResult]]:
+        """Ack the independent successes in one transaction, and return ``(index, result)`` pairs.
+
+        Return an empty list if the transaction fails, so that the caller applies each ack separately.
+        """
+        indexes = lone_successes(acks)
+        if len(indexes) < 2:
             return []
         try:
-            found = self._change("ack", now, lambda unit: [self._end(unit, acks[place]) for place in places])
+            results = self._transact(
+                "ack", now, lambda txn: [self._apply_ack(txn, acks[index]) for index in indexes]
+            )
         except Exception:
             return []
-        return list(zip(places, found, strict=True))
+        return list(zip(indexes, results, strict=True))
 
-    def _end(self, unit: Unit, ack: Ack) -> AckResult:
-        return ending.ack(unit, ack)
+    def _apply_ack(self, txn: Unit, ack: Ack) -> AckResult:
+        return apply_ack(txn, ack)
 
     def hand_back(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
         return self.ack_group([Ack(lease=lease, outcome=Snoozed(until=now)) for lease in leases], now=now)
-
-    # -- control
 
     def retry(self, job_id: int, *, now: datetime) -> Controlled:
         return self.retry_many([job_id], now=now)[0]
@@ -444,141 +438,129 @@ class JournalStore:
     def request_cancel(
         self, job_id: int, *, reason: str, tree: bool = False, now: datetime
     ) -> list[Controlled]:
-        def cancel(unit: Unit) -> list[Controlled]:
-            ids = control.tree_of(unit, job_id) if tree and unit.has(job_id) else [job_id]
-            return control.cancel(unit, ids, reason=reason)
+        def cancel(txn: Unit) -> list[Controlled]:
+            ids = control.tree_of(txn, job_id) if tree and txn.has(job_id) else [job_id]
+            return control.cancel(txn, ids, reason=reason)
 
         return self._write("cancel", now, cancel)
 
     def retry_many(self, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
-        return self._write("retry", now, lambda unit: control.retry(unit, job_ids))
+        return self._write("retry", now, lambda txn: control.retry(txn, job_ids))
 
     def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
-        return self._write("cancel", now, lambda unit: control.cancel(unit, job_ids, reason=reason))
+        return self._write("cancel", now, lambda txn: control.cancel(txn, job_ids, reason=reason))
 
     def reschedule(self, job_id: int, *, ready_at: datetime, now: datetime) -> Controlled:
-        return self._write(
-            "reschedule", now, lambda unit: control.reschedule(unit, job_id, ready_at=ready_at)
-        )
+        return self._write("reschedule", now, lambda txn: control.reschedule(txn, job_id, ready_at=ready_at))
 
     def move(
         self, job_id: int, *, queue: str | None = None, priority: int | None = None, now: datetime
     ) -> Controlled:
-        return self._write(
-            "move", now, lambda unit: control.move(unit, job_id, queue=queue, priority=priority)
-        )
+        return self._write("move", now, lambda txn: control.move(txn, job_id, queue=queue, priority=priority))
 
     def freeze(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._write("freeze", now, lambda unit: control.freeze(unit, job_id))
+        return self._write("freeze", now, lambda txn: control.freeze(txn, job_id))
 
     def unfreeze(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._write("unfreeze", now, lambda unit: control.unfreeze(unit, job_id))
+        return self._write("unfreeze", now, lambda txn: control.unfreeze(txn, job_id))
 
     def erase_payload(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._write("erase_payload", now, lambda unit: control.erase_payload(unit, job_id))
-
-    # -- journal of a job
+        return self._write("erase_payload", now, lambda txn: control.erase_payload(txn, job_id))
 
     def atomic_step(self) -> AbstractContextManager[Storage]:
         raise ConfigurationError(ATOMIC_STEP)
 
     def get_standing(self, job_id: int) -> Standing:
-        return self._read(lambda unit: steps.standing_of(unit.get(job_id)))
+        return self._read(lambda txn: steps.standing_of(txn.get(job_id)))
 
     def get_steps(self, job_id: int) -> list[Step]:
-        return self._read(lambda unit: steps.get_steps(unit, job_id))
+        return self._read(lambda txn: steps.get_steps(txn, job_id))
 
     def get_short_journals(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
-        return self._read(lambda unit: steps.get_short_journals(unit, job_ids))
+        return self._read(lambda txn: steps.get_short_journals(txn, job_ids))
 
     def find_step(self, job_id: int, name: str) -> Step | None:
-        return self._read(lambda unit: steps.find_step(unit, job_id, name))
+        return self._read(lambda txn: steps.find_step(txn, job_id, name))
 
     def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
-        return self._write("put_step", now, lambda unit: steps.put_step(unit, job_id, step))
+        return self._write("put_step", now, lambda txn: steps.put_step(txn, job_id, step))
 
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
-        return self._write("append_event", now, lambda unit: steps.append_event(unit, job_id, payload))
+        return self._write("append_event", now, lambda txn: steps.append_event(txn, job_id, payload))
 
     def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
-        return self._read(lambda unit: steps.list_events(unit, job_id, after=after, limit=limit))
-
-    # -- signals
+        return self._read(lambda txn: steps.list_events(txn, job_id, after=after, limit=limit))
 
     def find_signal(
         self, scopes: Sequence[str], name: str, *, newer_than: datetime | None = None
     ) -> Signal | None:
-        return self._read(lambda unit: signals.find_signal(unit, scopes, name, newer_than=newer_than))
+        return self._read(lambda txn: signals.find_signal(txn, scopes, name, newer_than=newer_than))
 
     def list_signals(self, scope: str) -> list[Signal]:
-        return self._read(lambda unit: signals.list_signals(unit, scope))
+        return self._read(lambda txn: signals.list_signals(txn, scope))
 
     def put_signal(
         self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
     ) -> list[int]:
-        def put(unit: Unit) -> list[int]:
-            signals.check_target(unit, scope, to_job=to_job)
-            return transitions.deliver(unit, scope, name, payload)
+        def put(txn: Unit) -> list[int]:
+            signals.check_target(txn, scope, to_job=to_job)
+            return transitions.deliver(txn, scope, name, payload)
 
         return self._write("put_signal", now, put)
 
     def write_signal(
         self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
     ) -> None:
-        def write(unit: Unit) -> None:
-            signals.check_target(unit, scope, to_job=to_job)
-            transitions.write_signal(unit, scope, name, payload)
+        def write(txn: Unit) -> None:
+            signals.check_target(txn, scope, to_job=to_job)
+            transitions.write_signal(txn, scope, name, payload)
 
         self._write("put_signal", now, write)
 
     def wake_awaiting(self, scope: str, name: str, *, now: datetime) -> list[int]:
-        def wake(unit: Unit) -> list[int]:
-            is_there = unit.table_row("signals", transitions.signal_key(scope, name)) is not None
-            return transitions.wake(unit, scope, name) if is_there else []
+        def wake(txn: Unit) -> list[int]:
+            signal_present = txn.table_row("signals", transitions.signal_key(scope, name)) is not None
+            return transitions.wake(txn, scope, name) if signal_present else []
 
         return self._write("put_signal", now, wake)
 
     def clear_signal(self, scope: str, name: str) -> bool:
-        return self._write("clear_signal", _now(), lambda unit: signals.clear(unit, scope, name))
+        return self._write("clear_signal", _now(), lambda txn: signals.clear(txn, scope, name))
 
     def clear_signal_in_run(
         self, lease: Lease, scope: str, name: str, *, step: str | None = None, now: datetime
     ) -> bool | None:
         return self._write(
-            "clear_signal", now, lambda unit: signals.clear_in_run(unit, lease, scope, name, step=step)
+            "clear_signal", now, lambda txn: signals.clear_in_run(txn, lease, scope, name, step=step)
         )
-
-    # -- limits
 
     def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
         self._write(
             "debit_rate",
             now,
-            lambda unit: claims.debit_rate(unit, bucket, amount=amount, period_s=period_s),
+            lambda txn: claims.debit_rate(txn, bucket, amount=amount, period_s=period_s),
         )
-
-    # -- maintenance
 
     def prune_jobs(
         self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
     ) -> int:
         with self.journal.lock:
-            return keeping.prune_jobs(self.memory, retention, now=now, limit=limit)
+            return prune_jobs(self.memory, retention, now=now, limit=limit)
 
     def prune_anew(self, retention: Mapping[State, timedelta | None], *, now: datetime) -> None:
-        """Prune again what the owner before had pruned: it must not come back, and hold its key again."""
+        """Repeat the previous owner's pruning, so that pruned jobs don't reappear and hold unique keys."""
         with self.journal.lock:
-            keeping.prune_anew(self.memory, retention, now=now)
+            prune_anew(self.memory, retention, now=now)
 
     def prune_signals(self, *, older_than: datetime, limit: int = 500) -> int:
         return self._write(
             "prune_signals",
             _now(),
-            lambda unit: signals.prune(unit, older_than=older_than, limit=limit),
+            lambda txn: signals.prune(txn, older_than=older_than, limit=limit),
         )
 
     def prune_rate(self, *, older_than: datetime) -> int:
-        return self._write("prune_rate", _now(), lambda unit: claims.prune_rate(unit, older_than=older_than))
+        return self._write("prune_rate", _now(), lambda txn: claims.prune_rate(txn, older_than=older_than))
 
     def prune_nodes(self, *, older_than: datetime) -> int:
         old = [name for name, node in self._nodes.items() if node.beat_at < older_than]
@@ -587,13 +569,13 @@ class JournalStore:
         return len(old)
 
     def resettle_parents(self, *, now: datetime, limit: int = 500) -> int:
-        return self._write("resettle", now, lambda unit: signals.resettle_parents(unit, limit=limit))
+        return self._write("resettle", now, lambda txn: signals.resettle_parents(txn, limit=limit))
 
     def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:
-        return self._write("resettle", now, lambda unit: signals.resettle(unit, limit=limit))
+        return self._write("resettle", now, lambda txn: signals.resettle(txn, limit=limit))
 
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
-        """Nothing is ever left unsettled by this engine; every held member is looked at all the same."""
+        """Settle workflows that have held jobs. This is a safeguard, since acks settle them atomically."""
         changed = 0
         for workflow_id in self._held_workflows()[:limit]:
             changed += self._write("resettle", now, partial(transitions.resettle, workflow_id=workflow_id))
@@ -603,45 +585,43 @@ class JournalStore:
         with self.journal.lock:
             rows = self.memory.view.open.values()
             held = {row["workflow_id"] for row in rows if row["state"] == "held"}
-        return sorted(one for one in held if one is not None)
-
-    # -- runtime rows
+        return sorted(workflow_id for workflow_id in held if workflow_id is not None)
 
     def put_queue(self, name: str, opts: JSON, *, now: datetime) -> None:
-        self._write("put_queue", now, lambda unit: runtime.put_queue(unit, name, opts))
+        self._write("put_queue", now, lambda txn: runtime.put_queue(txn, name, opts))
 
     def delete_queue(self, name: str) -> bool:
-        return self._write("delete_queue", _now(), lambda unit: runtime.delete_queue(unit, name))
+        return self._write("delete_queue", _now(), lambda txn: runtime.delete_queue(txn, name))
 
     def list_queues(self) -> list[QueueRow]:
         return self._read(runtime.list_queues)
 
     def pause_queue(self, name: str, *, node: str | None = None, now: datetime) -> None:
-        self._write("pause_queue", now, lambda unit: runtime.pause_queue(unit, name, node))
+        self._write("pause_queue", now, lambda txn: runtime.pause_queue(txn, name, node))
 
     def resume_queue(self, name: str, *, node: str | None = None, now: datetime) -> None:
-        self._write("resume_queue", now, lambda unit: runtime.resume_queue(unit, name, node))
+        self._write("resume_queue", now, lambda txn: runtime.resume_queue(txn, name, node))
 
     def put_cron(self, cron: CronRow, *, now: datetime) -> None:
-        self._write("put_cron", now, lambda unit: runtime.put_cron(unit, cron))
+        self._write("put_cron", now, lambda txn: runtime.put_cron(txn, cron))
 
     def delete_cron(self, name: str) -> bool:
-        return self._write("delete_cron", _now(), lambda unit: runtime.delete_cron(unit, name))
+        return self._write("delete_cron", _now(), lambda txn: runtime.delete_cron(txn, name))
 
     def list_crons(self) -> list[CronRow]:
         return self._read(runtime.list_crons)
 
     def pause_cron(self, name: str, *, now: datetime) -> bool:
-        return self._write("pause_cron", now, lambda unit: runtime.set_cron_paused(unit, name, paused=True))
+        return self._write("pause_cron", now, lambda txn: runtime.set_cron_paused(txn, name, paused=True))
 
     def resume_cron(self, name: str, *, now: datetime) -> bool:
-        return self._write("pause_cron", now, lambda unit: runtime.set_cron_paused(unit, name, paused=False))
+        return self._write("pause_cron", now, lambda txn: runtime.set_cron_paused(txn, name, paused=False))
 
     def last_cron_slots(self) -> dict[str, datetime]:
         return self._read(runtime.last_cron_slots)
 
     def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
-        return self._write("fire_cron", now, lambda unit: runtime.fire_cron(unit, job))
+        return self._write("fire_cron", now, lambda txn: runtime.fire_cron(txn, job))
 
     def beat(self, node: NodeRow) -> None:
         self._nodes[node.incarnation] = node
@@ -654,5 +634,5 @@ _NEVER = datetime.min.replace(tzinfo=UTC)
 
 
 def _now() -> datetime:
-    """For the few operations that the protocol gives no instant: it stands in the record alone."""
+    """Return the record timestamp for operations that have no ``now`` parameter."""
     return datetime.now(UTC)

@@ -1,7 +1,7 @@
-"""The profile ``strict``: nothing but the contract's own records (mapping page, two profiles).
+"""The ``strict`` profile, which writes only standard Store-v2 records.
 
-What they cannot say is refused before anything is written. Of an attempt that failed they keep a
-diagnostic code, not its text, and the retry policy of the store decides when it runs again.
+Unsupported changes are rejected before anything is written. A failed attempt keeps a diagnostic code instead
+of its error message, and the store's retry policy determines when the job runs again.
 """
 
 from __future__ import annotations
@@ -31,24 +31,24 @@ from django_belay.storage.journal.state.store_state import StoreState
 from . import core
 from .row import Row
 
-#: What the columns are called that only an extended job has.
+#: The unsupported feature that each column represents, for error messages.
 _FEATURES: Final[Mapping[str, str]] = {
-    "priority": "a priority",
-    "meta": "meta",
-    "partition_key": "a partition key",
-    "workflow_id": "a workflow",
-    "wf_name": "a workflow",
+    "priority": "priorities",
+    "meta": "job metadata (meta)",
+    "partition_key": "partition keys",
+    "workflow_id": "workflows",
+    "wf_name": "workflows",
     "wf_deps": "dependencies",
     "wf_ignore": "dependencies",
-    "cron_name": "a cron entry's job",
-    "cron_slot": "a cron entry's job",
-    "unique_key": "a unique key",
-    "unique_mode": "a unique key",
-    "parent_id": "a parent",
-    "budget_usd_micros": "a budget",
-    "budget_tokens": "a budget",
-    "spent_usd_micros": "a budget",
-    "spent_tokens": "a budget",
+    "cron_name": "schedules",
+    "cron_slot": "schedules",
+    "unique_key": "unique keys",
+    "unique_mode": "unique keys",
+    "parent_id": "child jobs",
+    "budget_usd_micros": "budgets",
+    "budget_tokens": "budgets",
+    "spent_usd_micros": "budgets",
+    "spent_tokens": "budgets",
     "queue": "moving a job",
     "ready_at": "rescheduling a job",
     "input": "erasing a payload",
@@ -60,96 +60,88 @@ _TABLES: Final[Mapping[str, str]] = {
     "events": "events",
     "signals": "signals",
     "rate": "rate limits",
-    "queues": "options and pauses of queues",
-    "crons": "cron entries",
-    "slots": "cron entries",
+    "queues": "configuring or pausing queues at runtime",
+    "crons": "schedules",
+    "slots": "schedules",
 }
 _TIMEOUTS: Final = frozenset({"django_belay.exceptions.Timeout", "timeout"})
 _RAISED, _DIED, _TIMED_OUT, _INTERRUPTED = 2, 4, 5, 7
 
 
 def refuse(feature: str) -> NoReturn:
-    """Raises ``NotSupportedByProfile``."""
     raise NotSupportedByProfile(
-        f"the journal's profile 'strict' cannot say {feature}; nothing was written. Do without it, or keep "
-        "the store in the profile 'belay'"
+        f"The journal's 'strict' profile does not support {feature}. Nothing was written. "
+        "Use the 'belay' profile if you need this."
     )
 
 
 def refuse_tables(tables: Mapping[str, Mapping[str, Any]]) -> None:
-    """Refuse effects on extension tables, which the contract does not have."""
+    """Reject any change to an extension table, since standard Store-v2 has no such tables."""
     for table, rows in tables.items():
         if rows:
             refuse(_TABLES.get(table, table))
 
 
 def refuse_insertion(row: Row) -> NoReturn:
-    """Say what keeps a new job from being a core one."""
-    refuse(core.beyond(row, _FEATURES) or _beyond_values(row))
+    """Raise ``NotSupportedByProfile``, naming the feature that prevents a new job from being stored."""
+    refuse(core.beyond(row, _FEATURES) or _describe_unsupported(row))
 
 
-def _beyond_values(row: Row) -> str:
+def _describe_unsupported(row: Row) -> str:
     if row["state"] != "ready":
-        return "a job that is held"
+        return "held jobs"
     return (
-        f"this job of kind {row['kind']!r:.80}: its kind and queue must be Keys, its input a map of Args within "
-        "262,144 bytes, and its attempts, timeout and schedule within the contract's bounds"
+        f"this job of kind {row['kind']!r:.80}. The input must be an object of at most 262,144 bytes, and "
+        "the kind, queue, input, max attempts, timeout and scheduled time must be valid in Store-v2"
     )
 
 
-# -- changing -------------------------------------------------------------------
-
-
 def events_of(job: CoreJob, before: Row, after: Row, *, at: int, orders: core.Orders) -> list[Payload]:
-    """The contract's records that say this change.
-
-    Raises:
-        NotSupportedByProfile: None can.
-    """
+    """Return the standard records for a change to a job, or raise ``NotSupportedByProfile``."""
     match before["state"], after["state"]:
         case "ready", "running":
-            return _start(job, at, orders)
+            return _build_start_events(job, at, orders)
         case "running", "succeeded":
-            refuse("a result past its bounds for depth, nodes and bytes, or one that is no JSON")
+            refuse("results that are too large, too deeply nested or not JSON")
         case "running", "ready" if after["errors"] != before["errors"]:
-            return [_failed(job, after, at, final=False)]
+            return [_build_failed(job, after, at, final=False)]
         case "running", "failed":
-            return [_failed(job, after, at, final=True)]
-        case "running", "ready" if _is_handed_back(after, at):
-            return [_interrupted(job, at)]
+            return [_build_failed(job, after, at, final=True)]
+        case "running", "ready" if _is_released(after, at):
+            return [_build_interrupted(job, at)]
         case "running", "ready":
-            refuse("a job that runs again later by its own wish")
+            refuse("snoozing a job")
         case "running", "awaiting":
-            refuse("a job that waits for a signal")
+            refuse("waiting for a signal")
         case (("ready" | "running"), "cancelled"):
-            return [_cancelled(job, at)]
+            return [_build_cancelled(job, at)]
         case "failed", "ready":
-            return [_retried(job, at, orders, mode=1)]
+            return [_build_retried(job, at, orders, mode=1)]
         case "cancelled", "ready":
-            refuse("the retry of a cancelled job")
+            refuse("retrying a cancelled job")
         case "ready", "ready" if job.state == "retryable" and _is_due(after, at):
-            return [_retried(job, at, orders, mode=0)]
+            return [_build_retried(job, at, orders, mode=0)]
         case _, "paused":
-            refuse("a frozen job")
+            refuse("freezing a job")
     changed = (name for name in sorted(_FEATURES) if before[name] != after[name])  # type: ignore[literal-required]
-    refuse(next((_FEATURES[name] for name in changed), "this change of a job"))
+    refuse(next((_FEATURES[name] for name in changed), "this change to a job"))
 
 
 def row_after(state: StoreState, key: bytes, row: Row) -> Row:
-    """An open job as its records tell it: what a new owner would read."""
+    """Rebuild an unfinished job's row from its records, so that it matches what a new owner would load."""
     if is_terminal(row["state"]):
         return row
     job = state.find_job(key)
     assert job is not None
-    told = core.row_of(row["id"], job)
-    told["lease_until"], told["leased_by"] = row["lease_until"], row["leased_by"]
-    return told
+    stored = core.row_of(row["id"], job)
+    stored["lease_until"], stored["leased_by"] = row["lease_until"], row["leased_by"]
+    return stored
 
 
-def _start(job: CoreJob, at: int, orders: core.Orders) -> list[Payload]:
+def _build_start_events(job: CoreJob, at: int, orders: core.Orders) -> list[Payload]:
     due_at, attempt = job.eligible_at, job.next_attempt
     if due_at is None or attempt is None or attempt > job.definition.max_attempts:
-        refuse("an attempt past the job's maximum")
+        refuse("running a job beyond its max attempts")
     events: list[Payload] = []
     revision = job.revision
     if job.state != "available":
@@ -169,26 +161,30 @@ def _start(job: CoreJob, at: int, orders: core.Orders) -> list[Payload]:
     return [*events, started]
 
 
-def _failed(job: CoreJob, after: Row, at: int, *, final: bool) -> Finished:
-    """A failure: the contract goes on while attempts are left, and ends with the last."""
+def _build_failed(job: CoreJob, after: Row, at: int, *, final: bool) -> Finished:
+    """Build the record for a failed attempt. Store-v2 retries if and only if attempts remain."""
     is_last = job.attempt >= job.definition.max_attempts
     if final and not is_last:
-        refuse("a failure for good while attempts are left")
+        refuse("failing a job permanently while it has attempts left")
     if is_last and not final:
-        refuse("another attempt after the last")
+        refuse("retrying a job after its last attempt")
     errors = after["errors"]
-    outcome, code = _told(errors[-1] if isinstance(errors, list) and errors else None)
+    outcome, code = _classify_error(errors[-1] if isinstance(errors, list) and errors else None)
     if final:
-        return _finished(job, at, outcome, code, DISCARDED, None, None)
-    return _finished(job, at, outcome, code, RETRYABLE, job.attempt + 1, _due(job, after["ready_at"], at))
+        return _build_finished(job, at, outcome, code, DISCARDED, None, None)
+    return _build_finished(
+        job, at, outcome, code, RETRYABLE, job.attempt + 1, _clamp_retry_time(job, after["ready_at"], at)
+    )
 
 
-def _interrupted(job: CoreJob, at: int) -> Finished:
-    """Handed back by a process that stops: costs no attempt."""
-    return _finished(job, at, INTERRUPTED, _INTERRUPTED, RETRYABLE, job.attempt, _due(job, at, at))
+def _build_interrupted(job: CoreJob, at: int) -> Finished:
+    """Build the record for a job that a stopping worker released. This doesn't consume an attempt."""
+    return _build_finished(
+        job, at, INTERRUPTED, _INTERRUPTED, RETRYABLE, job.attempt, _clamp_retry_time(job, at, at)
+    )
 
 
-def _finished(
+def _build_finished(
     job: CoreJob, at: int, outcome: int, code: int, disposition: int, attempt: int | None, due_at: int | None
 ) -> Finished:
     assert job.execution is not None
@@ -205,11 +201,11 @@ def _finished(
     )
 
 
-def _cancelled(job: CoreJob, at: int) -> Cancelled:
+def _build_cancelled(job: CoreJob, at: int) -> Cancelled:
     return Cancelled(job_id=job.job_id, expected_revision=job.revision, at=at, execution_token=job.execution)
 
 
-def _retried(job: CoreJob, at: int, orders: core.Orders, *, mode: int) -> Retried:
+def _build_retried(job: CoreJob, at: int, orders: core.Orders, *, mode: int) -> Retried:
     return Retried(
         job_id=job.job_id,
         expected_revision=job.revision,
@@ -220,8 +216,8 @@ def _retried(job: CoreJob, at: int, orders: core.Orders, *, mode: int) -> Retrie
     )
 
 
-def _told(error: Any) -> tuple[int, int]:
-    """Outcome and diagnostic code of an entry of ``errors``."""
+def _classify_error(error: Any) -> tuple[int, int]:
+    """Return the Store-v2 outcome and diagnostic code for an entry in a job's ``errors``."""
     entry = error if isinstance(error, dict) else {}
     if entry.get("error") == "lease_expired":
         return FAILURE, _DIED
@@ -230,15 +226,15 @@ def _told(error: Any) -> tuple[int, int]:
     return FAILURE, _RAISED
 
 
-def _due(job: CoreJob, wanted: int | None, at: int) -> int:
-    """When the next attempt is due: what was asked for, within what the stored policy allows."""
+def _clamp_retry_time(job: CoreJob, requested: int | None, at: int) -> int:
+    """Return the requested retry time, clamped to the range that the store's retry policy allows."""
     first, last = due_window(job.attempt, at)
-    return min(max(first if wanted is None else wanted, first), last)
+    return min(max(first if requested is None else requested, first), last)
 
 
 def _is_due(row: Row, at: int) -> bool:
     return row["ready_at"] is None or row["ready_at"] <= at
 
 
-def _is_handed_back(after: Row, at: int) -> bool:
+def _is_released(after: Row, at: int) -> bool:
     return after["ready_at"] is not None and after["ready_at"] <= at

@@ -1,4 +1,4 @@
-"""Instants as whole milliseconds since 1970, the only unit a journal knows."""
+"""Convert between datetimes and journal timestamps, which are whole milliseconds since the Unix epoch."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ _FIRST: Final = datetime.min.replace(tzinfo=UTC)
 _LAST: Final = datetime.max.replace(tzinfo=UTC)
 
 
-def floor_ms(instant: datetime) -> int:
-    """The millisecond that holds the instant: for what has happened."""
-    return (instant - _EPOCH) // _MS
+def floor_ms(value: datetime) -> int:
+    """Convert a datetime to milliseconds, rounding down. Use this for past events."""
+    return (value - _EPOCH) // _MS
 
 
 @overload
-def ceil_ms(instant: datetime) -> int: ...
+def ceil_ms(value: datetime) -> int: ...
 @overload
-def ceil_ms(instant: None) -> None: ...
-def ceil_ms(instant: datetime | None) -> int | None:
-    """The first millisecond not before the instant: for what is due, never early."""
-    return None if instant is None else -((_EPOCH - instant) // _MS)
+def ceil_ms(value: None) -> None: ...
+def ceil_ms(value: datetime | None) -> int | None:
+    """Convert a datetime to milliseconds, rounding up. Use this for due times, so that nothing is early."""
+    return None if value is None else -((_EPOCH - value) // _MS)
 
 
 @overload
 def to_instant(ms: int) -> datetime: ...
 @overload
 def to_instant(ms: None) -> None: ...
-@lru_cache(maxsize=4096)  # jobs that are claimed or were inserted together share theirs
+@lru_cache(maxsize=4096)  # Jobs that are inserted or claimed together share timestamps.
 def to_instant(ms: int | None) -> datetime | None:
-    """The instant; beyond Python's calendar its first or last one (rule 4)."""
+    """Convert milliseconds to a datetime, clamped to the range that ``datetime`` supports."""
     if ms is None:
         return None
     try:

@@ -1,7 +1,6 @@
-"""One operation: what it reads and changes, written at its end as one batch of records.
+"""Transactions, which buffer an operation's changes until they're written as one batch of records.
 
-Nothing is visible before the batch was accepted: an operation that raises, or whose records are
-refused, leaves no trace.
+Changes become visible only when the batch is accepted. An operation that fails has no effect.
 """
 
 from __future__ import annotations
@@ -20,15 +19,15 @@ from .timestamps import ceil_ms, floor_ms
 if TYPE_CHECKING:
     from .memory import Memory
 
-#: Who an operation's record names when no client asked for it.
+#: The client name recorded for operations that aren't attributed to an RPC request.
 OWNER: Final = "owner"
 
 
 class Unit:
-    """What one operation sees of the store, its own changes included.
+    """One operation's view of the store, including its uncommitted changes.
 
     Args:
-        name: The operation, as its record names it.
+        name: The operation name to store in the journal record.
     """
 
     def __init__(self, memory: Memory, name: str, now: datetime) -> None:
@@ -40,70 +39,65 @@ class Unit:
         self.rows: dict[int, Row] = {}
         self.keys: dict[int, bytes] = {}
         self.tables: defaultdict[str, dict[str, dict[str, Any] | None]] = defaultdict(dict)
-        #: What a claim took out of its queues, to be put back where it comes to nothing.
+        #: Jobs that a claim removed from their ready queues. They're put back if the transaction fails.
         self.taken: list[Row] = []
         self.queues_due: set[str] = set()
         self.ended: list[int] = []
         self.reheld: list[int] = []
-        #: New rows are written whole as extended ones, whatever they say.
+        #: Whether to store every new job as an extended job, which preserves all of its columns.
         self.states_rows = False
-        #: Who asked, in the operation's record.
+        #: The client ID and request number to store in the operation record.
         self.client = OWNER
         self.request = 0
-        #: Key and row of what was answered, written where the operation has a record of its own.
+        #: The key and row of the response to store, if the transaction writes an operation record.
         self.answer: tuple[str, dict[str, Any]] | None = None
 
-    def due(self, instant: datetime | None) -> int | None:
-        """The millisecond at which something is due: never early, and at once what is due already.
+    def due(self, value: datetime | None) -> int | None:
+        """Convert a due time to milliseconds, rounding future times up but keeping past times due.
 
-        An instant of this very millisecond that has come would otherwise be due in the next one: nobody
-        would be told of it now.
+        Otherwise a job that is due now would wait for the next millisecond, and no worker would be notified.
         """
-        due = ceil_ms(instant)
-        return min(due, self.at) if due is not None and instant is not None and instant <= self.now else due
-
-    # -- jobs ---------------------------------------------------------------
+        due = ceil_ms(value)
+        return min(due, self.at) if due is not None and value is not None and value <= self.now else due
 
     def find(self, job_id: int) -> Row | None:
-        """The row as this operation left it so far; ``None`` when there is no such job."""
+        """Return a job's row with any uncommitted changes, or ``None`` if the job doesn't exist."""
         changed = self.rows.get(job_id)
         return self.memory.find(job_id) if changed is None else changed
 
     def get(self, job_id: int) -> Row:
-        """The row. Raises ``JobNotFound``."""
+        """Return a job's row, or raise ``JobNotFound``."""
         row = self.find(job_id)
         if row is None:
             raise JobNotFound(job_id)
         return row
 
     def edit(self, row: Row) -> Row:
-        """The row to write into; the same one each time."""
-        mine = self.rows.get(row["id"])
-        if mine is None:
-            mine = self.rows[row["id"]] = row.copy()
-        return mine
+        """Return this transaction's writable copy of a row, creating it on first use."""
+        changed = self.rows.get(row["id"])
+        if changed is None:
+            changed = self.rows[row["id"]] = row.copy()
+        return changed
 
     def add(self, row: Row, key: bytes) -> None:
-        """A job that was not there."""
+        """Insert a new job."""
         self.rows[row["id"]] = row
         self.keys[row["id"]] = key
 
     def has(self, job_id: int) -> bool:
-        """Whether there is such a job."""
+        """Return whether the job exists."""
         return job_id in self.rows or self.memory.has(job_id)
 
     def state_of(self, job_id: int) -> State | None:
-        """Only the state, without reading a finished job back."""
+        """Return a job's state without reading from disk, or ``None`` if the job doesn't exist."""
         row = self.rows.get(job_id) or self.view.open.get(job_id)
         return self.memory.ended_state_of(job_id) if row is None else row["state"]
 
-    # -- tables -------------------------------------------------------------
-
     def table_row(self, table: str, key: str) -> dict[str, Any] | None:
-        """A row of an extension table."""
-        mine = self.tables.get(table)
-        if mine is not None and key in mine:
-            return mine[key]
+        """Return a row of an extension table, or ``None`` if it doesn't exist."""
+        changed = self.tables.get(table)
+        if changed is not None and key in changed:
+            return changed[key]
         return self.memory.table(table).get(key)
 
     def put(self, table: str, key: str, row: dict[str, Any]) -> None:
@@ -112,19 +106,19 @@ class Unit:
         self.tables[table][key] = row
 
     def drop(self, table: str, key: str) -> None:
-        """Delete a row of an extension table that is there."""
+        """Delete an existing row from an extension table."""
         self.tables[table][key] = None
 
     def table(self, table: str) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Every row of a small table, by key."""
-        mine = self.tables.get(table, {})
+        """Yield every ``(key, row)`` of an extension table in key order. Use this only for small tables."""
+        changed = self.tables.get(table, {})
         stored = self.memory.table(table)
-        for key in sorted({*stored, *mine}):
-            row = mine[key] if key in mine else stored[key]
+        for key in sorted({*stored, *changed}):
+            row = changed[key] if key in changed else stored[key]
             if row is not None:
                 yield key, row
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing was changed."""
+        """Whether the transaction has no changes."""
         return not self.rows and not any(self.tables.values())

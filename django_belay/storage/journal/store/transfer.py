@@ -1,4 +1,4 @@
-"""An installation's rows in a journal, whole: see :mod:`django_belay.storage.transfer`."""
+"""Export and import for the journal backend. See :mod:`django_belay.storage.transfer`."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from .store import JournalStore
 from .timestamps import ceil_ms, floor_ms, to_instant
 from .transaction import Unit
 
-#: What is due is rounded up: never early. What has happened is rounded down.
-_DUE: Final = frozenset({"ready_at", "lease_until"})
+#: These timestamps are rounded up so that nothing happens early. All others are rounded down.
+_DUE_COLUMNS: Final = frozenset({"ready_at", "lease_until"})
 
 
 class JournalRows:
-    """Reads from and writes to a store that this process owns. Rows are written as extended ones, as they are."""
+    """Exports and imports the rows of a store that this process owns. Jobs are imported as extended jobs."""
 
     def __init__(self, store: JournalStore) -> None:
         self._store = store
@@ -35,89 +35,97 @@ class JournalRows:
         if table == "jobs":
             return self._memory.newest_first()
         if table in ("steps", "events"):
-            return (key for key, _ in self._of_jobs(table))
+            return (key for key, _ in self._unpruned_rows(table))
         if table == "queues":
-            return iter(runtime.list_queues(self._unit()))
+            return iter(runtime.list_queues(self._begin()))
         return iter(self._memory.table(table))
 
     def running(self) -> int:
         return sum(row["state"] == "running" for row in self._memory.view.open.values())
 
     def alive(self, *, since: datetime) -> list[str]:
-        """None: whoever has the store to itself has no worker on it."""
+        """Return an empty list, since no worker can be running while this process has exclusive access."""
         return []
 
-    def _unit(self, now: datetime | None = None, name: str = "read") -> Unit:
+    def _begin(self, now: datetime | None = None, name: str = "read") -> Unit:
         return Unit(self._memory, name, to_instant(0) if now is None else now)
-
-    # -- giving -------------------------------------------------------------
 
     def dump(self, table: str) -> Iterator[Row]:
         if table == "jobs":
             return self._jobs()
         if table in ("steps", "events"):
-            return (_given(table, row) for _, row in sorted(self._of_jobs(table), key=_place))
-        return (_given(table, _named(table, key, row)) for key, row in self._rows(table))
+            return (_to_exported(table, row) for _, row in sorted(self._unpruned_rows(table), key=_sort_key))
+        return (_to_exported(table, _add_name(table, key, row)) for key, row in self._rows(table))
 
     def _jobs(self) -> Iterator[Row]:
         for job_id in sorted(self._memory.newest_first()):
             row = self._memory.find(job_id)
             if row is None:
-                raise StorageError(f"job {job_id} went while it was read: somebody works on this store")
+                raise StorageError(
+                    f"Job {job_id} was deleted during the export. The journal is still in use."
+                )
             yield row_of(job_of(row))
 
-    def _of_jobs(self, table: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
-        """What belongs to jobs that are there: that of pruned ones goes with the next compaction."""
+    def _unpruned_rows(self, table: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+        """Return a table's rows, skipping those of pruned jobs, which remain until the next compaction."""
         rows = self._memory.table(table).items()
         return ((key, row) for key, row in rows if self._memory.has(row["job_id"]))
 
     def _rows(self, table: str) -> Iterator[tuple[str, dict[str, Any]]]:
-        shown = {row.name for row in runtime.list_queues(self._unit())}
-        return ((key, row) for key, row in self._unit().table(table) if table != "queues" or key in shown)
-
-    # -- taking -------------------------------------------------------------
+        queue_names = {row.name for row in runtime.list_queues(self._begin())}
+        return (
+            (key, row) for key, row in self._begin().table(table) if table != "queues" or key in queue_names
+        )
 
     def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> None:
-        take_row = self._take_job if table == "jobs" else _putting(table)
+        import_row = self._import_job if table == "jobs" else _make_importer(table)
 
-        def take(unit: Unit) -> None:
-            unit.states_rows = True
+        def import_rows(txn: Unit) -> None:
+            txn.states_rows = True
             for row in rows:
-                take_row(unit, row)
+                import_row(txn, row)
 
-        self._store._write("transfer", now, take)
+        self._store._write("transfer", now, import_rows)
 
-    def _take_job(self, unit: Unit, row: Row) -> None:
+    def _import_job(self, txn: Unit, row: Row) -> None:
         job_id = row["id"]
         if not 0 < job_id <= LAST_NUMBER:
-            raise StorageError(f"job {job_id}: the ids of a journal go from 1 to {LAST_NUMBER}")
-        taken: Any = {**_taken("jobs", row), "order": None}
+            raise StorageError(
+                f"Cannot import job {job_id}. Journal job IDs must be between 1 and {LAST_NUMBER}."
+            )
+        stored: Any = {**_to_stored("jobs", row), "order": None}
         try:
-            check_numbers(taken)
-            check_payloads(taken["input"], taken["meta"], taken["errors"])
+            check_numbers(stored)
+            check_payloads(stored["input"], stored["meta"], stored["errors"])
         except StorageError as error:
-            raise StorageError(f"job {job_id}: {error}; mend or delete the row where it comes from") from None
-        unit.add(taken, self._memory.ids.new_key(job_id))
+            raise StorageError(
+                f"Cannot import job {job_id}. Fix or delete it in the source storage. {error}"
+            ) from None
+        txn.add(stored, self._memory.ids.new_key(job_id))
 
     def finish(self, *, now: datetime) -> None:
-        """Ids are drawn above the highest there is."""
+        """Do nothing, because new job IDs are always allocated above the highest imported ID."""
 
 
-def _putting(table: str) -> Callable[[Unit, Row], None]:
-    """Puts a row of an extension table."""
+def _make_importer(table: str) -> Callable[[Unit, Row], None]:
+    """Return a function that imports one row into an extension table."""
 
-    def put(unit: Unit, row: Row) -> None:
-        taken = _taken(table, row)
-        key = _key(table, taken)
-        for name in _NAMED.get(table, ()):
-            del taken[name]
-        unit.put(table, key, taken)
+    def put(txn: Unit, row: Row) -> None:
+        stored = _to_stored(table, row)
+        key = _key(table, stored)
+        for name in _KEY_COLUMNS.get(table, ()):
+            del stored[name]
+        txn.put(table, key, stored)
 
     return put
 
 
-#: Columns that stand in a row's key alone.
-_NAMED: Final[Mapping[str, tuple[str, ...]]] = {"queues": ("name",), "crons": ("name",), "slots": ("name",)}
+#: Columns that are stored only in the row's key.
+_KEY_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
+    "queues": ("name",),
+    "crons": ("name",),
+    "slots": ("name",),
+}
 
 
 def _key(table: str, row: Mapping[str, Any]) -> str:
@@ -131,21 +139,21 @@ def _key(table: str, row: Mapping[str, Any]) -> str:
     return name
 
 
-def _named(table: str, key: str, row: dict[str, Any]) -> dict[str, Any]:
-    return {"name": key, **row} if table in _NAMED else row
+def _add_name(table: str, key: str, row: dict[str, Any]) -> dict[str, Any]:
+    return {"name": key, **row} if table in _KEY_COLUMNS else row
 
 
-def _place(item: tuple[str, Mapping[str, Any]]) -> tuple[int, int]:
+def _sort_key(item: tuple[str, Mapping[str, Any]]) -> tuple[int, int]:
     return item[1]["job_id"], item[1]["seq"]
 
 
-def _given(table: str, row: Mapping[str, Any]) -> Row:
+def _to_exported(table: str, row: Mapping[str, Any]) -> Row:
     return {**row, **{name: plain(to_instant(row.get(name))) for name in INSTANTS[table]}}
 
 
-def _taken(table: str, row: Row) -> dict[str, Any]:
-    taken = dict(row)
+def _to_stored(table: str, row: Row) -> dict[str, Any]:
+    stored = dict(row)
     for name in INSTANTS[table]:
         at = instant(row[name])
-        taken[name] = None if at is None else ceil_ms(at) if name in _DUE else floor_ms(at)
-    return taken
+        stored[name] = None if at is None else ceil_ms(at) if name in _DUE_COLUMNS else floor_ms(at)
+    return stored
