@@ -63,7 +63,7 @@ def apply_ack(txn: Unit, one: Ack) -> AckResult:
 def _check_result(job_id: int, result: bytes) -> None:
     limit = MAX_JOURNAL_RESULT_BYTES
     if len(result) > limit:
-        subject, limit_name = f"the result of job {job_id}", "the journal backend's limit"
+        subject, limit_name = f"The result of job {job_id}", "the journal backend's maximum"
         raise PayloadTooLarge(subject, size=len(result), limit=limit, setting=limit_name)
 
 
