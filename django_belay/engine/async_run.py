@@ -1,4 +1,4 @@
-"""The run of an ``async def`` job: a task of the process's event loop."""
+"""The run of an ``async def`` job."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from django_belay.engine.run import Interruption, Run
 
 
 class AsyncRun(Run):
-    """Interrupted by cancelling its task, and only while that is in the job's own code.
+    """A run that is interrupted by cancelling its asyncio task while the task is in job code.
 
-    Calls of its context run in other threads; they raise what is pending at their borders,
-    as those of an ordinary run do.
+    Context methods run in other threads and raise a pending interrupt on entry and exit, as in any run.
     """
 
     __slots__ = ("_loop", "_task")
@@ -21,17 +20,17 @@ class AsyncRun(Run):
     _task: asyncio.Task[Any] | None
 
     def attach(self, loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
-        """The task that runs it. Called in the loop, before user code starts."""
+        """Set the task that runs the job. Call this in the event loop before the job's code starts."""
         self._loop, self._task = loop, task
 
     def begin(self) -> None:
-        """Enter user code; raises what is pending. Called in the loop, as ``leave`` is."""
+        """Enter job code, or raise the pending interrupt. Call this in the event loop."""
         with self._lock:
             self.check()
             self._in_user_code = True
 
     def leave(self) -> None:
-        """No user code runs in the task any more; an interrupt cancels nothing from here on."""
+        """Leave job code, so that interrupts no longer cancel the task. Call this in the event loop."""
         self._in_user_code = False
 
     def _deliver(self, reason: Interruption) -> None:
@@ -42,8 +41,8 @@ class AsyncRun(Run):
         if self._in_user_code and self._task is not None:
             self._task.cancel()
 
-    def _allow(self) -> None:
-        """The flag belongs to the task, not to the threads of engine calls."""
+    def _allow_interrupts(self) -> None:
+        """Do nothing, because only ``begin()`` makes the task interruptible."""
 
-    def _forbid(self) -> None:
-        """As ``_allow``."""
+    def _defer_interrupts(self) -> None:
+        """Do nothing, because only ``leave()`` protects the task from interrupts."""

@@ -1,4 +1,4 @@
-"""Jobs of a chunk kind on their way into one call (rule 12)."""
+"""Group claimed jobs into chunks, each of which is handled by one call of the job function."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django_belay.engine.run import Interruption, Run
 
 
 class ChunkRun(Run):
-    """One call over many claimed jobs, each with its own fence."""
+    """One call of a job function for several claimed jobs, each with its own lease."""
 
     __slots__ = ("members",)
 
@@ -26,7 +26,7 @@ class ChunkRun(Run):
         return [member.lease for member in self.members]
 
     def interrupt_member(self, lease: LeaseKey, reason: Interruption) -> None:
-        """One job's lease is gone; the call stops when it has no other."""
+        """Interrupt one job, and stop the call once all of its jobs have been interrupted."""
         for member in self.members:
             if member.lease.key == lease:
                 member.interrupt(reason)
@@ -35,8 +35,8 @@ class ChunkRun(Run):
 
 
 @dataclass(slots=True)
-class _Open:
-    """A call that still takes jobs."""
+class _OpenChunk:
+    """A chunk that still accepts jobs."""
 
     size: int
     due_at: float
@@ -44,60 +44,62 @@ class _Open:
 
 
 class Gatherer:
-    """Collects claimed jobs into calls: full ones are due at once, others after their time.
+    """Collects claimed jobs into chunks, which start when they are full or their gather time has passed.
 
-    For the claim loop alone, but for :meth:`interrupt`. Jobs are under their lease while
-    they wait here, so no call waits longer than half of one.
+    Waiting jobs hold leases, so ``max_wait_s`` caps the gather time. Only ``interrupt()`` may be called
+    from outside the claim loop.
     """
 
     def __init__(self, *, longest_s: float, monotonic: Callable[[], float] = time.monotonic) -> None:
-        self._longest_s = longest_s
+        self._max_wait_s = longest_s
         self._monotonic = monotonic
-        self._open: dict[tuple[str, str], _Open] = {}
+        self._open: dict[tuple[str, str], _OpenChunk] = {}
         self._full: list[ChunkRun] = []
 
     def add(self, run: Run) -> bool:
-        """Put a job into its kind's call; whether that opened one, which takes a slot."""
+        """Add a job to its kind's chunk. Return whether this opened a new chunk, which needs a slot."""
         key = (run.job.queue, run.definition.kind)
         is_new = key not in self._open
         if is_new:
             chunk: Any = run.definition.options.chunk
-            due_at = self._monotonic() + min(chunk.gather, self._longest_s)
-            self._open[key] = _Open(size=chunk.size, due_at=due_at)
-        found = self._open[key]
-        found.members.append(run)
-        if len(found.members) >= found.size:
+            due_at = self._monotonic() + min(chunk.gather, self._max_wait_s)
+            self._open[key] = _OpenChunk(size=chunk.size, due_at=due_at)
+        open_chunk = self._open[key]
+        open_chunk.members.append(run)
+        if len(open_chunk.members) >= open_chunk.size:
             self._full.append(ChunkRun(self._open.pop(key).members))
         return is_new
 
     def due(self, *, all_: bool = False) -> list[ChunkRun]:
-        """The calls to start now, each once."""
+        """Remove and return the chunks that are ready to start, or all chunks if ``all_`` is true."""
         now = self._monotonic()
-        ripe = [key for key, found in self._open.items() if all_ or found.due_at <= now]
-        calls = [*self._full, *(ChunkRun(self._open.pop(key).members) for key in ripe)]
+        due_keys = [key for key, open_chunk in self._open.items() if all_ or open_chunk.due_at <= now]
+        runs = [*self._full, *(ChunkRun(self._open.pop(key).members) for key in due_keys)]
         self._full = []
-        return calls
+        return runs
 
     @property
     def is_open(self) -> bool:
-        """Whether a call takes more jobs."""
+        """Whether any chunk accepts more jobs."""
         return bool(self._open)
 
     def room(self, queue: str) -> int:
-        """How many more jobs of a queue the open calls take."""
-        return sum(one.size - len(one.members) for (name, _), one in self._open.items() if name == queue)
+        """Return how many more jobs the queue's open chunks accept."""
+        return sum(
+            chunk.size - len(chunk.members) for (name, _), chunk in self._open.items() if name == queue
+        )
 
     def next_s(self) -> float | None:
-        """Seconds until a call is due; ``None`` when nothing is gathered."""
+        """Return the seconds until the next chunk is due, or ``None`` if there are no chunks."""
         if self._full:
             return 0.0
         if not self._open:
             return None
-        return max(min(one.due_at for one in self._open.values()) - self._monotonic(), 0.0)
+        return max(min(chunk.due_at for chunk in self._open.values()) - self._monotonic(), 0.0)
 
     def interrupt(self, lease: LeaseKey, reason: Interruption) -> None:
-        """A job whose lease is gone is left out of its call; for any thread."""
-        for found in list(self._open.values()):
-            for member in list(found.members):
+        """Interrupt a waiting job, which excludes it from its chunk. This is thread-safe."""
+        for open_chunk in list(self._open.values()):
+            for member in list(open_chunk.members):
                 if member.lease.key == lease:
                     member.interrupt(reason)

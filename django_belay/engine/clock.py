@@ -1,4 +1,4 @@
-"""Where ``now`` comes from: the engine and the client ask a clock and pass the answer down (§2)."""
+"""The source of the current time, which the engine and the client pass to the storage backend (§2)."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Tells the time as an aware datetime in UTC; safe to ask from any thread."""
+    """A thread-safe source of the current time, as an aware datetime in UTC."""
 
     def now(self) -> datetime: ...
 
 
 class SystemClock:
-    """The machine's clock; keep it within seconds of true time (§2, clock rule)."""
+    """The system clock, which must be accurate to within a few seconds (§2)."""
 
     def now(self) -> datetime:
         return datetime.now(UTC)

@@ -1,4 +1,4 @@
-"""The write gate: what a stopping process closes before it hands its jobs back."""
+"""Prevent running jobs from writing after a stopping worker process has released them."""
 
 from __future__ import annotations
 
@@ -9,34 +9,33 @@ from django_belay.exceptions import Shutdown
 
 
 class WriteGate:
-    """Steps, signals and events of running jobs are written inside; a context manager.
+    """A context manager around each write of a step, signal or event by a running job.
 
-    A job that is handed back may start elsewhere at once, so nothing of its old run
-    may be written after the hand-back: closing waits for writes in flight and refuses
-    every later one with ``Shutdown``.
+    A released job can start on another worker immediately, so its old run must not write again. Once the
+    gate is closed, entering it raises ``Shutdown``.
     """
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._inside = 0
+        self._active_writes = 0
         self._is_closed = False
 
     def __enter__(self) -> None:
         with self._changed:
             if self._is_closed:
                 raise Shutdown
-            self._inside += 1
+            self._active_writes += 1
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         with self._changed:
-            self._inside -= 1
+            self._active_writes -= 1
             if self._is_closed:
                 self._changed.notify_all()
 
     def close(self, timeout_s: float) -> bool:
-        """Refuse later writes; whether those in flight ended in time."""
+        """Reject new writes and wait for those in progress. Return whether they completed in time."""
         with self._changed:
             self._is_closed = True
-            return self._changed.wait_for(lambda: self._inside == 0, timeout_s)
+            return self._changed.wait_for(lambda: self._active_writes == 0, timeout_s)

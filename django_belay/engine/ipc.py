@@ -1,29 +1,27 @@
-"""Messages between the supervisor and a child, over a socket pair.
+"""Messages between the supervisor and a worker process, sent over a socket pair.
 
-A message is a JSON object whose ``t`` says what it is, behind its length as four bytes.
+Each message is a JSON object, preceded by its length in four bytes. The key ``t`` holds the message type.
+Unless noted otherwise, ``j`` lists leases as ``[job id, leased_by]`` pairs.
 
-===========  ===================================================================
-child to supervisor
-``ready``    it is set up and claims from now on
-``held``     claimed: ``r`` is the round's ``leased_by``, ``j`` a list of
-             ``[id, attempt, seconds to renew for or null]``; sent before user code starts
-``done``     ``j``: ``[id, leased_by]`` pairs it no longer needs renewed
-``late``     ``j``: pairs whose ack is kept back by an outage
-``extend``   ``j``: pairs whose timeout has moved; renew them for ``s`` more seconds
-``leaving``  it ends of its own accord: its one round is over (``down``: it met an outage), or it was
-             told by a signal
-``status``   its claim loop turned; counts of running, free, stuck, ran, pending; ``idle``
-===========  ===================================================================
+From a worker process:
 
-===========  ===================================================================
-supervisor to child
-``poke``     ``q``: queues that may have work
-``lost``     ``j``: pairs whose lease is surely gone
-``queues``   ``q``: the rows of ``belay_queues``, all of them: ``[name, opts, paused]``
-``hold``     ``on``: whether this worker's claims stop until it is told otherwise
-``drain``    claim no more, finish what runs, end
-``stop``     the same within the grace, then hand back
-===========  ===================================================================
+- ``ready``: The process has started and is about to claim jobs.
+- ``held``: Jobs were claimed, and their code has not started yet. ``r`` is their ``leased_by``, and ``j``
+  lists ``[job id, attempt, seconds to renew for or null]``.
+- ``done``: The leases in ``j`` no longer need renewal.
+- ``late``: The acks for the leases in ``j`` are delayed.
+- ``extend``: The timeouts for the leases in ``j`` have moved. Renew them for ``s`` more seconds.
+- ``leaving``: The process is exiting because of a signal or ``--once``. ``down`` reports an outage.
+- ``status``: The claim loop is alive. Includes job counts and whether the process is idle.
+
+From the supervisor:
+
+- ``poke``: The queues in ``q`` may have jobs to claim.
+- ``lost``: The leases in ``j`` have been lost.
+- ``queues``: ``q`` lists every row of ``belay_queues`` as ``[name, opts, paused]``.
+- ``hold``: Pause claiming if ``on`` is true, and resume otherwise.
+- ``drain``: Stop claiming, finish the running jobs and exit.
+- ``stop``: Like ``drain``, but release the jobs that are still running after ``grace`` seconds.
 """
 
 from __future__ import annotations
@@ -39,61 +37,53 @@ import orjson
 Message = dict[str, Any]
 
 _LENGTH: Final = struct.Struct("!I")
-_CHUNK = 65536
+_READ_BYTES = 65536
 SEND_TIMEOUT_S: Final = 10.0
-_OFFER_S: Final = 0.05
+_LOCK_TIMEOUT_S: Final = 0.05
 
 
-def _framed(message: Message) -> bytes:
+def _encode(message: Message) -> bytes:
     data = orjson.dumps(message)
     return _LENGTH.pack(len(data)) + data
 
 
 class ChannelClosed(Exception):
-    """The other side is gone."""
+    """The peer has closed the channel or stopped reading from it."""
 
 
 class Channel:
-    """One end of the pair. Any thread may send; one thread receives."""
+    """One end of a socket pair. Any thread may send, but only one may receive."""
 
     def __init__(self, end: socket.socket) -> None:
         end.setblocking(True)  # gevent creates non-blocking sockets.
         self._socket = end
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         self._buffer = bytearray()
         self.limit_send(SEND_TIMEOUT_S)
 
     def limit_send(self, seconds: float) -> None:
-        """How long a send may wait; a side that reads nothing for so long is as good as gone."""
+        """Set how long a send may block before the channel is treated as closed."""
         whole, part = divmod(seconds, 1.0)
         limit = struct.pack("@ll", int(whole), int(part * 1_000_000))
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
 
     @property
     def end(self) -> socket.socket:
-        """The socket itself, for a conversation of another kind."""
+        """The underlying socket, for callers that use their own protocol."""
         return self._socket
 
     def fileno(self) -> int:
         return self._socket.fileno()
 
     def send(self, message: Message) -> None:
-        """Write a message; it is with the other process when this returns.
-
-        Raises:
-            ChannelClosed: The other side is gone, or has not read for ten seconds.
-        """
-        with self._sending:
-            self._send(_framed(message))
+        """Send a message. Raise ``ChannelClosed`` if the peer is gone or the send times out."""
+        with self._send_lock:
+            self._send(_encode(message))
 
     def offer(self, message: Message) -> bool:
-        """Send a hint unless that would wait; whether it was sent.
-
-        Raises:
-            ChannelClosed: The other side is gone.
-        """
-        data = _framed(message)
-        if not self._sending.acquire(timeout=_OFFER_S):
+        """Send a message unless that would block, and return whether it was sent."""
+        data = _encode(message)
+        if not self._send_lock.acquire(timeout=_LOCK_TIMEOUT_S):
             return False
         try:
             sent = self._socket.send(data, socket.MSG_DONTWAIT)
@@ -105,46 +95,42 @@ class Channel:
         except OSError as error:
             raise ChannelClosed(str(error)) from error
         finally:
-            self._sending.release()
+            self._send_lock.release()
 
     def _send(self, data: bytes) -> None:
         try:
             self._socket.sendall(data)
         except OSError as error:
-            # Half a message may be out, and would garble whatever followed it.
+            # A partly sent message would corrupt the following ones.
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
             raise ChannelClosed(str(error)) from error
 
     def receive(self) -> list[Message]:
-        """The messages that one read brings, at least one; blocks.
-
-        Raises:
-            ChannelClosed: The other side is gone.
-        """
+        """Block until at least one message has arrived, and return all complete messages."""
         while True:
             self._read()
-            if messages := self._complete():
+            if messages := self._pop_messages():
                 return messages
 
     def receive_some(self) -> list[Message]:
-        """The messages complete after one read, perhaps none; for a readable socket."""
+        """Read once from a readable socket and return the complete messages, if any."""
         self._read()
-        return self._complete()
+        return self._pop_messages()
 
     def close(self) -> None:
         self._socket.close()
 
     def _read(self) -> None:
         try:
-            data = self._socket.recv(_CHUNK)
+            data = self._socket.recv(_READ_BYTES)
         except OSError as error:
             raise ChannelClosed(str(error)) from error
         if not data:
-            raise ChannelClosed("end of stream")
+            raise ChannelClosed("The peer closed the connection.")
         self._buffer += data
 
-    def _complete(self) -> list[Message]:
+    def _pop_messages(self) -> list[Message]:
         messages, start = [], 0
         while len(self._buffer) - start >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._buffer, start)

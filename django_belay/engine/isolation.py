@@ -1,4 +1,4 @@
-"""The run of an isolated job, as the child that waits for its process sees it."""
+"""The worker process's view of a job that runs in a separate process."""
 
 from __future__ import annotations
 
@@ -12,39 +12,39 @@ from django_belay.exceptions import BelayError, LeaseLost
 
 
 class IsolatedRun(Run):
-    """Asked to stop first, so that its ``finally`` blocks run; killed when asked again.
+    """A run whose code executes in a separate process.
 
-    A lost lease kills at once: another process runs the job by now.
+    The first interrupt is forwarded so that ``finally`` blocks run, and the second kills the process. A lost
+    lease kills it immediately, because the job may already be running elsewhere.
     """
 
-    __slots__ = ("_connection", "_kill", "_times", "status")
+    __slots__ = ("_connection", "_interrupt_count", "_kill", "status")
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._connection: Connection | None = None
         self._kill: Callable[[], None] | None = None
-        self._times = 0
+        self._interrupt_count = 0
         self.status: int | None = None
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether its process was killed, for that ends it; being told may not."""
-        return self._times > 1
+        """Whether the process was killed. A forwarded interrupt does not count, as the job can ignore it."""
+        return self._interrupt_count > 1
 
     def attach(self, connection: Connection, kill: Callable[[], None]) -> None:
-        """Its process runs from here on."""
+        """Connect the run to its process and forward any pending interrupt."""
         with self._lock:
             self._connection, self._kill = connection, kill
         if self._pending is not None:
             self.interrupt(self._pending)
 
     def detach(self) -> None:
-        """Its process has answered or is gone."""
+        """Disconnect the run from a process that has reported its outcome or exited."""
         with self._lock:
             self._connection = self._kill = None
 
     def interrupt(self, reason: Interruption) -> bool:
-        """Tell the process; kill it when it was told before."""
         if self._kill is None:
             return super().interrupt(reason)
         with self._lock:
@@ -52,11 +52,11 @@ class IsolatedRun(Run):
                 return False
             if self._pending is None:
                 self._pending = reason
-            self._times += 1
+            self._interrupt_count += 1
             connection, kill = self._connection, self._kill
             if connection is None or kill is None:
                 return True
-            if self._times > 1 or self._pending is LeaseLost:
+            if self._interrupt_count > 1 or self._pending is LeaseLost:
                 kill()
             else:
                 with contextlib.suppress(OSError):

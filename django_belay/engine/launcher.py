@@ -1,4 +1,4 @@
-"""Starts children as fresh interpreters: a fork would inherit threads, sockets and locks."""
+"""Start subprocesses as new interpreters, because a fork would inherit threads, sockets and locks."""
 
 from __future__ import annotations
 
@@ -14,36 +14,36 @@ import psutil
 from django_belay.engine.ipc import Channel
 from django_belay.engine.programs import MARKER_VARIABLE, new_marker
 
-#: Tells a child process that the project replaces threads with greenlets.
+#: Set in a subprocess if the project replaces threads with greenlets.
 GEVENT_VARIABLE = "BELAY_PARENT_USES_GEVENT"
 
 _LAST_STANDARD_FILE = 2
-_SWITCH_S = 0.0005
+_SWITCH_INTERVAL_S = 0.0005
 
 
 class MarkedProcess(subprocess.Popen[bytes]):
-    """A process whose programs can be found by its marker."""
+    """A process with an environment marker that identifies the programs it starts."""
 
     marker: str
 
 
 def spawn(arguments: Sequence[str]) -> tuple[MarkedProcess, Channel]:
-    """A Python process that runs ``arguments`` plus the number of its socket, and our end of it."""
+    """Start Python with ``arguments`` and a socket descriptor. Return the process and a channel to it."""
     open_standard_files()
-    ours, theirs = socket.socketpair()
+    parent_socket, child_socket = socket.socketpair()
     marker = new_marker()
-    with theirs:
+    with child_socket:
         process = MarkedProcess(
-            # -P: what lies in the working directory must not shadow modules that this process finds.
-            [sys.executable, "-P", *arguments, str(theirs.fileno())],
-            pass_fds=[theirs.fileno()],
+            # -P prevents files in the working directory from shadowing the modules that this process uses.
+            [sys.executable, "-P", *arguments, str(child_socket.fileno())],
+            pass_fds=[child_socket.fileno()],
             stdin=subprocess.DEVNULL,
             # Ctrl-C reaches the terminal's foreground process group. It must not kill the programs of jobs.
             process_group=0 if _has_terminal() else None,
             env={**child_environment(), MARKER_VARIABLE: marker},
         )
     process.marker = marker
-    return process, Channel(ours)
+    return process, Channel(parent_socket)
 
 
 def _has_terminal() -> bool:
@@ -63,12 +63,12 @@ def child_environment() -> dict[str, str]:
 
 
 def begin_service() -> None:
-    """Set up a process whose threads answer others and run no job's code.
+    """Set up a process that serves other processes and runs no job code.
 
-    A thread that has an answer to give must not wait until another has computed for 5 ms.
+    A short thread switch interval keeps a busy thread from delaying responses by the default 5 ms.
     """
     open_standard_files()
-    sys.setswitchinterval(_SWITCH_S)
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
 
 
 def ignore_signal(number: int) -> None:
@@ -87,14 +87,24 @@ def reset_signals_in_forks() -> None:
 
 
 def open_standard_files() -> None:
-    """Put the null device where standard files are closed: a socket there would get what is printed."""
+    """Open the null device on closed standard descriptors, so that no socket receives printed output."""
     while (number := os.open(os.devnull, os.O_RDWR)) <= _LAST_STANDARD_FILE:
         os.set_inheritable(number, True)
     os.close(number)
 
 
+def describe_exit(code: int) -> str:
+    """Describe a process's return code, such as "exited with code 1" or "was killed by SIGSEGV"."""
+    if code >= 0:
+        return f"exited with code {code}"
+    try:
+        return f"was killed by {signal.Signals(-code).name}"
+    except ValueError:  # Most real-time signals have no name.
+        return f"was killed by signal {-code}"
+
+
 def rss_bytes(pid: int) -> int | None:
-    """Resident memory of a process, ``None`` where it cannot be told."""
+    """Return the resident memory of a process, or ``None`` if it cannot be read."""
     try:
         return int(psutil.Process(pid).memory_info().rss)
     except psutil.Error:

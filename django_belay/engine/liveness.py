@@ -1,4 +1,4 @@
-"""How a worker process stands, told from its heartbeat row: one rule for whoever shows or probes it."""
+"""Derive the status of a worker process from its heartbeat row."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from typing import Final, Literal, TypeAlias
 
 from django_belay.storage.base import NodeRow
 
-#: Several heartbeats; a process that was stopped leaves its row behind, too.
+#: Spans several heartbeats. The row remains after its process exits, so only its age shows liveness.
 SILENT_AFTER: Final = timedelta(seconds=20)
-#: Longer than a claim takes on a database that is only slow.
+#: Longer than a claim takes on a slow but working database.
 STUCK_AFTER: Final = timedelta(seconds=30)
 
 Standing: TypeAlias = Literal["working", "draining", "stuck", "gone"]
 
 
 def standing_of(node: NodeRow, *, now: datetime) -> Standing:
-    """Whether a process works, ends its last jobs, lives without claiming, or is not heard of any more."""
+    """Return a worker process's status. A "stuck" process has a heartbeat, but its claim loop has stopped."""
     if now - node.beat_at > SILENT_AFTER:
         return "gone"
     if isinstance(node.facts, Mapping) and node.facts.get("state") == "draining":
         return "draining"
-    # Both instants are of one clock, whatever ours says.
+    # Both timestamps come from the worker's clock, so clock skew does not matter.
     return "stuck" if node.beat_at - (node.claimed_at or node.started_at) > STUCK_AFTER else "working"

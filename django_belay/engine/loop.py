@@ -1,4 +1,4 @@
-"""Background loops that never die silently."""
+"""Background threads that log errors and keep running."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ from django_belay.exceptions import Unavailable
 
 
 class Loop:
-    """Calls ``turn`` again and again in a thread of its own.
+    """Calls ``callback`` repeatedly in its own thread, waiting ``interval_s`` between calls.
 
-    What a turn raises is logged, once for an outage, and the loop goes on with growing
-    delays, at most ``longest_delay_s``; an outage's end is logged as well. ``interval_s``
-    is waited between turns; 0 for turns that wait by themselves.
+    After an exception, the loop backs off for up to ``max_delay_s``. A storage outage is logged once when it
+    starts and once when it ends. Other exceptions are logged every time.
     """
 
     def __init__(
@@ -30,11 +29,11 @@ class Loop:
         longest_delay_s: float = 10.0,
     ) -> None:
         self.name = name
-        self._turn = turn
+        self._callback = turn
         self._interval_s = interval_s
         self._log = log
         self._wake = wake
-        self._longest_delay_s = longest_delay_s
+        self._max_delay_s = longest_delay_s
         self._stopping = threading.Event()
         self._is_down = False
         self._thread = threading.Thread(target=self._run, name=f"belay-{name}", daemon=True)
@@ -43,12 +42,12 @@ class Loop:
         self._thread.start()
 
     def stop(self) -> None:
-        """Ask the loop to end; it finishes its turn."""
+        """Stop the loop after its current iteration."""
         self._stopping.set()
         self._wake()
 
     def join(self, timeout_s: float) -> bool:
-        """Whether the loop ended in time."""
+        """Wait for the thread to exit, and return whether it did so in time."""
         if self._thread.ident is not None:
             self._thread.join(timeout_s)
         return not self._thread.is_alive()
@@ -58,28 +57,28 @@ class Loop:
         return self._thread.is_alive()
 
     def _run(self) -> None:
-        patience = Patience(min(0.1, self._longest_delay_s), self._longest_delay_s)
+        backoff = Patience(min(0.1, self._max_delay_s), self._max_delay_s)
         delay_s = 0.0
         while not (self._stopping.wait(delay_s) if delay_s else self._stopping.is_set()):
             try:
-                self._turn()
+                self._callback()
             except Unavailable as error:
-                self._note_outage(error)
-                delay_s = patience.next_s()
-            except BaseException:  # turns call user code as well, a cron's for instance, and it may exit
-                self._log.exception("the %s loop failed; it goes on", self.name)
-                delay_s = patience.next_s()
+                self._log_outage(error)
+                delay_s = backoff.next_s()
+            except BaseException:  # User code, such as a schedule's callable, may raise SystemExit.
+                self._log.exception("Unexpected error in the %s loop; retrying.", self.name)
+                delay_s = backoff.next_s()
             else:
-                self._note_recovery()
-                patience.reset()
+                self._log_recovery()
+                backoff.reset()
                 delay_s = self._interval_s
 
-    def _note_outage(self, error: Unavailable) -> None:
+    def _log_outage(self, error: Unavailable) -> None:
         if not self._is_down:
             self._is_down = True
-            self._log.warning("the %s loop waits for the storage: %s", self.name, error)
+            self._log.warning("Storage is unavailable; the %s loop will retry: %s", self.name, error)
 
-    def _note_recovery(self) -> None:
+    def _log_recovery(self) -> None:
         if self._is_down:
             self._is_down = False
-            self._log.warning("the %s loop goes on", self.name)
+            self._log.warning("Storage is available again; the %s loop has resumed.", self.name)

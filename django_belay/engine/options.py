@@ -1,4 +1,4 @@
-"""What a worker is told to do: the engine's side of the ``BELAY`` setting."""
+"""The engine's options, which are built from the ``BELAY`` setting."""
 
 from __future__ import annotations
 
@@ -29,11 +29,13 @@ DEFAULT_RETENTION: Mapping[State, timedelta | None] = {
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class QueueOptions:
-    """One queue a worker serves.
+    """The options of a queue that a worker serves.
 
-    ``limit`` caps its running jobs in one process, from ``min_limit`` on where the limit
-    follows the work; ``limits`` is what the whole fleet shares (§6). A paused queue is not
-    asked. The limit of a fixed one is the command line's: no row changes it.
+    Attributes:
+        limit: The maximum number of running jobs per process.
+        min_limit: If set, concurrency adapts to the load between this value and ``limit``.
+        limits: The limits that all workers share (§6).
+        is_fixed: Whether ``limit`` comes from the command line, so that ``belay_queues`` cannot override it.
     """
 
     limit: int = 10
@@ -45,11 +47,12 @@ class QueueOptions:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class WorkerOptions:
-    """A worker's settings, validated by whoever builds them. ``_s`` fields are seconds.
+    """A worker's options, already validated. Fields that end in ``_s`` are in seconds.
 
-    ``concurrency`` caps the jobs that run in one process over all queues. ``backoff`` is what
-    a job without its own gets; ``None`` is retry policy v1. With ``serves_rows`` the
-    queues that only rows of ``belay_queues`` name are served, too.
+    Attributes:
+        serves_dynamic_queues: Whether to also serve queues that are defined only in ``belay_queues``.
+        concurrency: The maximum number of running jobs per process, across all queues.
+        backoff: The backoff of jobs that do not set their own. ``None`` selects the built-in policy.
     """
 
     queues: Mapping[str, QueueOptions] = field(default_factory=lambda: {"default": QueueOptions()})
@@ -86,16 +89,16 @@ class WorkerOptions:
         return self.lease_ttl.total_seconds() / 3
 
     def with_queues(self, chosen: Mapping[str, int | None]) -> WorkerOptions:
-        """Serve only these queues; a number overrides the queue's limit, ``None`` keeps it.
+        """Return options that serve only the given queues, or unchanged options if none are given.
 
-        A queue that no setting names gets the defaults. An empty mapping changes nothing.
+        Each value overrides its queue's concurrency unless it is ``None``. Unknown queues get the defaults.
         """
         if not chosen:
             return self
         queues = {}
         for name, limit in chosen.items():
-            known = self.queues.get(name, QueueOptions())
+            queue = self.queues.get(name, QueueOptions())
             queues[name] = (
-                known if limit is None else replace(known, limit=limit, min_limit=None, is_fixed=True)
+                queue if limit is None else replace(queue, limit=limit, min_limit=None, is_fixed=True)
             )
         return replace(self, queues=queues, serves_rows=False)

@@ -1,8 +1,8 @@
-"""Finds and stops the programs that jobs start.
+"""Find and stop the programs that jobs start.
 
-Jobs share a process, so the system cannot tell which job started a program. A worker therefore wraps the
-standard ways to start one. Programs also inherit a marker in their environment, which identifies them after
-their parent has exited. A program in a session of its own is never stopped.
+Jobs share a process, so the operating system does not record which job started a program. A worker therefore
+wraps the standard ways to start programs. Programs also inherit a marker in their environment, which
+identifies them after their parent has exited. A program in a session of its own is never stopped.
 """
 
 from __future__ import annotations
@@ -131,16 +131,16 @@ def _current_programs() -> Programs | None:
 
 def _find(marker: str, known: Iterable[psutil.Process] = ()) -> set[psutil.Process]:
     """Return the marked and the known processes of this session, with their descendants."""
-    found = set(filter(_is_running, known))
+    processes = set(filter(_is_running, known))
     for pid in filter(_may_stop, psutil.pids()):
         with suppress(psutil.Error, OSError):
             process = psutil.Process(pid)
             if process.environ().get(MARKER_VARIABLE, "").startswith(marker):
-                found.add(process)
-    for process in list(found):
+                processes.add(process)
+    for process in list(processes):
         with suppress(psutil.Error):
-            found.update(process.children(recursive=True))
-    return {process for process in found if _may_stop(process.pid)}
+            processes.update(process.children(recursive=True))
+    return {process for process in processes if _may_stop(process.pid)}
 
 
 def _may_stop(pid: int) -> bool:

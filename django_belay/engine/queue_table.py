@@ -1,9 +1,7 @@
-"""The queues that a process serves: its settings, and the rows of ``belay_queues`` over them.
+"""The queues that a process serves: the settings, overridden by the rows of ``belay_queues``.
 
-Rows are put, changed and deleted while workers run; every node takes them up at its next
-sync (§3). A worker that was not told which queues to serve also serves those that only a
-row names; one that was (``--queue``) serves these alone, and a limit from its command line
-stays above the row's.
+Workers pick up changed rows at their next sync (§3). A worker started with ``--queue`` serves only those
+queues, and a concurrency given there overrides the row's. Other workers also serve every queue with a row.
 """
 
 from __future__ import annotations
@@ -22,26 +20,23 @@ from django_belay.storage.base import QueueRow
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class QueueState:
-    """One moment's queues. Replaced as a whole, so that readers need no lock."""
+    """An immutable snapshot of the queues, so that readers need no lock."""
 
     served: Mapping[str, QueueOptions] = field(default_factory=dict)
     paused: frozenset[str] = frozenset()
 
 
 class QueueTable:
-    """What a process serves now; any thread may read, one applies rows.
+    """The queues that a process currently serves. Any thread may read them, but only one may apply rows.
 
     Args:
-        reports: Whether bad rows are logged here, each once: one process of a worker does.
-
-    Attributes:
-        state: What is served now; the process of an isolated job is given that of the one that claimed it.
+        reports: Whether to log invalid rows. Only one process per worker does, to avoid duplicates.
     """
 
     def __init__(self, options: WorkerOptions, *, reports: bool = False) -> None:
         self._static = options.queues
         self._node = options.node_name
-        self._serves_rows = options.serves_rows
+        self._serves_dynamic_queues = options.serves_rows
         self._reports = reports
         self._reported: dict[str, tuple[str, ...]] = {}
         self.state = QueueState(
@@ -51,16 +46,16 @@ class QueueTable:
 
     @property
     def served(self) -> Mapping[str, QueueOptions]:
-        """Every queue of this process by name, the paused ones too."""
+        """The served queues by name, including paused ones."""
         return self.state.served
 
     @property
     def paused(self) -> frozenset[str]:
-        """Those not to be claimed from, by the settings or at run time."""
+        """The names of the queues that are paused in the settings or at run time."""
         return self.state.paused
 
     def rates(self, queue: str) -> Iterator[tuple[str, Rate]]:
-        """Rates by the queue that has them, the given queue's first."""
+        """Yield the name and rate limit of each rate-limited queue, starting with ``queue``."""
         served = self.state.served
         ordered = [queue, *(name for name in served if name != queue)]
         for name in ordered:
@@ -69,15 +64,12 @@ class QueueTable:
                 yield name, rate
 
     def apply(self, rows: Sequence[QueueRow]) -> bool:
-        """Take up the rows, all of them; whether that changed anything.
-
-        Contract: §3; rules 2, 4.
-        """
+        """Rebuild the state from all rows of ``belay_queues``, and return whether it changed."""
         by_name = {row.name: row for row in rows}
         names = list(self._static)
-        if self._serves_rows:
+        if self._serves_dynamic_queues:
             names += sorted(name for name in by_name if name not in self._static)
-        served = {name: self._merged(name, by_name.get(name)) for name in names}
+        served = {name: self._merge(name, by_name.get(name)) for name in names}
         paused = {row.name for row in rows if is_paused(row, self._node)}
         paused |= {name for name, queue in served.items() if queue.paused}
         state = QueueState(served=served, paused=frozenset(paused))
@@ -86,17 +78,19 @@ class QueueTable:
         self._forget_deleted(by_name)
         return changed
 
-    def _merged(self, name: str, row: QueueRow | None) -> QueueOptions:
+    def _merge(self, name: str, row: QueueRow | None) -> QueueOptions:
         base = self._static.get(name, QueueOptions())
         if row is None:
             return base
-        found, findings = queue_opts.parse(row.opts)
-        self._report(name, tuple(str(finding) for finding in findings))
-        merged = found.over(QueueOpts(limits=base.limits))
+        overrides, problems = queue_opts.parse(row.opts)
+        self._report(name, tuple(str(problem) for problem in problems))
+        merged = overrides.over(QueueOpts(limits=base.limits))
         if merged.limit is None or base.is_fixed:
             return replace(base, limits=merged.limits)
-        least, most = merged.limit
-        return replace(base, limit=most, min_limit=least if least < most else None, limits=merged.limits)
+        minimum, maximum = merged.limit
+        return replace(
+            base, limit=maximum, min_limit=minimum if minimum < maximum else None, limits=merged.limits
+        )
 
     def _report(self, name: str, problems: tuple[str, ...]) -> None:
         if not self._reports or self._reported.get(name, ()) == problems:
@@ -104,7 +98,7 @@ class QueueTable:
         self._reported[name] = problems
         if problems:
             worker_log.warning(
-                "the row of queue %r in belay_queues does not fit; what does not counts as not there: %s",
+                "Ignoring invalid options for queue %r in belay_queues: %s",
                 name,
                 "; ".join(problems),
                 extra={"belay_queue": name},
@@ -116,17 +110,16 @@ class QueueTable:
 
 
 def is_paused(row: QueueRow, node: str) -> bool:
-    """Whether a row pauses its queue on a node (rule 2)."""
+    """Return whether a row pauses its queue globally or on the given node."""
     return row.paused or node in row.paused_nodes
 
 
 def rows_to_json(rows: Sequence[QueueRow], *, node: str) -> list[list[JSON]]:
-    """Rows as they travel to a child on a node: what fits of them, whatever a foreign row holds."""
+    """Encode queue rows for a worker process on ``node``, omitting invalid options."""
     return [
         [row.name, queue_opts.to_json(queue_opts.parse(row.opts)[0]), is_paused(row, node)] for row in rows
     ]
 
 
 def rows_from_json(items: Sequence[Sequence[JSON]]) -> list[QueueRow]:
-    """The rows of a message."""
     return [QueueRow(name=name, opts=opts, paused=paused) for name, opts, paused in items]

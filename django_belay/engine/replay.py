@@ -1,7 +1,6 @@
-"""Today's code against the recorded journal of a job, with nothing written.
+"""Run a job's current code against its step history, without writing to the storage backend.
 
-The run reads what stands in the storage and stops where it would go on into something that is not
-there: a step to execute, a signal to wait for, a child to end.
+A replay stops at the first operation with no recorded result, such as a new step or an unfinished wait.
 """
 
 from __future__ import annotations
@@ -36,9 +35,9 @@ from django_belay.storage.base import NewStep, Storage
 Ending: TypeAlias = Literal["done", "blocked", "raised", "cancelled", "failed", "snoozed"]
 
 _HOLDER: Final = "replay"
-_FRAMES: Final = 20
-_FOR_CHILDREN: Final = await_step(CHILDREN_SIGNAL, 0)[:-1]
-# What a replay may ask of the storage; everything else writes.
+_MAX_FRAMES: Final = 20
+_CHILDREN_WAIT_PREFIX: Final = await_step(CHILDREN_SIGNAL, 0)[:-1]
+# The storage methods that a replay may call. Any other method is treated as a write.
 _READS: Final = frozenset(
     {
         "child_ends", "children", "find_signal", "find_spawned", "find_step", "get_job", "get_steps",
@@ -49,12 +48,13 @@ _READS: Final = frozenset(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Blocked:
-    """Where a replay could not go on.
+    """The operation at which a replay stopped.
 
     Attributes:
-        on: ``step``, ``signal``, ``children``, ``sleep``, ``spawn``, ``clear`` (of a signal), or ``write``
-            for any other change.
-        name: Of the step, signal, spawn or sleep; of ``children`` the ids that have not ended.
+        on: ``step``, ``signal``, ``children``, ``sleep``, ``spawn``, ``clear`` (clearing a signal), or
+            ``write`` for any other change.
+        name: The name of the step, signal, spawn or sleep. For ``children``, the ids of unfinished jobs.
+        detail: Why the replay could not continue.
     """
 
     on: str
@@ -68,24 +68,26 @@ class Blocked:
 
 @dataclass(slots=True, kw_only=True)
 class Replay:
-    """What came of a replay.
+    """The result of running a job's current code against its step history.
 
     Attributes:
-        ending: ``done``, ``blocked``, ``raised``, or how the code itself ended the run:
-            ``cancelled``, ``failed``, ``snoozed``.
-        value: Of a job that is done, in its JSON form.
-        matches: Whether ``value`` is the recorded result; ``None`` where there is none to compare with.
-        blocked: Where it could not go on.
-        error: The exception's type and message, or the reason that the code gave.
-        trace: The end of the exception's traceback.
-        read: Steps that were read from the journal, in that order.
-        unread: Steps of the journal that today's code did not ask for, in the journal's order; spawns,
-            sleeps, clearings and waits under the names they have there, such as ``$spawn:pages``.
-        out_of_order: The first step read that is not the one the journal has there: what the journal
-            has, and what was read.
-        repeated: Step names that were asked for more than once.
-        misfit: What the job is, where the code's end does not fit it.
-        is_ordered: Whether the steps of the code end in one order only; those of an async job need not.
+        job_id: The id of the replayed job.
+        kind: The job's registered name.
+        state: The job's stored state.
+        ending: ``done`` if the code returned, ``raised`` if it raised an exception, or ``blocked`` if it
+            reached an operation with no recorded result. Otherwise ``cancelled``, ``failed`` or ``snoozed``.
+        value: The return value as JSON data, if ``ending`` is ``done``.
+        matches: Whether ``value`` equals the stored result, or ``None`` if there is nothing to compare.
+        blocked: The operation at which the replay stopped, with attributes ``on``, ``name`` and ``detail``.
+        error: The exception's type and message, or the reason for cancelling, failing or snoozing.
+        trace: The last frames of the exception's traceback.
+        read: The names of the recorded steps that the code used, in order of use.
+        unread: The names of the recorded steps that the code did not use, in recorded order. Spawns, sleeps,
+            waits and cleared signals appear under reserved names such as ``$spawn:pages``.
+        out_of_order: The recorded and the replayed step name at the first position where the order differs.
+        repeated: The step names that the code used more than once.
+        misfit: A description of the job's stored state, if ``ending`` contradicts that state.
+        is_ordered: Whether the order of steps must match. False for async jobs, whose steps can overlap.
     """
 
     job_id: int
@@ -106,106 +108,106 @@ class Replay:
 
     @property
     def agrees(self) -> bool:
-        """Whether code and journal agree: nothing unread, in order, and an end that fits the job."""
+        """Whether the code used every recorded step once, in order, with an outcome that matches the job."""
         if self.unread or self.repeated or self.misfit is not None or self.matches is False:
             return False
         return self.out_of_order is None or not self.is_ordered
 
 
 def replay(job: Job, services: Services) -> Replay:
-    """Run the job's code over its journal in the calling thread.
+    """Replay a job in the calling thread.
 
-    What the code does between its steps it does here, too: the caller keeps that from lasting.
+    Code outside steps runs normally, so the caller must contain its side effects.
 
     Raises:
-        UnknownKind: No job of that kind is registered.
-        NotReplayable: A chunk job: it has no journal.
-        ForeignReservedStep: Another SDK has begun the job.
+        UnknownKind: The job's kind is not registered.
+        NotReplayable: The job is a chunk job.
+        ForeignReservedStep: Another SDK started the job.
     """
     definition = services.registry.get(job.kind)
     if definition.options.chunk is not None:
         raise NotReplayable(
-            f"job {job.id} ({job.kind}) is a chunk job: its items have no steps, so there is no journal to replay"
+            f"Cannot replay job {job.id} ({job.kind}) because chunk jobs have no step history."
         )
-    edge = _Edge()
-    storage = _ReadOnly(services.storage, edge)
-    reading = replace(services, storage=cast(Storage, storage))
-    # The definition alone says whether it is async; isolation is a matter of real runs.
+    stopper = _Stopper()
+    storage = _ReadOnlyStorage(services.storage, stopper)
+    read_only = replace(services, storage=cast(Storage, storage))
     claimed = replace(job, state="running", leased_by=_HOLDER, cancel_requested=False)
-    if job.state == "awaiting":  # what it waits for; left at a claim, it says that the wait timed out
+    if job.state == "awaiting":  # On a claimed job, the await columns would mean that the wait timed out.
         claimed = replace(claimed, await_scope=None, await_name=None)
     run = Run(claimed, definition, claimed_at=job.inserted_at)
-    steps = ReplaySteps(run, reading, edge)
-    context = JobContext(run, reading, steps=steps)
-    found = Replay(
+    steps = ReplaySteps(run, read_only, stopper)
+    context = JobContext(run, read_only, steps=steps)
+    result = Replay(
         job_id=job.id, kind=job.kind, state=job.state, ending="done", is_ordered=not definition.is_async
     )
-    _perform(found, lambda: Runner(reading).perform(run, context), steps, storage)
-    if edge.blocked is not None:
-        _block(found, edge.blocked)
-    # They end up on a page or a terminal, as those that a job records do.
-    found.error, found.trace = _discreet(found.error), _discreet(found.trace)
-    _compare(found, job, steps)
-    return found
+    _perform(result, lambda: Runner(read_only).perform(run, context), steps, storage)
+    if stopper.blocked is not None:
+        _block(result, stopper.blocked)
+    # Mask secrets as in stored errors, because both texts are displayed.
+    result.error, result.trace = _mask(result.error), _mask(result.trace)
+    _compare(result, job, steps)
+    return result
 
 
-def _discreet(text: str | None) -> str | None:
+def _mask(text: str | None) -> str | None:
     return None if text is None else mask_secrets(text)
 
 
-def _perform(found: Replay, code: Callable[[], Any], steps: ReplaySteps, storage: _ReadOnly) -> None:
+def _perform(result: Replay, code: Callable[[], Any], steps: ReplaySteps, storage: _ReadOnlyStorage) -> None:
     try:
-        found.value = envelope.decode(envelope.encode(code()))
+        result.value = envelope.decode(envelope.encode(code()))
     except Park as park:
-        _block(found, _parked(park, storage))
+        _block(result, _describe_park(park, storage))
     except Snooze as snooze:
         if (name := steps.sleeping) is not None:
-            _block(found, Blocked(on="sleep", name=name, detail=f"until {snooze.until.isoformat()}"))
+            _block(result, Blocked(on="sleep", name=name, detail=f"until {snooze.until.isoformat()}"))
         else:
-            found.ending, found.error = "snoozed", f"until {snooze.until.isoformat()}"
+            result.ending, result.error = "snoozed", f"until {snooze.until.isoformat()}"
     except Cancel as cancel:
-        found.ending, found.error = "cancelled", cancel.reason
+        result.ending, result.error = "cancelled", cancel.reason
     except Fail as fail:
-        found.ending, found.error = "failed", fail.reason
+        result.ending, result.error = "failed", fail.reason
     except BudgetStop as stop:
-        found.ending, found.error = "failed", f"budget_exceeded: {stop.detail}"
+        result.ending, result.error = "failed", f"budget_exceeded: {stop.detail}"
     except KeyboardInterrupt:
         raise
     except BaseException as error:
-        found.ending, found.error = "raised", f"{type(error).__name__}: {error}"
-        found.trace = "".join(traceback.format_exception(error, limit=-_FRAMES))
+        result.ending, result.error = "raised", f"{type(error).__name__}: {error}"
+        result.trace = "".join(traceback.format_exception(error, limit=-_MAX_FRAMES))
 
 
-def _block(found: Replay, blocked: Blocked) -> None:
-    """Where the record ended is how the replay ended, whatever the code made of the interrupt."""
-    found.ending, found.blocked = "blocked", blocked
-    found.value = found.error = found.trace = None
+def _block(result: Replay, blocked: Blocked) -> None:
+    """Mark the replay as blocked, even if the job's code caught the interrupt."""
+    result.ending, result.blocked = "blocked", blocked
+    result.value = result.error = result.trace = None
 
 
-def _parked(park: Park, storage: _ReadOnly) -> Blocked:
+def _describe_park(park: Park, storage: _ReadOnlyStorage) -> Blocked:
     if park.name != CHILDREN_SIGNAL:
         until = "" if park.deadline is None else f"until {park.deadline.isoformat()}"
         return Blocked(on="signal", name=park.name, detail=until)
-    open_ = storage.open_children(park.scope)
-    return Blocked(on="children", name=", ".join(map(str, open_[:20])), detail=f"{len(open_)} have not ended")
+    child_ids = storage.unfinished_children(park.scope)
+    return Blocked(
+        on="children", name=", ".join(map(str, child_ids[:20])), detail=f"{len(child_ids)} have not ended"
+    )
 
 
-def _compare(found: Replay, job: Job, steps: ReplaySteps) -> None:
-    found.read, found.repeated = list(steps.read), sorted(steps.repeated)
-    found.unread = list(steps.unread())
+def _compare(result: Replay, job: Job, steps: ReplaySteps) -> None:
+    result.read, result.repeated = list(steps.read), sorted(steps.repeated)
+    result.unread = list(steps.unread())
     expected = [name for name in steps.recorded if name in steps.read]
-    differing = (pair for pair in zip(expected, found.read, strict=False) if pair[0] != pair[1])
-    found.out_of_order = next(differing, None)
-    if found.ending == "done" and job.state == "succeeded":
-        found.matches = envelope.decode_or_opaque(job.result) == found.value
-    found.misfit = _misfit(found.ending, job)
+    differing = (pair for pair in zip(expected, result.read, strict=False) if pair[0] != pair[1])
+    result.out_of_order = next(differing, None)
+    if result.ending == "done" and job.state == "succeeded":
+        result.matches = envelope.decode_or_opaque(job.result) == result.value
+    result.misfit = _find_mismatch(result.ending, job)
 
 
-def _misfit(ending: Ending, job: Job) -> str | None:
-    """What the job is, where an end does not fit it.
+def _find_mismatch(ending: Ending, job: Job) -> str | None:
+    """Describe the job's state if it contradicts the replay's outcome.
 
-    A job that failed or was cancelled may come further with today's code than it did, and one that
-    runs or will run has its end before it.
+    Failed, cancelled and unfinished jobs may legitimately get further in a replay than they have so far.
     """
     if job.state == "succeeded" and ending != "done":
         return "the job has succeeded"
@@ -217,76 +219,76 @@ def _misfit(ending: Ending, job: Job) -> str | None:
 
 
 class ReplaySteps(Steps):
-    """A step journal that is only read.
+    """A read-only step history that tracks which steps the code uses.
 
     Attributes:
-        recorded: Names of the job's own steps, in the journal's order.
-        read: Those that were asked for and found, in that order.
-        sleeping: The sleep that was read last and whose time may not have come.
+        recorded: The names of the job's own steps, in recorded order.
+        read: The recorded steps that the code has used, in order of use.
+        sleeping: The name of the sleep, if the last reserved step that was read is a sleep.
     """
 
     blocks = False
 
-    def __init__(self, run: Run, services: Services, edge: _Edge) -> None:
+    def __init__(self, run: Run, services: Services, edge: _Stopper) -> None:
         super().__init__(run, services)
-        found = services.storage.get_steps(run.job.id)
-        for step in found:
+        steps = services.storage.get_steps(run.job.id)
+        for step in steps:
             refuse_foreign(step)
-        self._journal = {step.name: step for step in found}
-        self._edge = edge
-        self._asked: set[str] = set()
-        self.recorded = [step.name for step in found if not is_reserved(step.name)]
+        self._history = {step.name: step for step in steps}
+        self._stopper = edge
+        self._requested: set[str] = set()
+        self.recorded = [step.name for step in steps if not is_reserved(step.name)]
         self.read: dict[str, None] = {}
         self.repeated: set[str] = set()
         self.sleeping: str | None = None
 
     def unread(self) -> Iterator[str]:
-        """What the journal has and the code did not ask for."""
+        """Yield the names of the recorded steps that the code did not use."""
         for name in self._load():
             if name.startswith(ATTEMPT_STEP):
-                continue  # of the engine's, not of the code
-            asked = self._asked if is_reserved(name) else self.read
-            # A wait is asked for its end first; that for children is not asked for once they have ended.
-            if name.removesuffix(":until") not in asked and not name.startswith(_FOR_CHILDREN):
+                continue  # The engine records these steps, not the job's code.
+            used = self._requested if is_reserved(name) else self.read
+            # A completed wait does not read its ":until" step, and neither does a wait for finished children.
+            if name.removesuffix(":until") not in used and not name.startswith(_CHILDREN_WAIT_PREFIX):
                 yield name
 
     def look_up(self, name: str) -> Journaled | None:
-        """The value of a recorded step; one that is not stops the replay before its body."""
+        """Return a step's recorded value, or stop the replay if there is none."""
         check_step_name(name)
         step = self._load().get(name)
         if step is None:
-            self._edge.stop(Blocked(on="step", name=name, detail="it is not in the journal"))
+            self._stopper.stop(Blocked(on="step", name=name, detail="it is not in the journal"))
         if name in self.read:
             self.repeated.add(name)
         self.read[name] = None
         value = envelope.decode(step.value)
         if isinstance(value, Opaque):
-            # Without its bytes: who reads this may not be allowed to see payloads.
-            self._edge.stop(Blocked(on="step", name=name, detail=f"opaque: {value.reason}"))
+            # Omit the bytes, because the reader may lack permission to view payloads.
+            self._stopper.stop(Blocked(on="step", name=name, detail=f"opaque: {value.reason}"))
         return Journaled(value)
 
     def find(self, name: str) -> Step | None:
-        """A reserved step; where a spawn or a clearing is not recorded, the replay ends before it."""
+        """Return a reserved step. Stop the replay at an unrecorded ``spawn()`` or ``clear_signal()``."""
         kind, _, rest = name.partition(":")
         self.sleeping = rest if name == sleep_step(rest) else None
-        self._asked.add(name)
-        found = super().find(name)
-        if found is None and kind in ("$spawn", "$clear"):
-            self._edge.stop(_unrecorded(name))
-        return found
+        self._requested.add(name)
+        step = super().find(name)
+        if step is None and kind in ("$spawn", "$clear"):
+            self._stopper.stop(_describe_unrecorded(name))
+        return step
 
     def record(self, name: str, value: Any) -> Any:
-        """What a run would journal now is where the record ends."""
-        self._edge.stop(_unrecorded(name))
+        """Stop the replay instead of recording a step."""
+        self._stopper.stop(_describe_unrecorded(name))
 
     def note_use(self, name: str) -> None:
-        """Nothing to warn of."""
+        """Do nothing, because a replay does not log reused names."""
 
     def check_standing(self) -> None:
-        """A replay holds no lease and spends nothing."""
+        """Do nothing, because a replay has no lease and spends no budget."""
 
 
-def _unrecorded(name: str) -> Blocked:
+def _describe_unrecorded(name: str) -> Blocked:
     kind, _, rest = name.removeprefix("$").partition(":")
     if kind == "await":
         signal, _, _ = rest.removesuffix(":until").rpartition(":")
@@ -300,46 +302,40 @@ def _unrecorded(name: str) -> Blocked:
 
 
 class _Stop(Interrupt):
-    """Ends a replay from inside the job's code."""
+    """Raised inside the job's code to stop a replay."""
 
     def __init__(self, blocked: Blocked) -> None:
         super().__init__(str(blocked))
 
 
-class _Edge:
-    """The end of the record.
-
-    Attributes:
-        blocked: Where the code came to it first; it may have gone on in spite of the interrupt.
-    """
+class _Stopper:
+    """Stops a replay and remembers the first stopping point, in case the job's code catches the interrupt."""
 
     def __init__(self) -> None:
         self.blocked: Blocked | None = None
 
     def stop(self, blocked: Blocked) -> NoReturn:
-        """End the replay here."""
         if self.blocked is None:
             self.blocked = blocked
         raise _Stop(blocked)
 
 
-class _ReadOnly:
-    """A storage that answers reads, takes what a run may repeat at will, and stops at every other write."""
+class _ReadOnlyStorage:
+    """A storage wrapper that allows reads, ignores repeatable writes and stops the replay at other writes."""
 
-    def __init__(self, storage: Storage, edge: _Edge) -> None:
+    def __init__(self, storage: Storage, edge: _Stopper) -> None:
         self._storage = storage
-        self._edge = edge
+        self._stopper = edge
 
     @property
     def capabilities(self) -> Any:
-        """Those of the storage beneath."""
         return self._storage.capabilities
 
     def get_standing(self, job_id: int) -> Standing:
-        """As one that holds its lease and is within its budget: neither matters here."""
-        standing = self._storage.get_standing(job_id)
+        """Return a status with a valid lease, no budget and no cancel request."""
+        status = self._storage.get_standing(job_id)
         return replace(
-            standing,
+            status,
             state="running",
             leased_by=_HOLDER,
             cancel_requested=False,
@@ -348,25 +344,25 @@ class _ReadOnly:
         )
 
     def append_event(self, job_id: int, payload: JSON, *, now: object) -> int:
-        """An event is emitted by every run: here it is dropped."""
+        """Discard the event. Every run of a job emits its events again."""
         return 0
 
     def put_step(self, job_id: int, step: NewStep, *, now: object) -> None:
-        """Each run of a task notes its worker: here that is dropped."""
+        """Discard the step in which a Django task records its worker. Stop the replay at any other step."""
         if not step.name.startswith(ATTEMPT_STEP):
-            self._edge.stop(Blocked(on="step", name=step.name, detail="it is not in the journal"))
+            self._stopper.stop(Blocked(on="step", name=step.name, detail="it is not in the journal"))
 
     def debit_rate(self, bucket: str, **_: object) -> None:
-        """What was used was debited when it was used."""
+        """Discard the debit, which the original run has already made."""
 
     def clear_signal_in_run(self, lease: Lease, scope: str, name: str, **_: object) -> bool | None:
-        """A wait for children clears their signal before it looks; here it only looks."""
+        """Stop the replay, unless ``wait_children()`` is only clearing its own wake-up signal."""
         if name != CHILDREN_SIGNAL:
-            self._edge.stop(Blocked(on="clear", name=name, detail="it is not in the journal"))
+            self._stopper.stop(Blocked(on="clear", name=name, detail="it is not in the journal"))
         return False
 
-    def open_children(self, scope: str) -> Sequence[int]:
-        """Children that a park waits for."""
+    def unfinished_children(self, scope: str) -> Sequence[int]:
+        """Return the ids of the unfinished children of the job that owns ``scope``."""
         parent_id = int(scope.partition(":")[2])
         return [child.id for child in self._storage.children(parent_id) if not is_terminal(child.state)]
 
@@ -374,14 +370,16 @@ class _ReadOnly:
         if name in _READS:
             return getattr(self._storage, name)
 
-        def refuse(*_: object, **__: object) -> Any:
-            self._edge.stop(Blocked(on="write", name=name, detail="the code would change the storage here"))
+        def stop_replay(*_: object, **__: object) -> Any:
+            self._stopper.stop(
+                Blocked(on="write", name=name, detail="the code would change the storage here")
+            )
 
-        return refuse
+        return stop_replay
 
 
 def as_facts(found: Replay) -> Mapping[str, JSON]:
-    """A replay as JSON."""
+    """Convert a replay to JSON data."""
     blocked = found.blocked
     return {
         "job_id": found.job_id,

@@ -1,4 +1,4 @@
-"""From an input and options to a row: the one place where enqueueing, spawning and schedules make rows (§5.1)."""
+"""Build job rows from inputs and options, for enqueue calls, child jobs and schedules (§5.1)."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadToo
 from django_belay.registry import JobDefinition, JobOptions, Registry
 from django_belay.storage.base import Inserted
 
-#: Of a unique key: an index entry holds 2,704 bytes, and a window adds its number.
+#: The limit for unique keys. An index entry holds 2,704 bytes, and a time window adds a suffix.
 MAX_KEY_BYTES = 2_000
 
 Decode: TypeAlias = Callable[[dict[str, Any]], Mapping[str, Any]]
 
 
 class RowLimits(Protocol):
-    """What rows are held to; the settings have it, and so have a worker's options."""
+    """The settings needed to build a row. Both the project's settings and ``WorkerOptions`` provide them."""
 
     @property
     def max_input_bytes(self) -> int: ...
@@ -37,20 +37,22 @@ class RowLimits(Protocol):
 
 
 def ambient_meta(sources: Iterable[MetaSource]) -> dict[str, JSON]:
-    """What the functions of ``BELAY["META"]`` say of the place that enqueues; a later one wins.
+    """Call the ``BELAY["META"]`` functions and merge their results. Later functions take precedence.
 
     Raises:
-        InvalidInput: One gives no dictionary, or what JSON cannot carry.
+        InvalidInput: A function did not return a JSON-serializable dictionary.
     """
-    found: dict[str, JSON] = {}
+    meta: dict[str, JSON] = {}
     for source in sources:
-        said = source()
-        if not isinstance(said, Mapping):
-            raise InvalidInput(f"{source!r} gave a {type(said).__name__}; return a dictionary", path="META")
-        found.update(said)
-    if found:
-        check_json(found, path="META")
-    return found
+        values = source()
+        if not isinstance(values, Mapping):
+            raise InvalidInput(
+                f"{source!r} must return a dictionary, got {type(values).__name__}", path="META"
+            )
+        meta.update(values)
+    if meta:
+        check_json(meta, path="META")
+    return meta
 
 
 @dataclass(slots=True)
@@ -63,22 +65,22 @@ class Outgoing:
 
 @contextmanager
 def inserting(jobs: Sequence[NewJob], sources: Iterable[MetaSource]) -> Iterator[Outgoing]:
-    """Wrap an insert in the ``around_insert(outgoing)`` context manager of each source that has one.
+    """Wrap an insert in the ``around_insert(pending)`` context manager of each source that has one.
 
-    A source may replace ``outgoing.jobs``. The caller inserts those rows and sets ``outgoing.inserted``.
+    A source may replace ``pending.jobs``. The caller inserts those rows and sets ``pending.inserted``.
     """
-    outgoing = Outgoing(jobs)
+    pending = Outgoing(jobs)
     with ExitStack() as stack:
         for source in sources:
             if around_insert := getattr(source, "around_insert", None):
-                stack.enter_context(around_insert(outgoing))
-        yield outgoing
+                stack.enter_context(around_insert(pending))
+        yield pending
 
 
 class RowMaker:
-    """Makes rows of one kind, with one set of options, at one instant.
+    """Builds job rows that share a kind, options and timestamp. Shared columns are computed only once.
 
-    What all rows share is worked out once: ``enqueue_many`` makes 100,000 of them.
+    ``decode`` converts an input back to the arguments that callable unique and partition keys receive.
     """
 
     def __init__(
@@ -91,7 +93,6 @@ class RowMaker:
         now: datetime,
         decode: Decode = dict,
     ) -> None:
-        """``decode`` gives back the arguments that callables among the options want."""
         self._limits = limits
         self._options = options
         self._now = now
@@ -110,11 +111,11 @@ class RowMaker:
         self._is_plain = options.unique is None and options.partition_key is None and not options.encrypted
 
     def make(self, value: dict[str, Any], data: bytes, *, path: str = "input", **fields: Any) -> NewJob:
-        """The row of an input and its JSON, both checked; ``fields`` are columns of this row alone.
+        """Build a row from a validated input and its JSON encoding. ``fields`` sets additional columns.
 
         Raises:
-            PayloadTooLarge: The input is over ``MAX_INPUT_BYTES``.
-            InvalidInput: A callable's unique or partition key cannot be stored.
+            PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
+            InvalidInput: The unique key or partition key is invalid.
         """
         if len(data) > self._limits.max_input_bytes:
             limit = self._limits.max_input_bytes
@@ -122,18 +123,18 @@ class RowMaker:
         if self._is_plain:
             return NewJob(input=value, **self._shared, **fields)
         options = self._options
-        unique = self._unique(value)
+        unique = self._unique_columns(value)
         return NewJob(
             input=encrypt(data, self._limits.encryption_keys) if options.encrypted else value,
-            partition_key=self._text("partition_key", options.partition_key, value),
+            partition_key=self._resolve_key("partition_key", options.partition_key, value),
             **unique,
             **self._shared,
             **fields,
         )
 
-    def _unique(self, value: dict[str, Any]) -> dict[str, Any]:
+    def _unique_columns(self, value: dict[str, Any]) -> dict[str, Any]:
         unique = self._options.unique
-        key = None if unique is None else self._text("unique", unique.key, value)
+        key = None if unique is None else self._resolve_key("unique", unique.key, value)
         if unique is None or key is None:
             return {}
         if unique.within is not None:
@@ -141,19 +142,22 @@ class RowMaker:
             return {"unique_key": key, "unique_mode": "window"}
         return {"unique_key": key, "unique_mode": unique.scope}
 
-    def _text(self, name: str, key: str | Callable[..., str] | None, value: dict[str, Any]) -> str | None:
-        """A key given as text or by a callable; a callable may return ``None`` for "no key"."""
+    def _resolve_key(
+        self, name: str, key: str | Callable[..., str] | None, value: dict[str, Any]
+    ) -> str | None:
+        """Evaluate and validate a unique or partition key. A callable may return ``None`` for no key."""
         if callable(key):
             key = key(**self._decode(value))
             if key is not None and not (isinstance(key, str) and key):
+                actual = "an empty string" if isinstance(key, str) else type(key).__name__
                 raise InvalidInput(
-                    f"the callable returned {type(key).__name__}; give a text or None", path=name
+                    f"the callable must return a non-empty string or None, got {actual}", path=name
                 )
         if key is not None:
             check_json(key, path=name)
             if name == "unique" and (size := len(key.encode())) > MAX_KEY_BYTES:
                 raise InvalidInput(
-                    f"has {size:,} bytes as UTF-8; {MAX_KEY_BYTES:,} are allowed: give a hash of it",
+                    f"the key is {size:,} bytes long, but the limit is {MAX_KEY_BYTES:,}; use a hash instead",
                     path=name,
                 )
         return key
@@ -161,7 +165,7 @@ class RowMaker:
 
 @runtime_checkable
 class Spawnable(Protocol):
-    """A function under ``@job``, with the options that ``using()`` gave it."""
+    """A ``@job`` function, including any options set with ``using()``."""
 
     @property
     def definition(self) -> JobDefinition: ...
@@ -171,37 +175,30 @@ class Spawnable(Protocol):
 
 
 class ChildRows:
-    """Makes rows of the children that a spawn asks for, at one instant.
+    """Builds the rows of the child jobs of one spawn.
 
-    Args:
-        job: A function under ``@job``, or a kind; a kind that no app here registers is
-            another SDK's, and its input is taken as it is.
+    An unregistered kind is assumed to belong to another SDK, so its input is not checked against a signature.
     """
 
     def __init__(
         self, job: Spawnable | str, registry: Registry, options: WorkerOptions, *, now: datetime
     ) -> None:
         self._max_depth = options.max_depth
-        self.kind, self._definition, of_job = _resolve(job, registry)
+        self.kind, self._definition, job_options = _resolve(job, registry)
         decode: Decode = dict if self._definition is None else self._definition.codec.decode
         self._rows = RowMaker(
-            self.kind, of_job, limits=options, meta_sources=options.meta_sources, now=now, decode=decode
+            self.kind, job_options, limits=options, meta_sources=options.meta_sources, now=now, decode=decode
         )
 
     def make(self, arguments: Mapping[str, Any], *, path: str, **fields: Any) -> NewJob:
-        """The row of one call; ``fields`` are the child's key and parent.
-
-        Raises:
-            InvalidInput: The arguments do not fit the job, or cannot be stored.
-            PayloadTooLarge: They are over ``MAX_INPUT_BYTES``.
-        """
+        """Validate a child job's arguments and build its row. ``fields`` sets its unique key and parent."""
         value, data = self._encode(arguments, path)
         return self._rows.make(value, data, path=path, **fields)
 
     def _encode(self, arguments: Mapping[str, Any], path: str) -> tuple[dict[str, JSON], bytes]:
         if not isinstance(arguments, Mapping):
             raise InvalidInput(
-                f"is a {type(arguments).__name__}; give a dictionary of the job's arguments", path=path
+                f"expected a dictionary of job arguments, got {type(arguments).__name__}", path=path
             )
         if self._definition is not None:
             return self._definition.codec.encode_json((), arguments, path=path, max_depth=self._max_depth)
@@ -212,17 +209,17 @@ class ChildRows:
 def _resolve(job: Spawnable | str, registry: Registry) -> tuple[str, JobDefinition | None, JobOptions]:
     if isinstance(job, str):
         definition = registry.find(job)
-        found = (job, None, JobOptions()) if definition is None else (job, definition, definition.options)
+        resolved = (job, None, JobOptions()) if definition is None else (job, definition, definition.options)
     elif isinstance(job, Spawnable):
-        found = (job.definition.kind, job.definition, job.options)
+        resolved = (job.definition.kind, job.definition, job.options)
     else:
-        raise TypeError(f"give a function under @job, or a kind; not {type(job).__name__}")
-    if found[2].unique is not None:
+        raise TypeError(f"job must be a @job function or a kind name, got {type(job).__name__}.")
+    if resolved[2].unique is not None:
         raise ConfigurationError(
-            f"{found[0]} has a unique key of its own and cannot be spawned: the key of a child is its spawn's "
-            "(contract §8.4). Spawn job.using(unique=None)"
+            f"Cannot spawn {resolved[0]} because child jobs cannot have their own unique key. "
+            "Pass job.using(unique=None) instead."
         )
-    return found
+    return resolved
 
 
 def _ready_at(run_after: datetime | timedelta | None, now: datetime) -> datetime | None:

@@ -1,10 +1,9 @@
 """One execution of a claimed job, and how it is interrupted.
 
-A thread cannot be killed. It can be given an asynchronous exception, which is only
-safe while it executes the job's own code: inside a driver call it would arrive late or
-leave a connection in use. So a run knows whether it is in user code, and both the
-flag and the delivery happen under the run's lock; everywhere else the interrupt waits
-for the next border between engine and job.
+A thread cannot be killed, but it can be sent an asynchronous exception. That is only safe in the job's own
+code: inside a database driver, the exception would arrive late or leave a connection in use. A run therefore
+tracks whether it is in job code, and holds a lock both to change that flag and to deliver an exception.
+Outside job code, an interrupt stays pending until control next passes between the engine and the job.
 """
 
 from __future__ import annotations
@@ -24,27 +23,27 @@ from django_belay.engine.telemetry import call_hook
 from django_belay.exceptions import LeaseLost, Shutdown, Timeout
 from django_belay.registry import JobDefinition
 
-# Only these are raised from outside; each can be built without arguments.
+# The exceptions that another thread can send to a run. They must not require arguments.
 Interruption = type[Timeout] | type[LeaseLost] | type[Shutdown]
 
 _set_async_exc: Callable[..., int] = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
-class _TakenBack(BaseException):
-    """Stands in for an interrupt that is not to arrive."""
+class _Discarded(BaseException):
+    """A harmless exception that replaces an undelivered interrupt."""
 
 
-def _take_back(thread_id: int) -> None:
-    """Take back an interrupt of the calling thread that may be on its way.
+def _discard_interrupt(thread_id: int) -> None:
+    """Discard an asynchronous exception that was sent to the calling thread but may not have arrived.
 
-    Without another in its place CPython would look for it for ever: each call in the process is slower then,
-    and on Python 3.11 one that is traced, by a debugger or for its coverage, never begins.
+    The exception is replaced rather than cleared, because CPython would otherwise keep checking for it. That
+    slows every call in the process, and on Python 3.11 it hangs calls traced by a debugger or coverage tool.
     """
     try:
-        _set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(_TakenBack))
-        while True:  # it arrives at once
+        _set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(_Discarded))
+        while True:  # The exception arrives immediately.
             pass
-    except _TakenBack:
+    except _Discarded:
         pass
 
 
@@ -52,7 +51,7 @@ class Resource:
     """Something outside the interpreter that must stop with an attempt, such as a query or a program."""
 
     def prepare_to_stop(self) -> None:
-        """Note what is running, before the job's code is interrupted and starts to clean up."""
+        """Record the work in progress, before the job's code is interrupted and starts to clean up."""
 
     def stop(self) -> None:
         """Stop the work in progress. This may block, and may be called again from any thread."""
@@ -71,12 +70,14 @@ def active_run() -> Run | None:
 
 
 class Run:
-    """A claimed job in a thread: its fence, its definition, its interrupts.
+    """One execution of a claimed job, with its lease and interrupt state.
+
+    Other threads may call ``interrupt()``, ``abandon()`` and ``stop_resources()``.
 
     Attributes:
-        claimed_at: The claim's ``now``; equal to ``started_at`` on a first run (rule 17).
-        journal: The job's steps where they were read with those of others, before the run began.
-        resources: What must stop when the run is interrupted, by any key.
+        claimed_at: The time of the claim, which equals the job's ``started_at`` on its first run.
+        prefetched_steps: The step history, if the claim loop has already read it.
+        resources: The resources to stop when the run is interrupted, under arbitrary keys.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
     """
 
@@ -93,8 +94,8 @@ class Run:
         "definition",
         "is_abandoned",
         "job",
-        "journal",
         "lease",
+        "prefetched_steps",
         "resources",
     )
 
@@ -103,7 +104,7 @@ class Run:
         self.definition = definition
         self.lease = Lease.of(job)
         self.claimed_at = claimed_at
-        self.journal: Sequence[Step] | None = None
+        self.prefetched_steps: Sequence[Step] | None = None
         self._lock = threading.Lock()
         self._process_id = os.getpid()
         self._thread_id = 0
@@ -118,10 +119,10 @@ class Run:
 
     @property
     def is_first(self) -> bool:
-        """Whether no run was before this one, so that no step can be journaled (rule 17).
+        """Whether this is the job's first run, in which case it has no recorded steps.
 
-        ``started_at`` decides. A clock that stands still, as in tests, may give two claims
-        one instant; then whatever an earlier run can have left behind speaks against it.
+        Comparing ``started_at`` is normally enough. The other conditions cover frozen clocks in tests, where
+        two claims can have the same timestamp.
         """
         job = self.job
         return (
@@ -137,12 +138,11 @@ class Run:
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether it was told to stop."""
         return self._pending is not None
 
     @property
     def leases(self) -> Sequence[Lease]:
-        """What it holds: one job, or those of a chunk."""
+        """The job's lease, or one lease per job for a chunk."""
         return (self.lease,)
 
     @property
@@ -156,33 +156,31 @@ class Run:
         total_s, since = self._waited
         return total_s if since is None else total_s + time.monotonic() - since
 
-    # -- called by the run's own thread ----------------------------------------
-
     def begin(self) -> None:
-        """Enter user code for the first time; raises what is pending."""
+        """Bind the run to the calling thread and enter job code."""
         self._thread_id = threading.get_ident()
         self.enter_user_code()
 
     def enter_user_code(self) -> None:
-        """From here on an interrupt is delivered at once; raises what came before."""
-        self._allow()
+        """Allow interrupts to be delivered immediately, or raise the pending interrupt."""
+        self._allow_interrupts()
         if self._pending is not None:
             self.leave_user_code()
 
     def leave_user_code(self) -> None:
-        """From here on an interrupt waits; raises the one that is pending."""
-        self._forbid()
+        """Defer further interrupts, and raise the pending interrupt if there is one."""
+        self._defer_interrupts()
         if self._pending is not None:
             raise self._pending
 
     def end(self) -> None:
-        """The job's code has returned or raised; nothing is delivered any more. Never raises twice."""
+        """Mark the job's code as finished and stop delivering interrupts. This may be called repeatedly."""
         with self._lock:
             self._ended = True
-        self._forbid()
+        self._defer_interrupts()
 
     def end_fork(self) -> None:
-        """End a process that the job forked and let come back: the job's end is its parent's."""
+        """Exit if this process was forked by the job, because only the original process may ack."""
         if self._is_forked():
             os._exit(1)
 
@@ -192,11 +190,11 @@ class Run:
             raise self._pending
 
     def engine(self) -> _EngineCall:
-        """A block of engine code within the job's; interrupts wait for its borders."""
+        """Return a context manager that defers interrupts and raises them on entry and exit."""
         return _EngineCall(self)
 
     def uninterrupted(self) -> _Uninterrupted:
-        """A block of engine code that no interrupt keeps from its end."""
+        """Return a context manager that defers interrupts without raising them, as a commit requires."""
         return _Uninterrupted(self)
 
     @contextmanager
@@ -209,18 +207,14 @@ class Run:
             self._waited = (self.waited_s, None)
 
     def user_code(self) -> _UserCode:
-        """A block of the job's code within an engine block."""
+        """Return a context manager that allows interrupts again inside engine code."""
         return _UserCode(self)
 
-    # -- called by other threads ---------------------------------------------------
-
     def interrupt(self, reason: Interruption) -> bool:
-        """Make the run stop: at once in user code, else at the next border.
+        """Interrupt the run, and return whether it was still running.
 
-        The first reason stays; calling again sends it again, to a job that swallowed it.
-
-        Returns:
-            Whether the run had not ended yet.
+        The exception is raised immediately in job code and deferred in engine code. Later calls resend the
+        first reason, in case the job caught it.
         """
         if self._ended:
             return False
@@ -248,7 +242,7 @@ class Run:
             return True
 
     def stop_resources(self) -> None:
-        """Stop the attempt's queries and programs, and wait for that."""
+        """Stop the attempt's queries and programs, blocking until they have stopped."""
         for resource in self._prepare_to_stop():
             call_hook(resource.stop)
             if self.is_abandoned:
@@ -267,28 +261,24 @@ class Run:
     def _is_forked(self) -> bool:
         return os.getpid() != self._process_id
 
-    # -- the flag --------------------------------------------------------------------
-
-    def _allow(self) -> None:
+    def _allow_interrupts(self) -> None:
         if threading.get_ident() == self._thread_id:
             with self._lock:
                 self._in_user_code = True
 
-    def _forbid(self) -> None:
-        # A thread that the job itself started may call the engine too; the flag is not its own.
+    def _defer_interrupts(self) -> None:
+        # Threads that the job starts may call the engine too, but the flag describes the run's own thread.
         if threading.get_ident() != self._thread_id:
             return
         with self._lock:
             self._in_user_code = False
             if self._sent:
-                # Sent, perhaps not delivered yet: take it back, it is raised in order instead.
+                # The exception may still be undelivered. Discard it and raise it synchronously later.
                 self._sent = False
-                _take_back(self._thread_id)
+                _discard_interrupt(self._thread_id)
 
 
 class _EngineCall:
-    """Leaves user code and enters it again; a pending interrupt is raised at both borders."""
-
     __slots__ = ("_run",)
 
     def __init__(self, run: Run) -> None:
@@ -297,7 +287,7 @@ class _EngineCall:
     def __enter__(self) -> None:
         if self._run._is_forked():
             raise RuntimeError(
-                "a process that a job forked cannot use its ctx: the connections are its parent's"
+                "ctx cannot be used in a forked process, because its connections belong to the parent."
             )
         self._run.leave_user_code()
 
@@ -305,12 +295,10 @@ class _EngineCall:
         if error is None:
             self._run.enter_user_code()
         else:
-            self._run._allow()  # the error itself is what the job sees next
+            self._run._allow_interrupts()  # Do not replace the exception with a pending interrupt.
 
 
 class _Uninterrupted:
-    """Engine code that must run to its end, such as a commit; raises at no border."""
-
     __slots__ = ("_run", "_was_allowed")
 
     def __init__(self, run: Run) -> None:
@@ -318,16 +306,14 @@ class _Uninterrupted:
         self._was_allowed = run._in_user_code
 
     def __enter__(self) -> None:
-        self._run._forbid()
+        self._run._defer_interrupts()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
         if self._was_allowed:
-            self._run._allow()
+            self._run._allow_interrupts()
 
 
 class _UserCode:
-    """The job's code within engine code."""
-
     __slots__ = ("_run",)
 
     def __init__(self, run: Run) -> None:
@@ -337,4 +323,4 @@ class _UserCode:
         self._run.enter_user_code()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
-        self._run._forbid()
+        self._run._defer_interrupts()

@@ -1,4 +1,4 @@
-"""What the runs of one process share."""
+"""The dependencies that all jobs in a process share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from django_belay.storage.base import Storage
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Services:
-    """Storage, clock, options, hooks and queues of one process, and the gate its runs write through."""
+    """The storage backend, clock, registry, options, hooks, write gate and queues of one process."""
 
     storage: Storage
     clock: Clock
@@ -23,7 +23,7 @@ class Services:
     options: WorkerOptions = field(default_factory=WorkerOptions)
     hooks: Hooks = field(default_factory=Hooks)
     gate: WriteGate = field(default_factory=WriteGate)
-    queues: QueueTable = field(default=None)  # type: ignore[assignment]  # made from the options
+    queues: QueueTable = field(default=None)  # type: ignore[assignment]  # Defaults to the options' queues.
 
     def __post_init__(self) -> None:
         if self.queues is None:

@@ -1,7 +1,6 @@
-"""What the engine tells others: log records with facts, and hooks for the edge.
+"""The engine's loggers, log fields and hooks.
 
-The engine knows no Django, so connection hygiene and Django's signals come in as
-:class:`Hooks`. A hook that raises is logged and changes nothing else.
+The engine does not import Django. Connection cleanup and Django signals are supplied as ``Hooks``.
 """
 
 from __future__ import annotations
@@ -12,22 +11,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from django_belay.contract.job import Job, NewJob
-from django_belay.contract.outcome import (
-    Awaiting,
-    Cancelled,
-    Failed,
-    Outcome,
-    Retried,
-    Snoozed,
-    Succeeded,
-)
+from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed, Succeeded
 from django_belay.logs import get_logger
+from django_belay.storage.base import Ack, AckResult, Applied, Inserted
 
 if TYPE_CHECKING:
     from django_belay.engine.context.sync_context import JobContext
     from django_belay.engine.run import Run
-    from django_belay.engine.worker.acks import Stored
-    from django_belay.storage.base import Inserted
 
 
 worker_log = get_logger("django_belay.worker")
@@ -44,6 +34,19 @@ _OUTCOME_NAMES: dict[type[Any], str] = {
     Snoozed: "snooze",
     Awaiting: "await",
 }
+
+
+@dataclass(slots=True, frozen=True)
+class Stored:
+    """The outcome that an ack stored, and the storage backend's response."""
+
+    outcome: Outcome
+    result: Applied
+
+    @classmethod
+    def of(cls, ack: Ack, result: AckResult | None) -> Stored | None:
+        """Return the stored outcome, or ``None`` if the ack was not applied."""
+        return cls(ack.outcome, result) if isinstance(result, Applied) else None
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -81,29 +84,34 @@ class Hooks:
 
 
 def call_hook(hook: Callable[..., None] | None, *args: Any) -> None:
-    """Run a hook; what it raises is logged once and goes no further."""
+    """Call a hook if it is set, logging and suppressing any exception."""
     if hook is None:
         return
     try:
         hook(*args)
-    except BaseException:  # a receiver may exit; the job it looked at has its own end
-        worker_log.exception("a hook failed: %r", hook)
+    except BaseException:  # Even SystemExit from a signal receiver must not change the job's outcome.
+        worker_log.exception("Ignoring an exception raised by hook %r.", hook)
+
+
+def format_count(count: int, noun: str) -> str:
+    """Format a count with a regular noun, such as "1 job" or "2 jobs"."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def outcome_name(outcome: Outcome | None) -> str:
-    """The contract's word for an outcome (§7), ``lost`` for a run that writes none."""
+    """Return an outcome's name in the wire contract (§7), or ``lost`` if the run lost its lease."""
     return "lost" if outcome is None else _OUTCOME_NAMES[type(outcome)]
 
 
 def job_facts(job: Job, outcome: Outcome | None = None, duration_s: float | None = None) -> dict[str, Any]:
-    """The ``extra`` of a job's log records."""
-    facts: dict[str, Any] = {
+    """Return the ``extra`` fields for a log record about a job."""
+    fields: dict[str, Any] = {
         "belay_job_id": job.id,
         "belay_kind": job.kind,
         "belay_queue": job.queue,
         "belay_attempt": job.attempt,
     }
     if duration_s is not None:
-        facts["belay_outcome"] = outcome_name(outcome)
-        facts["belay_duration_s"] = duration_s
-    return facts
+        fields["belay_outcome"] = outcome_name(outcome)
+        fields["belay_duration_s"] = duration_s
+    return fields

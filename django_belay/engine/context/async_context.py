@@ -1,4 +1,4 @@
-"""What an ``async def`` job sees of its run: the names of :class:`JobContext`, to be awaited."""
+"""The ``ctx`` argument of an ``async def`` job."""
 
 from __future__ import annotations
 
@@ -30,18 +30,20 @@ class Caller(Protocol):
 
 
 async def call_sync(function: Callable[[], T]) -> T:
-    """Run in the thread that the job's ORM calls run in."""
+    """Call a function in the thread that runs the job's ORM calls."""
     return await sync_to_async(carried)(function)
 
 
 class AsyncJobContext:
-    """The run of an async job, from inside it. See :class:`JobContext` for what each name does.
+    """The ``ctx`` argument of an ``async def`` job.
+
+    Every method must be awaited. Arguments, results and exceptions are the same as in ``JobContext``.
 
     Attributes:
-        job: The row as it was claimed.
+        job: The job's row at the time it was claimed.
         id: The job's id.
-        kind: The name it is registered under.
-        attempt: 1 for the first attempt; snoozes and waits do not count.
+        kind: The job's registered name.
+        attempt: The attempt number, starting at 1. Snoozes and waits do not consume an attempt.
     """
 
     __slots__ = ("_call", "_context", "_has_ended", "_open_steps", "attempt", "id", "job", "kind")
@@ -53,7 +55,7 @@ class AsyncJobContext:
         self.attempt = context.attempt
         self._context = context
         self._call = call
-        # By what is done once the step has ended: the task that it runs in.
+        # The task of each running step, keyed by a future that completes with the step.
         self._open_steps: dict[asyncio.Future[None], asyncio.Task[Any] | None] = {}
         self._has_ended = False
 
@@ -64,7 +66,7 @@ class AsyncJobContext:
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
-        """The logger of the job's module; every line carries the job's id."""
+        """The logger of the job's module, adapted to add the job's id to each message."""
         return self._context.log
 
     async def step(
@@ -77,26 +79,30 @@ class AsyncJobContext:
         atomic: bool = False,
         **kwargs: Any,
     ) -> T:
-        """As :meth:`JobContext.step`; the function may be async or not.
+        """Call ``function`` and record its result, or return the result that is already recorded.
 
-        An ordinary function is called in the thread of the job's ORM calls, so that it
-        does not block the event loop. With ``atomic`` it must be an ordinary one.
+        The function may be async. A synchronous function runs in the thread of the job's ORM calls, so it
+        does not block the event loop. See ``JobContext.step()`` for the arguments and other exceptions.
+
+        Raises:
+            TypeError: ``atomic`` is true and the function is async.
         """
         with self._open_step(name):
             if atomic:
                 if inspect.iscoroutinefunction(function):
                     raise TypeError(
-                        f"step {name!r}: atomic=True needs an ordinary function: Django has no async transactions"
+                        f"Step {name!r} needs a synchronous function for atomic=True, "
+                        "because Django does not support async transactions."
                     )
                 step: functools.partial[Any] = functools.partial(
                     self._context.step, name, function, *args, cost=cost, atomic=True, **kwargs
                 )
                 return await call_sync(step)
             steps = self._context._steps
-            found = await self._call(lambda: steps.look_up(name)) if steps.blocks else steps.look_up(name)
-            if found is not None:
-                journaled: T = found.value
-                return journaled
+            recorded = await self._call(lambda: steps.look_up(name)) if steps.blocks else steps.look_up(name)
+            if recorded is not None:
+                result: T = recorded.value
+                return result
             try:
                 value = await _perform(function, args, kwargs)
                 return await self._call(lambda: steps.conclude(name, value, cost=cost))
@@ -111,35 +117,35 @@ class AsyncJobContext:
         scope: str | None = None,
         newer: bool = False,
     ) -> JSON:
-        """As :meth:`JobContext.wait_signal`."""
+        """Wait for a signal and return its payload. See ``JobContext.wait_signal()``."""
         return await self._call(
             lambda: self._context.wait_signal(name, timeout=timeout, scope=scope, newer=newer)
         )
 
     async def clear_signal(self, name: str, scope: str | None = None) -> bool:
-        """As :meth:`JobContext.clear_signal`."""
+        """Delete a signal and return whether it existed. See ``JobContext.clear_signal()``."""
         return await self._call(lambda: self._context.clear_signal(name, scope=scope))
 
     async def steering(self) -> JSON:
-        """As :meth:`JobContext.steering`."""
+        """Return the latest payload sent with ``steer()``, or ``None``. See ``JobContext.steering()``."""
         return await self._call(self._context.steering)
 
     async def sleep(self, name: str, seconds: float | timedelta) -> None:
-        """As :meth:`JobContext.sleep`; ``asyncio.sleep`` is the one that holds a slot."""
+        """Suspend the job and, unlike ``asyncio.sleep()``, free its slot. See ``JobContext.sleep()``."""
         await self._call(lambda: self._context.sleep(name, seconds))
 
     async def spawn(self, name: str, job: Spawnable | str, input: Mapping[str, Any] | None = None) -> int:
-        """As :meth:`JobContext.spawn`."""
+        """Enqueue a child job and return its id. See ``JobContext.spawn()``."""
         return await self._call_enqueuing(lambda: self._context.spawn(name, job, input))
 
     async def spawn_many(
         self, name: str, job: Spawnable | str, inputs: Iterable[Mapping[str, Any]]
     ) -> list[int]:
-        """As :meth:`JobContext.spawn_many`."""
+        """Enqueue a child job for each input and return their ids. See ``JobContext.spawn_many()``."""
         return await self._call_enqueuing(lambda: self._context.spawn_many(name, job, inputs))
 
     async def wait_children(self, name: str | None = None, *, return_exceptions: bool = False) -> list[JSON]:
-        """As :meth:`JobContext.wait_children`."""
+        """Wait for child jobs to finish and return their results. See ``JobContext.wait_children()``."""
         return await self._call(
             lambda: self._context.wait_children(name, return_exceptions=return_exceptions)
         )
@@ -152,44 +158,39 @@ class AsyncJobContext:
         *,
         return_exceptions: bool = False,
     ) -> list[JSON]:
-        """As :meth:`JobContext.map_children`."""
+        """Run a child job for each input and return their results. See ``JobContext.map_children()``."""
         return await self._call_enqueuing(
             lambda: self._context.map_children(name, job, inputs, return_exceptions=return_exceptions)
         )
 
     async def emit(self, payload: JSON) -> int:
-        """As :meth:`JobContext.emit`."""
+        """Append an event to the job's stream and return its sequence number. See ``JobContext.emit()``."""
         return await self._call(lambda: self._context.emit(payload))
 
     async def debit(self, amount: int, *, resource: str | None = None) -> bool:
-        """As :meth:`JobContext.debit`."""
+        """Count actual usage against a rate limit. See ``JobContext.debit()``."""
         return await self._call(lambda: self._context.debit(amount, resource=resource))
 
     async def cancel(self, reason: str) -> NoReturn:
-        """As :meth:`JobContext.cancel`."""
+        """Stop the job and mark it as cancelled, recording ``reason``."""
         self._context.cancel(reason)
 
     async def fail(self, reason: str) -> NoReturn:
-        """As :meth:`JobContext.fail`."""
+        """Stop the job and mark it as failed without further retries, recording ``reason``."""
         self._context.fail(reason)
 
     async def snooze(self, delay: float | timedelta) -> NoReturn:
-        """As :meth:`JobContext.snooze`."""
+        """Stop the job and run it again after ``delay``, without consuming an attempt."""
         self._context.snooze(delay)
 
     async def _call_enqueuing(self, function: Callable[[], T]) -> T:
-        """Make a call that enqueues jobs. ``META`` functions may read thread-local state, such as the tenant."""
+        """Call a function that enqueues jobs, in a thread where ``META`` functions see the job's state."""
         if self._context._services.options.meta_sources:
             return await call_sync(function)
         return await self._call(function)
 
-    # -- steps side by side --------------------------------------------------------------
-
     async def end_steps(self) -> None:
-        """For the engine, when the job's code has ended: cancel the steps that it left running, and wait for them.
-
-        The next run may begin at once, and would take them up beside this one.
-        """
+        """Cancel and await leftover steps, so that they cannot overlap with the next run. Internal."""
         self._has_ended = True
         for task in set(self._open_steps.values()):
             if task is not None:
@@ -201,16 +202,16 @@ class AsyncJobContext:
     def _open_step(self, name: str) -> Iterator[None]:
         if self._has_ended:
             raise LeaseLost
-        ended = asyncio.get_running_loop().create_future()
-        self._open_steps[ended] = asyncio.current_task()
+        finished = asyncio.get_running_loop().create_future()
+        self._open_steps[finished] = asyncio.current_task()
         try:
             yield
-        except asyncio.CancelledError:  # by a time limit of the job's own, perhaps: it may try again
+        except asyncio.CancelledError:  # The job may retry the step, for example after asyncio.timeout().
             self._context._steps.forget_use(name)
             raise
         finally:
-            del self._open_steps[ended]
-            ended.set_result(None)
+            del self._open_steps[finished]
+            finished.set_result(None)
 
     def __repr__(self) -> str:
         return f"<AsyncJobContext of {self.kind} {self.id}, attempt {self.attempt}>"
@@ -221,6 +222,6 @@ async def _perform(function: Callable[..., Any], args: tuple[Any, ...], kwargs: 
         getattr(function, "__call__", None)  # noqa: B004 - an object whose call is async
     )
     value = function(*args, **kwargs) if is_async else await sync_to_async(carried)(function, *args, **kwargs)
-    while inspect.isawaitable(value):  # also what an ordinary function hands back unawaited
+    while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
         value = await value
     return value

@@ -1,4 +1,4 @@
-"""Blocking calls of the event loop, storage and hooks, in a few threads."""
+"""A small thread pool for the storage calls and hooks of async jobs."""
 
 from __future__ import annotations
 
@@ -18,21 +18,20 @@ T = TypeVar("T")
 
 
 def carried(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-    """Call a function in a thread for the event loop.
+    """Call a function, converting ``StopIteration`` to ``RuntimeError``.
 
-    Python 3.11 cannot carry a StopIteration there, and who awaits it would wait for ever.
+    Python 3.11 cannot set ``StopIteration`` on an asyncio future, so the awaiting task would hang.
     """
     try:
         return function(*args, **kwargs)
     except StopIteration as error:
-        raise RuntimeError("a function that async code called raised StopIteration") from error
+        raise RuntimeError("A function called from async code raised StopIteration.") from error
 
 
 class BlockingCalls:
-    """Made in threads shared by all async jobs of a process, started as they are needed.
+    """A pool of lazily started threads that the async jobs of a process share.
 
-    They are daemons, unlike those of an executor of the standard library: a call that hangs
-    must not keep a stopping process alive.
+    Unlike ``ThreadPoolExecutor``, it uses daemon threads, so a hung call cannot keep the process alive.
     """
 
     def __init__(self, size: int, hooks: Hooks) -> None:
@@ -44,10 +43,9 @@ class BlockingCalls:
         self._busy = 0
 
     async def call(self, function: Callable[[], T]) -> T:
-        """What the function gives, called in a thread.
+        """Call a function in a pool thread and return its result.
 
-        A cancelled caller waits for the call all the same: engine work under way, such as
-        the writing of a step, is over before the job's end is written.
+        Cancellation is deferred until the call returns, so that writes complete before the job is acked.
         """
         future = asyncio.wrap_future(self._submit(partial(copy_context().run, function)))
         cancelled: asyncio.CancelledError | None = None
@@ -58,18 +56,14 @@ class BlockingCalls:
                 cancelled = error
                 if not future.done():
                     continue
-                future.exception()  # seen: the cancellation is what the job gets
+                future.exception()  # Mark any exception as retrieved. The cancellation takes precedence.
                 raise
             if cancelled is not None:
                 raise cancelled
             return value
 
     def staff(self) -> None:
-        """See to a thread for each call, up to the size.
-
-        Raises:
-            RuntimeError: None can be started now; the next call tries again.
-        """
+        """Start a thread per pending call, up to the pool size. Raise ``RuntimeError`` if that fails."""
         with self._lock:
             while len(self._threads) < min(self._busy, self._size):
                 name = f"belay-async-{len(self._threads) + 1}"
@@ -78,7 +72,7 @@ class BlockingCalls:
                 self._threads.append(thread)
 
     def stop(self) -> None:
-        """Let the threads end after the calls they have."""
+        """Make the threads exit after the queued calls."""
         for _ in self._threads:
             self._calls.put(None)
 
@@ -87,7 +81,7 @@ class BlockingCalls:
         with self._lock:
             self._busy += 1
         self._calls.put((future, function))
-        with suppress(RuntimeError):  # the call waits for a thread
+        with suppress(RuntimeError):  # The call stays queued until a thread is available.
             self.staff()
         return future
 

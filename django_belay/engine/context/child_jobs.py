@@ -1,8 +1,7 @@
-"""Children of one run: spawned once, waited for without a thread (§8.4; rules 3, 32).
+"""Spawn child jobs and wait for them without holding a thread (§8.4).
 
-A spawn is doubly idempotent: it is a memoized step whose value is the list of the
-children's ids, and each child carries a unique key of the spawn, so that an attempt which
-died between the inserts and the step inserts no child twice.
+A spawn is recorded as a step whose value lists the child ids. Each child also has a unique key derived from
+the spawn, so a crash between inserting the children and recording the step creates no duplicates.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from django_belay.engine.context.steps import Steps
 from django_belay.engine.rows import ChildRows, Spawnable, inserting
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import call_hook, job_facts, worker_log
+from django_belay.engine.telemetry import call_hook, format_count, job_facts, worker_log
 from django_belay.exceptions import (
     ChildrenFailed,
     ChildrenGone,
@@ -37,17 +36,17 @@ from django_belay.storage.base import ChildEnd
 
 T = TypeVar("T")
 
-#: Rows of one insert: the first children run while the last ones are inserted.
+#: Rows per insert. The first child jobs can run while later ones are still being inserted.
 CHUNK = 1_000
-#: The ids of a spawn are one step's value, of 1 MiB at most.
+#: The child ids of a spawn must fit in one step value of at most 1 MiB.
 MAX_CHILDREN = 50_000
 
-_SPAWN = names.spawn_step("")
-_WAIT = names.await_step(names.CHILDREN_SIGNAL, 0)[:-1]
+_SPAWN_PREFIX = names.spawn_step("")
+_WAIT_PREFIX = names.await_step(names.CHILDREN_SIGNAL, 0)[:-1]
 
 
 class Children:
-    """The spawns of one run and the waits for them."""
+    """The child jobs that one run spawns and waits for."""
 
     def __init__(self, run: Run, services: Services, steps: Steps) -> None:
         self._run = run
@@ -56,43 +55,44 @@ class Children:
         self._spawned: dict[str, list[int]] = {}
         self._waits = 0
 
-    # -- spawning ------------------------------------------------------------------
-
     def spawn(self, name: str, job: Spawnable | str, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
-        """Ids of the children in the order of their inputs; see ``JobContext.spawn_many``."""
-        given = list(inputs)
+        """Insert the child jobs unless the spawn is already recorded, and return their ids in order."""
+        input_list = list(inputs)
         with self._run.engine():
             step_name = names.spawn_step(name)
             self._steps.note_use(step_name)
             step = self._steps.find(step_name)
             if step is None:
                 self._steps.check_standing()
-                self._steps.record(step_name, self._insert(name, job, given))
+                self._steps.record(step_name, self._insert(name, job, input_list))
                 step = self._steps.find(step_name)
                 assert step is not None
             ids = _read_ids(step)
-            if len(ids) != len(given):
-                self._warn_of_other_inputs(name, len(ids), len(given))
+            if len(ids) != len(input_list):
+                self._warn_inputs_changed(name, len(ids), len(input_list))
             self._spawned[name] = ids
             return list(ids)
 
     def _insert(self, name: str, job: Spawnable | str, inputs: Sequence[Mapping[str, Any]]) -> list[int]:
         if len(inputs) > MAX_CHILDREN:
             raise InvalidInput(
-                f"has {len(inputs):,} inputs; {MAX_CHILDREN:,} are allowed, spawn the rest under another name",
+                f"got {len(inputs):,} inputs, but the limit is {MAX_CHILDREN:,}; "
+                "split them across spawns with different names",
                 path=f"spawn {name!r}",
             )
-        rows = self._rows(name, job, inputs)
+        rows = self._build_rows(name, job, inputs)
         for chunk in _chunks(rows, CHUNK):
-            self._persist(lambda chunk=chunk: self._insert_chunk(chunk))  # type: ignore[misc]
-        return self._rebuild(name, len(rows))
+            self._retry(lambda chunk=chunk: self._insert_chunk(chunk))  # type: ignore[misc]
+        return self._find_child_ids(name, len(rows))
 
-    def _rows(self, name: str, job: Spawnable | str, inputs: Sequence[Mapping[str, Any]]) -> list[NewJob]:
-        """Every row, checked before the first one is inserted."""
+    def _build_rows(
+        self, name: str, job: Spawnable | str, inputs: Sequence[Mapping[str, Any]]
+    ) -> list[NewJob]:
+        """Build all rows up front, so that an invalid input prevents every insert."""
         services, parent_id = self._services, self._run.job.id
-        maker = ChildRows(job, services.registry, services.options, now=services.clock.now())
+        builder = ChildRows(job, services.registry, services.options, now=services.clock.now())
         return [
-            maker.make(
+            builder.make(
                 arguments,
                 path=f"inputs[{index}]",
                 parent_id=parent_id,
@@ -104,89 +104,87 @@ class Children:
 
     def _insert_chunk(self, rows: Sequence[NewJob]) -> None:
         services = self._services
-        with inserting(rows, services.options.meta_sources) as outgoing, services.gate:
-            outgoing.inserted = services.storage.insert_jobs(outgoing.jobs, now=services.clock.now())
-        call_hook(services.hooks.jobs_enqueued, rows, outgoing.inserted)
+        with inserting(rows, services.options.meta_sources) as pending, services.gate:
+            pending.inserted = services.storage.insert_jobs(pending.jobs, now=services.clock.now())
+        call_hook(services.hooks.jobs_enqueued, rows, pending.inserted)
 
-    def _rebuild(self, name: str, count: int) -> list[int]:
-        """The ids by the children's keys, and a look whether an earlier attempt spawned more."""
+    def _find_child_ids(self, name: str, count: int) -> list[int]:
+        """Look up the child ids by unique key, and check that no earlier attempt spawned more children."""
         parent_id = self._run.job.id
         keys = [names.spawn_key(parent_id, name, index) for index in range(count + 1)]
-        found = self._persist(lambda: self._services.storage.find_spawned(parent_id, keys))
-        if keys.pop() in found:
+        ids_by_key = self._retry(lambda: self._services.storage.find_spawned(parent_id, keys))
+        if keys.pop() in ids_by_key:
             raise SpawnChanged(
-                f"job {parent_id}: an earlier attempt began the spawn {name!r} with more than {count} inputs; "
-                "what decides the inputs belongs in a step, whose value every attempt sees alike"
+                f"Job {parent_id} passed {format_count(count, 'input')} to spawn {name!r}, but an earlier "
+                "attempt passed more. Compute the inputs in a step so that every attempt uses the same ones."
             )
-        missing = [key for key in keys if key not in found]
+        missing = [key for key in keys if key not in ids_by_key]
         if missing:
             raise Conflict(
-                f"job {parent_id}: {len(missing)} children of the spawn {name!r} are not there after their insert, "
-                f"the first with key {missing[0]!r}; a job of another parent may hold the key"
+                f"Spawn {name!r} of job {parent_id} is missing {format_count(len(missing), 'child job')} "
+                f"after the insert. Another job may hold the unique key {missing[0]!r}."
             )
-        return [found[key] for key in keys]
+        return [ids_by_key[key] for key in keys]
 
-    def _warn_of_other_inputs(self, name: str, journaled: int, given: int) -> None:
+    def _warn_inputs_changed(self, name: str, child_count: int, input_count: int) -> None:
         worker_log.warning(
-            "job %s: the spawn %r has %d children, and this run gave it %d inputs; the children stay as they are",
+            "Job %s passed %s to spawn %r, which already created %s; ignoring the new inputs.",
             self._run.job.id,
+            format_count(input_count, "input"),
             name,
-            journaled,
-            given,
+            format_count(child_count, "child job"),
             extra=job_facts(self._run.job),
         )
 
-    # -- waiting -------------------------------------------------------------------
-
     def wait(self, name: str | None, *, return_exceptions: bool) -> list[JSON]:
-        """The children's results, or a park until all have ended; see ``JobContext.wait_children``."""
-        spawns = self._chosen(name)
+        """Return the results of the child jobs, or park until they have all finished."""
+        spawns = self._select_spawns(name)
         self._waits += 1
         with self._run.engine():
             ids = [job_id for spawn in spawns for job_id in self._spawned[spawn]]
-            ends = self._ends(spawns, ids) if ids else {}
-        results = [_result_of(ends[job_id]) for job_id in ids]
+            outcomes = self._wait_for_outcomes(spawns, ids) if ids else {}
+        results = [_decode_result(outcomes[job_id]) for job_id in ids]
         failures = [result for result in results if isinstance(result, JobError)]
         if failures and not return_exceptions:
             raise ChildrenFailed(failures, results)
         return results
 
-    def _chosen(self, name: str | None) -> list[str]:
+    def _select_spawns(self, name: str | None) -> list[str]:
         if name is None:
             return list(self._spawned)
         if name not in self._spawned:
-            known = ", ".join(map(repr, self._spawned)) or "nothing"
-            raise ValueError(f"wait_children({name!r}): this run has spawned {known} so far")
+            known = ", ".join(map(repr, self._spawned)) or "none"
+            raise ValueError(f"Unknown spawn {name!r} in wait_children(). Spawns so far: {known}.")
         return [name]
 
-    def _ends(self, spawns: Sequence[str], ids: Sequence[int]) -> dict[int, ChildEnd]:
-        self._park_while_open(spawns)
+    def _wait_for_outcomes(self, spawns: Sequence[str], ids: Sequence[int]) -> dict[int, ChildEnd]:
+        self._park_if_unfinished(spawns)
         parent_id = self._run.job.id
-        ends = self._persist(lambda: self._services.storage.child_ends(parent_id, ids))
-        found = {end.job_id: end for end in ends}
-        if gone := [job_id for job_id in ids if job_id not in found]:
-            raise ChildrenGone(parent_id, gone)
-        if not all(is_terminal(end.state) for end in ends):
-            # An operator has retried a child between the two looks.
-            self._park_while_open(spawns)
-            return self._ends(spawns, ids)
-        return found
+        outcomes = self._retry(lambda: self._services.storage.child_ends(parent_id, ids))
+        by_id = {outcome.job_id: outcome for outcome in outcomes}
+        if missing := [job_id for job_id in ids if job_id not in by_id]:
+            raise ChildrenGone(parent_id, missing)
+        if not all(is_terminal(outcome.state) for outcome in outcomes):
+            # A child job was retried between the two queries.
+            self._park_if_unfinished(spawns)
+            return self._wait_for_outcomes(spawns, ids)
+        return by_id
 
-    def _park_while_open(self, spawns: Sequence[str]) -> None:
-        if not self._is_open(spawns):
+    def _park_if_unfinished(self, spawns: Sequence[str]) -> None:
+        if not self._has_unfinished(spawns):
             return
-        self._journal_wait(spawns)
-        if self._stays_open(spawns):
+        self._record_wait(spawns)
+        if self._recheck_unfinished(spawns):
             raise self._park()
 
-    def _journal_wait(self, spawns: Sequence[str]) -> None:
-        """Say in the journal what is waited for, so that a woken run can look before it starts (rule 32)."""
+    def _record_wait(self, spawns: Sequence[str]) -> None:
+        """Record the awaited spawns, so that a woken parent can check them before its code starts."""
         step = names.await_until_step(names.CHILDREN_SIGNAL, self._waits)
         if self._steps.find(step) is None:
             self._steps.record(step, {**wait_record(until=None), "spawns": list(spawns)})
 
-    def _stays_open(self, spawns: Sequence[str]) -> bool:
-        """§8.4: clear the stale signal, and look once more."""
+    def _recheck_unfinished(self, spawns: Sequence[str]) -> bool:
+        """Clear the stale wake-up signal, then return whether any child job is still unfinished (§8.4)."""
         services = self._services
 
         def clear() -> None:
@@ -195,18 +193,19 @@ class Children:
                     self._run.lease, self._scope, names.CHILDREN_SIGNAL, now=services.clock.now()
                 )
 
-        self._persist(clear)
-        return self._is_open(spawns)
+        self._retry(clear)
+        return self._has_unfinished(spawns)
 
-    def _is_open(self, spawns: Sequence[str]) -> bool:
-        """Whether a child of these spawns has not ended."""
+    def _has_unfinished(self, spawns: Sequence[str]) -> bool:
         parent_id = self._run.job.id
-        # Of all children the index knows without their keys.
-        only = None if self._journaled_spawns() <= set(spawns) else list(spawns)
-        return self._persist(lambda: self._services.storage.has_incomplete_child(parent_id, spawns=only))
+        # When every spawn is awaited, the query can use the parent index without comparing unique keys.
+        only = None if self._recorded_spawns() <= set(spawns) else list(spawns)
+        return self._retry(lambda: self._services.storage.has_incomplete_child(parent_id, spawns=only))
 
-    def _journaled_spawns(self) -> set[str]:
-        return {step.removeprefix(_SPAWN) for step in self._steps.names() if step.startswith(_SPAWN)}
+    def _recorded_spawns(self) -> set[str]:
+        return {
+            step.removeprefix(_SPAWN_PREFIX) for step in self._steps.names() if step.startswith(_SPAWN_PREFIX)
+        }
 
     def _park(self) -> Park:
         return Park(scope=self._scope, name=names.CHILDREN_SIGNAL, read_scopes=(self._scope,))
@@ -215,29 +214,32 @@ class Children:
     def _scope(self) -> str:
         return names.job_scope(self._run.job.id)
 
-    # -- before user code ------------------------------------------------------------
-
     def park_again(self) -> Park | None:
-        """The park of a job that was woken by a child while it waits for others (rule 32)."""
+        """Return a ``Park`` if the job was woken while some awaited child jobs are still unfinished."""
         if self._run.is_first:
             return None
-        waits = [step for step in self._steps.names() if step.startswith(_WAIT)]
+        waits = [step for step in self._steps.names() if step.startswith(_WAIT_PREFIX)]
         spawns = {name for step in waits for name in _read_spawns(self._steps.find(step))}
-        if not spawns or not self._is_open(sorted(spawns)):
+        if not spawns or not self._has_unfinished(sorted(spawns)):
             return None
-        return self._park() if self._stays_open(sorted(spawns)) else None
+        return self._park() if self._recheck_unfinished(sorted(spawns)) else None
 
-    def _persist(self, operation: Callable[[], T]) -> T:
+    def _retry(self, operation: Callable[[], T]) -> T:
         return persist(self._run, operation, for_s=self._services.options.ack_retry_s)
 
 
-def _result_of(end: ChildEnd) -> JSON:
-    if end.state == "succeeded":
-        value = envelope.decode(end.result)
-        refuse_erased_result(end.job_id, value)
+def _decode_result(outcome: ChildEnd) -> JSON:
+    if outcome.state == "succeeded":
+        value = envelope.decode(outcome.result)
+        refuse_erased_result(outcome.job_id, value)
         return value
     return job_error(
-        end.job_id, end.kind, end.state, end.errors, attempt=end.attempt, max_attempts=end.max_attempts
+        outcome.job_id,
+        outcome.kind,
+        outcome.state,
+        outcome.errors,
+        attempt=outcome.attempt,
+        max_attempts=outcome.max_attempts,
     )
 
 
@@ -245,8 +247,8 @@ def _read_ids(step: Step) -> list[int]:
     value = envelope.decode(step.value)
     if not isinstance(value, list) or not all(type(job_id) is int for job_id in value):
         raise ForeignReservedStep(
-            f"job {step.job_id} has the spawn {step.name!r} in a form that is not this SDK's; another SDK's "
-            "reserved steps are never interpreted; let that SDK finish the job"
+            f"Step {step.name!r} of job {step.job_id} was recorded in another SDK's format. "
+            "Run the job with the SDK that started it."
         )
     return value
 
@@ -258,6 +260,6 @@ def _read_spawns(step: Step | None) -> list[str]:
 
 
 def _chunks(rows: Sequence[NewJob], size: int) -> Iterator[list[NewJob]]:
-    left = iter(rows)
-    while chunk := list(islice(left, size)):
+    remaining = iter(rows)
+    while chunk := list(islice(remaining, size)):
         yield chunk

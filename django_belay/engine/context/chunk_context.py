@@ -1,4 +1,4 @@
-"""What a chunk job sees of its run: one ``ctx`` for many jobs."""
+"""The ``ctx`` argument of a chunk job, whose function handles several jobs in one call."""
 
 from __future__ import annotations
 
@@ -12,34 +12,40 @@ from django_belay.contract.job import JSON, Job
 from django_belay.engine.context.debits import Debits
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import job_facts
+from django_belay.engine.telemetry import format_count, job_facts
 from django_belay.exceptions import Cancel, Fail, Snooze
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """A job of the chunk succeeded with this value."""
+    """The successful outcome of one job in a chunk.
+
+    Attributes:
+        value: The value to store as the job's result.
+    """
 
     value: Any
 
 
-#: How one job of a chunk ended: with a value, or as if it had raised.
+#: The outcome of one job in a chunk. An exception is handled as if the job had raised it.
 Ending: TypeAlias = Result | BaseException
 
 
 class ChunkContext:
-    """The run of a chunk, from inside it. Jobs are named by their index in the items.
+    """The ``ctx`` argument of a chunk job, whose function handles several jobs in one call.
 
-    What is said about a job by ``succeed``, ``fail_item``, ``snooze_item`` or
-    ``cancel_item`` stays, also when the call raises afterwards or returns something else.
+    ``succeed()``, ``fail_item()``, ``snooze_item()`` and ``cancel_item()`` set the outcome of a single job,
+    regardless of what the function later returns or raises. Their ``index`` is the job's position in the list
+    of items, and they raise ``IndexError`` if it is negative or out of range.
 
     Attributes:
-        jobs: The rows as they were claimed, in the order of the items.
-        kind: The name the function is registered under.
-        job: The first of the jobs; its id stands in the log records of the call.
+        jobs: The jobs' rows at the time they were claimed, in the order of the items.
+        kind: The function's registered name.
+        job: The first job of the chunk.
+        id: The id of the first job.
     """
 
-    __slots__ = ("_debits", "_endings", "_run", "_services", "id", "job", "jobs", "kind")
+    __slots__ = ("_debits", "_outcomes", "_run", "_services", "id", "job", "jobs", "kind")
 
     def __init__(self, run: Run, jobs: Sequence[Job], services: Services) -> None:
         self.jobs = tuple(jobs)
@@ -48,103 +54,101 @@ class ChunkContext:
         self.kind = run.job.kind
         self._run = run
         self._services = services
-        self._endings: dict[int, Ending] = {}
+        self._outcomes: dict[int, Ending] = {}
         self._debits: Debits | None = None
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
-        """The logger of the job's module, with the facts of the first job."""
+        """The logger of the job's module, adapted to add the first job's fields and the chunk size."""
         logger = logging.getLogger(self._run.definition.function.__module__)
         return logging.LoggerAdapter(logger, {**job_facts(self.job), "belay_chunk": len(self.jobs)})
 
-    # -- one job -----------------------------------------------------------------------
-
     def succeed(self, index: int, result: JSON = None) -> None:
-        """One job is done, whatever becomes of the others."""
-        self._decide(index, Result(result))
+        """Mark the job at ``index`` as succeeded, with the JSON-serializable ``result``."""
+        self._set_outcome(index, Result(result))
 
     def fail_item(self, index: int, error: BaseException | str) -> None:
-        """One job ends as if it alone had raised: with its backoff and what attempts it has left.
+        """Fail the attempt of the job at ``index``.
 
-        A text fails it for good, as ``ctx.fail`` does in an ordinary job.
+        Args:
+            index: The job's position in the list of items.
+            error: An exception, to apply the job's retry policy, or a string, to fail it without retries.
         """
-        self._decide(index, error if isinstance(error, BaseException) else Fail(str(error)))
+        self._set_outcome(index, error if isinstance(error, BaseException) else Fail(str(error)))
 
     def cancel_item(self, index: int, reason: str) -> None:
-        """One job ends as cancelled."""
-        self._decide(index, Cancel(reason))
+        """Mark the job at ``index`` as cancelled, recording ``reason``."""
+        self._set_outcome(index, Cancel(reason))
 
     def snooze_item(self, index: int, delay: float | timedelta) -> None:
-        """One job runs again after ``delay`` (seconds or a timedelta); the attempt does not count."""
-        self._decide(index, self._snooze(delay))
+        """Rerun the job at ``index`` after ``delay`` (seconds or a timedelta), consuming no attempt."""
+        self._set_outcome(index, self._snooze(delay))
 
-    def _decide(self, index: int, ending: Ending) -> None:
+    def _set_outcome(self, index: int, outcome: Ending) -> None:
         if type(index) is not int or not 0 <= index < len(self.jobs):
-            raise IndexError(f"item {index!r:.40}: the chunk has items 0 to {len(self.jobs) - 1}")
-        self._endings[index] = ending
-
-    # -- all of them -------------------------------------------------------------------
+            raise IndexError(f"index must be an integer from 0 to {len(self.jobs) - 1}, got {index!r:.40}.")
+        self._outcomes[index] = outcome
 
     def debit(self, amount: int, *, resource: str | None = None) -> bool:
-        """As :meth:`JobContext.debit`, for the whole call: the estimates of all its jobs are given back."""
+        """Count the whole chunk's actual usage against a rate limit, replacing the estimates of its jobs.
+
+        See ``JobContext.debit()`` for the arguments, result and exceptions.
+        """
         if self._debits is None:
             self._debits = Debits(self._run, self._services, jobs=len(self.jobs))
         return self._debits.debit(amount, resource=resource)
 
     def cancel(self, reason: str) -> NoReturn:
-        """End every job that is not decided as cancelled."""
+        """Stop the function and cancel every job that has no outcome yet, recording ``reason``."""
         raise Cancel(reason)
 
     def fail(self, reason: str) -> NoReturn:
-        """End every job that is not decided as failed, whatever attempts are left."""
+        """Stop the function and fail every job that has no outcome yet, without further retries."""
         raise Fail(reason)
 
     def snooze(self, delay: float | timedelta) -> NoReturn:
-        """Run every job that is not decided again after ``delay``."""
+        """Stop the function and rerun every job that has no outcome yet after ``delay``."""
         raise self._snooze(delay)
 
     def _snooze(self, delay: float | timedelta) -> Snooze:
         wait = delay if isinstance(delay, timedelta) else timedelta(seconds=delay)
         return Snooze(self._services.clock.now() + max(wait, timedelta(0)))
 
-    # -- the end -----------------------------------------------------------------------
-
     def endings(self, returned: object) -> list[Ending]:
-        """How each job ended, from what was decided and what the call returned.
-
-        Raises:
-            TypeError: It returned neither ``None``, a list as long as the items, nor a
-                mapping by job id.
-        """
-        said = self._said(returned)
-        return [self._endings.get(index, ending) for index, ending in enumerate(said)]
+        """Return each job's outcome, given the function's return value. Internal."""
+        outcomes = self._parse_return_value(returned)
+        return [self._outcomes.get(index, outcome) for index, outcome in enumerate(outcomes)]
 
     def endings_after(self, error: BaseException) -> list[Ending]:
-        """How each job ended when the call raised."""
-        return [self._endings.get(index, error) for index in range(len(self.jobs))]
+        """Return each job's outcome, given the exception that the function raised. Internal."""
+        return [self._outcomes.get(index, error) for index in range(len(self.jobs))]
 
-    def _said(self, returned: object) -> list[Ending]:
+    def _parse_return_value(self, returned: object) -> list[Ending]:
         if returned is None:
             return [Result(None)] * len(self.jobs)
         if isinstance(returned, Mapping):
-            return [_ending(returned.get(job.id, _NOTHING)) for job in self.jobs]
+            return [_to_outcome(returned.get(job.id, _MISSING)) for job in self.jobs]
         if isinstance(returned, list | tuple) and len(returned) == len(self.jobs):
-            return [_ending(value) for value in returned]
-        found = f"{len(returned)} values" if isinstance(returned, list | tuple) else type(returned).__name__
+            return [_to_outcome(value) for value in returned]
+        actual = (
+            format_count(len(returned), "value")
+            if isinstance(returned, list | tuple)
+            else type(returned).__name__
+        )
         raise TypeError(
-            f"{self.kind} returned {found} for {len(self.jobs)} jobs: return None, a list with one value "
-            "for each item, or a mapping from job id to value"
+            f"{self.kind} returned {actual} for a chunk of {format_count(len(self.jobs), 'job')}. "
+            "Return None, a list with one value per item, or a mapping from job id to value."
         )
 
     def __repr__(self) -> str:
         return f"<ChunkContext of {self.kind}, {len(self.jobs)} jobs>"
 
 
-_NOTHING = object()
+_MISSING = object()
 
 
-def _ending(value: object) -> Ending:
-    if value is _NOTHING:
-        # Forgotten is not done: it gets another attempt.
-        return LookupError("the chunk returned a mapping that does not name this job")
+def _to_outcome(value: object) -> Ending:
+    if value is _MISSING:
+        # An omitted job is retried rather than assumed to have succeeded.
+        return LookupError("The mapping returned by the chunk function has no entry for this job's id.")
     return value if isinstance(value, BaseException) else Result(value)

@@ -1,4 +1,4 @@
-"""What a run really took of a rate, in place of the estimate that its claim debited (§6)."""
+"""Replace the rate limit usage that was estimated at claim time with a job's actual usage (§6)."""
 
 from __future__ import annotations
 
@@ -11,37 +11,36 @@ from django_belay.engine.telemetry import job_facts, worker_log
 
 
 class Debits:
-    """The debits of one execution; the first on the bucket of its claim gives the estimate back.
+    """The rate limit debits of one run.
 
-    The estimate is credited to the window that it was debited in: the claim's. A debit
-    whose answer was lost in an outage may count twice, which slows claims, never speeds
-    them up.
+    The first debit against the queue's own rate limit refunds the estimate to the time window of the claim.
+    A debit that is retried during an outage may count twice.
     """
 
     def __init__(self, run: Run, services: Services, *, jobs: int = 1) -> None:
         self._run = run
         self._services = services
         self._jobs = jobs
-        self._is_credited = False
+        self._is_refunded = False
 
     def debit(self, amount: int, *, resource: str | None) -> bool:
-        """See ``JobContext.debit``."""
+        """Debit ``amount`` and return whether a matching rate limit exists."""
         _check(amount, resource)
-        found = self._find(resource)
-        if found is None:
+        limit = self._find(resource)
+        if limit is None:
             self._warn(resource)
             return False
-        bucket, rate = found
+        bucket, rate = limit
         with self._run.engine():
-            if not self._is_credited and bucket == self._claimed_bucket():
-                self._is_credited = True
-                self._true_up(bucket, rate, amount)
+            if not self._is_refunded and bucket == self._claimed_bucket():
+                self._is_refunded = True
+                self._replace_estimate(bucket, rate, amount)
             else:
                 self._add(bucket, rate, amount)
         return True
 
     def _find(self, resource: str | None) -> tuple[str, Rate] | None:
-        """Bucket and rate: the queue's own, or the first queue's that shares the resource."""
+        """Return the bucket and rate limit of ``resource``, or of the job's queue if it is ``None``."""
         queue = self._run.job.queue
         for name, rate in self._services.queues.rates(queue):
             if name == queue if resource is None else rate.resource == resource:
@@ -49,10 +48,10 @@ class Debits:
         return None
 
     def _claimed_bucket(self) -> str | None:
-        own = self._find(None)
-        return None if own is None else own[0]
+        limit = self._find(None)
+        return None if limit is None else limit[0]
 
-    def _true_up(self, bucket: str, rate: Rate, amount: int) -> None:
+    def _replace_estimate(self, bucket: str, rate: Rate, amount: int) -> None:
         claimed_at, now = self._run.claimed_at, self._services.clock.now()
         estimate = rate.estimate * self._jobs
         if claimed_at.timestamp() // rate.period_s == now.timestamp() // rate.period_s:
@@ -78,10 +77,10 @@ class Debits:
         )
 
     def _warn(self, resource: str | None) -> None:
-        # Rates come and go at run time: a debit must not fail a job whose work is paid for.
+        # Rate limits can be removed at run time, which must not fail a job that has done its work.
         if resource is not None:
             worker_log.warning(
-                "job %s debits %r, and no queue that this worker serves has a rate over it",
+                "Ignoring a debit by job %s: none of this worker's queues has a rate limit for %r.",
                 self._run.job.id,
                 resource_bucket(resource),
                 extra=job_facts(self._run.job),
@@ -90,6 +89,6 @@ class Debits:
 
 def _check(amount: object, resource: object) -> None:
     if type(amount) is not int or not 0 <= amount <= MAX_COUNT:
-        raise ValueError(f"debit({amount!r:.60}): give what was used, a whole number from 0 to {MAX_COUNT:,}")
+        raise ValueError(f"amount must be an integer from 0 to {MAX_COUNT:,}, got {amount!r:.60}.")
     if resource is not None and not (isinstance(resource, str) and resource):
-        raise ValueError(f"debit(resource={resource!r:.60}): give the name of a resource")
+        raise ValueError(f"resource must be a non-empty string, got {resource!r:.60}.")

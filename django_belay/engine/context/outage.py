@@ -1,4 +1,4 @@
-"""Runs wait an outage of the storage out."""
+"""Retry the storage operations of running jobs during an outage."""
 
 from __future__ import annotations
 
@@ -15,58 +15,57 @@ from django_belay.exceptions import Unavailable
 
 T = TypeVar("T")
 
-#: How long a run waits for the storage before that is worth a line.
+#: Shorter outages are not logged.
 SAY_AFTER_S = 1.0
 
 
 def persist(run: Run, operation: Callable[[], T], *, for_s: float) -> T:
-    """Do a storage operation for a run; through an outage until it works or the run must stop.
+    """Call a storage operation, retrying while the storage backend is unavailable.
 
-    The operation must bear being done again after an answer was lost.
+    The operation must be safe to repeat, because it may have succeeded although its response was lost.
 
     Raises:
-        Unavailable: The storage was away for longer than ``for_s``.
-        Interrupt: The run was told to stop meanwhile.
+        Unavailable: The outage lasted longer than ``timeout_s``.
+        Interrupt: The run was interrupted while waiting.
     """
-    began = time.monotonic()
-    patience = Patience(0.05, 2.0)
-    with ExitStack() as waits:
-        said = False
+    started = time.monotonic()
+    backoff = Patience(0.05, 2.0)
+    with ExitStack() as stack:
+        is_logged = False
         while True:
             try:
                 return operation()
             except Unavailable as error:
-                waited_s = time.monotonic() - began
+                waited_s = time.monotonic() - started
                 if waited_s >= for_s:
                     raise
-                if not said and waited_s >= SAY_AFTER_S:
-                    said = True
-                    waits.enter_context(_waiting.one(error))
-            time.sleep(patience.next_s())
+                if not is_logged and waited_s >= SAY_AFTER_S:
+                    is_logged = True
+                    stack.enter_context(_outage_log.waiting(error))
+            time.sleep(backoff.next_s())
             run.check()
 
 
-class _Waiting:
-    """The runs of this process that wait for the storage: the first says so, the last that it is over."""
+class _OutageLog:
+    """Logs when the first job in this process starts waiting for storage and when the last one stops."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._count = 0
 
     @contextmanager
-    def one(self, error: Unavailable) -> Iterator[None]:
-        """While one waits."""
+    def waiting(self, error: Unavailable) -> Iterator[None]:
         with self._lock:
             self._count += 1
             if self._count == 1:
-                worker_log.warning("running jobs wait for the storage: %s", error)
+                worker_log.warning("Storage is unavailable; running jobs are waiting for it: %s", error)
         try:
             yield
         finally:
             with self._lock:
                 self._count -= 1
                 if not self._count:
-                    worker_log.warning("no running job waits for the storage any more")
+                    worker_log.warning("Running jobs are no longer waiting for storage.")
 
 
-_waiting = _Waiting()
+_outage_log = _OutageLog()

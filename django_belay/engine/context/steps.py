@@ -1,4 +1,4 @@
-"""Durable steps of one run: what is journaled is not executed again (§8.2)."""
+"""Durable steps, whose results are recorded so that later runs do not execute them again (§8.2)."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ CostOption: TypeAlias = Cost | Callable[[Any], Cost] | None
 
 MAX_NAME = 255
 
-# In place of a name's use: that it was used again is in the log already.
-_TOLD = object()
+# Marks a step name whose reuse has already been logged.
+_WARNED = object()
 
 
 @dataclass(frozen=True, slots=True)
 class Journaled:
-    """A value that stands in the journal; ``None`` is one, too."""
+    """A step's recorded value, wrapped to distinguish a recorded ``None`` from a missing step."""
 
     value: Any
 
 
 class Steps:
-    """The step journal of one run.
+    """The step history of one run.
 
-    The journal is read in one query before the first step of a resumed job; a first
-    run asks nothing but the contract's re-read before each step (rule 17).
+    A resumed job loads its history in one query, and a first run skips that query. The methods for reserved
+    steps, such as ``find()`` and ``record()``, must be called inside ``run.engine()``.
 
     Attributes:
-        blocks: Whether a look-up may wait for the storage, and so must not be made on an event loop.
+        blocks: Whether a lookup can block on storage, and therefore must not run in an event loop.
     """
 
     blocks = True
@@ -57,20 +57,17 @@ class Steps:
     def __init__(self, run: Run, services: Services) -> None:
         self._run = run
         self._services = services
-        self._journal: dict[str, Step] | None = None
-        self._loading = threading.Lock()
+        self._history: dict[str, Step] | None = None
+        self._load_lock = threading.Lock()
         self._used: dict[str, object] = {}
         self._budget_stop: BudgetStop | None = None
-        self._told_of_transaction = False
+        self._warned_of_transaction = False
 
     def perform(self, name: str, body: Callable[[], Any], *, cost: CostOption, atomic: bool) -> Any:
-        """The journaled value of a step, executed at most until it is journaled.
-
-        Called from user code; see ``JobContext.step``.
-        """
-        found = self.look_up(name)
-        if found is not None:
-            return found.value
+        """Return a step's recorded value, first calling ``body`` and recording its result if necessary."""
+        recorded = self.look_up(name)
+        if recorded is not None:
+            return recorded.value
         try:
             if atomic:
                 return self._perform_atomically(name, body, cost)
@@ -80,148 +77,131 @@ class Steps:
             raise
 
     def look_up(self, name: str) -> Journaled | None:
-        """The value of a step that needs no call; else whatever speaks against one is raised."""
+        """Return a step's recorded value. If there is none, check that the run may continue."""
         check_step_name(name)
         with self._run.engine():
-            self._note_use(name)
-            found = self._load().get(name)
-            if found is not None:
-                return Journaled(envelope.decode(found.value))
-            self._check(persist(self._run, self._read_standing, for_s=self._patience_s))
+            self.note_use(name)
+            recorded = self._load().get(name)
+            if recorded is not None:
+                return Journaled(envelope.decode(recorded.value))
+            self.check_standing()
             return None
 
     def conclude(self, name: str, value: Any, *, cost: CostOption) -> Any:
-        """Journal and charge what a step's body gave; what a replay would give."""
-        price = _price(cost, value)
+        """Record a step's result and cost, and return the value as later runs will read it."""
+        price = _resolve_cost(cost, value)
         with self._run.engine():
             self._warn_of_transaction(name)
             step = self._encode(name, value, price)
             written = self._write(step)
-            return self._concluded(step, written)
-
-    # -- the engine's own records ------------------------------------------------
-    # Called within ``run.engine()``.
+            return self._after_write(step, written)
 
     def find(self, name: str) -> Step | None:
-        """What is journaled under a reserved name."""
+        """Return the recorded step with this name, if any."""
         return self._load().get(name)
 
     def names(self) -> list[str]:
-        """Every journaled name."""
+        """Return the names of all recorded steps."""
         return list(self._load())
 
     def record(self, name: str, value: Any) -> Any:
-        """Journal a reserved step, and give what stands under the name then.
-
-        Raises:
-            Interrupt: The run must stop, as at every step boundary.
-        """
+        """Record a reserved step and return its stored value. Raise ``Interrupt`` if the run must stop."""
         data = envelope.encode(value, limit=envelope.MAX_STEP_BYTES)
         step = NewStep(name=name, value=data)
         written = self._write(step)
         self._remember(step, written.value)
         refuse_foreign(self._load()[name])
-        self._check(written.standing)
+        self._raise_if_stopped(written.standing)
         return envelope.decode(written.value)
 
     def check_standing(self) -> None:
-        """Stop the run here if it must, as before a step's body (§8.2, §8.6)."""
-        self._check(persist(self._run, self._read_standing, for_s=self._patience_s))
+        """Raise ``Interrupt`` if the job has lost its lease, exceeded its budget or been cancelled."""
+        self._raise_if_stopped(persist(self._run, self._read_status, for_s=self._retry_s))
 
     def check_budget(self) -> None:
-        """Stop a job that went on to its end though it was told that its budget is spent (§8.2)."""
+        """Raise ``BudgetStop`` again if the job's code caught it and continued (§8.2)."""
         if self._budget_stop is not None:
             raise self._budget_stop
 
-    def note_use(self, name: str) -> None:
-        """Warn where a name is used again in one run."""
-        self._note_use(name)
-
     def forget_use(self, name: str) -> None:
-        """A step that failed left nothing behind: the code may try it again."""
+        """Allow a failed step to be retried under the same name in this run."""
         self._used.pop(name, None)
 
     def remember(self, name: str, value: bytes) -> None:
-        """Take over what another operation has journaled for this run."""
+        """Cache a step that another storage operation has recorded."""
         self._remember(NewStep(name=name, value=value), value)
 
-    # -- before the body ---------------------------------------------------------
-
     @property
-    def _patience_s(self) -> float:
+    def _retry_s(self) -> float:
         return self._services.options.ack_retry_s
 
-    def _note_use(self, name: str) -> None:
-        mine = object()
-        # One operation, so that of two steps side by side one sees the other.
-        earlier = self._used.setdefault(name, mine)
-        if earlier is mine or earlier is _TOLD:
+    def note_use(self, name: str) -> None:
+        """Track a step name. If the run has used it before, warn or, with ``STRICT_STEPS``, raise."""
+        marker = object()
+        # setdefault() is atomic, so reuse by concurrent steps is detected too.
+        earlier = self._used.setdefault(name, marker)
+        if earlier is marker or earlier is _WARNED:
             return
         if self._services.options.strict_steps:
             raise StepReused(
-                f"job {self._run.job.id} uses the step name {name!r} again in one run: the second step would "
-                'get the first one\'s value. Give each step a name of its own; BELAY["STRICT_STEPS"] = False '
-                "makes this a warning"
+                f"Job {self._run.job.id} used the step name {name!r} twice in one run, so the second step "
+                "would return the first step's result. Give each step a unique name, or set "
+                'BELAY["STRICT_STEPS"] = False to log a warning instead.'
             )
-        self._used[name] = _TOLD
+        self._used[name] = _WARNED
         worker_log.warning(
-            "job %s uses the step name %r again in one run; it gets the first value",
+            "Job %s used the step name %r twice in one run; reusing the first step's result.",
             self._run.job.id,
             name,
             extra=job_facts(self._run.job),
         )
 
     def _load(self) -> dict[str, Step]:
-        if self._journal is None:
-            with self._loading:  # steps of an async job may run side by side
-                if self._journal is None:
-                    self._journal = {} if self._run.is_first else self._read_journal()
-        return self._journal
+        if self._history is None:
+            with self._load_lock:  # The steps of an async job can run concurrently.
+                if self._history is None:
+                    self._history = {} if self._run.is_first else self._read_history()
+        return self._history
 
-    def _read_journal(self) -> dict[str, Step]:
+    def _read_history(self) -> dict[str, Step]:
         job_id = self._run.job.id
-        steps = self._run.journal
+        steps = self._run.prefetched_steps
         if steps is None:
-            steps = persist(
-                self._run, lambda: self._services.storage.get_steps(job_id), for_s=self._patience_s
-            )
-        self._run.journal = None
+            steps = persist(self._run, lambda: self._services.storage.get_steps(job_id), for_s=self._retry_s)
+        self._run.prefetched_steps = None
         for step in steps:
             refuse_foreign(step)
         return {step.name: step for step in steps}
 
-    def _read_standing(self) -> Standing:
+    def _read_status(self) -> Standing:
         try:
             return self._services.storage.get_standing(self._run.job.id)
         except JobNotFound:
             raise LeaseLost from None
 
-    def _check(self, standing: Standing) -> None:
-        """Stop the run at a step boundary if it must."""
-        if not standing.is_held_by(self._run.lease):
+    def _raise_if_stopped(self, status: Standing) -> None:
+        if not status.is_held_by(self._run.lease):
             raise LeaseLost
-        if standing.over_budget:
-            self._budget_stop = BudgetStop(_spent(standing))
+        if status.over_budget:
+            self._budget_stop = BudgetStop(_describe_spend(status))
             raise self._budget_stop
-        if standing.cancel_requested:
+        if status.cancel_requested:
             raise Cancel(CANCEL_REQUESTED)
-
-    # -- after the body ------------------------------------------------------------
 
     def _encode(self, name: str, value: Any, price: Cost) -> NewStep:
         data = envelope.encode(value, limit=self._services.options.max_step_bytes)
         return NewStep(name=name, value=data, usd_micros=price.usd_micros, tokens=price.tokens)
 
     def _warn_of_transaction(self, name: str) -> None:
-        """Say once that a rollback would take the step's own writes and leave it journaled."""
+        """Warn once per run that a rollback would undo a step's writes but leave the step recorded."""
         find = self._services.hooks.find_transaction
-        if self._told_of_transaction or find is None or (database := find()) is None:
+        if self._warned_of_transaction or find is None or (database := find()) is None:
             return
-        self._told_of_transaction = True
+        self._warned_of_transaction = True
         worker_log.warning(
-            "job %s journals the step %r inside its own atomic() block on the database %r: if that is rolled back, "
-            "what the step wrote there is gone, and the step does not run again. Put the block into the step's "
-            "function%s",
+            "Job %s recorded step %r inside an atomic() block on database %r. If the block rolls back, the "
+            "step's writes are lost and the step does not run again. Move the block into the step's "
+            "function%s.",
             self._run.job.id,
             name,
             database,
@@ -236,10 +216,10 @@ class Steps:
             nonlocal tries
             tries += 1
             with self._services.gate:
-                resent = self._find_own(step) if tries > 1 else None
-                return resent or self._put(self._services.storage, step)
+                earlier = self._find_earlier_write(step) if tries > 1 else None
+                return earlier or self._put(self._services.storage, step)
 
-        return persist(self._run, write, for_s=self._patience_s)
+        return persist(self._run, write, for_s=self._retry_s)
 
     def _put(self, storage: Storage, step: NewStep) -> StepWritten:
         try:
@@ -247,21 +227,21 @@ class Steps:
         except JobNotFound:
             raise LeaseLost from None
 
-    def _find_own(self, step: NewStep) -> StepWritten | None:
-        """The step as an earlier try wrote it whose answer was lost: it was charged then (rule 29)."""
-        found = self._services.storage.find_step(self._run.job.id, step.name)
-        if found is None or (found.value, found.usd_micros, found.tokens) != (
+    def _find_earlier_write(self, step: NewStep) -> StepWritten | None:
+        """Find a write of this step whose response was lost, so that its cost is not charged twice."""
+        recorded = self._services.storage.find_step(self._run.job.id, step.name)
+        if recorded is None or (recorded.value, recorded.usd_micros, recorded.tokens) != (
             step.value,
             step.usd_micros,
             step.tokens,
         ):
             return None
-        return StepWritten(value=found.value, inserted=True, standing=self._read_standing())
+        return StepWritten(value=recorded.value, inserted=True, standing=self._read_status())
 
-    def _concluded(self, step: NewStep, written: StepWritten) -> Any:
-        """Remember the step, stop the run if it must, and give what a replay would give."""
+    def _after_write(self, step: NewStep, written: StepWritten) -> Any:
+        """Cache a written step, check that the run may continue, and return the stored value."""
         self._remember(step, written.value)
-        self._check(written.standing)
+        self._raise_if_stopped(written.standing)
         return envelope.decode(written.value)
 
     def _remember(self, step: NewStep, value: bytes | None) -> None:
@@ -275,17 +255,15 @@ class Steps:
             inserted_at=None,
         )
 
-    # -- atomic ----------------------------------------------------------------------
-
     def _perform_atomically(self, name: str, body: Callable[[], Any], cost: CostOption) -> Any:
-        """Commit the body's own database work and the step's row together (rule 31)."""
+        """Commit the step function's database writes and the step's record in one transaction."""
         try:
             step, written = self._commit_together(name, body, cost)
-        except _JournaledBefore as before:
+        except _AlreadyRecorded as conflict:
             with self._run.engine():
-                return self._concluded(before.step, before.written)
+                return self._after_write(conflict.step, conflict.written)
         with self._run.engine():
-            return self._concluded(step, written)
+            return self._after_write(step, written)
 
     def _commit_together(
         self, name: str, body: Callable[[], Any], cost: CostOption
@@ -294,19 +272,19 @@ class Steps:
         with run.uninterrupted(), ExitStack() as after_commit, services.storage.atomic_step() as storage:
             with run.user_code():
                 value = body()
-                price = _price(cost, value)
+                price = _resolve_cost(cost, value)
             run.check()
-            # Left after the commit: once the gate is closed, nothing is written any more.
+            # Hold the gate through the commit, so that nothing is committed after the gate closes.
             after_commit.enter_context(services.gate)
             step = self._encode(name, value, price)
             written = self._put(storage, step)
             if not written.inserted:
-                raise _JournaledBefore(step, written)
+                raise _AlreadyRecorded(step, written)
         return step, written
 
 
-class _JournaledBefore(Exception):
-    """Another run journaled the step first: roll the body back and use its value."""
+class _AlreadyRecorded(Exception):
+    """Raised to roll back an atomic step that another run recorded first."""
 
     def __init__(self, step: NewStep, written: StepWritten) -> None:
         super().__init__(step.name)
@@ -315,18 +293,15 @@ class _JournaledBefore(Exception):
 
 
 def check_step_name(name: object) -> None:
-    """Refuse what cannot be a step's name.
-
-    Raises:
-        ValueError: Not text, empty, reserved, too long, or not storable.
-    """
+    """Raise ``ValueError`` if ``name`` is not a valid step name."""
     if not isinstance(name, str) or not name:
-        raise ValueError(f"a step's name is a non-empty text, not {name!r}")
+        raise ValueError(f"A step name must be a non-empty string, got {name!r}.")
     if is_reserved(name):
-        raise ValueError(f"the step name {name!r} is reserved: names that start with $ belong to the engine")
+        raise ValueError(f"Invalid step name {name!r}: names that start with '$' are reserved.")
     if len(name) > MAX_NAME or "\x00" in name or not _is_encodable(name):
         raise ValueError(
-            f"a step's name has at most {MAX_NAME} characters, no NUL and no lone surrogate: {name[:40]!r}"
+            f"Invalid step name {name[:40]!r}: use at most {MAX_NAME} characters, "
+            "without NUL characters or lone surrogates."
         )
 
 
@@ -339,36 +314,32 @@ def _is_encodable(text: str) -> bool:
 
 
 def refuse_foreign(step: Step) -> None:
-    """Refuse a reserved step that another SDK wrote.
-
-    Raises:
-        ForeignReservedStep: It is one.
-    """
+    """Raise ``ForeignReservedStep`` for a reserved step that the Elixir SDK recorded."""
     if is_reserved(step.name) and step.value is not None and envelope.is_etf(step.value):
         raise ForeignReservedStep(
-            f"job {step.job_id} has the reserved step {step.name!r} in Erlang's format: it was begun by the "
-            "Elixir SDK, and another SDK's reserved steps are never interpreted; let that SDK finish it"
+            f"Step {step.name!r} of job {step.job_id} was recorded in the Elixir SDK's format. "
+            "Run the job with the SDK that started it."
         )
 
 
-def _price(cost: CostOption, value: Any) -> Cost:
+def _resolve_cost(cost: CostOption, value: Any) -> Cost:
     price = cost(value) if callable(cost) else cost
     if price is None:
         return _FREE
     if not isinstance(price, Cost):
-        raise TypeError(f"cost={price!r}: give Cost(usd=…, tokens=…), or a function of the value that does")
+        raise TypeError(f"cost must be a Cost or a callable that returns a Cost, got {price!r}.")
     return price
 
 
 _FREE = Cost()
 
 
-def _spent(standing: Standing) -> str:
+def _describe_spend(status: Standing) -> str:
     parts = []
-    if standing.budget_usd_micros is not None:
+    if status.budget_usd_micros is not None:
         parts.append(
-            f"spent ${to_dollars(standing.spent_usd_micros)} of ${to_dollars(standing.budget_usd_micros)}"
+            f"spent ${to_dollars(status.spent_usd_micros)} of ${to_dollars(status.budget_usd_micros)}"
         )
-    if standing.budget_tokens is not None:
-        parts.append(f"spent {standing.spent_tokens} of {standing.budget_tokens} tokens")
+    if status.budget_tokens is not None:
+        parts.append(f"spent {status.spent_tokens} of {status.budget_tokens} tokens")
     return "; ".join(parts)

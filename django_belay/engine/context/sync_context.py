@@ -1,4 +1,4 @@
-"""What a job sees of its run: the ``ctx`` it gets as its first argument."""
+"""The ``ctx`` argument of a synchronous job."""
 
 from __future__ import annotations
 
@@ -21,27 +21,19 @@ from django_belay.engine.rows import Spawnable
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_facts
-from django_belay.exceptions import (
-    Cancel,
-    Fail,
-    JobNotFound,
-    LeaseLost,
-    Park,
-    PayloadTooLarge,
-    Snooze,
-)
+from django_belay.exceptions import Cancel, Fail, JobNotFound, LeaseLost, Park, PayloadTooLarge, Snooze
 
 T = TypeVar("T")
 
 
 class JobContext:
-    """The run of a job, from inside it.
+    """The ``ctx`` argument of a job, which provides steps, signals, child jobs and events.
 
     Attributes:
-        job: The row as it was claimed.
+        job: The job's row at the time it was claimed.
         id: The job's id.
-        kind: The name it is registered under.
-        attempt: 1 for the first attempt; snoozes and waits do not count.
+        kind: The job's registered name.
+        attempt: The attempt number, starting at 1. Snoozes and waits do not consume an attempt.
     """
 
     __slots__ = (
@@ -68,13 +60,11 @@ class JobContext:
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
-        """The logger of the job's module; every line carries the job's id."""
+        """The logger of the job's module, adapted to add the job's id to each message."""
         if self._log is None:
             logger = logging.getLogger(self._run.definition.function.__module__)
             self._log = JobLog(logger, job_facts(self.job))
         return self._log
-
-    # -- steps ---------------------------------------------------------------------
 
     def step(
         self,
@@ -86,31 +76,31 @@ class JobContext:
         atomic: bool = False,
         **kwargs: Any,
     ) -> T:
-        """Call ``function`` once for the life of the job and remember what it returned.
+        """Call ``function`` and record its result, or return the result that is already recorded.
 
-        On a later run the remembered value comes back without a call. The value is what
-        a replay would see: JSON forms, so a tuple comes back as a list. A function that
-        raises leaves nothing behind and is called again.
+        If the function raises, or the worker dies before the result is recorded, the next run calls it again.
 
         Args:
-            name: Unique in the job; ``$`` at the start is reserved.
-            cost: What the call cost, or a function of its value that says so; counted
-                against the job's budget with the step.
-            atomic: Commit what the function does with Django's ORM and the step
-                together: exactly once. Needs to be outside of any ``atomic()`` block.
+            name: A name that is unique within the job, up to 255 characters and not starting with ``$``.
+            function: The function to call.
+            *args: Positional arguments for the function.
+            cost: A ``Cost`` to charge to the job's budget, or a callable that computes it from the result.
+            atomic: Commit the function's ORM writes and the step's record in one transaction, so that the
+                writes happen exactly once. Requires the PostgreSQL backend.
+            **kwargs: Keyword arguments for the function.
+
+        Returns:
+            The result after conversion to JSON and back, even on the first run. A tuple becomes a list.
 
         Raises:
-            ValueError: The name does not fit.
-            StepTooLarge: The value is over ``MAX_STEP_BYTES`` once encoded.
-            EnvelopeError: The value is nothing that JSON can carry.
-            Interrupt: The job is cancelled, over its budget, or no longer this
-                process's; it passes through the job and ends it.
-
-        Contract: §8.2; rules 17, 25, 29–31.
+            ValueError: The name is invalid.
+            StepReused: The name was already used in this run and ``STRICT_STEPS`` is enabled.
+            StepTooLarge: The encoded result exceeds ``MAX_STEP_BYTES``.
+            EnvelopeError: The result is not JSON-serializable.
+            ConfigurationError: ``atomic`` is unsupported, or was used inside an ``atomic()`` block.
+            Interrupt: The job was cancelled, exceeded its budget or lost its lease. Do not catch this.
         """
         return self._steps.perform(name, lambda: function(*args, **kwargs), cost=cost, atomic=atomic)  # type: ignore[no-any-return]
-
-    # -- waits ---------------------------------------------------------------------
 
     def wait_signal(
         self,
@@ -121,122 +111,118 @@ class JobContext:
     ) -> JSON:
         """Wait for a signal and return its payload.
 
-        Where it is there already it comes back at once. Otherwise the job parks: this run
-        ends here, holds no thread, slot or connection, and when the signal comes the job
-        runs again from its start and gets the payload from this call. A wait's deadline and
-        outcome are journaled: later runs see the same, whatever was sent since.
+        If the signal has not been sent yet, the job parks: it stops and frees its thread, slot and
+        connection. When the signal arrives, the job runs again from the start and this call returns. The
+        deadline and the outcome are recorded, so later runs get the same result.
 
-        A signal stays until it is cleared or replaced, so a second wait on the name returns
-        it again. After a timeout a second wait waits again, for as long as it says itself.
+        A signal remains until it is cleared or replaced, so a second wait for the same name returns it again.
+        A second wait after a timeout has its own deadline.
 
         Args:
-            timeout: Seconds (or a timedelta) from the first time that the job gets here;
-                0 only looks. ``None`` waits without end.
-            scope: An inbox to read besides the job's own and its workflow's; its signal
-                wins, then the job's, then the workflow's.
-            newer: Pass over the payload that an earlier wait on the name returned.
+            name: The signal's name, which must not start with ``$``.
+            timeout: Seconds or a timedelta, measured from when the job first reaches this call. ``0`` checks
+                without waiting, and ``None`` waits indefinitely.
+            scope: An additional scope to read. It is checked first, then the job's, then the workflow's.
+            newer: Ignore the signal that an earlier wait for this name returned.
 
         Raises:
-            SignalTimeout: None came in time. A signal that is there when the job looks counts,
-                also after the deadline.
-
-        Contract: §7, §8.1; rules 23, 26-28.
+            SignalTimeout: The timeout expired, and there was still no signal when the job resumed.
+            ValueError: The name, scope or timeout is invalid.
         """
         check_signal_name(name)
-        return self._waiting.signal(
+        return self._lazy_waits.signal(
             name, timeout=as_timeout(timeout), scope=check_scope(scope), newer=bool(newer)
         )
 
     def clear_signal(self, name: str, scope: str | None = None) -> bool:
-        """Remove a signal from an inbox, the job's own if no scope is given; whether there was one.
+        """Delete a signal and return whether it existed.
 
-        Done once, at the first run that gets here: a later run does not take away what was
-        sent since. A signal to the workflow is seen by its other members; clear it
-        by its scope, or wait with ``newer=True`` and leave it.
+        The call is recorded, so later runs do not delete a signal that was sent in the meantime. To skip a
+        workflow's signal without deleting it for the other members, use ``wait_signal(newer=True)``.
 
-        Contract: §8.1; rule 27.
-        """
-        check_signal_name(name)
-        return self._waiting.clear(name, check_scope(scope))
-
-    def steering(self) -> JSON:
-        """The guidance that somebody gave the job with ``steer()`` as it stands now; ``None`` without any.
-
-        It stays, and a newer one replaces it. It is read anew each time and not
-        journaled: where later runs must see the same, make it a step:
-        ``ctx.step("guidance-3", ctx.steering)``.
-
-        Contract: §8.1, §10.
-        """
-        return self._waiting.latest(STEER_SIGNAL)
-
-    def sleep(self, name: str, seconds: float | timedelta) -> None:
-        """Go on after so many seconds; the job sleeps without a thread, and once under a name.
-
-        The instant of waking is journaled when the job first gets here; the job then ends
-        and runs again from its start. The attempt does not count.
+        Args:
+            name: The signal's name.
+            scope: The scope to delete the signal from. Defaults to the job's own scope.
 
         Raises:
-            ValueError: The name does not fit a step, or the time is negative.
+            ValueError: The name or scope is invalid.
+        """
+        check_signal_name(name)
+        return self._lazy_waits.clear(name, check_scope(scope))
+
+    def steering(self) -> JSON:
+        """Return the latest payload sent to the job with ``steer()``, or ``None`` if there is none.
+
+        Reading neither consumes nor records the payload. If later runs must get the same value, use a step:
+        ``ctx.step("guidance-3", ctx.steering)``.
+        """
+        return self._lazy_waits.latest(STEER_SIGNAL)
+
+    def sleep(self, name: str, seconds: float | timedelta) -> None:
+        """Suspend the job without holding a thread or consuming an attempt.
+
+        The job records its wake-up time and stops. It then runs again from the start and this call returns.
+
+        Args:
+            name: A name that is unique among the job's sleeps.
+            seconds: The duration, in seconds or as a timedelta.
+
+        Raises:
+            ValueError: The name is not a valid step name, or the duration is invalid.
         """
         check_step_name(name)
         duration = as_timeout(seconds)
         if duration is None:
-            raise ValueError("ctx.sleep() wants seconds or a timedelta, not None")
-        self._waiting.sleep(name, duration)
-
-    # -- children ------------------------------------------------------------------
+            raise ValueError("ctx.sleep() requires a number of seconds or a timedelta, got None.")
+        self._lazy_waits.sleep(name, duration)
 
     def spawn(self, name: str, job: Spawnable | str, input: Mapping[str, Any] | None = None) -> int:
-        """Enqueue one child, once for the life of the job; its id.
+        """Enqueue a child job and return its id.
 
-        As :meth:`spawn_many` with one input.
+        ``input`` is a dictionary of the child's arguments. See ``spawn_many()`` for the other arguments and
+        the exceptions.
         """
         [job_id] = self.spawn_many(name, job, [{} if input is None else input])
         return job_id
 
     def spawn_many(self, name: str, job: Spawnable | str, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
-        """Enqueue a child for each input, once for the life of the job; their ids in that order.
+        """Enqueue a child job for each input, and return their ids in the same order.
 
-        Children begin at once and are jobs as any other: queue, priority, budget and the
-        like are those of the child's own job, nothing comes from the parent. The inputs
-        count at the first run that gets here, so what decides them belongs in a step.
+        Child jobs can start immediately. They use their own options, such as queue, priority and budget,
+        rather than the parent's. Later runs return the recorded ids and ignore ``inputs``, so compute inputs
+        that can change in a step.
 
         Args:
-            name: Unique in the job.
-            job: A function under ``@job``, also with ``.using()``; or a kind, which may be
-                another SDK's.
-            inputs: A dictionary of the job's arguments for each child; none is fine.
+            name: A name that is unique among the job's spawns.
+            job: A ``@job`` function, optionally with ``.using()``, or a kind, which may be another SDK's.
+            inputs: A dictionary of arguments for each of up to 50,000 child jobs. May be empty.
 
         Raises:
-            ValueError: The name does not fit.
-            InvalidInput, PayloadTooLarge: An input does not fit; none was enqueued.
-            ConfigurationError: The job has a unique key of its own.
-            SpawnChanged: An attempt that died had begun the spawn with more inputs.
-
-        Contract: §8.4.
+            ValueError: The name is not a valid step name.
+            InvalidInput: An input is invalid. No child job is enqueued.
+            PayloadTooLarge: An input exceeds ``MAX_INPUT_BYTES``. No child job is enqueued.
+            ConfigurationError: ``job`` has the ``unique`` option.
+            SpawnChanged: An interrupted attempt started this spawn with more inputs.
         """
         check_step_name(name)
-        return self._own_children.spawn(name, job, inputs)
+        return self._lazy_children.spawn(name, job, inputs)
 
     def wait_children(self, name: str | None = None, *, return_exceptions: bool = False) -> list[JSON]:
-        """Wait until children have ended and return their results, in the order of their spawns.
+        """Wait for child jobs to finish, and return their results in the order they were spawned.
 
-        The job parks meanwhile, as in :meth:`wait_signal`.
+        The job parks while it waits, as in ``wait_signal()``.
 
         Args:
-            name: Of this spawn; by default of all that this run has made so far.
-            return_exceptions: Put a ``JobFailed``, ``JobCancelled`` or ``BudgetExceeded`` in
-                the place of each child that did not succeed, instead of raising.
+            name: The spawn to wait for. Defaults to all spawns so far.
+            return_exceptions: Instead of raising, return a ``JobFailed``, ``JobCancelled`` or
+                ``BudgetExceeded`` instance for each child job that did not succeed.
 
         Raises:
-            ChildrenFailed: Some did not succeed; it lists them and has all results.
-            ChildrenGone: The row of a child was deleted.
-            ValueError: No spawn of this name was made.
-
-        Contract: §8.4; rule 32.
+            ChildrenFailed: A child job did not succeed. The exception holds the failures and all results.
+            ChildrenGone: A child job was deleted.
+            ValueError: There is no spawn with this name.
         """
-        return self._own_children.wait(name, return_exceptions=return_exceptions)
+        return self._lazy_children.wait(name, return_exceptions=return_exceptions)
 
     def map_children(
         self,
@@ -246,43 +232,41 @@ class JobContext:
         *,
         return_exceptions: bool = False,
     ) -> list[JSON]:
-        """Run a child for each input and return their results in the order of the inputs.
+        """Run a child job for each input, and return their results in the same order.
 
-        :meth:`spawn_many` and :meth:`wait_children` in one.
+        This calls ``spawn_many()`` and then ``wait_children()``, and shares their arguments and exceptions.
         """
         self.spawn_many(name, job, inputs)
         return self.wait_children(name, return_exceptions=return_exceptions)
 
     def park_again(self) -> Park | None:
-        """For the runner: whether the job was woken and still waits for its children (rule 32)."""
-        return self._own_children.park_again()
+        """Return a ``Park`` if the job was woken before all awaited child jobs finished. Internal."""
+        return self._lazy_children.park_again()
 
     def check_budget(self) -> None:
-        """For the runner: raise the end of the budget that the job swallowed."""
+        """Raise ``BudgetStop`` again if the job's code caught it. Internal."""
         self._steps.check_budget()
 
     @property
-    def _waiting(self) -> Waits:
+    def _lazy_waits(self) -> Waits:
         if self._waits is None:
             self._waits = Waits(self._run, self._services, self._steps)
         return self._waits
 
     @property
-    def _own_children(self) -> Children:
+    def _lazy_children(self) -> Children:
         if self._children is None:
             self._children = Children(self._run, self._services, self._steps)
         return self._children
 
-    # -- events --------------------------------------------------------------------
-
     def emit(self, payload: JSON) -> int:
-        """Append to the job's event stream; returns the event's number.
+        """Append an event to the job's stream and return its sequence number.
 
-        After an outage an event may stand twice: the stream is at-least-once.
+        An event can appear more than once if the job runs again or the write is retried during an outage.
 
         Raises:
-            InvalidInput: The payload is nothing that ``jsonb`` can hold.
-            PayloadTooLarge: It is over ``MAX_SIGNAL_BYTES``.
+            InvalidInput: The payload cannot be stored as JSON.
+            PayloadTooLarge: The payload exceeds ``MAX_SIGNAL_BYTES``.
         """
         with self._run.engine():
             stored = orjson.loads(self._check_event(payload))
@@ -302,42 +286,36 @@ class JobContext:
             except JobNotFound:
                 raise LeaseLost from None
 
-    # -- limits --------------------------------------------------------------------
-
     def debit(self, amount: int, *, resource: str | None = None) -> bool:
-        """Count what this execution really used against a rate: tokens, calls, whatever it limits.
+        """Count actual usage, such as tokens or API calls, against a rate limit.
 
-        The claim has debited the rate's ``estimate``; the first debit of an execution gives
-        it back, so that what counts is what was used. Without a debit the estimate stays.
+        Claiming a job debits the ``estimate`` of its queue's rate limit. The run's first debit against that
+        limit replaces the estimate, and later debits add to it.
 
         Args:
-            amount: Units used since the last debit; 0 just gives the estimate back.
-            resource: Another rate than the queue's own, by the name of its resource.
+            amount: The units used since the last debit. ``0`` only refunds the estimate.
+            resource: The resource whose rate limit to debit. Defaults to the queue's own rate limit.
 
         Returns:
-            Whether there was such a rate to count against.
+            Whether a matching rate limit exists.
 
         Raises:
-            ValueError: The amount is no whole number of at least 0.
-
-        Contract: §6, rate.
+            ValueError: ``amount`` is not a non-negative integer, or ``resource`` is empty.
         """
         if self._debits is None:
             self._debits = Debits(self._run, self._services)
         return self._debits.debit(amount, resource=resource)
 
-    # -- ends ------------------------------------------------------------------------
-
     def cancel(self, reason: str) -> NoReturn:
-        """End the job as cancelled."""
+        """Stop the job and mark it as cancelled, recording ``reason``."""
         raise Cancel(reason)
 
     def fail(self, reason: str) -> NoReturn:
-        """End the job as failed, whatever attempts are left."""
+        """Stop the job and mark it as failed without further retries, recording ``reason``."""
         raise Fail(reason)
 
     def snooze(self, delay: float | timedelta) -> NoReturn:
-        """Run the job again after ``delay`` (seconds or a timedelta); the attempt does not count."""
+        """Stop the job and rerun it after ``delay`` (seconds or a timedelta), consuming no attempt."""
         wait = delay if isinstance(delay, timedelta) else timedelta(seconds=delay)
         raise Snooze(self._services.clock.now() + max(wait, timedelta(0)))
 
@@ -346,9 +324,9 @@ class JobContext:
 
 
 class JobLog(logging.LoggerAdapter[logging.Logger]):
-    """Puts the job's id before each message and its facts into each record."""
+    """A logger adapter that prefixes messages with the job's id and adds the job's log fields."""
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
-        facts = dict(self.extra or {})
-        kwargs["extra"] = {**facts, **(kwargs.get("extra") or {})}
-        return f"job {facts.get('belay_job_id')}: {msg}", kwargs
+        fields = dict(self.extra or {})
+        kwargs["extra"] = {**fields, **(kwargs.get("extra") or {})}
+        return f"job {fields.get('belay_job_id')}: {msg}", kwargs

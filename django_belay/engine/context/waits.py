@@ -1,9 +1,8 @@
-"""Waits of one run: for signals, and for instants (§7, §8.1; rules 3, 23, 26-28).
+"""Signal waits and durable sleeps (§7, §8.1).
 
-A wait parks: the run ends, and with it its thread, slot and connection. When the job is
-woken its code runs from the start and comes to the same wait again, so everything that
-decides a wait is journaled: its deadline before the first park, its outcome when it is
-first observed.
+A waiting job parks, which frees its thread, slot and connection. When it is woken, its code runs from the
+start and reaches the same wait again. Each wait therefore records its deadline before it first parks, and its
+outcome as soon as that is known.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ MAX_WAIT = timedelta(days=100 * 366)
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Wait:
-    """The n-th wait on a name in a run."""
+    """One ``wait_signal()`` call. ``occurrence`` counts the run's waits for the same name, from 1."""
 
     name: str
     occurrence: int
@@ -44,7 +43,7 @@ class Wait:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class WaitEnd:
-    """How a wait ended: with a payload, and when it was sent; or with neither at its deadline."""
+    """The payload and timestamp of the signal that ended a wait. Both are ``None`` after a timeout."""
 
     payload: JSON = None
     inserted_at: datetime | None = None
@@ -56,7 +55,7 @@ class WaitEnd:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Record:
-    """What was journaled before the first park of a wait."""
+    """The parameters that a wait recorded before it first parked."""
 
     until: datetime | None
     newer_than: datetime | None
@@ -64,7 +63,7 @@ class Record:
 
 
 class Waits:
-    """The waits of one run."""
+    """The signal waits and sleeps of one run."""
 
     def __init__(self, run: Run, services: Services, steps: Steps) -> None:
         self._run = run
@@ -73,10 +72,8 @@ class Waits:
         self._counts: Counter[str] = Counter()
         self._clears: Counter[str] = Counter()
 
-    # -- signals -------------------------------------------------------------------
-
     def signal(self, name: str, *, timeout: timedelta | None, scope: str | None, newer: bool) -> JSON:
-        """The payload of a signal, or a park until there is one; see ``JobContext.wait_signal``."""
+        """Return a signal's payload, or park the job until the signal arrives."""
         job = self._run.job
         self._counts[name] += 1
         wait = Wait(
@@ -87,55 +84,53 @@ class Waits:
             timeout=timeout,
             newer=newer,
         )
-        # The park is raised within the block: an interrupt that waits at its border must not
-        # come between the journaled deadline and the park.
+        # Park is raised inside the block, so no interrupt can come between recording the deadline and
+        # parking.
         with self._run.engine():
-            outcome = self._journaled(wait) or self._observe(wait)
+            outcome = self._find_outcome(wait) or self._resolve_or_park(wait)
         if outcome.is_timeout:
             raise SignalTimeout(
-                f"job {job.id}: no signal {name!r} came to {', '.join(wait.read_scopes)} in time"
+                f"Job {job.id} timed out waiting for signal {name!r} in {', '.join(wait.read_scopes)}."
             )
         return outcome.payload
 
     def clear(self, name: str, scope: str | None) -> bool:
-        """Clear a signal once in the life of the job; see ``JobContext.clear_signal``."""
+        """Delete a signal unless an earlier run already did, and return whether it existed."""
         self._clears[name] += 1
         step = names.clear_step(name, self._clears[name])
-        chosen = names.job_scope(self._run.job.id) if scope is None else scope
+        target_scope = names.job_scope(self._run.job.id) if scope is None else scope
         with self._run.engine():
-            found = self._steps.find(step)
-            if found is None:
-                found = self._clear_once(step, chosen, name)
-            return envelope.decode(found.value) is True
+            recorded = self._steps.find(step)
+            if recorded is None:
+                recorded = self._clear_once(step, target_scope, name)
+            return envelope.decode(recorded.value) is True
 
     def latest(self, name: str) -> JSON:
-        """The payload of a signal as it stands now, ``None`` without one; nothing is journaled."""
+        """Return a signal's current payload, or ``None``, without recording a step."""
         job = self._run.job
         with self._run.engine():
-            found = self._find(names.read_scopes(job.id, job.workflow_id), name, None)
-            return None if found is None else found.payload
+            signal = self._find(names.read_scopes(job.id, job.workflow_id), name, None)
+            return None if signal is None else signal.payload
 
-    # -- one wait --------------------------------------------------------------------
-
-    def _journaled(self, wait: Wait) -> WaitEnd | None:
+    def _find_outcome(self, wait: Wait) -> WaitEnd | None:
         step = self._steps.find(names.await_step(wait.name, wait.occurrence))
         return None if step is None else _read_outcome(step)
 
-    def _observe(self, wait: Wait) -> WaitEnd:
-        """See whether the wait has ended; park where it has not."""
-        record = self._record(wait)
+    def _resolve_or_park(self, wait: Wait) -> WaitEnd:
+        """Record and return the outcome if the signal has arrived or the wait timed out. Otherwise park."""
+        record = self._find_record(wait)
         newer_than = record.newer_than if record is not None else self._last_seen(wait)
         signal = self._find(wait.read_scopes, wait.name, newer_than)
         if signal is not None:
-            return self._conclude(wait, WaitEnd(payload=signal.payload, inserted_at=signal.inserted_at))
+            return self._record_outcome(wait, WaitEnd(payload=signal.payload, inserted_at=signal.inserted_at))
         now = self._services.clock.now()
         if record is None:
             until = None if wait.timeout is None else now + wait.timeout
             if until is not None and until <= now:
-                return self._conclude(wait, WaitEnd())
-            record = self._begin(wait, until, newer_than)
+                return self._record_outcome(wait, WaitEnd())
+            record = self._record_start(wait, until, newer_than)
         elif (record.until is not None and record.until <= now) or self._was_timed_out(wait, record):
-            return self._conclude(wait, WaitEnd())
+            return self._record_outcome(wait, WaitEnd())
         raise Park(
             scope=names.job_scope(self._run.job.id) if wait.scope is None else wait.scope,
             name=wait.name,
@@ -144,28 +139,28 @@ class Waits:
             newer_than=record.newer_than,
         )
 
-    def _record(self, wait: Wait) -> Record | None:
+    def _find_record(self, wait: Wait) -> Record | None:
         step = self._steps.find(names.await_until_step(wait.name, wait.occurrence))
         return None if step is None else _read_record(step)
 
-    def _begin(self, wait: Wait, until: datetime | None, newer_than: datetime | None) -> Record:
+    def _record_start(self, wait: Wait, until: datetime | None, newer_than: datetime | None) -> Record:
         value = wait_record(until=until, newer_than=newer_than, attempt=self._run.job.attempt)
         step = names.await_until_step(wait.name, wait.occurrence)
         self._steps.record(step, value)
-        written = self._record(wait)
+        written = self._find_record(wait)
         assert written is not None
         return written
 
-    def _conclude(self, wait: Wait, outcome: WaitEnd) -> WaitEnd:
-        """Journal the outcome; another run's, where it was first."""
+    def _record_outcome(self, wait: Wait, outcome: WaitEnd) -> WaitEnd:
+        """Record and return a wait's outcome. An outcome that another run recorded first takes precedence."""
         step = names.await_step(wait.name, wait.occurrence)
-        self._steps.record(step, _write_outcome(outcome))
-        concluded = self._journaled(wait)
-        assert concluded is not None
-        return concluded
+        self._steps.record(step, _encode_outcome(outcome))
+        recorded = self._find_outcome(wait)
+        assert recorded is not None
+        return recorded
 
     def _last_seen(self, wait: Wait) -> datetime | None:
-        """When the payload was sent that the run observed last, for a wait that wants a newer one (rule 27)."""
+        """Return the timestamp of the last signal received under this name, if the wait has ``newer`` set."""
         if not wait.newer:
             return None
         for occurrence in range(wait.occurrence - 1, 0, -1):
@@ -175,11 +170,11 @@ class Waits:
         return None
 
     def _was_timed_out(self, wait: Wait, record: Record) -> bool:
-        """Whether an operator made the wait's deadline "now" (rule 38).
+        """Return whether an operator forced the wait to time out early.
 
-        A claim at the deadline leaves the await columns, a wake clears them. They may be
-        those of an earlier wait on the name that timed out, when a run ended between the
-        journaled deadline of this one and its park; such a run took an attempt, a park none.
+        A timeout leaves the job's await columns set, whereas a signal clears them. The columns can also be
+        left over from an earlier wait for the same name, if a run died between recording this wait and
+        parking. The attempt number distinguishes that case, because parking does not consume an attempt.
         """
         job = self._run.job
         scope = names.job_scope(job.id) if wait.scope is None else wait.scope
@@ -192,10 +187,8 @@ class Waits:
         steps = (self._steps.find(name) for name in earlier)
         return any(step is not None and _read_outcome(step).is_timeout for step in steps)
 
-    # -- sleeping --------------------------------------------------------------------
-
     def sleep(self, name: str, duration: timedelta) -> None:
-        """Go on once the journaled wake time is past; see ``JobContext.sleep``."""
+        """Record the wake-up time on the first call, and snooze the job until that time has passed."""
         step_name = names.sleep_step(name)
         with self._run.engine():
             self._steps.note_use(step_name)
@@ -206,15 +199,13 @@ class Waits:
                 self._steps.record(step_name, iso(until))
                 step = self._steps.find(step_name)
                 assert step is not None
-            until = _read_instant(step)
+            until = _read_timestamp(step)
             if until > now:
                 raise Snooze(until)
 
-    # -- storage ---------------------------------------------------------------------
-
     def _find(self, scopes: tuple[str, ...], name: str, newer_than: datetime | None) -> Signal | None:
         storage = self._services.storage
-        return self._persist(lambda: storage.find_signal(scopes, name, newer_than=newer_than))
+        return self._retry(lambda: storage.find_signal(scopes, name, newer_than=newer_than))
 
     def _clear_once(self, step: str, scope: str, name: str) -> Step:
         def clear() -> Step | None:
@@ -225,40 +216,27 @@ class Waits:
                 )
             return services.storage.find_step(self._run.job.id, step)
 
-        found = self._persist(clear)
-        if found is None:
+        recorded = self._retry(clear)
+        if recorded is None:
             raise LeaseLost
-        self._steps.remember(step, found.value or b"")
-        return found
+        self._steps.remember(step, recorded.value or b"")
+        return recorded
 
-    def _persist(self, operation: Callable[[], T]) -> T:
+    def _retry(self, operation: Callable[[], T]) -> T:
         return persist(self._run, operation, for_s=self._services.options.ack_retry_s)
 
 
-# -- arguments -----------------------------------------------------------------------
-
-
 def check_signal_name(name: object) -> None:
-    """Refuse what cannot be a signal's name.
-
-    Raises:
-        ValueError: Not text, empty, reserved, too long, or not storable.
-    """
-    _check_text("a signal's name", name)
+    """Raise ``ValueError`` if ``name`` is not a valid signal name."""
+    _check_text("Signal name", name)
     if names.is_reserved(str(name)):
-        raise ValueError(
-            f"the signal name {name!r} is reserved: names that start with $ belong to the engine"
-        )
+        raise ValueError(f"Invalid signal name {name!r}: names that start with '$' are reserved.")
 
 
 def check_scope(scope: str | None) -> str | None:
-    """A scope to read, or ``None``.
-
-    Raises:
-        ValueError: Not text, empty, too long, or not storable.
-    """
+    """Return ``scope`` if it is ``None`` or a valid signal scope. Otherwise raise ``ValueError``."""
     if scope is not None:
-        _check_text("a signal's scope", scope)
+        _check_text("Signal scope", scope)
     return scope
 
 
@@ -272,68 +250,61 @@ def _check_text(label: str, value: object) -> None:
 
 
 def as_timeout(value: float | timedelta | None) -> timedelta | None:
-    """Seconds or a timedelta as a timedelta.
-
-    Raises:
-        ValueError: Neither, negative, or beyond what a calendar holds.
-    """
+    """Convert seconds to a timedelta. Raise ``ValueError`` if the duration is invalid or out of range."""
     if value is None:
         return None
     if isinstance(value, bool) or not isinstance(value, int | float | timedelta):
-        raise ValueError(f"give seconds or a timedelta, not {value!r:.60}")
+        raise ValueError(f"The duration must be a number of seconds or a timedelta, got {value!r:.60}.")
     try:
-        found = value if isinstance(value, timedelta) else timedelta(seconds=value)
+        duration = value if isinstance(value, timedelta) else timedelta(seconds=value)
     except (OverflowError, ValueError):
-        found = MAX_WAIT + timedelta(1)
-    if not timedelta(0) <= found <= MAX_WAIT:
-        raise ValueError(f"give a time from 0 to {MAX_WAIT.days:,} days, not {value!r:.60}")
-    return found
+        duration = MAX_WAIT + timedelta(1)
+    if not timedelta(0) <= duration <= MAX_WAIT:
+        raise ValueError(f"The duration must be between 0 and {MAX_WAIT.days:,} days, got {value!r:.60}.")
+    return duration
 
 
-# -- what the reserved steps hold ----------------------------------------------------
-
-
-def _write_outcome(outcome: WaitEnd) -> dict[str, JSON]:
+def _encode_outcome(outcome: WaitEnd) -> dict[str, JSON]:
     if outcome.inserted_at is None:
         return {"timeout": True}
     return {"payload": outcome.payload, "inserted_at": iso(outcome.inserted_at)}
 
 
 def _read_outcome(step: Step) -> WaitEnd:
-    match _decoded(step):
+    match _decode(step):
         case {"timeout": True}:
             return WaitEnd()
-        case {"payload": payload, "inserted_at": text} if (instant := instant_of(text)) is not None:
-            return WaitEnd(payload=payload, inserted_at=instant)
-    raise _foreign(step)
+        case {"payload": payload, "inserted_at": text} if (timestamp := instant_of(text)) is not None:
+            return WaitEnd(payload=payload, inserted_at=timestamp)
+    raise _foreign_step_error(step)
 
 
 def _read_record(step: Step) -> Record:
-    value = _decoded(step)
+    value = _decode(step)
     if not isinstance(value, dict) or "until" not in value:
-        raise _foreign(step)
+        raise _foreign_step_error(step)
     until, newer_than = (instant_of(value.get(key)) for key in ("until", "newer_than"))
     if until is None and value["until"] is not None:
-        raise _foreign(step)
+        raise _foreign_step_error(step)
     return Record(until=until, newer_than=newer_than, attempt=value.get("attempt"))
 
 
-def _read_instant(step: Step) -> datetime:
-    instant = instant_of(_decoded(step))
-    if instant is None:
-        raise _foreign(step)
-    return instant
+def _read_timestamp(step: Step) -> datetime:
+    timestamp = instant_of(_decode(step))
+    if timestamp is None:
+        raise _foreign_step_error(step)
+    return timestamp
 
 
-def _decoded(step: Step) -> Any:
+def _decode(step: Step) -> Any:
     try:
         return envelope.decode(step.value)
     except envelope.EnvelopeError:
-        raise _foreign(step) from None
+        raise _foreign_step_error(step) from None
 
 
-def _foreign(step: Step) -> ForeignReservedStep:
+def _foreign_step_error(step: Step) -> ForeignReservedStep:
     return ForeignReservedStep(
-        f"job {step.job_id} has the reserved step {step.name!r} in a form that is not this SDK's; another SDK's "
-        "reserved steps are never interpreted; let that SDK finish the job"
+        f"Step {step.name!r} of job {step.job_id} was recorded in another SDK's format. "
+        "Run the job with the SDK that started it."
     )

@@ -1,4 +1,4 @@
-"""Executes a chunk: one call over many jobs, an end for each (§6, chunked execution)."""
+"""Call a chunk job's function once and produce an outcome for each job in the chunk (§6)."""
 
 from __future__ import annotations
 
@@ -22,24 +22,26 @@ if TYPE_CHECKING:
 
 
 class ChunkRunner:
-    """The chunk half of a :class:`Runner`."""
+    """Executes chunks on behalf of a ``Runner``."""
 
     def __init__(self, runner: Runner, services: Services) -> None:
         self._runner = runner
         self._services = services
 
     def execute(self, run: ChunkRun) -> list[Ack]:
-        """Call the function over the chunk; the acks of the jobs whose lease still holds."""
+        """Run the chunk and return the acks of the jobs that still hold their leases."""
         members = [member for member in run.members if not member.is_interrupted]
         for member in members:
             call_hook(self._services.hooks.job_started, JobContext(member, self._services))
         started = time.perf_counter()
         # An invalid input fails only its own job.
-        endings = {member: self._decode(member) for member in members}
-        valid = [(member, ending.value) for member, ending in endings.items() if isinstance(ending, Result)]
+        outcomes = {member: self._decode(member) for member in members}
+        valid = [
+            (member, outcome.value) for member, outcome in outcomes.items() if isinstance(outcome, Result)
+        ]
         if valid:
-            endings.update(zip((member for member, _ in valid), self._call(run, valid), strict=True))
-        results = [_result(member, ending) for member, ending in endings.items()]
+            outcomes.update(zip((member for member, _ in valid), self._call(run, valid), strict=True))
+        results = [_result(member, outcome) for member, outcome in outcomes.items()]
         return self._runner.finisher.finish(run, results, started=started)
 
     def _decode(self, member: Run) -> Ending:
@@ -50,34 +52,34 @@ class ChunkRunner:
         except (Exception, Snooze) as error:
             return error
 
-    def _call(self, run: ChunkRun, good: Sequence[tuple[Run, Any]]) -> list[Ending]:
-        context = ChunkContext(run, [member.job for member, _ in good], self._services)
+    def _call(self, run: ChunkRun, valid: Sequence[tuple[Run, Any]]) -> list[Ending]:
+        context = ChunkContext(run, [member.job for member, _ in valid], self._services)
         try:
-            returned = self._begin(run, context, [value for _, value in good])
+            returned = self._call_function(run, context, [value for _, value in valid])
             run.end()
             return context.endings(returned)
         except BaseException as error:
             run.end()
             return context.endings_after(error)
 
-    def _begin(self, run: ChunkRun, context: ChunkContext, items: list[Any]) -> Any:
+    def _call_function(self, run: ChunkRun, context: ChunkContext, items: list[Any]) -> Any:
         arguments = (context, items) if run.definition.takes_context else (items,)
         call = with_middleware(
             lambda _context: run.definition.function(*arguments), self._services.options.middleware
         )
         try:
             run.begin()
-            # Middleware gets the chunk's context where it gets a job's otherwise.
+            # Middleware receives the ChunkContext in place of a JobContext.
             return call(context)  # type: ignore[arg-type]
         finally:
             run.end()
             run.end_fork()
 
 
-def _result(member: Run, ending: Ending) -> AttemptResult:
+def _result(member: Run, outcome: Ending) -> AttemptResult:
     member.end()
     if member.is_interrupted:
         return AttemptResult(member, error=LeaseLost())
-    if isinstance(ending, BaseException):
-        return AttemptResult(member, error=ending)
-    return AttemptResult(member, ending.value)
+    if isinstance(outcome, BaseException):
+        return AttemptResult(member, error=outcome)
+    return AttemptResult(member, outcome.value)

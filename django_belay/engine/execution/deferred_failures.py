@@ -22,7 +22,7 @@ DEPLOYMENT_WINDOW = timedelta(hours=1)
 
 
 def defer_failure(services: Services, job: Job) -> None:
-    """Record a failure by reclaim, unless its follow-up was inserted with it."""
+    """Record that a reclaimed job failed, unless this process has already enqueued its ``on_failure`` job."""
     if on_failure_of(services, job.kind) is not None:
         return
     payload = {"id": job.id, "kind": job.kind, "attempt": job.attempt, "known": job.kind in services.registry}

@@ -1,4 +1,4 @@
-"""Find the workflow members that settlement cancelled when other members finished."""
+"""Find the workflow members that were cancelled because a dependency failed or was cancelled."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def find_doomed(storage: Storage, finished: Sequence[Job]) -> list[Job]:
             deps = (members.get((name, job.finished_at)) for name in job.wf_deps)
             if causes := [dep.id for dep in deps if dep is not None and dep.state not in job.wf_ignore]:
                 dependents[min(causes)].append(job)
-    found: list[Job] = []
+    result: list[Job] = []
     while finished:
         finished = [dependent for job in finished for dependent in dependents.pop(job.id, ())]
-        found += finished
-    return found
+        result += finished
+    return result
 
 
 def _is_doomed(job: Job) -> bool:

@@ -1,4 +1,4 @@
-"""Turns the result of an attempt into an ack, a log record and signals."""
+"""Turn the result of an attempt into an ack, a log record and Django signals."""
 
 from __future__ import annotations
 
@@ -12,18 +12,12 @@ from django_belay.contract import envelope
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.error_entry import clean_text, told
 from django_belay.contract.job import Job
-from django_belay.contract.outcome import (
-    Failed,
-    Outcome,
-    Retried,
-    Succeeded,
-)
+from django_belay.contract.outcome import Failed, Outcome, Retried, Succeeded
 from django_belay.engine.execution.on_failure import follow_ups
 from django_belay.engine.execution.outcomes import describe, judge
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import call_hook, job_facts, lease_log, outcome_name, worker_log
-from django_belay.engine.worker.acks import Stored
+from django_belay.engine.telemetry import Stored, call_hook, job_facts, lease_log, outcome_name, worker_log
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown, Timeout
 from django_belay.storage.base import Ack
 
@@ -43,7 +37,7 @@ class AttemptResult:
 
 
 class Finisher:
-    """Finishes attempts of every type of job in the same way."""
+    """Logs, acks and reports the attempts of synchronous, async, chunk and isolated jobs."""
 
     def __init__(self, services: Services, submit: Submit) -> None:
         self._services = services
@@ -58,33 +52,33 @@ class Finisher:
             call_hook(self._hooks.after_job)
             return []
         duration_s = time.perf_counter() - started
-        if run.resources and (run.is_interrupted or any(isinstance(one.error, _STOPS) for one in results)):
+        if run.resources and (run.is_interrupted or any(isinstance(item.error, _STOPS) for item in results)):
             run.stop_resources()
-        decided = [self._decide(result, duration_s) for result in results]
-        acks = [ack for ack in decided if ack is not None]
+        optional_acks = [self._build_ack(result, duration_s) for result in results]
+        acks = [ack for ack in optional_acks if ack is not None]
         # The next attempt can start as soon as the ack is written: roll back and release locks first.
         call_hook(self._hooks.after_job)
         is_wanted = self._hooks.wants_outcome(run.job.kind)
         stored = iter(self.submit(acks, is_wanted))
         if is_wanted:
-            for result, ack in zip(results, decided, strict=True):
+            for result, ack in zip(results, optional_acks, strict=True):
                 self._report(result, next(stored, None) if ack else None, duration_s)
             call_hook(self._hooks.after_job)
         return acks
 
-    def _decide(self, result: AttemptResult, duration_s: float) -> Ack | None:
+    def _build_ack(self, result: AttemptResult, duration_s: float) -> Ack | None:
         job, outcome = result.run.job, self._outcome(result)
         if isinstance(outcome, Retried | Failed):
             call_hook(self._hooks.attempt_failed, job, outcome, result.error)
-        _log_end(job, outcome, duration_s, result.error, self._log_level)
+        _log_outcome(job, outcome, duration_s, result.error, self._log_level)
         if outcome is None:
             call_hook(self._hooks.lease_lost, job)
             return None
         if type(outcome) is not Failed:
             return Ack(lease=result.run.lease, outcome=outcome)
         error = str(outcome.error.get("error", ""))
-        following = follow_ups(self._services, job.id, job.kind, job.meta, error=error)
-        return Ack(lease=result.run.lease, outcome=outcome, enqueue=following)
+        follow_up_jobs = follow_ups(self._services, job.id, job.kind, job.meta, error=error)
+        return Ack(lease=result.run.lease, outcome=outcome, enqueue=follow_up_jobs)
 
     def _outcome(self, result: AttemptResult) -> Outcome | None:
         if result.error is None:
@@ -100,7 +94,7 @@ class Finisher:
         try:
             return judge(result.error, job, options, now=now, default_backoff=backoff)
         except BaseException as failure:
-            worker_log.exception("job %s: its failure could not be classified", job.id)
+            worker_log.exception("Could not classify the exception of job %s; marking it as failed.", job.id)
             return Failed(error=describe(failure, job, now=now))
 
     def _report(self, result: AttemptResult, stored: Stored | None, duration_s: float) -> None:
@@ -115,12 +109,12 @@ class Finisher:
             call_hook(self._hooks.job_finished, result.run.job, stored, duration_s)
 
 
-def _log_end(
+def _log_outcome(
     job: Job, outcome: Outcome | None, duration_s: float, error: BaseException | None, level: int
 ) -> None:
     if outcome is None:
         lease_log.warning(
-            "job %s (%s) lost its lease after %.3f s; another process has it",
+            "Job %s (%s) lost its lease after %.3f s; discarding the outcome of this attempt.",
             job.id,
             job.kind,
             duration_s,
@@ -128,46 +122,46 @@ def _log_end(
         )
     elif type(outcome) is Failed:
         is_secret = is_encrypted(job.input)
-        # What the job decided, or its budget, is no error in code: where it stood tells nothing.
-        is_decided = isinstance(error, Fail | BudgetStop)
-        why = f": {_first_line(job, outcome)}" if is_secret or is_decided else ""
+        # ctx.fail() and an exceeded budget are not bugs, so a traceback would not help.
+        is_deliberate = isinstance(error, Fail | BudgetStop)
+        detail = f": {_summarize_error(job, outcome)}" if is_secret or is_deliberate else "."
         worker_log.error(
-            "job %s (%s) failed on attempt %s after %.3f s%s%s",
+            "Job %s (%s) failed on attempt %s after %.3f s%s%s",
             job.id,
             job.kind,
             job.attempt,
             duration_s,
-            why,
-            "; its input is encrypted, so its errors say more" if is_secret else "",
-            exc_info=None if is_secret or is_decided else error,
+            detail,
+            " (details omitted because the input is encrypted; see the job's errors)" if is_secret else "",
+            exc_info=None if is_secret or is_deliberate else error,
             extra=job_facts(job, outcome, duration_s),
         )
     elif type(outcome) is Retried:
         worker_log.warning(
-            "job %s (%s) failed on attempt %s of %s and runs again at %s: %s",
+            "Job %s (%s) failed on attempt %s of %s and will be retried at %s: %s",
             job.id,
             job.kind,
             job.attempt,
             job.max_attempts,
             f"{outcome.ready_at:%Y-%m-%d %H:%M:%S}Z",
-            _first_line(job, outcome),
+            _summarize_error(job, outcome),
             extra=job_facts(job, outcome, duration_s),
         )
     elif worker_log.isEnabledFor(level):
         worker_log.log(
             level,
-            "job %s (%s) finished: %s after %.3f s",
+            "Job %s (%s) ran for %.3f s (outcome: %s).",
             job.id,
             job.kind,
-            outcome_name(outcome),
             duration_s,
+            outcome_name(outcome),
             extra=job_facts(job, outcome, duration_s),
         )
 
 
-def _first_line(job: Job, outcome: Retried | Failed) -> str:
-    """What an attempt died of, in one short line; of an encrypted job the type alone."""
+def _summarize_error(job: Job, outcome: Retried | Failed) -> str:
+    """Return a one-line summary of an attempt's error, or only its type if the input is encrypted."""
     if is_encrypted(job.input):
-        return str(outcome.error.get("type", "an error"))
-    first, *_ = told(outcome.error).splitlines() or ["an error"]
+        return str(outcome.error.get("type", "unknown error"))
+    first, *_ = told(outcome.error).splitlines() or ["unknown error"]
     return clean_text(first, max_bytes=300)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def with_middleware(
     call: Callable[[JobContext], Any], middleware: tuple[Middleware, ...]
 ) -> Callable[[JobContext], Any]:
-    """Wrap the call; the first middleware is the outermost."""
+    """Wrap ``call`` in middleware, with the first entry outermost."""
     for handler in reversed(middleware):
         call = partial(_handle, handler, call)
     return call
@@ -80,13 +80,13 @@ def _uses_coroutines(function: Callable[..., Any], owner: type) -> bool:
     function = inspect.unwrap(function)
     if not hasattr(function, "__code__"):
         return False
-    code, named = function.__code__, inspect.getclosurevars(function)
+    code, closure = function.__code__, inspect.getclosurevars(function)
     codes = [code, *(constant for constant in code.co_consts if isinstance(constant, CodeType))]
-    values = [*named.globals.values(), *named.nonlocals.values()]
+    values = [*closure.globals.values(), *closure.nonlocals.values()]
     namespaces = [owner, *(value for value in values if issubclass(type(value), type | ModuleType))]
     values += [inspect.getattr_static(space, name, None) for space in namespaces for name in code.co_names]
     return (
-        any(one.co_flags & inspect.CO_COROUTINE for one in codes)
+        any(block.co_flags & inspect.CO_COROUTINE for block in codes)
         or any(type(value) is FunctionType and inspect.iscoroutinefunction(value) for value in values)
         or not {"asyncio", "isawaitable", "iscoroutine"}.isdisjoint(code.co_names)
     )

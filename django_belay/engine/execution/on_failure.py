@@ -1,4 +1,4 @@
-"""Builds the ``on_failure`` job that is inserted with a failure."""
+"""Build the ``on_failure`` job that is enqueued when a job fails."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ from typing import Any
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import dump_jsonb
-from django_belay.contract.outcome import (
-    Failed,
-)
+from django_belay.contract.outcome import Failed
 from django_belay.engine.rows import RowMaker
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
@@ -19,7 +17,7 @@ from django_belay.storage.base import Ack, inherit_meta
 
 
 def on_failure_of(services: Services, kind: str) -> str | None:
-    """Return the ``on_failure`` option of a kind, or ``None`` if this process does not know of one."""
+    """Return a kind's ``on_failure`` option, or ``None`` if it is unset or the kind is not registered."""
     definition = services.registry.find(kind)
     return None if definition is None else definition.options.on_failure
 
@@ -27,28 +25,28 @@ def on_failure_of(services: Services, kind: str) -> str | None:
 def follow_ups(
     services: Services, job_id: int, kind: str, meta: JSON = None, *, error: str
 ) -> tuple[NewJob, ...]:
-    """The ``on_failure`` job of a failed one, if its kind names any that can be made."""
+    """Return the ``on_failure`` job for a failed job, or an empty tuple if none can be built."""
     if (on_failure := on_failure_of(services, kind)) is None:
         return ()
     try:
-        return tuple(inherit_meta([_follow_up(services, job_id, kind, on_failure, error)], meta))
-    except Exception as why:  # a callable key of that job is user code
-        facts = {"belay_job_id": job_id, "belay_kind": kind}
-        said = f"{type(why).__name__}: {why}"
-        worker_log.error("the on_failure job of job %s cannot be made: %s", job_id, said, extra=facts)
+        return tuple(inherit_meta([_build_follow_up(services, job_id, kind, on_failure, error)], meta))
+    except Exception as failure:  # A callable partition key is user code and can raise anything.
+        fields = {"belay_job_id": job_id, "belay_kind": kind}
+        message = f"{type(failure).__name__}: {failure}"
+        worker_log.error("Could not create the on_failure job for job %s: %s", job_id, message, extra=fields)
         return ()
 
 
-def _follow_up(services: Services, job_id: int, kind: str, on_failure: str, error: str) -> NewJob:
-    """Build the job with a unique key, so that it is inserted only once.
+def _build_follow_up(services: Services, job_id: int, kind: str, on_failure: str, error: str) -> NewJob:
+    """Build the ``on_failure`` job with a unique key, so that it is inserted only once.
 
-    It gets as input as many of ``job_id``, ``kind`` and ``error`` as its signature takes.
+    Its input contains whichever of ``job_id``, ``kind`` and ``error`` its signature accepts.
     """
     definition = services.registry.get(on_failure)
-    facts = {"job_id": job_id, "kind": kind, "error": error}
+    fields = {"job_id": job_id, "kind": kind, "error": error}
     parameters = definition.codec.parameters
-    value: dict[str, Any] = {name: fact for name, fact in facts.items() if name in parameters}
-    rows = RowMaker(
+    value: dict[str, Any] = {name: field for name, field in fields.items() if name in parameters}
+    builder = RowMaker(
         definition.kind,
         replace(definition.options, unique=None),
         limits=services.options,
@@ -56,7 +54,7 @@ def _follow_up(services: Services, job_id: int, kind: str, on_failure: str, erro
         now=services.clock.now(),
         decode=definition.codec.decode,
     )
-    return rows.make(
+    return builder.make(
         value,
         dump_jsonb(value),
         unique_key=f"$on_failure:{job_id}:{definition.kind}",
@@ -67,7 +65,7 @@ def _follow_up(services: Services, job_id: int, kind: str, on_failure: str, erro
 def plain_failure(services: Services, ack: Ack, error: Exception) -> Ack:
     """Return a failure ack for an outcome that the storage rejected, such as an oversized result.
 
-    A refused failure loses what was to follow it, since that may be what is refused.
+    If the outcome was already a failure, omit its ``on_failure`` job, which may have caused the rejection.
     """
     reason = named_entry(
         "the end of the job could not be stored",
@@ -75,17 +73,17 @@ def plain_failure(services: Services, ack: Ack, error: Exception) -> Ack:
         at=services.clock.now(),
         detail=f"{type(ack.outcome).__name__}: {type(error).__name__}: {error}",
     )
-    following: tuple[NewJob, ...] = ()
+    jobs: tuple[NewJob, ...] = ()
     if type(ack.outcome) is not Failed:
-        following = _follow_ups_of(services, ack.lease.job_id, error=str(reason["error"]))
-    return replace(ack, outcome=Failed(error=reason), enqueue=following)
+        jobs = _load_follow_ups(services, ack.lease.job_id, error=str(reason["error"]))
+    return replace(ack, outcome=Failed(error=reason), enqueue=jobs)
 
 
-def _follow_ups_of(services: Services, job_id: int, *, error: str) -> tuple[NewJob, ...]:
+def _load_follow_ups(services: Services, job_id: int, *, error: str) -> tuple[NewJob, ...]:
     try:
         job = services.storage.get_job(job_id)
     except Unavailable:
         raise
-    except BelayError:  # gone, or not to be read: its end must be written all the same
+    except BelayError:  # The ack must be written even if the row is missing or unreadable.
         return ()
     return follow_ups(services, job_id, job.kind, job.meta, error=error)

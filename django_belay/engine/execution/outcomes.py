@@ -1,4 +1,4 @@
-"""What a run's end means for its job: from an exception to an outcome (§7)."""
+"""Map the exception that ended an attempt to an outcome (§7)."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from django_belay.exceptions import (
 )
 from django_belay.registry import JobOptions
 
-# Another attempt would meet the same again, at the price of whatever the job does before.
-# (An operator who has retried failed children retries their parent, too.)
+# These errors are not retried, because another attempt would repeat its work and fail the same way.
+# An operator who retries failed child jobs must also retry their parent.
 PERMANENT = (
     StepTooLarge,
     EnvelopeError,
@@ -59,11 +59,8 @@ def judge(
     now: datetime,
     default_backoff: Backoff | None = None,
 ) -> Outcome | None:
-    """The outcome of a run that ended with ``error``; ``None`` where nothing may be written.
-
-    Contract: §7; rule 25: describing a failure never fails.
-    """
-    error = _decisive(error)
+    """Return the outcome of an attempt that raised ``error``, or ``None`` if it lost its lease."""
+    error = _primary_exception(error)
     match error:
         case LeaseLost():
             return None
@@ -86,27 +83,26 @@ def judge(
     return Retried(ready_at=now + delay, error=entry)
 
 
-def _decisive(error: BaseException) -> BaseException:
-    """What ends the run: an ``asyncio.TaskGroup`` raises a group of all that its tasks raised.
+def _primary_exception(error: BaseException) -> BaseException:
+    """Return the exception that determines the outcome, looking inside exception groups.
 
-    An end that the engine or the job decided goes before errors, and these before a wait.
+    Interrupts such as ``Cancel`` take precedence over errors, and errors over ``Park`` and ``Snooze``.
     """
-    errors = _raised(error)
-    ends = [one for one in errors if isinstance(one, Interrupt) and not isinstance(one, Park | Snooze)]
-    if ends:
-        return ends[0]
-    return errors[0] if all(isinstance(one, Park | Snooze) for one in errors) else error
+    errors = _flatten(error)
+    stops = [exc for exc in errors if isinstance(exc, Interrupt) and not isinstance(exc, Park | Snooze)]
+    if stops:
+        return stops[0]
+    return errors[0] if all(isinstance(exc, Park | Snooze) for exc in errors) else error
 
 
-def _raised(error: BaseException) -> list[BaseException]:
-    """An exception, or those of a group."""
+def _flatten(error: BaseException) -> list[BaseException]:
+    """Flatten nested exception groups into a list of exceptions."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
-    return [leaf for one in error.exceptions for leaf in _raised(one)]
+    return [leaf for exc in error.exceptions for leaf in _flatten(exc)]
 
 
 def awaiting(park: Park) -> Awaiting:
-    """The outcome of a run that parks (§7)."""
     return Awaiting(
         scope=park.scope,
         name=park.name,
@@ -117,7 +113,7 @@ def awaiting(park: Park) -> Awaiting:
 
 
 def describe(error: BaseException, job: Job, *, now: datetime) -> dict[str, JSON]:
-    """The entry of ``errors``; of the type alone where the exception cannot be described."""
+    """Return an entry for the job's ``errors``, with only the type name if formatting ``error`` fails."""
     try:
         return error_entry(error, attempt=job.attempt, at=now)
     except Exception:
@@ -125,25 +121,25 @@ def describe(error: BaseException, job: Job, *, now: datetime) -> dict[str, JSON
 
 
 def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
-    """Whether the job fails for good with this error."""
+    """Return whether this error fails the job without another retry."""
     if job.attempt >= job.max_attempts:
         return True
-    errors = _raised(error)
-    if any(isinstance(one, (*PERMANENT, *options.give_up_on)) for one in (error, *errors)):
+    errors = _flatten(error)
+    if any(isinstance(exc, (*PERMANENT, *options.give_up_on)) for exc in (error, *errors)):
         return True
     if options.retry_on is None or isinstance(error, options.retry_on):
         return False
-    return not all(isinstance(one, options.retry_on) for one in errors)
+    return not all(isinstance(exc, options.retry_on) for exc in errors)
 
 
 def backoff_delay(backoff: Backoff | None, job: Job) -> timedelta:
-    """The wait before the next attempt; retry policy v1 where none is given or it does not work."""
+    """Return the delay before the next attempt, using the default if ``backoff`` is unset or raises."""
     if backoff is not None:
         try:
-            return _as_delay(_ask(backoff, job.attempt))
-        except BaseException as error:  # user code
+            return _as_delay(_evaluate_backoff(backoff, job.attempt))
+        except BaseException as error:  # A callable backoff is user code and can raise anything.
             worker_log.warning(
-                "job %s: its backoff failed (%s: %s); using the default",
+                "Could not compute the backoff for job %s (%s: %s); using the default.",
                 job.id,
                 type(error).__name__,
                 describe(error, job, now=job.inserted_at)["error"],
@@ -153,11 +149,11 @@ def backoff_delay(backoff: Backoff | None, job: Job) -> timedelta:
 
 
 def default_delay(attempt: int) -> timedelta:
-    """Retry policy v1 with its jitter."""
-    return retry_delay(attempt, jitter=random.random())  # noqa: S311 - spreads load, no secret
+    """Return the built-in retry delay for an attempt, including jitter."""
+    return retry_delay(attempt, jitter=random.random())  # noqa: S311 - not used for security
 
 
-def _ask(backoff: Backoff, attempt: int) -> float | timedelta:
+def _evaluate_backoff(backoff: Backoff, attempt: int) -> float | timedelta:
     if isinstance(backoff, Sequence):
         return backoff[min(max(attempt, 1), len(backoff)) - 1]
     function: Callable[[int], float | timedelta] = backoff
@@ -169,5 +165,5 @@ def _as_delay(value: float | timedelta) -> timedelta:
         return min(max(value, timedelta(0)), MAX_DELAY)
     seconds = float(value)
     if math.isnan(seconds):
-        raise ValueError("backoff gave NaN")
+        raise ValueError("The backoff delay must not be NaN.")
     return timedelta(seconds=min(max(seconds, 0.0), MAX_DELAY.total_seconds()))

@@ -1,8 +1,4 @@
-"""Executes one claimed job in the calling thread and says how it ended.
-
-Knows neither threads nor processes: the worker calls it from its pool, a test from
-its own thread.
-"""
+"""Execute a claimed job in the calling thread, for both worker processes and the testing tools."""
 
 from __future__ import annotations
 
@@ -19,12 +15,7 @@ from django_belay.contract.encryption import is_encrypted, plain
 from django_belay.contract.erasure import refuse_erased
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import Job, Lease
-from django_belay.contract.outcome import (
-    CANCEL_REQUESTED,
-    Cancelled,
-    Failed,
-    Snoozed,
-)
+from django_belay.contract.outcome import CANCEL_REQUESTED, Cancelled, Failed, Snoozed
 from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.context.async_context import AsyncJobContext, call_sync
@@ -38,14 +29,7 @@ from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_facts, worker_log
-from django_belay.exceptions import (
-    BelayError,
-    Cancel,
-    Interrupt,
-    InvalidInput,
-    Park,
-    Snooze,
-)
+from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, Park, Snooze
 from django_belay.registry import JobDefinition
 from django_belay.storage.base import Ack
 
@@ -63,15 +47,15 @@ class Runner:
         self._call = with_middleware(self._call_function, services.options.middleware)
 
     def prepare(self, job: Job, *, claimed_at: datetime) -> Run | Ack:
-        """A run of a claimed job, or its ack where no user code is to be started.
+        """Return a run for a claimed job, or an ack if no user code needs to run.
 
-        That is: a kind this process does not know (put back, rule 4), a cancelled job
-        (rule 22), one that expired before its first run.
+        A job of an unknown kind is snoozed. A job with a cancel request, or that expired before its first
+        run, is cancelled.
         """
         definition = self._services.registry.find(job.kind)
         if definition is None:
-            return self._put_back(job, now=claimed_at)
-        run = _run_type(definition)(job, definition, claimed_at=self._as_kept(claimed_at))
+            return self._snooze_unknown_kind(job, now=claimed_at)
+        run = _run_type(definition)(job, definition, claimed_at=self._truncate_timestamp(claimed_at))
         if job.cancel_requested:
             return self._cancel(run, CANCEL_REQUESTED)
         if run.is_first and _has_expired(job, definition.options.expires, claimed_at):
@@ -83,18 +67,18 @@ class Runner:
             return DecidedRun(run, Cancel(reason))  # Signal receivers need a thread.
         return Ack(lease=run.lease, outcome=Cancelled(reason=reason))
 
-    def _as_kept(self, instant: datetime) -> datetime:
-        """The instant as a row has it: rule 17 compares it with one."""
-        return instant - (instant - _EPOCH) % self._services.storage.capabilities.resolution
+    def _truncate_timestamp(self, timestamp: datetime) -> datetime:
+        """Round a timestamp down to the storage's resolution, so that it compares equal to a stored one."""
+        return timestamp - (timestamp - _EPOCH) % self._services.storage.capabilities.resolution
 
     def execute_all(self, run: Run) -> list[Ack]:
-        """Run a job, or a call over many; the acks of those whose lease still holds."""
+        """Run a job or a chunk, and return the acks of the jobs that still hold their leases."""
         if run.definition.options.chunk is not None and not isinstance(run, ChunkRun):
             run = ChunkRun([run])
         return Context().run(self._execute, run)
 
     def execute(self, run: Run) -> Ack | None:
-        """Run the job; ``None`` when the run lost its lease and must write nothing."""
+        """Run a job and return its ack, or ``None`` if it lost its lease."""
         return next(iter(self.execute_all(run)), None)
 
     def _execute(self, run: Run) -> list[Ack]:
@@ -110,12 +94,12 @@ class Runner:
                 return self._chunks.execute(run)
             context = JobContext(run, self._services)
             return self.before(run, context) or self.conclude(
-                run, context, lambda: self._begin(run, context), started=time.perf_counter()
+                run, context, lambda: self._run_user_code(run, context), started=time.perf_counter()
             )
 
     def perform(self, run: Run, context: JobContext) -> Any:
-        """Call the job's code in this thread, in a context of its own; what it returns or raises."""
-        return Context().run(self._begin, run, context)
+        """Call the job's code with empty context variables and return its result, without acking."""
+        return Context().run(self._run_user_code, run, context)
 
     def before(self, run: Run, context: JobContext) -> list[Ack]:
         """Announce the job's start, or park it again and return that ack if its children are unfinished."""
@@ -140,13 +124,13 @@ class Runner:
         return self.finisher.finish(run, [AttemptResult(run, value)], started=started)
 
     def _park_again(self, context: JobContext) -> Park | None:
-        """Rule 32. What goes wrong here meets the job itself at its first step."""
+        """Check whether a woken parent must keep waiting. Ignore errors, which its first step will raise."""
         try:
             return context.park_again()
         except (BelayError, Interrupt):
             return None
 
-    def _begin(self, run: Run, context: JobContext) -> Any:
+    def _run_user_code(self, run: Run, context: JobContext) -> Any:
         try:
             run.begin()
             if run.definition.is_async:
@@ -183,10 +167,10 @@ class Runner:
                 snooze_for_newer_code(self._services, run.job, error)
             raise
 
-    def _put_back(self, job: Job, *, now: datetime) -> Ack:
+    def _snooze_unknown_kind(self, job: Job, *, now: datetime) -> Ack:
         delay = unknown_kind_delay(now - job.inserted_at)
         worker_log.warning(
-            "job %s has the kind %r, which this worker does not know; put back for %.0f s",
+            "Job %s has kind %r, which is not registered in this worker; snoozing it for %.0f s.",
             job.id,
             job.kind,
             delay.total_seconds(),
@@ -214,7 +198,7 @@ def snooze_for_newer_code(services: Services, job: Job, error: Exception) -> Non
 
 
 def unreadable(job: Job, error: BaseException, *, now: datetime) -> Ack:
-    """The ack of a claimed row that could not even be prepared."""
+    """Return a failure ack for a claimed job that could not be prepared to run."""
     entry = named_entry(f"the job could not be started: {type(error).__name__}", attempt=job.attempt, at=now)
     return Ack(lease=Lease.of(job), outcome=Failed(error={**entry, **describe(error, job, now=now)}))
 
@@ -226,7 +210,7 @@ def _run_type(definition: JobDefinition) -> type[Run]:
 
 
 def _has_expired(job: Job, expires_s: float | None, now: datetime) -> bool:
-    if expires_s is None or job.wf_deps:  # when its dependencies let it go stands nowhere
+    if expires_s is None or job.wf_deps:  # The time at which dependencies were satisfied is not stored.
         return False
     due = job.ready_at or job.inserted_at
     return now - max(due, job.inserted_at) > timedelta(seconds=expires_s)

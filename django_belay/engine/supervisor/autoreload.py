@@ -1,4 +1,4 @@
-"""Watches the source files of imported modules, for ``--reload``."""
+"""Watch the source files of imported modules for ``--reload``."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from pathlib import Path
 
 
 class Sources:
-    """The files behind ``sys.modules`` and when they were changed."""
+    """Tracks the modification times of the source files in ``sys.modules``."""
 
     def __init__(self) -> None:
-        self._seen: dict[str, int] = {}
+        self._mtimes: dict[str, int] = {}
         self.changed()
 
     def changed(self) -> list[str]:
-        """Files that changed since the last call; files seen first are not among them."""
+        """Return the files modified since the last call, excluding newly imported ones."""
         changed = []
         for path in _module_files():
-            stamp = _stamp(path)
-            if self._seen.get(path, stamp) != stamp:
+            mtime = _read_mtime(path)
+            if self._mtimes.get(path, mtime) != mtime:
                 changed.append(path)
-            self._seen[path] = stamp
+            self._mtimes[path] = mtime
         return changed
 
 
@@ -29,7 +29,7 @@ def _module_files() -> set[str]:
     return {path for path in files if isinstance(path, str) and path.endswith(".py")}
 
 
-def _stamp(path: str) -> int:
+def _read_mtime(path: str) -> int:
     try:
         return Path(path).stat().st_mtime_ns
     except OSError:

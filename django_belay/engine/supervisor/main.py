@@ -1,4 +1,4 @@
-"""The supervisor of a worker: runs no job code, keeps the processes that do (rule 16)."""
+"""The main process of ``belay_worker``, which manages worker processes and runs no job code."""
 
 from __future__ import annotations
 
@@ -30,24 +30,31 @@ from django_belay.engine.supervisor.autoreload import Sources
 from django_belay.engine.supervisor.process_pool import CannotStart, Crew, Member, Spawn
 from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
 from django_belay.engine.supervisor.sweeper import Sweeper
-from django_belay.engine.telemetry import cron_log, lease_log, notify_log, sweeper_log, worker_log
+from django_belay.engine.telemetry import (
+    cron_log,
+    format_count,
+    lease_log,
+    notify_log,
+    sweeper_log,
+    worker_log,
+)
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import Listener, NodeRow
 
 TICK_S = 0.25
 BEAT_S = 5.0
 CHECK_S = 1.0
-# What a stopping child may take beyond the grace: last call, hand-back, exit.
+# The time that a worker process gets after the grace period to clean up, release its jobs and exit.
 STOP_MARGIN_S = 12.0
-# A signal that follows another so soon is the same one: a terminal and what runs in it both send it.
+# Signals this close together count as one, because a terminal and a wrapper script may both send them.
 AGAIN_S = 0.75
-# What a first answer of the storage may take before a person is told what is waited for.
+# Print a notice if storage has not responded this long after startup.
 SILENT_START_S = 2.0
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class WorkPlan:
-    """How a worker was started, beyond its settings."""
+    """The command-line options that control the supervisor."""
 
     max_jobs: int | None = None
     max_rss_bytes: int | None = None
@@ -58,9 +65,9 @@ class WorkPlan:
 
 
 class Supervisor:
-    """Spawns children; renews, listens, sweeps and beats for them. ``run`` is the whole life.
+    """Starts worker processes, renews their leases, forwards notifications, sweeps and writes heartbeats.
 
-    ``say`` tells the person at the terminal what the log may keep to itself.
+    ``echo`` prints messages that must reach the terminal regardless of the logging configuration.
     """
 
     def __init__(
@@ -75,13 +82,13 @@ class Supervisor:
         self._services = services
         self._options = services.options
         self._plan = plan
-        self._say = say
-        self._said_rss = False
-        self._crew = Crew(spawn, services.options.processes)
-        self._held = HeldLeases()
+        self._echo = say
+        self._warned_of_rss = False
+        self._pool = Crew(spawn, services.options.processes)
+        self._leases = HeldLeases()
         self._rows: list[list[Any]] | None = None
-        self._is_held = False
-        self._held_before = False
+        self._is_paused = False
+        self._was_paused = False
         self._selector = selectors.DefaultSelector()
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_out.setblocking(False)
@@ -103,21 +110,21 @@ class Supervisor:
         self._renewer = Renewer(
             self._services.storage,
             self._services.clock,
-            self._held,
+            self._leases,
             ttl=options.lease_ttl,
-            on_lost=self._tell_lost,
+            on_lost=self._send_lost,
         )
         loops = [
             Loop(
                 "renew",
                 self._renewer.turn,
                 interval_s=options.renew_interval_s,
-                # After an outage leases are short of time.
+                # Retry quickly, because leases are close to expiry after an outage.
                 longest_delay_s=options.renew_interval_s / 2,
                 log=lease_log,
             ),
             Loop("sweep", self._sweep, interval_s=options.sweep_interval_s, log=sweeper_log),
-            Loop("beat", self._beat, interval_s=BEAT_S),
+            Loop("beat", self._write_heartbeats, interval_s=BEAT_S),
             Loop("sync", self._sync, interval_s=options.sync_interval_s),
             Loop("listen", self._listen, log=notify_log),
         ]
@@ -125,16 +132,14 @@ class Supervisor:
             loops.append(Loop("cron", cron_tick, interval_s=options.cron_interval_s, log=cron_log))
         return loops
 
-    # -- the life --------------------------------------------------------------------
-
     def run(self) -> int:
-        """Work until a signal, an empty queue or a hopeless failure; the exit code."""
+        """Supervise the worker processes until shutdown, and return the exit code."""
         self._install_signals()
         self._selector.register(self._wake_in, selectors.EVENT_READ, None)
         if not self._await_schema():
             return self._exit_code
         worker_log.debug(
-            "worker starts: queues %s, %d processes of %d threads",
+            "Starting worker (queues: %s; processes: %d; concurrency: %d).",
             ", ".join(self._options.queues),
             self._options.processes,
             self._options.concurrency,
@@ -144,13 +149,13 @@ class Supervisor:
         try:
             self._supervise()
         finally:
-            self._crew.kill_all()
-            self._end_loops()
-        worker_log.info("worker ended")
+            self._pool.kill_all()
+            self._stop_loops()
+        worker_log.info("Worker stopped.")
         return self._exit_code
 
     def _await_schema(self) -> bool:
-        """Check the schema; an outage at the start is waited out like any other, but for ``--once``."""
+        """Check the schema, waiting out an outage unless ``--once`` is set. Return false if interrupted."""
         ready = threading.Event()
 
         def check() -> None:
@@ -161,21 +166,21 @@ class Supervisor:
                     self._sweeper.note_outage()
                     raise
                 failures.append(error)
-            except Exception as error:  # said by the caller, not by the loop
+            except Exception as error:  # Re-raised below, instead of being logged and retried by the loop.
                 failures.append(error)
             ready.set()
-            self._poke_self()
+            self._wake()
             loop.stop()
 
         failures: list[Exception] = []
         loop = Loop("schema", check)
         loop.start()
-        say_at = time.monotonic() + SILENT_START_S
+        notice_at = time.monotonic() + SILENT_START_S
         while not ready.is_set() and not self._signals:
             self._receive(TICK_S)
-            if time.monotonic() > say_at and not ready.is_set():
-                say_at = math.inf
-                self._say("no answer from the storage yet; the worker starts when it comes. Ctrl-C ends it.")
+            if time.monotonic() > notice_at and not ready.is_set():
+                notice_at = math.inf
+                self._echo("Waiting for storage to become available. Press Ctrl-C to quit.")
         loop.stop()
         if not ready.is_set() and self._plan.until_empty:
             self._exit_code = 1
@@ -188,141 +193,141 @@ class Supervisor:
             try:
                 self._receive(TICK_S)
                 self._reap()
-                self._heed_signals()
+                self._handle_signals()
                 if self._is_stopping():
-                    if not self._crew.members:
+                    if not self._pool.members:
                         return
                     self._enforce_stop()
                     continue
-                self._keep_up()
+                self._maintain_pool()
             except CannotStart as error:
-                worker_log.critical("no child can be started: %s", error)
+                worker_log.critical("Stopping the worker. %s", error)
                 self._exit_code = 1
                 self._begin_stop()
 
-    def _keep_up(self) -> None:
-        self._pass_on_hold()
+    def _maintain_pool(self) -> None:
+        self._broadcast_pause()
         if self._plan.once:
             self._start_once()
         else:
-            self._adopt(self._crew.fill())
+            self._register(self._pool.fill())
         if time.monotonic() < self._check_at:
             return
         self._check_at = time.monotonic() + CHECK_S
-        has_changed = self._has_changed()
-        for member in list(self._crew.members):
-            why = "its code changed" if has_changed else self._why_recycle(member)
-            replacement = self._crew.recycle(member, why) if why else None
+        has_changed = self._sources_changed()
+        for member in list(self._pool.members):
+            reason = "the source code changed" if has_changed else self._recycle_reason(member)
+            replacement = self._pool.recycle(member, reason) if reason else None
             if replacement is not None:
-                self._adopt([replacement])
+                self._register([replacement])
         if self._plan.until_empty and self._is_empty():
             self._begin_stop()
 
     def _start_once(self) -> None:
-        """``--once``: one generation of children; the worker ends with the last of them."""
+        """Start the worker processes for ``--once``, and stop when they have all exited."""
         if not self._has_started:
             self._has_started = True
-            self._adopt(self._crew.fill())
-        elif not self._crew.members:
+            self._register(self._pool.fill())
+        elif not self._pool.members:
             self._begin_stop()
 
-    def _adopt(self, members: Sequence[Member]) -> None:
+    def _register(self, members: Sequence[Member]) -> None:
         for member in members:
             self._selector.register(member.channel, selectors.EVENT_READ, member)
 
     def _reap(self) -> None:
-        before = list(self._crew.members)
+        before = list(self._pool.members)
         try:
-            self._crew.reap()
+            self._pool.reap()
         finally:
             for member in before:
-                if member not in self._crew.members:
-                    self._forget(member)
+                if member not in self._pool.members:
+                    self._unregister(member)
 
-    def _forget(self, member: Member) -> None:
+    def _unregister(self, member: Member) -> None:
         for key in list(self._selector.get_map().values()):
             if key.data is member:
                 self._selector.unregister(key.fileobj)
         if member.process.returncode:
             kill_programs(member.process.marker)
-        # Never a hand-back: a job that kills its process must burn an attempt (rule 16).
-        lost = self._held.drop_owner(member.number)
+        # Let the leases expire rather than release them, so a job that kills its process uses an attempt.
+        lost = self._leases.drop_owner(member.number)
         if lost:
-            what = "a job running; its lease runs" if lost == 1 else f"{lost} jobs running; their leases run"
-            lease_log.warning("%s left %s out", member, what)
+            lease_log.warning(
+                "%s left %s unfinished, to be reclaimed when %s.",
+                member,
+                format_count(lost, "job"),
+                "its lease expires" if lost == 1 else "their leases expire",
+            )
         if self._plan.once and member.state == "starting":
             self._exit_code = 1
 
-    # -- why to replace ----------------------------------------------------------------
-
-    def _why_recycle(self, member: Member) -> str | None:
+    def _recycle_reason(self, member: Member) -> str | None:
         if member.state != "ready" or member.is_replaced:
             return None
         plan, status = self._plan, member.status
         if plan.max_jobs and status.get("ran", 0) >= plan.max_jobs:
-            return f"it ran {status['ran']} jobs"
-        if plan.max_rss_bytes and self._is_over(member, plan.max_rss_bytes):
-            return "it is over its memory limit"
+            return f"it ran {format_count(status['ran'], 'job')} and reached --max-jobs"
+        if plan.max_rss_bytes and self._exceeds_memory(member, plan.max_rss_bytes):
+            return "its memory use exceeds --max-rss"
         # Replace one process at a time unless it is urgent: long jobs would keep each old process alive.
-        is_draining = any(other.state == "draining" for other in self._crew.members)
+        is_draining = any(other.state == "draining" for other in self._pool.members)
         if status.get("stuck", 0) >= (self._options.concurrency / 2 if is_draining else 1):
-            return f"{status['stuck']} of its threads are stuck"
+            return f"it has {format_count(status['stuck'], 'stuck thread')}"
         if status.get("blocked"):
             return "its event loop is blocked"
         return None
 
-    def _is_over(self, member: Member, limit: int) -> bool:
-        """Whether a process grew over its limit; one that is over it idle would be replaced for ever."""
-        held, status = rss_bytes(member.process.pid) or 0, member.status
-        if held <= limit:
+    def _exceeds_memory(self, member: Member, limit: int) -> bool:
+        """Return whether a process exceeds ``limit``. Exempt unused processes to avoid a restart loop."""
+        rss, status = rss_bytes(member.process.pid) or 0, member.status
+        if rss <= limit:
             return False
         if status.get("ran") or status.get("running"):
             return True
-        if not self._said_rss:
-            self._said_rss = True
+        if not self._warned_of_rss:
+            self._warned_of_rss = True
             worker_log.error(
-                "--max-rss is %d MB, and a process that has run no job yet holds %d MB: each is replaced after its "
-                "first jobs; give at least twice that",
+                "--max-rss is %d MB, but a worker process uses %d MB before running any job, so it will be "
+                "replaced after its first jobs. Set --max-rss to at least twice the initial usage.",
                 limit >> 20,
-                held >> 20,
+                rss >> 20,
             )
         return False
 
-    def _has_changed(self) -> bool:
-        """Whether source files have since the last look; none while a child starts, which cannot be replaced."""
-        if self._sources is None or any(member.state == "starting" for member in self._crew.members):
+    def _sources_changed(self) -> bool:
+        """Return whether source files changed. Wait for starting processes, which cannot be replaced yet."""
+        if self._sources is None or any(member.state == "starting" for member in self._pool.members):
             return False
         changed = self._sources.changed()
         if changed:
-            worker_log.info("reloading: %s changed", ", ".join(changed[:3]))
+            worker_log.info("%s changed, reloading.", ", ".join(changed[:3]))
         return bool(changed)
 
     def _is_empty(self) -> bool:
-        """Whether no job of the served queues is due, running, or to be tried again anywhere.
+        """Return whether the served queues have no jobs that are due, running or waiting for a retry.
 
-        What is due in a paused queue stays: nobody runs it until the queue is resumed.
+        In paused queues, only running jobs count.
         """
-        members = self._crew.members
+        members = self._pool.members
         if not members or not all(m.state == "ready" and m.status.get("idle") for m in members):
             return False
         storage, now, queues = self._services.storage, self._services.clock.now(), self._services.queues.state
         try:
-            served = [one for one in storage.queue_stats(now=now) if one.queue in queues.served]
-            claimed_from = [one for one in served if one.queue not in queues.paused]
-            if any(one.running for one in served) or any(one.ready for one in claimed_from):
+            served = [stats for stats in storage.queue_stats(now=now) if stats.queue in queues.served]
+            unpaused = [stats for stats in served if stats.queue not in queues.paused]
+            if any(stats.running for stats in served) or any(stats.ready for stats in unpaused):
                 return False
-            if storage.has_retry_ahead([one.queue for one in claimed_from if one.scheduled], now=now):
+            if storage.has_retry_ahead([stats.queue for stats in unpaused if stats.scheduled], now=now):
                 return False
         except Unavailable:
             return False
-        if left := [one.queue for one in served if one.ready]:
-            worker_log.warning("jobs that are due stay in queues that are paused: %s", ", ".join(left))
+        if paused := [stats.queue for stats in served if stats.ready]:
+            worker_log.warning("Exiting with ready jobs left in paused queues: %s", ", ".join(paused))
         return True
 
-    # -- messages ----------------------------------------------------------------------
-
     def _receive(self, timeout_s: float) -> None:
-        self._show_alive()
+        self._touch_alive_file()
         for key, _ in self._selector.select(timeout_s):
             if key.data is None:
                 _drain(self._wake_in)
@@ -341,15 +346,15 @@ class Supervisor:
     def _handle(self, member: Member, message: Message) -> None:
         match message:
             case {"t": "held", "r": leased_by, "j": entries}:
-                self._held.add(member.number, leased_by, entries)
+                self._leases.add(member.number, leased_by, entries)
             case {"t": "done", "j": pairs}:
-                self._held.remove((job_id, leased_by) for job_id, leased_by in pairs)
+                self._leases.remove((job_id, leased_by) for job_id, leased_by in pairs)
             case {"t": "late", "j": pairs}:
-                self._held.limit(
+                self._leases.limit(
                     ((job_id, leased_by) for job_id, leased_by in pairs), to_s=self._options.ack_retry_s
                 )
             case {"t": "extend", "j": pairs, "s": seconds}:
-                self._held.limit(((job_id, leased_by) for job_id, leased_by in pairs), to_s=seconds)
+                self._leases.limit(((job_id, leased_by) for job_id, leased_by in pairs), to_s=seconds)
             case {"t": "status"}:
                 member.status = message
                 member.claimed_at = self._services.clock.now()
@@ -358,58 +363,56 @@ class Supervisor:
                 if message.get("down"):
                     self._exit_code = 1
             case {"t": "ready", "incarnation": incarnation}:
-                self._welcome(member, incarnation)
+                self._on_ready(member, incarnation)
 
-    def _welcome(self, member: Member, incarnation: str) -> None:
-        worker_log.info("%s is ready", member)
+    def _on_ready(self, member: Member, incarnation: str) -> None:
+        worker_log.info("%s is ready.", member)
         member.incarnation = incarnation
         member.born_at = member.claimed_at = self._services.clock.now()
         if self._rows is not None:
             member.tell({"t": "queues", "q": self._rows})
-        if self._is_held:
+        if self._is_paused:
             member.tell({"t": "hold", "on": True})
         if self._is_stopping():
             member.tell({"t": "stop", "grace": self._options.shutdown_grace_s})
             return
-        self._crew.became_ready(member)
+        self._pool.became_ready(member)
 
-    def _tell_all(self, message: Message) -> None:
-        for member in list(self._crew.members):
+    def _broadcast(self, message: Message) -> None:
+        for member in list(self._pool.members):
             if member.state == "ready":
                 member.tell(message)
 
-    def _tell_lost(self, owner: int, leases: Sequence[Lease]) -> None:
-        for member in list(self._crew.members):
+    def _send_lost(self, owner: int, leases: Sequence[Lease]) -> None:
+        for member in list(self._pool.members):
             if member.number == owner:
                 member.tell({"t": "lost", "j": [lease.key for lease in leases]})
 
-    def _show_alive(self) -> None:
-        """Set the time of the file that a probe looks at: when the slowest of the claim loops turned last."""
+    def _touch_alive_file(self) -> None:
+        """Set the liveness file's modification time to the last activity of the slowest claim loop."""
         file = self._plan.alive_file
         if file is None or time.monotonic() < self._alive_at:
             return
         self._alive_at = time.monotonic() + CHECK_S
-        at = last_turn(self._crew.members, now=self._services.clock.now()).timestamp()
-        with contextlib.suppress(OSError):  # the probe will tell
+        timestamp = last_turn(self._pool.members, now=self._services.clock.now()).timestamp()
+        with contextlib.suppress(OSError):  # The liveness probe will report the stale file.
             file.touch()
-            os.utime(file, (at, at))
-
-    # -- loops -------------------------------------------------------------------------
+            os.utime(file, (timestamp, timestamp))
 
     def _listen(self) -> None:
         if self._listener is None:
             self._listener = self._services.storage.listener()
         if self._listener is None:
-            time.sleep(1.0)  # polling is all there is; the option may not change while we run
+            time.sleep(1.0)  # Notifications are disabled, so worker processes rely on polling.
             return
-        hints = self._listener.wait(1.0)
-        if hints is None:
-            self._tell_all({"t": "poke"})
-        elif queues := sorted({hint.queue for hint in hints if isinstance(hint, Poke)}):
-            self._tell_all({"t": "poke", "q": queues})
+        notifications = self._listener.wait(1.0)
+        if notifications is None:
+            self._broadcast({"t": "poke"})
+        elif queues := sorted({item.queue for item in notifications if isinstance(item, Poke)}):
+            self._broadcast({"t": "poke", "q": queues})
 
     def _sweep(self) -> None:
-        """Living runs first: their leases must not be found to have run out."""
+        """Renew overdue leases before sweeping, so that this worker's running jobs are not reclaimed."""
         try:
             self._renewer.catch_up()
         except Unavailable:
@@ -418,16 +421,16 @@ class Supervisor:
         self._sweeper.turn()
 
     def _sync(self) -> None:
-        """Pass on what operators have put, deleted, paused or resumed (§3)."""
-        found = self._services.storage.list_queues()
-        self._services.queues.apply(found)
-        rows = rows_to_json(found, node=self._options.node_name)
+        """Reload the stored queue options and send any changes to the worker processes (§3)."""
+        stored = self._services.storage.list_queues()
+        self._services.queues.apply(stored)
+        rows = rows_to_json(stored, node=self._options.node_name)
         if rows != self._rows:
             self._rows = rows
-            self._tell_all({"t": "queues", "q": rows})
+            self._broadcast({"t": "queues", "q": rows})
 
-    def _beat(self) -> None:
-        for member in list(self._crew.members):
+    def _write_heartbeats(self) -> None:
+        for member in list(self._pool.members):
             if member.born_at is not None:
                 self._services.storage.beat(self._node_row(member))
 
@@ -435,7 +438,7 @@ class Supervisor:
         counts: dict[str, Any] = {
             key: member.status[key] for key in ("running", "free", "stuck", "ran") if key in member.status
         }
-        facts: dict[str, Any] = {
+        stats: dict[str, Any] = {
             "pid": member.process.pid,
             "state": member.state,
             "queues": {name: queue.limit for name, queue in self._services.queues.served.items()},
@@ -448,56 +451,56 @@ class Supervisor:
             started_at=member.born_at or now,
             beat_at=now,
             claimed_at=member.claimed_at,
-            facts=facts,
+            facts=stats,
         )
 
-    def _end_loops(self) -> None:
+    def _stop_loops(self) -> None:
         for loop in self._loops:
             loop.stop()
-        if self._listener is not None:  # After its loop has stopped, which would spin on a closed listener.
+        if self._listener is not None:  # Close it only now, because a running loop would spin on it.
             self._listener.close()
         for loop in self._loops:
             loop.join(1.0)
-
-    # -- stopping ------------------------------------------------------------------------
 
     def _install_signals(self) -> None:
         if threading.current_thread() is not threading.main_thread():
             return
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._on_signal)
-        for name, is_held in (("SIGUSR1", True), ("SIGUSR2", False)):
-            if hasattr(signal, name):  # Windows has neither
-                signal.signal(getattr(signal, name), partial(self._on_hold, is_held))
+        for name, is_paused in (("SIGUSR1", True), ("SIGUSR2", False)):
+            if hasattr(signal, name):  # Windows has neither signal.
+                signal.signal(getattr(signal, name), partial(self._on_pause_signal, is_paused))
 
-    def _on_hold(self, is_held: bool, _number: int, _frame: FrameType | None) -> None:
-        # A handler takes no lock; the main loop tells the children.
-        self._is_held = is_held
-        self._poke_self()
+    def _on_pause_signal(self, is_paused: bool, _number: int, _frame: FrameType | None) -> None:
+        # A signal handler must not take locks, so the main loop notifies the worker processes.
+        self._is_paused = is_paused
+        self._wake()
 
-    def _pass_on_hold(self) -> None:
-        if self._is_held == self._held_before:
+    def _broadcast_pause(self) -> None:
+        if self._is_paused == self._was_paused:
             return
-        self._held_before = self._is_held
-        worker_log.warning("claims %s", "stop until SIGUSR2" if self._is_held else "go on")
-        self._tell_all({"t": "hold", "on": self._is_held})
+        self._was_paused = self._is_paused
+        worker_log.warning(
+            "Paused claiming jobs. Send SIGUSR2 to resume." if self._is_paused else "Resumed claiming jobs."
+        )
+        self._broadcast({"t": "hold", "on": self._is_paused})
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if not self._signals or time.monotonic() - self._signalled_at > AGAIN_S:
             self._signals += 1
             self._signalled_at = time.monotonic()
-        self._poke_self()
+        self._wake()
 
-    def _poke_self(self) -> None:
-        # A full buffer holds wake-ups enough; a closed one has nobody to wake.
+    def _wake(self) -> None:
+        # If the buffer is full, a wake-up is already pending. If the socket is closed, none is needed.
         with contextlib.suppress(OSError):
             self._wake_out.send(b"!")
 
-    def _heed_signals(self) -> None:
+    def _handle_signals(self) -> None:
         if self._signals and not self._is_stopping():
-            text = stop_text(len(self._held), self._options.shutdown_grace_s)
+            text = stop_text(len(self._leases), self._options.shutdown_grace_s)
             worker_log.debug("%s", text)
-            self._say(text)
+            self._echo(text)
             self._begin_stop()
 
     def _is_stopping(self) -> bool:
@@ -508,35 +511,38 @@ class Supervisor:
             return
         grace_s = self._options.shutdown_grace_s
         self._stop_deadline = time.monotonic() + grace_s + STOP_MARGIN_S
-        for member in self._crew.members:
-            self._crew.stop(member, grace_s)
+        for member in self._pool.members:
+            self._pool.stop(member, grace_s)
 
     def _enforce_stop(self) -> None:
         assert self._stop_deadline is not None
         if self._signals > 1:
-            worker_log.warning("second signal: ending now; leases run out")
+            worker_log.warning(
+                "Received a second signal; stopping now. Running jobs will be reclaimed later."
+            )
             self._exit_code = 1
-            self._crew.kill_all()
+            self._pool.kill_all()
         elif time.monotonic() > self._stop_deadline:
-            worker_log.error("%d children do not end and are killed", len(self._crew.members))
-            self._crew.kill_all()
+            count = len(self._pool.members)
+            noun = "process" if count == 1 else "processes"
+            worker_log.error("Killing %d worker %s that did not exit in time.", count, noun)
+            self._pool.kill_all()
 
 
 def last_turn(members: Iterable[Member], *, now: datetime) -> datetime:
-    """When the slowest process that should claim last did; ``now`` where none should.
+    """Return when the slowest claim loop was last active, or ``now`` if no process is ready.
 
-    One that was replaced claims no more, and may end its jobs for hours.
+    Draining processes are excluded, because they no longer claim and may take hours to finish their jobs.
     """
-    turned = (member.claimed_at for member in members if member.state == "ready")
-    return min((at for at in turned if at is not None), default=now)
+    times = (member.claimed_at for member in members if member.state == "ready")
+    return min((timestamp for timestamp in times if timestamp is not None), default=now)
 
 
 def stop_text(running: int, grace_s: float) -> str:
-    """What a worker says when it is told to stop."""
     if not running:
-        return "stopping: no job runs"
-    jobs = "1 job" if running == 1 else f"{running} jobs"
-    return f"stopping: finishing {jobs}, for {grace_s:g} s at most; Ctrl-C again stops now"
+        return "Stopping. No jobs are running."
+    jobs = format_count(running, "job")
+    return f"Stopping. Waiting up to {grace_s:g} s for {jobs} to finish. Press Ctrl-C again to stop now."
 
 
 def _drain(wake: socket.socket) -> None:

@@ -1,4 +1,4 @@
-"""The children of a supervisor: started, told, counted, replaced."""
+"""Start, monitor and replace the supervisor's worker processes."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from typing import Any, Literal
 
 from django_belay.contract.backoff import Patience
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
-from django_belay.engine.launcher import MarkedProcess
+from django_belay.engine.launcher import MarkedProcess, describe_exit
 from django_belay.engine.telemetry import worker_log
 
-#: What a child exits with when its settings do not fit: trying again does not help.
+#: The exit code of a worker process whose settings are invalid, so that a restart would not help.
 EXIT_CONFIG = 78
 START_TIMEOUT_S = 120.0
 FAILED_STARTS = 5
@@ -25,7 +25,7 @@ Spawn = Callable[[], tuple[MarkedProcess, Channel]]
 
 @dataclass(slots=True, eq=False)
 class Member:
-    """One child as its supervisor sees it."""
+    """The supervisor's record of one worker process."""
 
     number: int
     process: MarkedProcess
@@ -38,69 +38,68 @@ class Member:
     status: dict[str, Any] = field(default_factory=dict)
     replaces: Member | None = None
     is_replaced: bool = False
-    is_dismissed: bool = False  # killed before it was ready, since the worker stops
+    is_dismissed: bool = False  # Killed during startup because the worker is stopping.
 
     def tell(self, message: Message) -> None:
-        """Send to the child; a child that is gone is noticed by its exit."""
+        """Send a message to the process. Ignore a closed channel, because ``reap()`` detects the exit."""
         with suppress(ChannelClosed):
             if message["t"] == "poke":
-                self.channel.offer(message)  # a child that is busy for so long polls afterwards
+                self.channel.offer(message)  # If the poke is dropped, the process finds the jobs by polling.
             else:
                 self.channel.send(message)
 
     def __str__(self) -> str:
-        return f"child {self.number} (pid {self.process.pid})"
+        return f"Worker process {self.number} (pid {self.process.pid})"
 
 
 class CannotStart(Exception):
-    """Children end before they are ready, again and again."""
+    """Worker processes exit during startup, and restarting them does not help."""
 
 
 class Crew:
-    """Keeps a number of children running.
+    """Keeps a fixed number of worker processes running.
 
-    A child that died is replaced with growing delays, a recycled one without a gap:
-    it goes on until its replacement is ready.
+    A crashed process is restarted with backoff. A recycled process works until its replacement is ready.
     """
 
     def __init__(self, spawn: Spawn, size: int) -> None:
         self._spawn = spawn
         self._size = size
-        self._patience = Patience(0.5, 30.0)
+        self._backoff = Patience(0.5, 30.0)
         self._start_at = 0.0
         self._failed_starts = 0
-        self._numbers = 0
+        self._last_number = 0
         self.members: list[Member] = []
 
     def fill(self) -> list[Member]:
-        """Start what is missing; the new members."""
-        serving = [m for m in self.members if m.state != "draining" and not self._is_double(m)]
+        """Start and return the processes needed to reach the pool's size."""
+        serving = [m for m in self.members if m.state != "draining" and not self._is_pending_replacement(m)]
         if len(serving) >= self._size or time.monotonic() < self._start_at:
             return []
         started: list[Member] = []
         try:
             while len(serving) + len(started) < self._size:
                 started.append(self._start(None))
-        except OSError as error:  # no process or no memory to be had: others may give some back
-            self._start_at = time.monotonic() + self._patience.next_s()
-            worker_log.error("no child can be started now: %s", error)
+        except OSError as error:  # A shortage of processes or memory may be temporary.
+            self._start_at = time.monotonic() + self._backoff.next_s()
+            worker_log.error("Could not start a worker process; will retry: %s", error)
         return started
 
     def recycle(self, member: Member, why: str) -> Member | None:
-        """Start the replacement of a child that goes on until then."""
+        """Start and return a replacement for a process, or return ``None`` if that is not possible now."""
         if member.is_replaced or member.state != "ready" or time.monotonic() < self._start_at:
             return None
-        worker_log.info("%s is replaced: %s", member, why)
+        worker_log.info("%s is being replaced because %s.", member, why)
         try:
             replacement = self._start(member)
         except OSError as error:
-            worker_log.error("its replacement cannot be started now: %s", error)
+            worker_log.error("Could not start a replacement worker process: %s", error)
             return None
         member.is_replaced = True
         return replacement
 
     def became_ready(self, member: Member) -> None:
-        """A child claims now; the one it replaces ends its jobs and goes."""
+        """Mark a process as ready, and drain the process that it replaces."""
         self._failed_starts = 0
         member.state = "ready"
         old = member.replaces
@@ -113,7 +112,7 @@ class Crew:
         member.tell({"t": "drain"})
 
     def stop(self, member: Member, grace_s: float) -> None:
-        """Let a child end its jobs and go; one that is not ready has none and is killed."""
+        """Stop a process gracefully, or kill it if it is still starting and therefore has no jobs."""
         if member.state == "starting":
             member.process.kill()
             member.is_dismissed = True
@@ -122,18 +121,14 @@ class Crew:
         member.state = "draining"
 
     def reap(self) -> list[Member]:
-        """Members whose process has ended, removed.
-
-        Raises:
-            CannotStart: Too many in a row ended before they were ready.
-        """
+        """Remove and return the processes that have exited. Raise ``CannotStart`` if none can start."""
         self._kill_slow_starters()
-        gone = [member for member in self.members if member.process.poll() is not None]
-        for member in gone:
+        exited = [member for member in self.members if member.process.poll() is not None]
+        for member in exited:
             self.members.remove(member)
             member.channel.close()
-            self._note_end(member)
-        return gone
+            self._handle_exit(member)
+        return exited
 
     def kill_all(self) -> None:
         for member in self.members:
@@ -143,18 +138,16 @@ class Crew:
     def has_ready(self) -> bool:
         return any(member.state == "ready" for member in self.members)
 
-    # -- in parts --------------------------------------------------------------------
-
-    def _is_double(self, member: Member) -> bool:
-        """Whether the child that it replaces still does the work of both."""
+    def _is_pending_replacement(self, member: Member) -> bool:
+        """Return whether this process replaces another that is still claiming jobs."""
         old = member.replaces
         return old is not None and old in self.members and old.state != "draining"
 
     def _start(self, replaces: Member | None) -> Member:
         process, channel = self._spawn()
-        self._numbers += 1
+        self._last_number += 1
         member = Member(
-            number=self._numbers,
+            number=self._last_number,
             process=process,
             channel=channel,
             started_at=time.monotonic(),
@@ -166,29 +159,29 @@ class Crew:
     def _kill_slow_starters(self) -> None:
         for member in self.members:
             if member.state == "starting" and time.monotonic() - member.started_at > START_TIMEOUT_S:
-                worker_log.error("%s is not ready after %.0f s and is killed", member, START_TIMEOUT_S)
+                worker_log.error("%s did not start within %.0f s; killing it.", member, START_TIMEOUT_S)
                 member.process.kill()
 
-    def _note_end(self, member: Member) -> None:
+    def _handle_exit(self, member: Member) -> None:
         code = member.process.returncode
         if member.is_dismissed or (member.state == "draining" and code == 0):
-            worker_log.info("%s has ended", member)
+            worker_log.info("%s stopped.", member)
             return
         if member.state == "starting":
-            self._note_failed_start(member, code)
+            self._handle_failed_start(member, code)
         else:
-            worker_log.error("%s died (exit code %s); the leases of its jobs run out", member, code)
+            worker_log.error("%s stopped unexpectedly: it %s.", member, describe_exit(code))
             if time.monotonic() - member.started_at > STEADY_S:
-                self._patience.reset()
-        self._start_at = time.monotonic() + self._patience.next_s()
+                self._backoff.reset()
+        self._start_at = time.monotonic() + self._backoff.next_s()
 
-    def _note_failed_start(self, member: Member, code: int | None) -> None:
+    def _handle_failed_start(self, member: Member, code: int) -> None:
         self._failed_starts += 1
-        worker_log.error("%s ended before it was ready (exit code %s)", member, code)
+        worker_log.error("%s %s during startup.", member, describe_exit(code))
         if member.replaces is not None:
-            member.replaces.is_replaced = False  # it stays, and its replacement is tried again
-        hopeless = code == EXIT_CONFIG or self._failed_starts >= FAILED_STARTS
-        if hopeless and not self.has_ready():
-            is_config = code == EXIT_CONFIG
-            why = "the settings do not fit" if is_config else f"{self._failed_starts} ended in a row"
-            raise CannotStart(f"{why}; the log of {member} says what is wrong")
+            member.replaces.is_replaced = False  # Keep the old process and try to replace it again later.
+        is_fatal = code == EXIT_CONFIG or self._failed_starts >= FAILED_STARTS
+        if is_fatal and not self.has_ready():
+            if code == EXIT_CONFIG:
+                raise CannotStart("The settings are invalid. See the errors above.")
+            raise CannotStart(f"Startup failed {self._failed_starts} times in a row. See the errors above.")

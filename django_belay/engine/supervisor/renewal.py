@@ -1,4 +1,4 @@
-"""Renews leases for children: their interpreters may be busy, this process's never is (rule 16)."""
+"""Renew leases from the supervisor, where job code that holds the GIL cannot delay the renewal."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ASK_AGAIN = 4
 
 
 @dataclass(slots=True)
-class _Held:
+class _HeldLease:
     lease: Lease
     owner: int
     since: float
@@ -26,22 +26,22 @@ class _Held:
 
 
 class HeldLeases:
-    """What the children of a supervisor hold, as they publish it. Safe for threads.
+    """A thread-safe record of the leases that the worker processes have reported.
 
-    A job may have two entries: which of two children claimed it last, the order in which they are heard does not
-    tell. The older one goes when its child is done with it, or when a renewal finds it lost.
+    A job can have two entries, because the order of messages does not show which process claimed it last.
+    The stale entry is removed when its process is done with it or a renewal finds that it was lost.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._by_lease: dict[LeaseKey, _Held] = {}
+        self._by_lease: dict[LeaseKey, _HeldLease] = {}
 
     def add(self, owner: int, leased_by: str, entries: Iterable[tuple[int, int, float | None]]) -> None:
-        """One round of a child: id, attempt, seconds to renew for."""
+        """Add the leases of one claim round, given as ``(job id, attempt, seconds to renew for)``."""
         now = time.monotonic()
         with self._lock:
             for job_id, attempt, renew_for_s in entries:
-                self._by_lease[job_id, leased_by] = _Held(
+                self._by_lease[job_id, leased_by] = _HeldLease(
                     lease=Lease(job_id=job_id, attempt=attempt, leased_by=leased_by),
                     owner=owner,
                     since=now,
@@ -54,37 +54,36 @@ class HeldLeases:
                 self._by_lease.pop(pair, None)
 
     def limit(self, pairs: Iterable[LeaseKey], *, to_s: float) -> None:
-        """Renew these for at most so long from now: their acks are kept back."""
+        """Renew these leases for only ``duration_s`` more seconds, replacing any previous limit."""
         until = time.monotonic() + to_s
         with self._lock:
             for pair in pairs:
                 if (held := self._by_lease.get(pair)) is not None:
-                    # The run is over, so its own time limit does not matter any more.
                     held.renew_until = until
 
     def drop_owner(self, owner: int) -> int:
-        """Forget a dead child's leases, which run out; how many."""
+        """Stop renewing the leases of a process that has exited, and return their number."""
         with self._lock:
-            gone = [pair for pair, held in self._by_lease.items() if held.owner == owner]
-            for pair in gone:
+            keys = [pair for pair, held in self._by_lease.items() if held.owner == owner]
+            for pair in keys:
                 del self._by_lease[pair]
-        return len(gone)
+        return len(keys)
 
     def take_expired(self) -> list[Lease]:
-        """Remove and return those that are not to be renewed any more."""
+        """Remove and return the leases whose renewal limit has passed."""
         now = time.monotonic()
         with self._lock:
-            over = {
+            expired = {
                 pair: held.lease
                 for pair, held in self._by_lease.items()
                 if held.renew_until is not None and held.renew_until < now
             }
-            for pair in over:
+            for pair in expired:
                 del self._by_lease[pair]
-        return list(over.values())
+        return list(expired.values())
 
     def older_than(self, age_s: float) -> list[tuple[Lease, int]]:
-        """Leases and owners, without those that were claimed a moment ago."""
+        """Return the leases held for at least ``age_s``, each with the number of its worker process."""
         before = time.monotonic() - age_s
         with self._lock:
             return [(held.lease, held.owner) for held in self._by_lease.values() if held.since <= before]
@@ -94,7 +93,7 @@ class HeldLeases:
 
 
 class Renewer:
-    """Renews what is held every third of a lease, and says what is lost."""
+    """Renews the held leases and reports lost ones to ``on_lost``."""
 
     def __init__(
         self,
@@ -113,7 +112,7 @@ class Renewer:
         self._renewed_at = clock.now()
 
     def catch_up(self) -> None:
-        """Renew now where that is overdue: a machine that was suspended has renewed nothing meanwhile."""
+        """Renew immediately if renewal is overdue, for example after the machine was suspended."""
         if self._is_late():
             self.turn()
 
@@ -123,12 +122,12 @@ class Renewer:
     def turn(self) -> None:
         for lease in self._held.take_expired():
             lease_log.warning(
-                "job %s: its lease is renewed no longer (past its timeout, or its end could not be written)",
+                "Stopped renewing the lease of job %s: it timed out, or its outcome could not be stored.",
                 lease.job_id,
                 extra={"belay_job_id": lease.job_id, "belay_attempt": lease.attempt},
             )
-        # A lease of the last moment has most of its time left; renewing it would double
-        # the writes of short jobs. The first renewal comes before half of the lease is over.
+        # Skip new leases, because renewing them would double the writes for short jobs. The first renewal
+        # still happens within half of the lease's duration.
         now = self._clock.now()
         held = self._held.older_than(0.0 if self._is_late() else self._ttl.total_seconds() / 6)
         for start in range(0, len(held), BATCH):
@@ -136,18 +135,18 @@ class Renewer:
         self._renewed_at = now
 
     def _renew(self, held: list[tuple[Lease, int]]) -> None:
-        rest = dict(held)
+        remaining = dict(held)
         for tries in range(ASK_AGAIN):
             until = self._clock.now() + self._ttl
-            renewal = self._storage.renew_leases(list(rest), until=until)
-            self._report_lost([(lease, rest[lease]) for lease in rest if lease.key in renewal.lost])
-            answered = renewal.renewed | renewal.lost
-            rest = {lease: owner for lease, owner in rest.items() if lease.key not in answered}
-            if not rest:
+            renewal = self._storage.renew_leases(list(remaining), until=until)
+            self._report_lost([(lease, remaining[lease]) for lease in remaining if lease.key in renewal.lost])
+            resolved = renewal.renewed | renewal.lost
+            remaining = {lease: owner for lease, owner in remaining.items() if lease.key not in resolved}
+            if not remaining:
                 return
-            time.sleep(0.05 * 2**tries)  # somebody holds the row, perhaps its own ack
+            time.sleep(0.05 * 2**tries)  # The row is locked, possibly by the job's own ack.
 
     def _report_lost(self, lost: list[tuple[Lease, int]]) -> None:
         self._held.remove([lease.key for lease, _ in lost])
         for owner in {owner for _, owner in lost}:
-            self._on_lost(owner, [lease for lease, of in lost if of == owner])
+            self._on_lost(owner, [lease for lease, holder in lost if holder == owner])

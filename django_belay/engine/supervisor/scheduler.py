@@ -1,6 +1,6 @@
-"""Fires cron entries. Any number of schedulers may run: the storage decides who fires a slot.
+"""Enqueue the jobs of cron schedules (§8.5).
 
-Contract: §8.5; rules 2, 4, 35.
+Any number of schedulers may run, because the storage backend fires each slot (scheduled time) only once.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, Unavailable
 from django_belay.storage.base import CronRow, Inserted, Storage
 
-#: Makes an entry's job, without its slot; raises what is wrong with the entry.
+#: Builds a schedule's job without its slot, or raises if the schedule is invalid.
 JobBuilder: TypeAlias = Callable[[CronRow, datetime], NewJob]
 
-# A slot is on time in its own minute, however seldom a scheduler looks.
+# A slot counts as on time for this long, regardless of the scheduler's interval.
 ON_TIME = timedelta(minutes=1)
-# Clocks differ by seconds. What lies further ahead was written by a clock that was wrong.
+# A timestamp this far in the future comes from a wrong clock rather than normal skew.
 AHEAD = timedelta(hours=1)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Fired:
-    """A slot that this scheduler fired, and its job."""
+    """A scheduled time for which this scheduler enqueued a job."""
 
     name: str
     slot: datetime
@@ -38,30 +38,28 @@ class Fired:
 
 
 def merge_entries(settings: Mapping[str, CronRow], rows: Iterable[CronRow]) -> dict[str, CronRow]:
-    """Rows over the entries of the settings, by name; paused ones are still in it.
+    """Return all schedules by name, including paused ones, with stored rows overriding the settings.
 
-    A row without zone or catch-up policy, as another SDK writes it, keeps those of the settings.
-
-    Contract: §8.5; rules 2, 35.
+    A row without a time zone or catch-up policy, as other SDKs write it, inherits those from the settings.
     """
     merged = dict(settings)
     for row in rows:
-        under = settings.get(row.name)
-        merged[row.name] = row if under is None else _over(under, row)
+        base = settings.get(row.name)
+        merged[row.name] = row if base is None else _apply_override(base, row)
     return merged
 
 
-def _over(under: CronRow, row: CronRow) -> CronRow:
-    return replace(row, timezone=row.timezone or under.timezone, catch_up=row.catch_up or under.catch_up)
+def _apply_override(base: CronRow, row: CronRow) -> CronRow:
+    return replace(row, timezone=row.timezone or base.timezone, catch_up=row.catch_up or base.catch_up)
 
 
 class Scheduler:
-    """One process's part in firing the entries; ``tick`` is called every ``interval_s`` seconds.
+    """Enqueues the jobs of schedules that are due.
 
     Args:
-        settings: The entries of the settings, by name.
-        build: Makes an entry's job.
-        interval_s: How often ``tick`` is called; slots between two ticks are on time.
+        build: Builds a schedule's job.
+        settings: The schedules defined in the settings, by name.
+        interval_s: The time between calls of ``tick()``. Slots between two ticks count as on time.
     """
 
     def __init__(
@@ -81,39 +79,37 @@ class Scheduler:
         self._ticked_at: datetime | None = None
         self._edits = ScheduleEdits(storage)
         self._edited_at: dict[str, datetime] = {}
-        # By name: slots up to here have been offered to the storage, or are not to be.
-        self._settled: dict[str, datetime] = {}
-        # By name: the entry as it was when its slots were last looked at.
+        # The time up to which each schedule's slots have been fired or skipped.
+        self._handled_until: dict[str, datetime] = {}
+        # Each schedule as it was at the previous tick.
         self._seen: dict[str, CronRow] = {}
-        # By name: what was said about an entry, so that it is said once.
-        self._said: dict[str, str] = {}
+        # The last error logged for each schedule, to avoid repeating it.
+        self._logged: dict[str, str] = {}
 
     def tick(self) -> None:
-        """Fire what is due; see :meth:`fire_due`."""
         self.fire_due()
 
     def fire_due(self) -> list[Fired]:
-        """Fire the slots that came since the last tick, and those missed as each entry's policy says.
+        """Fire the slots since the last tick, and missed slots according to each catch-up policy.
 
-        An entry that cannot be fired is logged once and stops no other.
+        An invalid schedule is logged once and does not affect the others.
 
         Raises:
-            Unavailable: The storage is away, or an entry's job waits for an open transaction; what was not fired is
-                due at the next tick.
+            Unavailable: Storage is unavailable or a transaction blocks an insert. The next tick retries.
         """
         now = self._clock.now()
         entries = merge_entries(self._settings, self._storage.list_crons())
-        memory = self._storage.last_cron_slots()
-        self._edited_at = self._edits.sync((entries[name] for name in self._settings), memory, now)
+        last_slots = self._storage.last_cron_slots()
+        self._edited_at = self._edits.sync((entries[name] for name in self._settings), last_slots, now)
         self._forget_all_but(entries)
         fired: list[Fired] = []
         blocked: Unavailable | None = None
         for entry in entries.values():
             try:
-                fired.extend(self._try_entry(entry, memory.get(entry.name), now))
+                fired.extend(self._try_entry(entry, last_slots.get(entry.name), now))
             except Unavailable as error:
-                # An open transaction may hold the unique key of this one's job: the others go on, unless the
-                # storage is away.
+                # An open transaction may hold this job's unique key. Continue with the other schedules,
+                # unless read_clock() shows that storage is unavailable.
                 self._storage.read_clock()
                 blocked = error
         if blocked is not None:
@@ -127,30 +123,30 @@ class Scheduler:
         except Unavailable:
             raise
         except BelayError as error:
-            self._say(entry.name, f"is skipped: {error}")
+            self._log_once(entry.name, f"was skipped: {error}")
             return []
         except Exception as error:
-            self._say(entry.name, f"is skipped: {type(error).__name__}: {error}", error)
+            self._log_once(entry.name, f"was skipped: {type(error).__name__}: {error}", error)
             return []
         if not _is_ahead(last, now):
-            self._said.pop(entry.name, None)
+            self._logged.pop(entry.name, None)
         return fired
 
     def _fire_entry(self, entry: CronRow, last: datetime | None, now: datetime) -> list[Fired]:
         if entry.paused:
-            # What comes while it is paused is not caught up afterwards.
-            self._settled[entry.name] = now
+            # Slots that pass during a pause are not caught up.
+            self._handled_until[entry.name] = now
             self._seen[entry.name] = entry
             return []
         if _is_ahead(last, now):
-            self._say(
+            self._log_once(
                 entry.name,
-                f"waits until {last}: its newest slot was fired by a clock that was ahead of this one",
+                f"will not run until after {last}, because it was last fired by a clock set in the future.",
             )
-        since = self._settled.setdefault(entry.name, self._start(last, now))
+        since = self._handled_until.setdefault(entry.name, self._initial_time(last, now))
         slots = due_slots(
             parse_schedule(entry.expression, entry.timezone),
-            since=max(since, self._meant_since(entry, now), self._edited_at.get(entry.name, since)),
+            since=max(since, self._effective_since(entry, now), self._edited_at.get(entry.name, since)),
             on_time_since=self._on_time_since(now),
             now=now,
             catch_up=_catch_up(entry),
@@ -158,7 +154,7 @@ class Scheduler:
         fired = []
         if slots:
             fired = self._fire_slots(entry, slots, last, now)
-            self._settled[entry.name] = slots[-1]
+            self._handled_until[entry.name] = slots[-1]
         self._seen[entry.name] = entry
         return fired
 
@@ -168,28 +164,27 @@ class Scheduler:
         job = self._build(entry, now)
         fired = []
         for slot in slots:
-            # The newest is offered even when its job is there: where another SDK fired it, only
-            # so does our memory of slots come to know it, which outlives the job (rule 35).
+            # Always submit the newest slot. If another SDK fired it, this records it as the schedule's last
+            # slot, which prevents a duplicate after the job is pruned.
             if last is not None and slot <= last and slot != slots[-1]:
                 continue
             inserted = self._storage.fire_cron(replace(job, cron_name=entry.name, cron_slot=slot), now=now)
             if inserted is not None:
                 fired.append(Fired(name=entry.name, slot=slot, inserted=inserted))
-                _report(entry, slot, inserted)
+                _log_fired(entry, slot, inserted)
         return fired
 
-    def _start(self, last: datetime | None, now: datetime) -> datetime:
-        """From where on an entry's slots count when this scheduler sees it for the first time.
+    def _initial_time(self, last: datetime | None, now: datetime) -> datetime:
+        """Return the time from which to fire a schedule that this scheduler has not seen before.
 
-        An entry that nobody ever fired catches nothing up; one that is new to a running
-        scheduler counts from its last look.
+        A schedule that has never fired does not catch up. It starts from the previous tick, if there was one.
         """
         if last is not None:
             return last
         return now if self._ticked_at is None else min(self._ticked_at, now)
 
-    def _meant_since(self, entry: CronRow, now: datetime) -> datetime:
-        """From when on slots were meant by an entry: an edit of its job alone leaves them as they were."""
+    def _effective_since(self, entry: CronRow, now: datetime) -> datetime:
+        """Return when the schedule's timing took effect, ignoring edits that changed only its job."""
         seen = self._seen.get(entry.name)
         return _changed_at(entry if seen is None or not _is_job_edited(seen, entry) else seen, now)
 
@@ -201,23 +196,23 @@ class Scheduler:
         return min(since, ticked_at)
 
     def _forget_all_but(self, entries: Mapping[str, CronRow]) -> None:
-        self._settled = {name: at for name, at in self._settled.items() if name in entries}
+        self._handled_until = {name: at for name, at in self._handled_until.items() if name in entries}
         self._seen = {name: entry for name, entry in self._seen.items() if name in entries}
-        self._said = {name: text for name, text in self._said.items() if name in entries}
+        self._logged = {name: text for name, text in self._logged.items() if name in entries}
 
-    def _say(self, name: str, text: str, error: Exception | None = None) -> None:
-        if self._said.get(name) == text:
+    def _log_once(self, name: str, text: str, error: Exception | None = None) -> None:
+        if self._logged.get(name) == text:
             return
-        self._said[name] = text
-        cron_log.error("cron entry %.80r %s", name, text, exc_info=error, extra={"belay_cron": name})
+        self._logged[name] = text
+        cron_log.error("Schedule %.80r %s", name, text, exc_info=error, extra={"belay_cron": name})
 
 
-def _is_ahead(instant: datetime | None, now: datetime) -> bool:
-    return instant is not None and instant > now + AHEAD
+def _is_ahead(timestamp: datetime | None, now: datetime) -> bool:
+    return timestamp is not None and timestamp > now + AHEAD
 
 
 def _changed_at(entry: CronRow, now: datetime) -> datetime:
-    """When the entry was put, changed or resumed: earlier slots were never meant by it."""
+    """Return when the schedule was created, edited or resumed. Earlier slots must not fire."""
     changed_at = entry.updated_at
     if changed_at is None or _is_ahead(changed_at, now):
         return now - timedelta(days=36500)
@@ -225,7 +220,7 @@ def _changed_at(entry: CronRow, now: datetime) -> datetime:
 
 
 def _is_job_edited(before: CronRow, entry: CronRow) -> bool:
-    """Whether another job is to be fired at the same slots. Where nothing differs, it was paused and resumed."""
+    """Return whether only the schedule's job changed. A new timestamp alone means a pause and resume."""
     unedited = replace(before, updated_at=entry.updated_at)
     job = {"kind": entry.kind, "input": entry.input, "opts": entry.opts}
     return unedited != entry == replace(unedited, **job)
@@ -235,16 +230,16 @@ def _catch_up(entry: CronRow) -> CatchUp:
     if entry.catch_up is None:
         return "latest"
     if entry.catch_up not in CATCH_UP:
-        raise InvalidCron(f"catch_up is {entry.catch_up!r:.40}; allowed are {', '.join(CATCH_UP)}")
+        raise InvalidCron(f"catch_up must be one of {', '.join(CATCH_UP)}, got {entry.catch_up!r:.40}.")
     return entry.catch_up
 
 
-def _report(entry: CronRow, slot: datetime, inserted: Inserted) -> None:
+def _log_fired(entry: CronRow, slot: datetime, inserted: Inserted) -> None:
     cron_log.debug(
-        "cron entry %s fired %s: job %s%s",
+        "Schedule %r fired for %s: job %s%s.",
         entry.name,
         slot,
         inserted.job_id,
-        " (it holds the unique key)" if inserted.duplicate else "",
+        " (an existing job with the same unique key)" if inserted.duplicate else "",
         extra={"belay_cron": entry.name, "belay_job_id": inserted.job_id, "belay_kind": entry.kind},
     )

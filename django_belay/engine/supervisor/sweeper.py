@@ -1,4 +1,4 @@
-"""The sweeper: takes back expired leases, mends lost wake-ups, prunes (§§6, 8.4, 8.7).
+"""Reclaim expired leases, repair missed wake-ups and prune old data (§6, §8.4, §8.7).
 
 Every operation is idempotent and bounded, so any number of sweepers may run.
 """
@@ -19,8 +19,7 @@ from django_belay.engine.execution.on_failure import follow_ups
 from django_belay.engine.execution.outcomes import default_delay
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import call_hook, job_facts, sweeper_log
-from django_belay.engine.worker.acks import Stored
+from django_belay.engine.telemetry import Stored, call_hook, job_facts, sweeper_log
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import Applied, Reclaimed, Storage
 
@@ -31,12 +30,12 @@ PRUNE_INTERVAL_S = 60.0
 CLOCK_INTERVAL_S = 60.0
 RATE_TTL = timedelta(days=1)
 NODE_TTL = timedelta(hours=1)
-#: From when on somebody is to know of a transaction that stays open.
+#: Warn about transactions that have been open for longer than this.
 OLD_TRANSACTION_S = 600.0
 
 
 class Sweeper:
-    """One pass after another; ``turn`` is one pass."""
+    """Performs periodic maintenance on the storage backend."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -46,115 +45,107 @@ class Sweeper:
         self._prune_at = 0.0
         self._check_clock_at = 0.0
         self._is_skewed = False
-        self._was_away = False
+        self._had_outage = False
         self._reclaim_at = 0.0
-        self._passed_at: datetime | None = None
+        self._swept_at: datetime | None = None
         self._is_late = False
-        self._said_pid: object = None
+        self._warned_pid: object = None
 
     def turn(self) -> int:
-        """One pass, unless this node's clock is off; how many rows it changed.
+        """Sweep once, unless this node's clock is skewed, and return the number of changed rows.
 
         Raises:
-            Unavailable: The storage is away; what was done stays.
+            Unavailable: Storage is unavailable. The changes made so far are kept.
         """
-        was_late, self._is_late = self._is_late, self._comes_late()
-        if (
-            self._is_late and not was_late
-        ):  # one that is late every time is slow, and has to take back all the same
+        was_late, self._is_late = self._is_late, self._is_overdue()
+        # A sweeper that is late every time is merely slow, and must still reclaim.
+        if self._is_late and not was_late:
             self._leave_time_to_renew()
         try:
-            return self._pass()
+            return self._sweep()
         except Unavailable:
             self.note_outage()
             raise
         finally:
-            self._passed_at = self._clock.now()
+            self._swept_at = self._clock.now()
 
     def note_outage(self) -> None:
-        """The storage is away: when it is back, living workers are to renew their leases first."""
-        self._was_away = True
+        """Record an outage, so that workers get time to renew their leases before the next reclaim."""
+        self._had_outage = True
 
-    def _pass(self) -> int:
-        if self._was_away:
-            self._storage.read_clock()  # raises while it still is
-            self._was_away = False
+    def _sweep(self) -> int:
+        if self._had_outage:
+            self._storage.read_clock()  # Raises Unavailable if the outage continues.
+            self._had_outage = False
             self._leave_time_to_renew()
-        if self._clock_is_off():
+        if self._check_skew():
             return 0
         changed = self.reconcile()
         if time.monotonic() >= self._prune_at:
             self._prune_at = time.monotonic() + PRUNE_INTERVAL_S
-            changed += self._try("deferred on_failure", partial(enqueue_deferred, self._services))
+            changed += self._try("enqueue on_failure jobs", partial(enqueue_deferred, self._services))
             changed += self._prune()
-            self._try("look at transactions", self._look_at_transactions)
+            self._try("check for old transactions", self._check_transactions)
         return changed
 
     def reconcile(self) -> int:
-        """Take back expired leases and mend lost wake-ups; how many rows it changed."""
-        changed = self._try("reclaim", self._reclaim)
-        changed += self._try(
-            "resettle parents", lambda: self._storage.resettle_parents(now=self._clock.now())
-        )
-        changed += self._try(
-            "resettle signals", lambda: self._storage.resettle_signals(now=self._clock.now())
-        )
-        changed += self._try(
-            "resettle workflows", lambda: self._storage.resettle_workflows(now=self._clock.now())
-        )
+        """Reclaim expired leases and repair missed wake-ups. Return the number of changed rows."""
+        storage, now = self._storage, self._clock.now
+        changed = self._try("reclaim expired leases", self._reclaim)
+        changed += self._try("reconcile parent jobs", lambda: storage.resettle_parents(now=now()))
+        changed += self._try("reconcile signal waits", lambda: storage.resettle_signals(now=now()))
+        changed += self._try("reconcile workflows", lambda: storage.resettle_workflows(now=now()))
         return changed
 
     def _try(self, name: str, operation: Callable[[], int]) -> int:
-        """One part must not keep the others from running."""
+        """Run one maintenance task, logging errors other than outages so that the other tasks still run."""
         try:
             return operation()
         except Unavailable:
             raise
         except Exception:
-            sweeper_log.exception("the sweeper's %s failed; the other parts go on", name)
+            sweeper_log.exception("The sweeper could not %s; continuing with its other tasks.", name)
             return 0
 
-    # -- clock (rule 18) -----------------------------------------------------------
-
-    def _clock_is_off(self) -> bool:
+    def _check_skew(self) -> bool:
         if time.monotonic() < self._check_clock_at:
             return self._is_skewed
-        asked_at, there, answered_at = self._clock.now(), self._storage.read_clock(), self._clock.now()
-        if (answered_at - asked_at).total_seconds() > self._options.renew_interval_s:
+        before, storage_time, after = self._clock.now(), self._storage.read_clock(), self._clock.now()
+        if (after - before).total_seconds() > self._options.renew_interval_s:
             self._leave_time_to_renew()
-        # The time that the answer took tells nothing of a clock.
-        skew = min(max(there, asked_at), answered_at) - there
+        # Do not count the query's round-trip time as skew.
+        skew = min(max(storage_time, before), after) - storage_time
         was_skewed, self._is_skewed = self._is_skewed, abs(skew) > self._options.lease_ttl / 3
         self._check_clock_at = time.monotonic() + CLOCK_INTERVAL_S
         if self._is_skewed:
             sweeper_log.warning(
-                "this node's clock is %.1f s off the storage's, more than a third of a lease; it does not "
-                "sweep. Set it by NTP",
+                "This node's clock differs from the storage backend's by %.1f s, more than a third of the "
+                "lease duration. Sweeping is paused on this node. Synchronize its clock with NTP.",
                 skew.total_seconds(),
             )
         elif was_skewed:
-            sweeper_log.warning("this node's clock is right again; it sweeps")
+            sweeper_log.warning("This node's clock is synchronized again; resumed sweeping.")
         return self._is_skewed
 
-    # -- expired leases ---------------------------------------------------------------
-
     def _leave_time_to_renew(self) -> None:
-        """While the storage was away nobody could renew: the leases of living runs ran out with the others."""
+        """Postpone reclaiming, so that live workers can renew leases that expired during an outage."""
         self._reclaim_at = time.monotonic() + self._options.lease_ttl.total_seconds() / 2
 
-    def _comes_late(self) -> bool:
-        """Whether much more time has gone by since the last pass than lies between two: the process was stopped,
-        or its machine suspended. Where it owns the journal, nobody could renew meanwhile."""
-        if self._passed_at is None:
+    def _is_overdue(self) -> bool:
+        """Return whether this sweep is so late that the process was probably suspended.
+
+        If this process is the journal owner, no worker could renew its leases during that time.
+        """
+        if self._swept_at is None:
             return False
-        pause_s = (self._clock.now() - self._passed_at).total_seconds()
+        pause_s = (self._clock.now() - self._swept_at).total_seconds()
         return pause_s > self._options.sweep_interval_s + self._options.renew_interval_s
 
     def _reclaim(self) -> int:
         changed = 0
         for _ in range(MAX_BATCHES):
-            began = time.monotonic()
-            if began < self._reclaim_at:
+            started = time.monotonic()
+            if started < self._reclaim_at:
                 break
             batch = self._storage.reclaim_expired(
                 now=self._clock.now(),
@@ -162,8 +153,8 @@ class Sweeper:
                 follow_ups=partial(follow_ups, self._services, error="lease_expired"),
                 limit=RECLAIM_BATCH,
             )
-            if time.monotonic() - began > self._options.renew_interval_s:
-                self._leave_time_to_renew()  # no error, and no answer for as long: a network that stalled
+            if time.monotonic() - started > self._options.renew_interval_s:
+                self._leave_time_to_renew()  # A stalled network also blocks renewals, without any error.
             self._report(batch)
             changed += len(batch)
             if len(batch) < RECLAIM_BATCH:
@@ -174,7 +165,7 @@ class Sweeper:
         hooks = self._services.hooks
         # Record every failure before any signal receiver runs.
         rows = [(reclaimed, self._record(reclaimed)) for reclaimed in batch]
-        wanted = [(one, job) for one, job in rows if job is not None and hooks.wants_outcome(job.kind)]
+        wanted = [(item, job) for item, job in rows if job is not None and hooks.wants_outcome(job.kind)]
         for reclaimed, job in wanted:
             error = {"error": "lease_expired"}
             outcome = (
@@ -198,58 +189,54 @@ class Sweeper:
             sweeper_log.warning("Could not report the reclaim of job %s: %s", reclaimed.job_id, error)
         sweeper_log.log(
             logging.ERROR if has_failed else logging.WARNING,
-            "job %s (%s): the lease held by %s expired; the job is %s",
+            "Reclaimed job %s (%s) because the lease held by %s expired; its state is now %s.",
             reclaimed.job_id,
             reclaimed.kind,
-            reclaimed.leased_by or "nobody",
+            reclaimed.leased_by or "an unknown worker",
             reclaimed.state,
             extra=job_facts(job) if job else {"belay_job_id": reclaimed.job_id, "belay_kind": reclaimed.kind},
         )
         return job
 
-    # -- what keeps vacuum from its work -----------------------------------------------
-
-    def _look_at_transactions(self) -> int:
-        """Say once of each that is old: claims pass the dead rows that pile up behind it."""
-        facts = self._storage.facts()
-        age_s, pid = facts.get("transaction_s"), facts.get("transaction_pid")
+    def _check_transactions(self) -> int:
+        """Warn once about each long-running transaction, which blocks vacuum and slows claims."""
+        stats = self._storage.facts()
+        age_s, pid = stats.get("transaction_s"), stats.get("transaction_pid")
         is_old = isinstance(age_s, float) and age_s > OLD_TRANSACTION_S
-        if is_old and pid != self._said_pid:
+        if is_old and pid != self._warned_pid:
             sweeper_log.warning(
-                "a transaction of %s (process %s of the server) has been open for %.0f s: until it ends, dead rows "
-                "pile up and claims slow down",
-                facts.get("transaction_application") or "an unnamed client",
+                "A transaction from %s (PostgreSQL pid %s) has been open for %.0f s. Until it ends, vacuum "
+                "cannot remove dead rows and claiming jobs gets slower.",
+                stats.get("transaction_application") or "an unnamed client",
                 pid,
                 age_s,
             )
-        self._said_pid = pid if is_old else None
+        self._warned_pid = pid if is_old else None
         return 0
-
-    # -- retention ---------------------------------------------------------------------
 
     def _prune(self) -> int:
         storage, clock, options = self._storage, self._clock, self._options
         return (
             self._try(
-                "pruning of jobs",
+                "prune jobs",
                 lambda: self._in_batches(
                     lambda limit: storage.prune_jobs(options.retention, now=clock.now(), limit=limit)
                 ),
             )
             + self._try(
-                "pruning of signals",
+                "prune signals",
                 lambda: self._in_batches(
                     lambda limit: storage.prune_signals(
                         older_than=clock.now() - options.signal_ttl, limit=limit
                     )
                 ),
             )
-            + self._try("pruning of rates", lambda: storage.prune_rate(older_than=clock.now() - RATE_TTL))
-            + self._try("pruning of nodes", lambda: storage.prune_nodes(older_than=clock.now() - NODE_TTL))
+            + self._try("prune rate counters", lambda: storage.prune_rate(older_than=clock.now() - RATE_TTL))
+            + self._try("prune heartbeats", lambda: storage.prune_nodes(older_than=clock.now() - NODE_TTL))
         )
 
     def _in_batches(self, prune: Callable[[int], int]) -> int:
-        """Delete all there is; the next pass goes on where that is more than one may take."""
+        """Prune up to ``MAX_BATCHES`` batches and return the row count. The next sweep prunes the rest."""
         pruned = 0
         for _ in range(MAX_BATCHES):
             batch = prune(PRUNE_BATCH)

@@ -1,4 +1,4 @@
-"""The acknowledger: writes the ends of runs in groups, through outages (§7, rules 15, 21)."""
+"""Write acks in groups, and retry them during storage outages (§7)."""
 
 from __future__ import annotations
 
@@ -12,31 +12,17 @@ from queue import Empty, SimpleQueue
 
 from django_belay.contract.backoff import Patience
 from django_belay.contract.job import Lease, LeaseKey
-from django_belay.contract.outcome import Outcome
 from django_belay.engine.clock import Clock
-from django_belay.engine.telemetry import worker_log
+from django_belay.engine.telemetry import Stored, format_count, worker_log
 from django_belay.exceptions import Contended, StorageError, Unavailable
-from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Storage
+from django_belay.storage.base import Ack, AckGroupError, AckResult, Storage
 
 GROUP = 200
 IDLE_WAIT_S = 0.5
-#: While jobs end side by side, a group waits so long for more: each costs a commit.
+#: Under load, wait this long for more acks, because each group costs a commit.
 GATHER_S = 0.002
-#: For as long at least an end is tried again while the storage answers: a renewal holds a job's row for a moment.
+#: The minimum retry period while storage is available. A lease renewal can briefly lock a job's row.
 LEAST_RETRY_S = 5.0
-
-
-@dataclass(slots=True, frozen=True)
-class Stored:
-    """The outcome that an ack stored, and the storage's response."""
-
-    outcome: Outcome
-    result: Applied
-
-    @classmethod
-    def of(cls, ack: Ack, result: AckResult | None) -> Stored | None:
-        """Return ``None`` unless the ack was applied."""
-        return cls(ack.outcome, result) if isinstance(result, Applied) else None
 
 
 @dataclass(slots=True)
@@ -49,11 +35,11 @@ class _Delayed:
 
 
 class Acknowledger:
-    """Takes acks from any thread; one thread of its own writes them.
+    """Accepts acks from any thread and writes them from a single thread.
 
-    Acks that arrive while a group is being written make up the next group, so groups
-    grow with the load. In an outage acks are kept for ``retry_s``; one that the storage
-    refuses for itself is replaced by a plain failure, then dropped, and holds up no other.
+    Acks that arrive during a write form the next group, so groups grow with the load. During an outage, acks
+    are retried for ``retry_s``. A rejected ack is replaced by a failure ack, and dropped if that is rejected
+    too. It does not delay other acks.
     """
 
     def __init__(
@@ -77,16 +63,16 @@ class Acknowledger:
         self._lock = threading.Lock()
         self._unwritten: dict[LeaseKey, Ack] = {}
         self._awaited: dict[LeaseKey, Future[Stored | None]] = {}
-        self._noting = threading.Lock()
-        self._patience = Patience(0.1, 5.0)
-        self._contention = Patience(0.02, 5.0)
+        self._unwritten_lock = threading.Lock()
+        self._outage_backoff = Patience(0.1, 5.0)
+        self._contention_backoff = Patience(0.02, 5.0)
         self._retry_at = 0.0
         self._is_down = False
         self._is_busy = False
 
     def put(self, ack: Ack) -> None:
-        """Queue an ack; called by the thread that ran the job."""
-        self._note(ack)
+        """Queue an ack without waiting for it to be written."""
+        self._track(ack)
         self._inbox.put(ack)
 
     def submit(self, acks: Sequence[Ack], wait: bool) -> list[Stored | None]:
@@ -98,16 +84,16 @@ class Acknowledger:
 
     @property
     def pending(self) -> int:
-        """How many acks are not written yet."""
+        """The number of acks that have not been written yet."""
         return len(self._unwritten)
 
     def unwritten(self) -> list[Ack]:
-        """Those acks; some may be on their way."""
-        with self._noting:
+        """Return the pending acks, including those that are being written."""
+        with self._unwritten_lock:
             return list(self._unwritten.values())
 
     def forget(self, job_ids: Collection[int]) -> None:
-        """Drop delayed acks of jobs that this process has claimed again (rule 15)."""
+        """Drop the delayed acks of jobs that this process has claimed again, because they are stale."""
         if not self._delayed:
             return
         with self._lock:
@@ -116,11 +102,11 @@ class Acknowledger:
         self._finish([entry.ack.lease for entry in dropped])
 
     def wake(self) -> None:
-        """Let a waiting turn end."""
+        """Wake the writer thread if it is waiting for acks."""
         self._inbox.put(None)
 
     def turn(self) -> None:
-        """Write one group, or wait for something to write."""
+        """Write one group of acks, or wait for acks to arrive."""
         if self._delayed and time.monotonic() >= self._retry_at:
             self._send_delayed()
             return
@@ -131,14 +117,12 @@ class Acknowledger:
             self._send([_Delayed(ack, 0.0) for ack in group])
 
     def flush(self, timeout_s: float) -> bool:
-        """Wait until everything is written; whether it was in time. For other threads."""
+        """Wait for the writer thread to write all acks, and return whether it did so in time."""
         deadline = time.monotonic() + timeout_s
         pause = threading.Event()
         while self.pending and time.monotonic() < deadline:
             pause.wait(0.01)
         return not self.pending
-
-    # -- collecting ----------------------------------------------------------------
 
     def _collect(self) -> list[Ack]:
         wait_s = IDLE_WAIT_S
@@ -169,65 +153,63 @@ class Acknowledger:
         if current := [entry for entry in group if entry.give_up_at >= now]:
             self._send(current)
 
-    # -- sending -------------------------------------------------------------------
-
     def _send(self, entries: list[_Delayed]) -> None:
         acks = [entry.ack for entry in entries]
         try:
             results = self._storage.ack_group(acks, now=self._clock.now())
         except AckGroupError as error:
-            self._settle(entries, error.results)
-            self._sort_out(entries, error)
+            self._mark_written(entries, error.results)
+            self._handle_group_error(entries, error)
         except Unavailable as error:
-            self._went_down(error)
+            self._begin_outage(error)
             self._delay(entries)
         except Exception as error:
-            self._send_alone(entries, error)
+            self._send_individually(entries, error)
         else:
-            self._settle(entries, results)
-            self._came_up()
+            self._mark_written(entries, results)
+            self._end_outage()
             if not self._delayed:
-                self._contention.reset()
+                self._contention_backoff.reset()
 
-    def _send_alone(self, entries: list[_Delayed], error: Exception) -> None:
-        """The storage did not say which member it refuses: ask one by one."""
+    def _send_individually(self, entries: list[_Delayed], error: Exception) -> None:
+        """Write the acks of a failed group one at a time, to find out which are rejected."""
         if len(entries) == 1:
-            self._refused(entries[0], error)
+            self._handle_rejection(entries[0], error)
             return
         for index, entry in enumerate(entries):
             try:
                 result = self._storage.ack(entry.ack, now=self._clock.now())
             except Unavailable as failure:
-                self._went_down(failure)
+                self._begin_outage(failure)
                 self._delay(entries[index:])
                 return
             except Exception as failure:
-                self._refused(entry, failure)
+                self._handle_rejection(entry, failure)
             else:
-                self._settle([entry], [result])
+                self._mark_written([entry], [result])
 
-    def _sort_out(self, entries: list[_Delayed], error: AckGroupError) -> None:
+    def _handle_group_error(self, entries: list[_Delayed], error: AckGroupError) -> None:
         outages = [
             failure
             for failure in error.failures.values()
             if isinstance(failure, Unavailable) and not isinstance(failure, Contended)
         ]
         if outages and not any(result is not None for result in error.results):
-            self._went_down(outages[0])
-        else:  # others of the group were written, or rows alone are held: the storage answers
-            self._came_up()
+            self._begin_outage(outages[0])
+        else:  # Storage is available: other acks were written, or only individual rows failed.
+            self._end_outage()
         for index, failure in error.failures.items():
             if isinstance(failure, Contended):
-                self._delay([entries[index]], least_s=LEAST_RETRY_S)
+                self._delay([entries[index]], min_retry_s=LEAST_RETRY_S)
             elif isinstance(failure, Unavailable):
                 self._delay([entries[index]])
             else:
-                self._refused(entries[index], failure)
+                self._handle_rejection(entries[index], failure)
         if not self._is_down and self._delayed:
-            self._retry_at = time.monotonic() + self._contention.next_s()
+            self._retry_at = time.monotonic() + self._contention_backoff.next_s()
 
-    def _settle(self, entries: Sequence[_Delayed], results: Sequence[AckResult | None]) -> None:
-        # A stale one is discarded silently (§7).
+    def _mark_written(self, entries: Sequence[_Delayed], results: Sequence[AckResult | None]) -> None:
+        # Stale acks are discarded silently (§7).
         pairs = zip(entries, results, strict=True)
         written = [(entry.ack, result) for entry, result in pairs if result is not None]
         for ack, result in written:
@@ -237,75 +219,78 @@ class Acknowledger:
 
     def _finish(self, leases: Sequence[Lease]) -> None:
         if leases:
-            with self._noting:
+            with self._unwritten_lock:
                 for lease in leases:
                     self._unwritten.pop(lease.key, None)
                     if dropped := self._awaited.pop(lease.key, None):
                         dropped.set_result(None)
             self._on_done(leases)
 
-    def _note(self, ack: Ack) -> None:
-        with self._noting:
+    def _track(self, ack: Ack) -> None:
+        with self._unwritten_lock:
             self._unwritten[ack.lease.key] = ack
 
-    # -- failing -------------------------------------------------------------------
-
-    def _refused(self, entry: _Delayed, error: Exception) -> None:
-        """The storage refuses this ack for itself: end the attempt without what it carries."""
+    def _handle_rejection(self, entry: _Delayed, error: Exception) -> None:
+        """Replace a rejected ack with a simpler failure ack, or drop it if none is left to try."""
         job_id = entry.ack.lease.job_id
         if entry.is_simplified and entry.ack.enqueue:
             self._replace(entry, replace(entry.ack, enqueue=()))
             return
         if entry.is_simplified:
-            worker_log.error("job %s: its end cannot be stored (%s); its lease will run out", job_id, error)
+            worker_log.error(
+                "Could not mark job %s as failed; it will be reclaimed when its lease expires: %s",
+                job_id,
+                error,
+            )
             self._finish([entry.ack.lease])
             return
         try:
-            plain = self._simplify(entry.ack, error)
+            fallback = self._simplify(entry.ack, error)
         except Unavailable as failure:
-            self._went_down(failure)
+            self._begin_outage(failure)
             self._delay([entry])
             return
         worker_log.error(
-            "job %s: its end cannot be stored (%s: %s); it is recorded as failed",
+            "Could not store the outcome of job %s (%s: %s); marking the job as failed.",
             job_id,
             type(error).__name__,
             error,
         )
-        self._replace(entry, plain)
+        self._replace(entry, fallback)
 
-    def _replace(self, entry: _Delayed, plain: Ack) -> None:
-        self._note(plain)
-        self._delay([_Delayed(plain, self._give_up_at(LEAST_RETRY_S), is_simplified=True)])
+    def _replace(self, entry: _Delayed, fallback: Ack) -> None:
+        self._track(fallback)
+        self._delay([_Delayed(fallback, self._give_up_at(LEAST_RETRY_S), is_simplified=True)])
 
-    def _delay(self, entries: Sequence[_Delayed], *, least_s: float = 0.0) -> None:
+    def _delay(self, entries: Sequence[_Delayed], *, min_retry_s: float = 0.0) -> None:
         fresh = [entry for entry in entries if not entry.give_up_at]
         for entry in fresh:
-            entry.give_up_at = self._give_up_at(least_s)
+            entry.give_up_at = self._give_up_at(min_retry_s)
         with self._lock:
             self._delayed.extend(entries)
         self._on_delayed([entry.ack.lease for entry in fresh])
 
     def _give_up(self, entries: Sequence[_Delayed]) -> None:
         worker_log.error(
-            "%d ends of jobs could not be written in time and are dropped; their leases run out: %s",
-            len(entries),
+            "Dropped the outcome of %s after the retry period. Each job will be reclaimed when its lease "
+            "expires. Job ids: %s",
+            format_count(len(entries), "job"),
             ", ".join(str(entry.ack.lease.job_id) for entry in entries[:20]),
         )
         self._finish([entry.ack.lease for entry in entries])
 
-    def _give_up_at(self, least_s: float) -> float:
-        return time.monotonic() + max(self._retry_s, least_s)
+    def _give_up_at(self, min_retry_s: float) -> float:
+        return time.monotonic() + max(self._retry_s, min_retry_s)
 
-    def _went_down(self, error: StorageError) -> None:
-        self._retry_at = time.monotonic() + self._patience.next_s()
+    def _begin_outage(self, error: StorageError) -> None:
+        self._retry_at = time.monotonic() + self._outage_backoff.next_s()
         if not self._is_down:
             self._is_down = True
-            worker_log.warning("acks are kept back until the storage answers: %s", error)
+            worker_log.warning("Storage is unavailable; keeping job outcomes in memory: %s", error)
 
-    def _came_up(self) -> None:
+    def _end_outage(self) -> None:
         if self._is_down:
             self._is_down = False
-            self._patience.reset()
+            self._outage_backoff.reset()
             self._retry_at = 0.0
-            worker_log.warning("acks are written again")
+            worker_log.warning("Storage is available again; resumed writing job outcomes.")

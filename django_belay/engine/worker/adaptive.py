@@ -1,7 +1,7 @@
-"""Limits that follow the work: ``limit: {min, max}`` of a queue (§3).
+"""Adaptive concurrency for queues whose limit has a minimum and a maximum (§3).
 
-A process starts at the least. The limit doubles while rounds come back full, that is while
-every free slot of the queue got a row, and halves with each round that found none.
+A process starts at the minimum. The limit doubles when a claim fills all of the queue's free slots, and
+halves when a claim finds the queue empty.
 """
 
 from __future__ import annotations
@@ -12,35 +12,34 @@ from django_belay.engine.options import QueueOptions
 
 
 class AdaptiveLimits:
-    """How many jobs of each queue this process runs at a time, now. For the claim loop alone."""
+    """The current concurrency of each queue in this process. Only the claim loop may use it."""
 
     def __init__(self) -> None:
         self._current: dict[str, int] = {}
 
     def of(self, queues: Mapping[str, QueueOptions]) -> dict[str, int]:
-        """The limit in force of each queue; bounds that changed at run time hold at once."""
-        return {name: self._bounded(name, queue) for name, queue in queues.items()}
+        """Return each queue's current concurrency, clamped to its latest minimum and maximum."""
+        return {name: self._current_limit(name, queue) for name, queue in queues.items()}
 
     def note_round(
         self, name: str, queue: QueueOptions, *, room: int, asked: int, got: int, is_idle: bool
     ) -> None:
-        """Learn from a round.
+        """Adjust a queue's concurrency after a claim round.
 
         Args:
-            room: How many more jobs the limit let the queue run.
-            asked: How many were asked for; less than the room where slots were short.
-            is_idle: Whether the queue had no claimable row. A limited queue that admitted
-                none may have many.
+            capacity: The number of additional jobs that the queue's concurrency allowed.
+            requested: The number of jobs requested, which is lower if the process had too few free slots.
+            is_idle: Whether the queue had no claimable jobs, as opposed to jobs held back by a limit.
         """
         if queue.min_limit is None:
             return
-        now = self._bounded(name, queue)
+        limit = self._current_limit(name, queue)
         if got and got >= asked >= room:
-            self._current[name] = min(now * 2, queue.limit)
+            self._current[name] = min(limit * 2, queue.limit)
         elif is_idle:
-            self._current[name] = max(now // 2, queue.min_limit)
+            self._current[name] = max(limit // 2, queue.min_limit)
 
-    def _bounded(self, name: str, queue: QueueOptions) -> int:
+    def _current_limit(self, name: str, queue: QueueOptions) -> int:
         if queue.min_limit is None or queue.min_limit >= queue.limit:
             return queue.limit
         return min(max(self._current.get(name, queue.min_limit), queue.min_limit), queue.limit)

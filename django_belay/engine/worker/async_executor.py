@@ -1,4 +1,4 @@
-"""The event loop of a process: every ``async def`` job is a task of it, never a thread."""
+"""Run ``async def`` jobs as tasks in the worker process's event loop."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ STOP_S = 1.0
 
 
 class AsyncExecutor:
-    """Runs async jobs in one loop, whose thread starts with the first of them."""
+    """Runs async jobs in one event loop, whose thread starts with the first job."""
 
     def __init__(
         self,
@@ -41,82 +41,77 @@ class AsyncExecutor:
     ) -> None:
         self._services = services
         self._runner = runner
-        self._ended = ended
-        self._failed = failed
+        self._on_finished = ended
+        self._on_error = failed
         self._blocking = BlockingCalls(
             min(services.options.concurrency, MAX_BLOCKING_THREADS), services.hooks
         )
         self._default_executor = DefaultExecutor(services.hooks)
-        self._taken: deque[AsyncRun] = deque()
+        self._queued: deque[AsyncRun] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._asked_at: float | None = None
-        self._is_over = False
+        self._pinged_at: float | None = None
+        self._is_stopped = False
 
     def start(self, run: AsyncRun) -> None:
-        """Take a run over; it begins with the next ``staff``."""
-        self._taken.append(run)
+        """Queue a run, which starts at the next call of ``ensure_threads()``."""
+        self._queued.append(run)
 
     def staff(self) -> None:
-        """Begin what was taken over, and see to the threads for it.
+        """Start the queued runs and the threads that they need.
 
-        Raises:
-            RuntimeError, OSError: There is none to be had now, or no file for the loop; the next call tries again.
+        Raise ``RuntimeError`` or ``OSError`` if no thread or file descriptor is available.
         """
-        if self._taken and self._loop is None:
+        if self._queued and self._loop is None:
             self._loop = asyncio.new_event_loop()
             self._loop.set_default_executor(self._default_executor)
         if self._loop is not None and self._thread is None:
             thread = threading.Thread(target=self._serve, name="belay-event-loop", daemon=True)
             thread.start()
             self._thread = thread
-        while self._taken and self._loop is not None:
-            self._loop.call_soon_threadsafe(self._spawn, self._taken.popleft())
+        while self._queued and self._loop is not None:
+            self._loop.call_soon_threadsafe(self._spawn, self._queued.popleft())
         self._blocking.staff()
 
     def stop(self) -> None:
-        """End the loop; tasks that are left are abandoned, their jobs handed back by now."""
+        """Stop the event loop and abandon the remaining tasks, whose jobs have already been released."""
         self._blocking.stop()
-        self._is_over = True
+        self._is_stopped = True
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._loop.stop)
 
     def join(self) -> bool:
-        """Whether the loop has ended."""
+        """Wait briefly for the event loop's thread, and return whether it has exited."""
         if self._thread is None:
             return True
         self._thread.join(STOP_S)
         return not self._thread.is_alive()
 
-    # -- a loop that is blocked ----------------------------------------------------------
-
     def blocked_s(self) -> float:
-        """For how long the loop has not answered; asks it again when it has."""
+        """Return the seconds for which the event loop has ignored a ping. Send a ping if none is pending."""
         if self._loop is None or not self._tasks:
-            self._asked_at = None
+            self._pinged_at = None
             return 0.0
-        if self._asked_at is None:
-            self._asked_at = time.monotonic()
-            self._loop.call_soon_threadsafe(self._answer)
+        if self._pinged_at is None:
+            self._pinged_at = time.monotonic()
+            self._loop.call_soon_threadsafe(self._clear_ping)
             return 0.0
-        return time.monotonic() - self._asked_at
+        return time.monotonic() - self._pinged_at
 
     def where(self) -> str:
-        """The stack of the loop's thread, to say what blocks it."""
+        """Return the innermost stack frames of the event loop's thread."""
         frame = sys._current_frames().get(self._thread.ident or 0) if self._thread else None
         return "".join(traceback.format_stack(frame)[-4:]) if frame else ""
 
-    def _answer(self) -> None:
-        self._asked_at = None
-
-    # -- in the loop ---------------------------------------------------------------------
+    def _clear_ping(self) -> None:
+        self._pinged_at = None
 
     def _serve(self) -> None:
         assert self._loop is not None
         asyncio.set_event_loop(self._loop)
-        while not self._is_over:  # a job may stop the loop, too
-            # The SystemExit of a task that a job made comes here; the job gets it where it awaits the task.
+        while not self._is_stopped:  # Restart the loop if a job stops it.
+            # SystemExit in a job's subtask escapes here. The job also receives it when it awaits the task.
             with suppress(SystemExit, KeyboardInterrupt):
                 self._loop.run_forever()
 
@@ -134,15 +129,15 @@ class AsyncExecutor:
             with self._services.hooks.around_attempt(run.job):
                 acks = await self._execute(run)
         except BaseException as error:
-            worker_log.critical("job %s: the engine failed around it", run.job.id, exc_info=True)
-            acks = self._failed(run, error)
-        self._ended(run, acks)
+            worker_log.critical("Internal error while running job %s.", run.job.id, exc_info=True)
+            acks = self._on_error(run, error)
+        self._on_finished(run, acks)
 
     async def _execute(self, run: AsyncRun) -> list[Ack]:
         context = JobContext(run, self._services)
-        early = await self._blocking.call(lambda: self._runner.before(run, context))
-        if early:
-            return early
+        park_acks = await self._blocking.call(lambda: self._runner.before(run, context))
+        if park_acks:
+            return park_acks
         started = time.perf_counter()
         result: Any = None
         failure: BaseException | None = None
@@ -152,40 +147,42 @@ class AsyncExecutor:
             failure = error
         run.end()
         return await self._blocking.call(
-            lambda: self._runner.conclude(run, context, lambda: _give(result, failure), started=started)
+            lambda: self._runner.conclude(
+                run, context, lambda: _return_or_raise(result, failure), started=started
+            )
         )
 
     async def _perform(self, run: AsyncRun, context: JobContext) -> Any:
-        """The job's code within its surroundings, which it leaves before its end is written."""
+        """Run the job inside the ``around_async`` hook, which exits before the job is acked."""
         async with AsyncExitStack() as stack:
             if self._services.hooks.around_async is not None:
                 await stack.enter_async_context(self._services.hooks.around_async())
             return await self._in_user_code(run, context)
 
     async def _in_user_code(self, run: AsyncRun, context: JobContext) -> Any:
-        awaited = AsyncJobContext(context, self._blocking.call)
+        async_context = AsyncJobContext(context, self._blocking.call)
         run.begin()
         try:
-            return await self._runner.call_async(context, awaited)
+            return await self._runner.call_async(context, async_context)
         except asyncio.CancelledError:
-            run.check()  # what it was cancelled for
+            run.check()  # Raise the interrupt that caused the cancellation.
             raise
         finally:
             run.leave()
             _forget_cancellations()
-            await awaited.end_steps()
+            await async_context.end_steps()
             if run.is_interrupted:
                 await self._default_executor.wait_for(run)
 
 
 def _forget_cancellations() -> None:
-    """What follows in this task is the engine's, and not cancelled."""
+    """Clear the current task's cancellation requests, so that they do not affect the engine's cleanup."""
     task = asyncio.current_task()
     while task is not None and task.cancelling():
         task.uncancel()
 
 
-def _give(result: Any, failure: BaseException | None) -> Any:
+def _return_or_raise(result: Any, failure: BaseException | None) -> Any:
     if failure is not None:
         raise failure
     return result

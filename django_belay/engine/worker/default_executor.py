@@ -13,7 +13,7 @@ from django_belay.engine.telemetry import Hooks, call_hook
 
 
 class DefaultExecutor(ThreadPoolExecutor):
-    """Knows which attempt made each call, and releases database connections after it."""
+    """A thread pool that tracks calls per attempt and releases database connections after each call."""
 
     def __init__(self, hooks: Hooks) -> None:
         super().__init__(thread_name_prefix="asyncio")
@@ -28,20 +28,20 @@ class DefaultExecutor(ThreadPoolExecutor):
 
         future = super().submit(call)
         if run := active_run():
-            futures = self._futures_of(run)
+            futures = self._get_futures(run)
             futures.add(future)
             future.add_done_callback(futures.discard)
         return future
 
     async def wait_for(self, run: Run) -> None:
         """Wait for the calls of an attempt. Cancelling its task does not stop them."""
-        await asyncio.gather(*map(asyncio.wrap_future, list(self._futures_of(run))), return_exceptions=True)
+        await asyncio.gather(*map(asyncio.wrap_future, list(self._get_futures(run))), return_exceptions=True)
 
     def add_thread(self) -> None:
         self._max_workers += 1
         super().submit(lambda: None)  # Starts the thread.
 
-    def _futures_of(self, run: Run) -> set[Future[Any]]:
+    def _get_futures(self, run: Run) -> set[Future[Any]]:
         return cast(_Calls, run.resources.setdefault(self, _Calls(self))).futures
 
 

@@ -1,4 +1,4 @@
-"""The threads of a process and what runs in them."""
+"""Dispatch claimed jobs to threads, the event loop or isolated processes."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from django_belay.engine.worker.timeouts import RESEND_S, Watch
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack
 
-# A loop that has not answered for so long does not run its tasks.
+# An event loop that is unresponsive for this long is considered blocked.
 BLOCKED_S = 1.0
 
 
 class Executor:
-    """Runs jobs in lazily started threads; ends go to the acknowledger.
+    """Runs jobs in lazily started threads and passes their outcomes to the ack writer.
 
-    Threads wait on one plain queue: a burst wakes them one after the other, each only
-    if the one before left something, which costs short jobs no switch.
+    The threads share one queue. In a burst, another thread wakes only if jobs remain, which saves thread
+    switches for short jobs.
     """
 
     def __init__(
@@ -52,57 +52,53 @@ class Executor:
         self._acks = acks
         self._leases = leases
         self._slots = slots
-        self._watch = watch
+        self._watchdog = watch
         self._queue: SimpleQueue[Run | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
-        self._staffing = threading.Lock()
-        self._is_short = False
+        self._threads_lock = threading.Lock()
+        self._lacks_threads = False
         self._active: dict[LeaseKey, Run] = {}
-        self.isolation: Isolation | None = None  # without one, isolated jobs run in threads
-        self._in_loop: dict[LeaseKey, AsyncRun] = {}
-        self._async = AsyncExecutor(services, runner, ended=self._ended, failed=self._failed)
+        self.isolation: Isolation | None = None  # If None, isolated jobs run in threads.
+        self._async_runs: dict[LeaseKey, AsyncRun] = {}
+        self._async = AsyncExecutor(services, runner, ended=self._on_finished, failed=self._on_error)
         self._abandoned: set[Run] = set()  # Each still occupies a thread.
         watch.on_abandoned = self._finish_abandoned
 
     def start(self, run: Run) -> None:
-        """Hand a run to a thread. Called by the claim loop, which has taken a slot for it."""
+        """Start a run for which the claim loop has reserved a slot."""
         self._active[run.lease.key] = run
         timeout_s = run.definition.options.timeout
-        is_in_process = self.isolation is not None and isinstance(run, IsolatedRun)
-        if timeout_s is not None and not is_in_process:
-            self._watch.add(run, timeout_s)
+        is_isolated = self.isolation is not None and isinstance(run, IsolatedRun)
+        if timeout_s is not None and not is_isolated:
+            self._watchdog.add(run, timeout_s)
         if isinstance(run, AsyncRun):
-            self._in_loop[run.lease.key] = run
+            self._async_runs[run.lease.key] = run
             self._async.start(run)
         else:
             self._queue.put(run)
         self.staff()
 
     def staff(self) -> None:
-        """See to a thread for each run; one that cannot be started now is tried again by the next call."""
-        with self._staffing:
+        """Start the threads that the active runs need. If that fails, the next call tries again."""
+        with self._threads_lock:
             try:
-                self._async.staff()  # first: with a loop that runs already, async jobs need no thread more
-                while len(self._threads) < self._needed():
+                self._async.staff()  # First, so that a shortage of threads does not hold up async jobs.
+                while len(self._threads) < self._threads_needed():
                     self._add_thread()
-            except (
-                RuntimeError,
-                OSError,
-            ) as error:  # at the system's limit; the threads there are take turns
-                if not self._is_short:
-                    self._is_short = True
-                    worker_log.error("no thread can be started now: %s; jobs wait for one", error)
+            except (RuntimeError, OSError) as error:  # A system limit was reached.
+                if not self._lacks_threads:
+                    self._lacks_threads = True
+                    worker_log.error("Could not start a thread; jobs will wait for a free one: %s", error)
                 return
-            self._is_short = False
+            self._lacks_threads = False
 
-    def _needed(self) -> int:
-        """Threads for every job that is to run in one."""
-        running = len(self._active) - len(self._in_loop)
+    def _threads_needed(self) -> int:
+        running = len(self._active) - len(self._async_runs)
         return min(running, self._services.options.concurrency) + len(self._abandoned)
 
     def _finish_abandoned(self, run: Run) -> None:
         """Finish an attempt in another thread, which takes over its slot."""
-        if self._in_loop.pop(run.lease.key, None) is None:
+        if self._async_runs.pop(run.lease.key, None) is None:
             self._abandoned.add(run)
         reason, timeout_s = run.pending or Timeout, run.definition.options.timeout or 0.0
         error = reason()
@@ -115,64 +111,61 @@ class Executor:
     def is_stalled(self) -> bool:
         """Return whether all remaining runs wait for an event loop that an abandoned job blocks."""
         return (
-            0 < len(self._in_loop) == len(self._active)
+            0 < len(self._async_runs) == len(self._active)
             and self._async.blocked_s() > BLOCKED_S
-            and any(isinstance(run, AsyncRun) for run in self._watch.stuck_runs())
+            and any(isinstance(run, AsyncRun) for run in self._watchdog.stuck_runs())
         )
 
     def blocked_s(self) -> float:
-        """For how long the event loop has not turned."""
+        """Return the seconds for which the event loop has been unresponsive."""
         return self._async.blocked_s()
 
     def where_blocked(self) -> str:
-        """What the event loop is doing."""
         return self._async.where()
 
     def active(self) -> list[Run]:
-        """The runs that have not ended."""
+        """Return the unfinished runs."""
         return list(self._active.values())
 
     def interrupt(self, lease: LeaseKey, reason: Interruption) -> None:
-        """Make one run stop, if it is still there."""
+        """Interrupt the job with this lease if it is still running."""
         run = self._active.get(lease)
         if run is not None and not isinstance(run, ChunkRun):
             run.interrupt(reason)
-            self._watch.add(run, RESEND_S)
+            self._watchdog.add(run, RESEND_S)
             return
         for chunk in self.active():
             if isinstance(chunk, ChunkRun) and not chunk.is_interrupted:
                 chunk.interrupt_member(lease, reason)
                 if chunk.is_interrupted:
-                    self._watch.add(chunk, RESEND_S)
+                    self._watchdog.add(chunk, RESEND_S)
 
     def kill_isolated(self) -> None:
-        """Kill the processes of isolated jobs that were told to stop and have not."""
+        """Kill the processes of isolated jobs that ignored the first shutdown interrupt."""
         for run in self.active():
             if isinstance(run, IsolatedRun):
                 run.interrupt(Shutdown)
 
     def has_isolated(self) -> bool:
-        """Whether a process of an isolated job is left."""
+        """Return whether any isolated job is still running."""
         return any(isinstance(run, IsolatedRun) for run in self.active())
 
     def stop_threads(self) -> None:
-        """Let idle threads end; busy ones follow when their job does."""
+        """Make each thread exit as soon as it is idle."""
         for _ in self._threads:
             self._queue.put(None)
         self._async.stop()
 
     def join(self, timeout_s: float) -> bool:
-        """Wait for the threads; whether all ended."""
+        """Wait for the threads and return whether they have all exited."""
         for thread in self._threads:
             thread.join(timeout_s)
             if thread.is_alive():
                 return False
         return self._async.join()
 
-    # -- in a thread ------------------------------------------------------------------
-
     def _add_thread(self) -> None:
-        # Daemons: a job that never ends must not keep a stopping process alive.
+        # Use daemon threads, so that a hung job cannot keep a stopping process alive.
         name = f"belay-job-{len(self._threads) + 1}"
         thread = threading.Thread(target=self._work, name=name, daemon=True)
         thread.start()
@@ -182,7 +175,7 @@ class Executor:
         try:
             while (run := self._queue.get()) is not None:
                 self._run(run)
-                del run  # an idle thread keeps no job's data alive
+                del run  # Free the job's data while the thread is idle.
         finally:
             call_hook(self._services.hooks.thread_ended)
 
@@ -193,21 +186,21 @@ class Executor:
             else:
                 acks = self._runner.execute_all(run)
         except BaseException as error:
-            worker_log.critical("job %s: the engine failed around it", run.job.id, exc_info=True)
-            acks = self._failed(run, error)
-        self._ended(run, acks)
+            worker_log.critical("Internal error while running job %s.", run.job.id, exc_info=True)
+            acks = self._on_error(run, error)
+        self._on_finished(run, acks)
 
-    def _failed(self, run: Run, error: BaseException) -> list[Ack]:
+    def _on_error(self, run: Run, error: BaseException) -> list[Ack]:
         acks = [self._engine_failure(lease, run, error) for lease in run.leases]
         self._acks.submit(acks, wait=False)
         return acks
 
-    def _ended(self, run: Run, acks: Sequence[Ack]) -> None:
+    def _on_finished(self, run: Run, acks: Sequence[Ack]) -> None:
         if run.is_abandoned:
             self._abandoned.discard(run)
             return
         self._active.pop(run.lease.key, None)
-        self._in_loop.pop(run.lease.key, None)
+        self._async_runs.pop(run.lease.key, None)
         if len(acks) < len(run.leases):
             acked = {ack.lease.job_id for ack in acks}
             self._leases.release([lease for lease in run.leases if lease.job_id not in acked])

@@ -1,13 +1,10 @@
-"""The fork server of a child: one process a job, made quickly and killed without regret.
+"""The fork server, which creates a process for each isolated job.
 
-It is a fresh interpreter that has loaded the project and nothing else: one thread, no
-connection, no lock, so what it forks inherits none. It runs no job itself.
+The server is a new interpreter that only loads the project. It has one thread and no connections or locks for
+a fork to inherit, and it runs no jobs itself.
 
-=========  ==================================================================
-request    ``!cQ``: ``r`` and a token, with the socket to run a job over; ``k`` and the
-           token of the process to kill
-answer     ``!Qi``: a token and the wait status its process ended with
-=========  ==================================================================
+A request holds a command and a token that identifies a process. ``RUN`` also passes the job's socket, and
+``KILL`` kills the process. When a process exits, the server responds with its token and wait status.
 """
 
 from __future__ import annotations
@@ -41,7 +38,7 @@ def serve(control: socket.socket) -> socket.socket | None:
     """
     # Finalizers created so far, such as those of temporary directories, belong to the server.
     inherited = [finalizer for finalizer in weakref.finalize._registry if finalizer.atexit]  # type: ignore[attr-defined]
-    files = weakref.WeakSet(one for one in gc.get_objects() if type(one) in _BUFFERED_FILES)
+    files = weakref.WeakSet(obj for obj in gc.get_objects() if type(obj) in _BUFFERED_FILES)
     _flush(files)  # Otherwise every forked process would write the buffered data again.
     # Collecting the project's objects at each exit is slow. Frozen files need an explicit flush instead.
     gc.freeze()
@@ -59,19 +56,19 @@ def _flush(files: Iterable[Any]) -> None:
 
 
 class ForkServer:
-    """One thread; the kernel wakes it for requests and for ends."""
+    """A single-threaded loop that handles fork and kill requests and reports process exits."""
 
     def __init__(self, control: socket.socket) -> None:
         self._control = control
         self._job_socket: socket.socket | None = None
-        self._tokens: dict[int, int] = {}  # pid -> token, until it is reaped
-        self._ended, self._end = socket.socketpair()
-        for one in (self._ended, self._end):
-            one.setblocking(False)
+        self._tokens: dict[int, int] = {}  # The tokens of unreaped processes, by pid.
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        for sock in (self._wakeup_reader, self._wakeup_writer):
+            sock.setblocking(False)
 
     def serve(self) -> socket.socket | None:
-        signal.signal(signal.SIGCHLD, lambda *_: None)  # only for its wake-up
-        signal.set_wakeup_fd(self._end.fileno())
+        signal.signal(signal.SIGCHLD, lambda *_: None)  # The wakeup descriptor requires a handler.
+        signal.set_wakeup_fd(self._wakeup_writer.fileno())
         try:
             self._loop()
             return self._job_socket
@@ -83,52 +80,54 @@ class ForkServer:
     def _loop(self) -> None:
         with selectors.SelectSelector() as selector:
             selector.register(self._control, selectors.EVENT_READ)
-            selector.register(self._ended, selectors.EVENT_READ)
+            selector.register(self._wakeup_reader, selectors.EVENT_READ)
             while self._job_socket is None:
                 ready = {key.fileobj for key, _ in selector.select()}
-                if self._ended in ready:
+                if self._wakeup_reader in ready:
                     self._reap()
                 if self._control in ready and not self._handle():
                     return
 
     def _handle(self) -> bool:
-        """One request; whether the other side is still there."""
+        """Handle one request. Return false if the worker process has closed the connection."""
         data, sockets, _, _ = socket.recv_fds(self._control, REQUEST.size, 1)
         if len(data) < REQUEST.size:
             return False
-        what, token = REQUEST.unpack(data)
-        if what == RUN:
+        command, token = REQUEST.unpack(data)
+        if command == RUN:
             self._fork(token, socket.socket(fileno=sockets[0]))
         else:
-            for pid, held in self._tokens.items():
-                if held == token:
-                    os.kill(pid, signal.SIGKILL)  # not reaped yet, so the number is still its own
+            for pid, process_token in self._tokens.items():
+                if process_token == token:
+                    os.kill(
+                        pid, signal.SIGKILL
+                    )  # The process is unreaped, so its pid cannot have been reused.
         return True
 
-    def _fork(self, token: int, end: socket.socket) -> None:
-        with end:
+    def _fork(self, token: int, job_socket: socket.socket) -> None:
+        with job_socket:
             try:
                 pid = os.fork()
             except OSError:
-                self._answer(token, -1)
+                self._report_exit(token, -1)
                 return
             if pid:
                 self._tokens[pid] = token
                 return
-            self._become_job(end)
+            self._become_job(job_socket)
 
-    def _become_job(self, end: socket.socket) -> None:
+    def _become_job(self, job_socket: socket.socket) -> None:
         self._tokens = {}
-        os.setpgid(0, 0)  # what the job starts belongs to it, and is killed with it
+        os.setpgid(0, 0)  # A new process group lets the job's subprocesses be killed with it.
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        for one in (self._control, self._ended, self._end):
-            one.close()
-        self._job_socket = end.dup()
+        for sock in (self._control, self._wakeup_reader, self._wakeup_writer):
+            sock.close()
+        self._job_socket = job_socket.dup()
 
     def _reap(self) -> None:
         with contextlib.suppress(BlockingIOError):
-            while self._ended.recv(4096):
+            while self._wakeup_reader.recv(4096):
                 pass
         while self._tokens:
             pid, status = os.waitpid(-1, os.WNOHANG)
@@ -136,14 +135,14 @@ class ForkServer:
                 return
             if status:
                 _kill_group(pid)
-            self._answer(self._tokens.pop(pid), status)
+            self._report_exit(self._tokens.pop(pid), status)
 
-    def _answer(self, token: int, status: int) -> None:
-        with contextlib.suppress(OSError):  # the other side is gone: the loop ends next
+    def _report_exit(self, token: int, status: int) -> None:
+        with contextlib.suppress(OSError):  # If the worker process is gone, the loop exits at its next read.
             self._control.sendall(ANSWER.pack(token, status))
 
 
 def _kill_group(pid: int) -> None:
-    """Kill what is left of a job that crashed or was stopped, because it may run again."""
-    with contextlib.suppress(OSError):  # nothing is
+    """Kill the subprocesses of a crashed or stopped job, so that they cannot overlap with a retry."""
+    with contextlib.suppress(OSError):  # The group may be empty.
         os.killpg(pid, signal.SIGKILL)

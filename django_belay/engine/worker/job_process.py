@@ -1,4 +1,4 @@
-"""What runs in the process of an isolated job."""
+"""The code that runs inside an isolated job's process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from django_belay.engine.execution.runner import Runner
 from django_belay.engine.launcher import reset_signals_in_forks
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.services import Services
-from django_belay.engine.worker.acks import Stored
+from django_belay.engine.telemetry import Stored
 from django_belay.engine.worker.isolated_executor import Assignment
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack
@@ -46,7 +46,9 @@ def run_job(end: socket.socket, make_services: Callable[[], Services]) -> int:
         connection.send((acks, wait))
         return replies.get() if wait else ()
 
-    threading.Thread(target=_obey, args=(connection, run, services, replies.put), daemon=True).start()
+    threading.Thread(
+        target=_handle_messages, args=(connection, run, services, replies.put), daemon=True
+    ).start()
     connection.send("started")
     Runner(services, submit).execute(run)
     connection.send("finished")
@@ -55,29 +57,28 @@ def run_job(end: socket.socket, make_services: Callable[[], Services]) -> int:
 
 
 def limit_memory(memory_bytes: int) -> None:
-    """Let this process allocate so much more than it holds now; the next allocation fails.
+    """Limit this process to ``memory_bytes`` more than it uses now, so that further allocations fail.
 
-    It counts what the process may write to (``RLIMIT_DATA``), as Linux does; elsewhere the
-    system decides what it counts.
+    This sets ``RLIMIT_DATA``, which covers private writable memory on Linux and varies on other systems.
     """
     import resource
 
-    _, most = resource.getrlimit(resource.RLIMIT_DATA)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
     limit = data_bytes() + memory_bytes
-    if most != resource.RLIM_INFINITY:
-        limit = min(limit, most)
-    resource.setrlimit(resource.RLIMIT_DATA, (limit, most))
+    if hard_limit != resource.RLIM_INFINITY:
+        limit = min(limit, hard_limit)
+    resource.setrlimit(resource.RLIMIT_DATA, (limit, hard_limit))
 
 
 def data_bytes() -> int:
-    """What ``RLIMIT_DATA`` counts of this process now; 0 where it cannot be told."""
+    """Return the memory that currently counts toward ``RLIMIT_DATA``, or 0 if it cannot be read."""
     with contextlib.suppress(OSError):
-        found = re.search(r"^VmData:\s+(\d+) kB", Path("/proc/self/status").read_text(), re.MULTILINE)
-        return int(found[1]) * 1024 if found else 0
+        match = re.search(r"^VmData:\s+(\d+) kB", Path("/proc/self/status").read_text(), re.MULTILINE)
+        return int(match[1]) * 1024 if match else 0
     return 0
 
 
-def _obey(
+def _handle_messages(
     connection: Connection, run: Run, services: Services, on_stored: Callable[[Sequence[Stored | None]], None]
 ) -> None:
     try:
@@ -88,10 +89,10 @@ def _obey(
                 continue
             reason = INTERRUPTIONS[message]
             if reason is Shutdown:
-                # What is handed back may run elsewhere at once: nothing more is written here.
+                # Stop writing, because a released job can start on another worker immediately.
                 services.gate.close(GATE_S)
             run.interrupt(reason)
-    except (EOFError, OSError):  # nobody waits for the end of this job any more
+    except (EOFError, OSError):  # The worker process is no longer waiting for this job.
         if not run.has_ended:
-            os.killpg(0, signal.SIGKILL)  # with all that it started
+            os.killpg(0, signal.SIGKILL)  # This includes the job's subprocesses.
         os._exit(1)

@@ -1,4 +1,4 @@
-"""The leases a process holds: published before user code starts, let go after the ack (rule 16)."""
+"""Track a worker process's leases from before a job's code starts until its ack is written."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from django_belay.contract.job import Lease, LeaseKey
 
 
 class Publisher(Protocol):
-    """Tells whoever renews leases what a process holds."""
+    """Reports a worker process's leases to the supervisor, which renews them."""
 
     def held(self, leased_by: str, entries: Sequence[tuple[int, int, float | None]]) -> None:
-        """Id, attempt and seconds to renew for, of one claim round."""
+        """Report the leases of one claim round as ``(job id, attempt, seconds to renew for)``."""
         ...
 
     def done(self, leases: Sequence[Lease]) -> None: ...
@@ -22,7 +22,7 @@ class Publisher(Protocol):
 
 
 class LeaseBook:
-    """What a process holds now."""
+    """The leases that a worker process currently holds."""
 
     def __init__(self, publisher: Publisher) -> None:
         self._publisher = publisher
@@ -30,7 +30,7 @@ class LeaseBook:
         self._held: dict[LeaseKey, Lease] = {}
 
     def hold(self, leased_by: str, leases: Iterable[tuple[Lease, float | None]]) -> None:
-        """Note and publish one round's leases with the seconds each may be renewed for."""
+        """Track and publish newly claimed leases, each with the seconds for which it may be renewed."""
         entries = []
         with self._lock:
             for lease, renew_for_s in leases:
@@ -39,19 +39,18 @@ class LeaseBook:
         self._publisher.held(leased_by, entries)
 
     def release(self, leases: Sequence[Lease]) -> None:
-        """Let go of leases: acked, stale, lost or given up."""
+        """Stop tracking and renewing these leases."""
         with self._lock:
             for lease in leases:
                 self._held.pop(lease.key, None)
         self._publisher.done(leases)
 
     def delay(self, leases: Sequence[Lease]) -> None:
-        """The acks of these are kept back; renewals go on for a bounded time only."""
+        """Report leases whose acks are delayed, so that they are renewed only for the ack retry period."""
         if leases:
             self._publisher.late(leases)
 
     def all(self) -> list[Lease]:
-        """Everything held now."""
         with self._lock:
             return list(self._held.values())
 

@@ -1,4 +1,4 @@
-"""A process that runs jobs: claim loop, threads, acknowledger, and its link to the supervisor."""
+"""The lifecycle of a worker process, and its connection to the supervisor."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from django_belay.engine.loop import Loop
 from django_belay.engine.queue_table import rows_from_json
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import lease_log, worker_log
+from django_belay.engine.telemetry import format_count, lease_log, worker_log
 from django_belay.engine.worker.acks import Acknowledger
 from django_belay.engine.worker.executor import Executor
 from django_belay.engine.worker.isolated_executor import Isolation, Spawn
@@ -33,20 +33,20 @@ from django_belay.logs import Verbatim
 from django_belay.storage.base import AckGroupError, QueueRow
 
 STATUS_S = 1.0
-# What user code gets to run its finally blocks after the grace, before its jobs are handed back.
+# The time that jobs get to run their finally blocks after the grace period, before they are released.
 LAST_CALL_S = 1.0
 BLOCKED_WARNING_S = 2.0
 
 
 def new_incarnation(node_name: str) -> str:
-    """A name that no other process has or will have: the start of every ``leased_by`` (rule 15)."""
+    """Return a globally unique name for this process, which prefixes the ``leased_by`` of its claims."""
     node = node_name.replace(":", "-")
     return f"{node}:{os.getpid()}-{secrets.token_hex(4)}"
 
 
 @dataclass(slots=True)
-class _Link:
-    """The publisher of a child that has a supervisor; quiet once it is gone."""
+class _SupervisorLink:
+    """Sends messages to the supervisor, and discards them once the supervisor is gone."""
 
     channel: Channel
     on_closed: Callable[[], None]
@@ -75,7 +75,7 @@ class _Link:
 
 
 class Child:
-    """Everything of one process; ``run`` blocks until it has ended in order."""
+    """A process that claims, runs and acks jobs under a supervisor."""
 
     def __init__(
         self,
@@ -89,14 +89,14 @@ class Child:
         self._services = services
         self._options = services.options
         self._channel = channel
-        self._link = _Link(channel, self._supervisor_gone)
+        self._link = _SupervisorLink(channel, self._supervisor_gone)
         self._stop = threading.Event()
         self._deadline = math.inf
         self._once = once
         self._is_orphan = threading.Lock()
         self._status_at = 0.0
-        self._applying = threading.Lock()
-        self._knows_queues = False
+        self._queues_lock = threading.Lock()
+        self._queues_loaded = False
         self._was_blocked = False
         self.incarnation = incarnation
 
@@ -129,95 +129,93 @@ class Child:
             incarnation=incarnation,
         )
         self.producer.say_alive = self._send_status
-        self._claiming = Loop("claim", self._claim_turn, wake=self.slots.poke)
-        self._acking = Loop("ack", self.acks.turn, wake=self.acks.wake)
-        self._watching = Loop("timeout", self.watch.turn, wake=self.watch.wake)
-        self._listening = Loop("link", self._receive)
-        self._renewing = Loop(
+        self._claim_loop = Loop("claim", self._claim, wake=self.slots.poke)
+        self._ack_loop = Loop("ack", self.acks.turn, wake=self.acks.wake)
+        self._timeout_loop = Loop("timeout", self.watch.turn, wake=self.watch.wake)
+        self._receive_loop = Loop("link", self._receive)
+        self._renew_loop = Loop(
             "renew",
-            self._renew_myself,
+            self._renew_leases,
             interval_s=self._options.renew_interval_s,
             longest_delay_s=self._options.renew_interval_s / 2,
         )
 
     def run(self) -> bool:
-        """Work until told to stop; whether every thread has ended, so that the process can exit in order."""
-        for loop in (self._acking, self._watching, self._listening):
+        """Run jobs until stopped. Return whether all job threads have exited, which allows a clean exit."""
+        for loop in (self._ack_loop, self._timeout_loop, self._receive_loop):
             loop.start()
         if self.executor.isolation is not None:
             self.executor.isolation.start_early()
         self._link.send({"t": "ready", "incarnation": self.incarnation})
-        self._claiming.start()
+        self._claim_loop.start()
         while not self._stop.wait(1.0):
             self._check_loops()
-        has_ended = self._end()
-        self._renewing.stop()
-        return has_ended
+        is_clean = self._shut_down()
+        self._renew_loop.stop()
+        return is_clean
 
     def stop(self, grace_s: float | None) -> None:
-        """Claim no more and end: within a grace, or when every job has ended."""
+        """Stop claiming and shut down, giving running jobs ``grace_s`` to finish (unlimited if ``None``)."""
         if grace_s is not None:
             self._deadline = min(self._deadline, time.monotonic() + grace_s)
-        self._claiming.stop()
+        self._claim_loop.stop()
         self._stop.set()
 
     def leave(self, grace_s: float | None) -> None:
-        """End of this process's own accord, for instance by a signal of its own."""
+        """Notify the supervisor and shut down, for example after this process receives a signal."""
         self._link.send({"t": "leaving"})
         self.stop(grace_s)
 
-    # -- loops ---------------------------------------------------------------------
-
-    def _claim_turn(self) -> None:
+    def _claim(self) -> None:
         if self._stop.is_set():
             return
         if self._once:
             self._claim_once()
             return
-        self._learn_queues()
+        self._load_queues()
         self.producer.turn()
         now = time.monotonic()
         if now - self._status_at >= STATUS_S or self.producer.is_idle:
             self._status_at = now
             self._send_status()
 
-    def _learn_queues(self) -> None:
-        """A limit or a pause that stands in a row holds from the first claim on."""
-        if not self._knows_queues:
-            self._apply_queues(self._services.storage.list_queues(), is_told=False)
+    def _load_queues(self) -> None:
+        """Load the stored queue options, so that limits and pauses apply to the very first claim."""
+        if not self._queues_loaded:
+            self._apply_queues(self._services.storage.list_queues(), from_supervisor=False)
 
     def _claim_once(self) -> None:
-        """The one round of ``--once``; one that meets an outage is none, and the exit code says so."""
+        """Claim one round for ``--once`` and shut down. An outage makes the worker exit with an error."""
         try:
-            self._learn_queues()
+            self._load_queues()
             self.producer.turn()
             is_down = self.producer.is_down
         except Unavailable as error:
-            worker_log.warning("no claims: %s", error)
+            worker_log.warning("Storage is unavailable; no jobs were claimed: %s", error)
             is_down = True
         self.producer.start_gathered(all_=True)
         self._link.send({"t": "leaving", "down": is_down})
         self.stop(None)
 
-    def _apply_queues(self, rows: Sequence[QueueRow], *, is_told: bool) -> None:
-        """Take rows up; what the supervisor sends is never older than what was read here before."""
-        with self._applying:
-            if not is_told and self._knows_queues:
+    def _apply_queues(self, rows: Sequence[QueueRow], *, from_supervisor: bool) -> None:
+        """Apply queue rows. Rows from the supervisor take precedence over this process's initial read."""
+        with self._queues_lock:
+            if not from_supervisor and self._queues_loaded:
                 return
-            self._knows_queues = True
+            self._queues_loaded = True
             if self._services.queues.apply(rows):
                 self.slots.poke()
 
     def _send_status(self) -> None:
         stuck = self.watch.stuck
-        lost_after_s = max(self._options.shutdown_grace_s, BLOCKED_WARNING_S)
+        max_blocked_s = max(self._options.shutdown_grace_s, BLOCKED_WARNING_S)
         self._link.send(
             {
                 "t": "status",
                 "running": self.slots.total,
                 "free": self._options.concurrency - self.slots.total,
                 "stuck": stuck,
-                "blocked": self.executor.blocked_s() > lost_after_s,
+                "blocked": self.executor.blocked_s() > max_blocked_s,
                 "ran": self.slots.ended,
                 "pending": self.acks.pending,
                 "idle": self.producer.is_idle,
@@ -228,17 +226,19 @@ class Child:
         is_blocked = self.executor.blocked_s() > BLOCKED_WARNING_S
         if is_blocked and not self._was_blocked:
             worker_log.error(
-                "a job blocks the event loop, and with it every async job of this process:\n%s",
+                "A job is blocking the event loop, which stalls all async jobs in this process:\n%s",
                 Verbatim(self.executor.where_blocked()),
             )
         self._was_blocked = is_blocked
 
     def _check_loops(self) -> None:
         self._check_event_loop()
-        for loop in (self._claiming, self._acking, self._watching):
+        for loop in (self._claim_loop, self._ack_loop, self._timeout_loop):
             if not loop.is_alive and not self._stop.is_set():
-                # A Loop survives every Exception; whatever ended it, this process is no worker any more.
-                worker_log.critical("the %s loop has died; this process ends", loop.name)
+                # Loops catch their own errors, so the process cannot recover from one that has died.
+                worker_log.critical(
+                    "The %s loop stopped unexpectedly; exiting the worker process.", loop.name
+                )
                 raise SystemExit(1)
 
     def _receive(self) -> None:
@@ -248,7 +248,7 @@ class Child:
             if not self._link.is_closed:
                 self._link.is_closed = True
                 self._supervisor_gone()
-            self._listening.stop()
+            self._receive_loop.stop()
             return
         for message in messages:
             self._handle(message)
@@ -262,9 +262,9 @@ class Child:
                 self.slots.poke()
             case {"t": "lost", "j": pairs}:
                 for job_id, leased_by in pairs:
-                    self._lose((job_id, leased_by))
+                    self._on_lease_lost((job_id, leased_by))
             case {"t": "queues", "q": rows}:
-                self._apply_queues(rows_from_json(rows), is_told=True)
+                self._apply_queues(rows_from_json(rows), from_supervisor=True)
             case {"t": "hold", "on": is_on}:
                 self.producer.hold(is_on)
             case {"t": "drain"}:
@@ -272,18 +272,16 @@ class Child:
             case {"t": "stop", "grace": grace_s}:
                 self.stop(grace_s)
 
-    # -- without a supervisor --------------------------------------------------------
-
     def _supervisor_gone(self) -> None:
-        """Claim no more, renew by ourselves, end within the grace (rule 16)."""
+        """Stop claiming, take over lease renewal and shut down within the grace period."""
         if not self._is_orphan.acquire(blocking=False):
-            return  # every thread that wanted to send notices it
+            return  # Several threads can detect the closed channel.
         if not self._stop.is_set():
-            worker_log.error("the supervisor is gone; this process finishes its jobs and ends")
-        self._renewing.start()
+            worker_log.error("Lost the connection to the supervisor; finishing running jobs and exiting.")
+        self._renew_loop.start()
         self.stop(self._options.shutdown_grace_s)
 
-    def _renew_myself(self) -> None:
+    def _renew_leases(self) -> None:
         leases = self.leases.all()
         if not leases:
             return
@@ -291,42 +289,40 @@ class Child:
         renewal = self._services.storage.renew_leases(leases, until=until)
         for lease in leases:
             if lease.key in renewal.lost:
-                self._lose(lease.key)
+                self._on_lease_lost(lease.key)
 
-    def _lose(self, lease: LeaseKey) -> None:
+    def _on_lease_lost(self, lease: LeaseKey) -> None:
         self.producer.gatherer.interrupt(lease, LeaseLost)
         self.executor.interrupt(lease, LeaseLost)
 
-    # -- the end ---------------------------------------------------------------------
-
-    def _end(self) -> bool:
-        ended_in_order = self._wait_for_jobs()
-        if not ended_in_order:
+    def _shut_down(self) -> bool:
+        jobs_finished = self._wait_for_jobs()
+        if not jobs_finished:
             self._services.gate.close(LAST_CALL_S)
             for run in self.executor.active():
                 run.interrupt(Shutdown)
             self._wait(lambda: not self.executor.active(), LAST_CALL_S)
             self.executor.kill_isolated()
             self._wait(lambda: not self.executor.has_isolated(), LAST_CALL_S)
-        self._hand_back()
+        self._release_jobs()
         self.executor.stop_threads()
-        self._acking.stop()
-        if not ended_in_order:
-            return False  # at once: what was handed back may run elsewhere by now
-        self._acking.join(1.0)
+        self._ack_loop.stop()
+        if not jobs_finished:
+            return False  # Exit immediately, because the released jobs may already be running elsewhere.
+        self._ack_loop.join(1.0)
         return not self.watch.stuck and self.executor.join(0.2)
 
     def _wait_for_jobs(self) -> bool:
-        """Whether all jobs ended and were acknowledged within the grace; without one, however long it takes."""
-        while self._claiming.is_alive or self.executor.active() or self.acks.pending:
+        """Wait until all jobs are finished and acked, and return whether that happened in time."""
+        while self._claim_loop.is_alive or self.executor.active() or self.acks.pending:
             if time.monotonic() >= self._deadline:
                 return False
-            if self.executor.is_stalled() and not self.acks.pending and not self._claiming.is_alive:
+            if self.executor.is_stalled() and not self.acks.pending and not self._claim_loop.is_alive:
                 return False
             self.executor.staff()
-            if not self._claiming.is_alive:
+            if not self._claim_loop.is_alive:
                 self.producer.start_gathered(all_=True)
-            time.sleep(0.02)  # the last poll of a process that has nothing else to do
+            time.sleep(0.02)
         return True
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
@@ -334,25 +330,30 @@ class Child:
         while not condition() and time.monotonic() < deadline:
             time.sleep(0.01)
 
-    def _hand_back(self) -> None:
-        """The last writes: what did not end is ready again, its attempt returned; ends that were kept back are ends."""
+    def _release_jobs(self) -> None:
+        """Release unfinished jobs without consuming an attempt, and make a last try at the delayed acks."""
         self.acks.flush(LAST_CALL_S)
-        ends = self.acks.unwritten()
-        kept = {ack.lease.key for ack in ends}
-        leases = [lease for lease in self.leases.all() if lease.key not in kept]
+        acks = self.acks.unwritten()
+        finished = {ack.lease.key for ack in acks}
+        leases = [lease for lease in self.leases.all() if lease.key not in finished]
         storage = self._services.storage
-        if leases and self._write_last(storage.hand_back, leases, "handed back"):
-            worker_log.info("handed back %d jobs", len(leases))
+        if leases and self._write_at_shutdown(storage.hand_back, leases, "release"):
+            worker_log.info("Released %s for another worker to run.", format_count(len(leases), "job"))
             self.leases.release(leases)
-        if ends:
-            self._write_last(storage.ack_group, ends, "ended")
+        if acks:
+            self._write_at_shutdown(storage.ack_group, acks, "store the outcome of")
 
-    def _write_last(self, write: Callable[..., object], items: Sequence[Any], what: str) -> bool:
-        """Whether all of it was written; what was not keeps nothing else from it."""
+    def _write_at_shutdown(self, write: Callable[..., object], items: Sequence[Any], action: str) -> bool:
+        """Make a write during shutdown, logging storage errors. Return whether every item was written."""
         try:
             write(items, now=self._services.clock.now())
         except (StorageError, AckGroupError) as error:
-            left = len(error.failures) if isinstance(error, AckGroupError) else len(items)
-            lease_log.warning("jobs that could not be %s: %d (%s); their leases run out", what, left, error)
+            failed = len(error.failures) if isinstance(error, AckGroupError) else len(items)
+            lease_log.warning(
+                "Could not %s %s at shutdown. Each job will be reclaimed when its lease expires: %s",
+                action,
+                format_count(failed, "job"),
+                error,
+            )
             return False
         return True

@@ -1,4 +1,4 @@
-"""The claim loop of a process: free slots in, running jobs out (§6, rules 4, 12, 15)."""
+"""The claim loop, which fills a worker process's free slots with jobs (§6)."""
 
 from __future__ import annotations
 
@@ -30,26 +30,26 @@ from django_belay.engine.worker.timeouts import Watch
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand
 
-# A limited queue that had rows but admitted none is not asked again at the hot cadence: jobs of others fill it.
-# While this process has ends to write, its own may have filled it; then no pause is made.
+# The pause for a queue whose shared limits admitted no jobs. It is skipped while this process has
+# pending acks, because writing them may free capacity.
 REFUSED_PAUSE_S = 0.25
-# Nor is one whose lock somebody keeps, and less often each time: each try holds up the other queues. Many claimers at
-# once keep it for a moment, too.
+# The maximum backoff for a queue whose claim lock is contended. Each try delays the other queues, but
+# the backoff starts small because concurrent claims also hold the lock briefly.
 HELD_PAUSE_S = 10.0
 QUIET_AFTER = 2
-# A loop that says nothing for much longer counts as stuck.
+# Report liveness this often during a long wait, so that the process is not considered stuck.
 HEARD_S = 10.0
-# Resumed jobs of one claim whose journals are read together.
+# Step histories are prefetched if a claim contains at least this many resumed jobs.
 MANY = 2
-# Of a chunk queue in one round; more only make the round long.
+# The maximum number of jobs to claim from a chunk queue at once, which keeps claim rounds short.
 MAX_ROWS = 1000
 
 
 class Producer:
-    """Asks for as many rows as there are free slots, for all queues at once.
+    """Claims jobs from all queues to fill the free slots, and starts them.
 
-    Unlimited queues go into one statement that also says which limited queues have a
-    claimable row; only those are asked, each under its lock.
+    One statement claims from the queues without shared limits and reports which limited queues have jobs.
+    Each of those is then claimed from separately, under its own lock.
     """
 
     def __init__(
@@ -70,86 +70,87 @@ class Producer:
         self._acks = acks
         self._leases = leases
         self._slots = slots
-        self._watch = watch
+        self._watchdog = watch
         self._incarnation = incarnation
-        self._queues: Mapping[str, QueueOptions] = {}  # of this round
+        self._queues: Mapping[str, QueueOptions] = {}  # A snapshot for the current round.
         self._limits: Mapping[str, int] = {}
-        self._rooms: Mapping[str, int] = {}
-        self._left_out: Sequence[str] = ()  # had room, and found no slot left
-        self._has_left_work = False
+        self._capacities: Mapping[str, int] = {}
+        self._skipped: Sequence[str] = ()  # Queues that had capacity but got no slot.
+        self._skipped_have_jobs = False
         self._adaptive = AdaptiveLimits()
-        # A chunk kind has its queue alone (rule 12).
-        self._sizes = {
+        # A chunk kind does not share its queue with other kinds.
+        self._chunk_sizes = {
             definition.options.queue: definition.options.chunk.size
             for definition in services.registry
             if definition.options.chunk is not None
         }
         self.gatherer = Gatherer(longest_s=services.options.lease_ttl.total_seconds() / 2)
-        self._misses: dict[str, int] = {}
-        self._refused_until: dict[str, float] = {}  # by their limits
-        self._kept_until: dict[str, float] = {}  # whatever ends meanwhile
-        self._kept_for: defaultdict[str, Patience] = defaultdict(lambda: Patience(0.25, HELD_PAUSE_S))
+        self._empty_rounds: dict[str, int] = {}
+        self._throttled_until: dict[
+            str, float
+        ] = {}  # Queues at a shared limit. A finished job ends the pause.
+        self._paused_until: dict[str, float] = {}  # Pauses that a finished job does not end.
+        self._lock_backoffs: defaultdict[str, Patience] = defaultdict(lambda: Patience(0.25, HELD_PAUSE_S))
         self._rounds = 0
-        # Rounds that an outage cut off: what they took runs under leases that nobody here knows.
-        self._cut_off: list[ClaimRound] = []
-        self._outage = Patience(0.1, 5.0)
-        self._answered_at = time.monotonic()
-        self._idle = Patience(services.options.busy_poll_s, services.options.idle_poll_s)
+        # Rounds whose response was lost. They may have leased jobs that this process never received.
+        self._unconfirmed: list[ClaimRound] = []
+        self._outage_backoff = Patience(0.1, 5.0)
+        self._last_success_at = time.monotonic()
+        self._idle_backoff = Patience(services.options.busy_poll_s, services.options.idle_poll_s)
         self.is_down = False
-        self._is_held = False
+        self._is_paused = False
         self.is_idle = False
         self.claimed = 0
-        #: Called now and then in a long wait.
+        #: Called periodically during a long wait.
         self.say_alive: Callable[[], object] = lambda: None
 
     def hold(self, is_on: bool) -> None:
-        """Stop claims from all queues in this process, or let them go on."""
-        self._is_held = is_on
+        """Pause or resume claiming from all queues in this process."""
+        self._is_paused = is_on
         self._slots.poke()
 
     def turn(self) -> None:
-        """One round, then the wait until the next is due."""
+        """Run one claim round, then wait until the next is due."""
         for queue in self._slots.settle():
-            if self._refused_until.pop(queue, None) is not None:
-                self._idle.reset()  # its limits have room as soon as the end is written
+            if self._throttled_until.pop(queue, None) is not None:
+                self._idle_backoff.reset()  # The queue has capacity again as soon as the ack is written.
         self._executor.staff()
         self.start_gathered()
-        free = self._free()
+        free = self._free_slots()
         if self._is_blocked() or (free <= 0 and not self.gatherer.is_open):
-            self._pause(spread(self._services.options.idle_poll_s), ends=1)
+            self._pause(spread(self._services.options.idle_poll_s), completions=1)
             return
         try:
             if self.is_down:
                 self._leave_time_to_renew()
-            found, wanted = self._round(free)
+            counts, requested = self._claim_round(free)
         except Unavailable as error:
-            self._went_down(error)
-            self._pause(self._outage.next_s(), ends=0)
+            self._begin_outage(error)
+            self._pause(self._outage_backoff.next_s(), completions=0)
             return
-        self._came_up()
-        self._wait(found, wanted)
-
-    # -- one round ---------------------------------------------------------------
+        self._end_outage()
+        self._wait(counts, requested)
 
     def _is_blocked(self) -> bool:
-        """Whether nothing is to be claimed: on request, or while results pile up faster than they are written."""
-        return self._is_held or self._acks.pending >= 4 * self._services.options.concurrency + 400
+        """Return whether claiming is paused, either on request or because too many acks are pending."""
+        return self._is_paused or self._acks.pending >= 4 * self._services.options.concurrency + 400
 
-    def _free(self) -> int:
-        """Free slots."""
+    def _free_slots(self) -> int:
         return 0 if self._is_blocked() else self._services.options.concurrency - self._slots.total
 
-    def _round(self, free: int) -> tuple[Counter[str], dict[str, int]]:
-        """Claim and start; by queue, how many rows were claimed and how many were asked for."""
-        self._return_cut_off()
+    def _claim_round(self, free: int) -> tuple[Counter[str], dict[str, int]]:
+        """Claim and start jobs. Return the numbers claimed and requested, by queue."""
+        self._release_unconfirmed()
         self._rounds += 1
         self._queues = self._services.queues.served
         self._limits = self._adaptive.of(self._queues)
-        shares = self._shares(free)
-        takes = {queue: self._rows(queue, slots) for queue, slots in shares.items()}
+        shares = self._allocate_slots(free)
+        requested = {queue: self._jobs_for_slots(queue, slots) for queue, slots in shares.items()}
         limited = [queue for queue in shares if self._queues[queue].limits.is_limited]
-        demands = [Demand(queue=queue, take=take) for queue, take in takes.items() if queue not in limited]
-        self._has_left_work = False
+        demands = [
+            Demand(queue=queue, take=take) for queue, take in requested.items() if queue not in limited
+        ]
+        self._skipped_have_jobs = False
         if not shares:
             return Counter(), {}
         now = self._services.clock.now()
@@ -157,139 +158,141 @@ class Producer:
             leased_by=f"{self._incarnation}:{self._rounds}",
             lease_until=now + self._services.options.lease_ttl,
         )
-        self._cut_off.append(round_)
-        # Of queues that no slot is left for it is only asked whether they have work.
-        answer = self._services.storage.claim(
-            round_, demands=demands, limited=[*limited, *self._left_out], now=now
+        self._unconfirmed.append(round_)
+        # Queues that got no slot are only checked for claimable jobs.
+        result = self._services.storage.claim(
+            round_, demands=demands, limited=[*limited, *self._skipped], now=now
         )
-        claimed = self._take(answer.jobs, now)
+        claimed = self._start_claimed(result.jobs, now)
         for queue in limited:
-            if queue not in answer.claimable:
+            if queue not in result.claimable:
                 continue
-            jobs = self._ask_limited(round_, Demand(queue=queue, take=takes[queue]), now)
-            claimed += self._take(jobs, now)
-        self._cut_off.pop()
-        found = Counter(job.queue for job in claimed)
-        self._learn(shares, found, claimable=answer.claimable)
-        return found, takes
+            jobs = self._claim_limited(round_, Demand(queue=queue, take=requested[queue]), now)
+            claimed += self._start_claimed(jobs, now)
+        self._unconfirmed.pop()
+        counts = Counter(job.queue for job in claimed)
+        self._record_round(shares, counts, claimable=result.claimable)
+        return counts, requested
 
-    def _return_cut_off(self) -> None:
-        """Hand back what was claimed and never heard of; else it would burn an attempt when its lease runs out."""
+    def _release_unconfirmed(self) -> None:
+        """Release jobs whose claim response was lost, so that lease expiry does not cost them an attempt."""
         now, storage = self._services.clock.now(), self._services.storage
-        self._cut_off = [round_ for round_ in self._cut_off if round_.lease_until > now]
-        if not self._cut_off:
+        self._unconfirmed = [round_ for round_ in self._unconfirmed if round_.lease_until > now]
+        if not self._unconfirmed:
             return
-        found = storage.find_claimed(self._cut_off)
+        leases = storage.find_claimed(self._unconfirmed)
         held = {lease.key for lease in self._leases.all()}
-        lost = [lease for lease in found if lease.key not in held]
+        lost = [lease for lease in leases if lease.key not in held]
         if lost:
-            with suppress(AckGroupError):  # of what cannot be written the lease runs out
+            with suppress(AckGroupError):  # Jobs that cannot be released are reclaimed later.
                 storage.hand_back(lost, now=now)
-        self._cut_off = []
+        self._unconfirmed = []
 
-    def _rows(self, queue: str, slots: int) -> int:
-        """How many rows fill so many slots, a call of a chunk kind being one."""
-        size = self._sizes.get(queue)
+    def _jobs_for_slots(self, queue: str, slots: int) -> int:
+        """Return the number of jobs needed to fill ``slots``. A whole chunk occupies one slot."""
+        size = self._chunk_sizes.get(queue)
         if size is None:
             return slots
         return min(slots * size, max(MAX_ROWS, size)) + self.gatherer.room(queue)
 
-    def _shares(self, free: int) -> dict[str, int]:
+    def _allocate_slots(self, free: int) -> dict[str, int]:
         now = time.monotonic()
         paused = self._services.queues.paused
         order = [
             queue
             for queue in self._queues
             if queue not in paused
-            and max(self._refused_until.get(queue, 0.0), self._kept_until.get(queue, 0.0)) <= now
+            and max(self._throttled_until.get(queue, 0.0), self._paused_until.get(queue, 0.0)) <= now
         ]
-        quiet = {queue for queue in order if self._misses.get(queue, 0) >= QUIET_AFTER}
-        rooms = rooms_of(self._limits, self._slots.running, order)
-        self._rooms = dict(rooms)
-        rooms = in_turn(rooms, self._rounds, quiet=quiet)
-        shares = share_slots(free, rooms, quiet=quiet)
-        # A call that gathers has its slot, and takes more rows without another.
+        quiet = {queue for queue in order if self._empty_rounds.get(queue, 0) >= QUIET_AFTER}
+        capacities = rooms_of(self._limits, self._slots.running, order)
+        self._capacities = dict(capacities)
+        capacities = in_turn(capacities, self._rounds, quiet=quiet)
+        shares = share_slots(free, capacities, quiet=quiet)
+        # An open chunk already has a slot and can accept more jobs.
         shares |= {queue: 0 for queue in order if queue not in shares and self.gatherer.room(queue)}
-        self._left_out = [queue for queue, room in rooms if min(room, free) > 0 and queue not in shares]
+        self._skipped = [
+            queue for queue, capacity in capacities if min(capacity, free) > 0 and queue not in shares
+        ]
         return shares
 
-    def _ask_limited(self, round_: ClaimRound, demand: Demand, now: datetime) -> list[Job]:
+    def _claim_limited(self, round_: ClaimRound, demand: Demand, now: datetime) -> list[Job]:
         queue = self._queues[demand.queue]
-        is_settled = not self._acks.pending
+        all_acked = not self._acks.pending
         try:
             jobs = self._services.storage.claim_limited(
                 round_,
                 demand=demand,
                 limits=queue.limits,
-                local_limit=self._limits[demand.queue] * self._sizes.get(demand.queue, 1),
+                local_limit=self._limits[demand.queue] * self._chunk_sizes.get(demand.queue, 1),
                 now=now,
             )
         except Contended as error:
-            pause_s = self._kept_for[demand.queue].next_s()
+            pause_s = self._lock_backoffs[demand.queue].next_s()
             worker_log.log(
                 logging.WARNING if pause_s > HELD_PAUSE_S / 2 else logging.INFO,
-                "no claims from queue %r for %.1f s: %s", demand.queue, pause_s, error,
+                "Queue %r is locked; retrying the claim in %.1f s: %s", demand.queue, pause_s, error,
             )  # fmt: skip
-            self._kept_until[demand.queue] = time.monotonic() + pause_s
+            self._paused_until[demand.queue] = time.monotonic() + pause_s
             return []
-        self._kept_for.pop(demand.queue, None)
-        if not jobs and is_settled:
-            self._refused_until[demand.queue] = time.monotonic() + REFUSED_PAUSE_S
+        self._lock_backoffs.pop(demand.queue, None)
+        if not jobs and all_acked:
+            self._throttled_until[demand.queue] = time.monotonic() + REFUSED_PAUSE_S
         return jobs
 
-    def _learn(self, shares: dict[str, int], found: Counter[str], *, claimable: Sequence[str]) -> None:
-        """Remember which queues had work: empty ones are asked for less, adaptive limits follow."""
-        got = {queue: -(-found[queue] // self._sizes.get(queue, 1)) for queue in shares}
-        for queue, asked in shares.items():
-            self._misses[queue] = 0 if got[queue] else self._misses.get(queue, 0) + 1
-            if not asked:
+    def _record_round(
+        self, shares: dict[str, int], counts: Counter[str], *, claimable: Sequence[str]
+    ) -> None:
+        """Track which queues were empty in this round, and update adaptive concurrency."""
+        filled = {queue: -(-counts[queue] // self._chunk_sizes.get(queue, 1)) for queue in shares}
+        for queue, requested in shares.items():
+            self._empty_rounds[queue] = 0 if filled[queue] else self._empty_rounds.get(queue, 0) + 1
+            if not requested:
                 continue
             self._adaptive.note_round(
                 queue,
                 self._queues[queue],
-                room=self._rooms.get(queue, 0),
-                asked=asked,
-                got=got[queue],
-                is_idle=not got[queue] and queue not in claimable,
+                room=self._capacities.get(queue, 0),
+                asked=requested,
+                got=filled[queue],
+                is_idle=not filled[queue] and queue not in claimable,
             )
-        for queue in self._left_out:
-            self._misses[queue] = 0 if queue in claimable else self._misses.get(queue, 0) + 1
-        self._has_left_work = any(queue in claimable for queue in self._left_out)
+        for queue in self._skipped:
+            self._empty_rounds[queue] = 0 if queue in claimable else self._empty_rounds.get(queue, 0) + 1
+        self._skipped_have_jobs = any(queue in claimable for queue in self._skipped)
 
-    # -- starting ------------------------------------------------------------------
-
-    def _take(self, jobs: list[Job], now: datetime) -> list[Job]:
-        """Publish, then start each in its own try: one bad row strands no other (rule 4)."""
+    def _start_claimed(self, jobs: list[Job], now: datetime) -> list[Job]:
+        """Publish the leases of claimed jobs and start them. An invalid row fails only its own job."""
         if not jobs:
             return jobs
         self.claimed += len(jobs)
         self._acks.forget({job.id for job in jobs})
         prepared = [self._prepare(job, now) for job in jobs]
-        self._leases.hold(jobs[0].leased_by or "", [self._renewal(one) for one in prepared])
+        self._leases.hold(jobs[0].leased_by or "", [self._renewal(item) for item in prepared])
         resumed: list[Run] = []
-        for one in prepared:
-            if not isinstance(one, Run):
-                self._acks.put(one)
-            elif _reads_journal(one):
-                resumed.append(one)
+        for item in prepared:
+            if not isinstance(item, Run):
+                self._acks.put(item)
+            elif _needs_history(item):
+                resumed.append(item)
             else:
-                self._start(one)
-        self._read_journals(resumed)
+                self._start(item)
+        self._prefetch_steps(resumed)
         for run in resumed:
             self._start(run)
         self.start_gathered()
         return jobs
 
-    def _read_journals(self, runs: Sequence[Run]) -> None:
-        """Read at once what each would ask for first; one alone does so itself."""
+    def _prefetch_steps(self, runs: Sequence[Run]) -> None:
+        """Load the step histories of several resumed jobs in one query."""
         if len(runs) < MANY:
             return
         try:
-            journals = self._services.storage.get_short_journals([run.job.id for run in runs])
+            histories = self._services.storage.get_short_journals([run.job.id for run in runs])
         except StorageError:
-            return  # each run asks, and meets what it must
+            return  # Each run falls back to loading its own history.
         for run in runs:
-            run.journal = journals.get(run.job.id)
+            run.prefetched_steps = histories.get(run.job.id)
 
     def _start(self, run: Run) -> None:
         if run.definition.options.chunk is None:
@@ -303,17 +306,19 @@ class Producer:
             self._slots.take(run.job.queue)
 
     def _has_slot(self, queue: str) -> bool:
-        """Whether a job may start. In a chunk kind's queue so many are claimed as fill whole calls, and others
-        may have come there at run time."""
-        if queue not in self._sizes:
+        """Return whether a slot is free for a job that is not part of a chunk.
+
+        Claims from a chunk queue exceed the free slots, and may include jobs of other kinds moved there.
+        """
+        if queue not in self._chunk_sizes:
             return True
         has_room = self._slots.running.get(queue, 0) < self._limits.get(queue, 1)
         return has_room and self._slots.total < self._services.options.concurrency
 
     def start_gathered(self, *, all_: bool = False) -> None:
-        """Start the calls over chunks that are full or have gathered for long enough."""
-        for call in self.gatherer.due(all_=all_):
-            self._executor.start(call)
+        """Start the chunks that are full or whose gather time has passed."""
+        for chunk in self.gatherer.due(all_=all_):
+            self._executor.start(chunk)
 
     def _prepare(self, job: Job, now: datetime) -> Run | Ack:
         try:
@@ -322,77 +327,78 @@ class Producer:
                 return self._executor.isolation.isolate_suspect(prepared)
             return prepared
         except Exception as error:
-            worker_log.exception("job %s could not be started", job.id)
+            worker_log.exception("Could not start job %s; marking it as failed.", job.id)
             return unreadable(job, error, now=now)
 
-    def _renewal(self, one: Run | Ack) -> tuple[Lease, float | None]:
-        if not isinstance(one, Run):
-            return one.lease, None
-        options = one.definition.options
-        renew_for_s = self._watch.renew_for_s(options.timeout)
+    def _renewal(self, item: Run | Ack) -> tuple[Lease, float | None]:
+        if not isinstance(item, Run):
+            return item.lease, None
+        options = item.definition.options
+        renew_for_s = self._watchdog.renew_for_s(options.timeout)
         if renew_for_s is not None and options.chunk is not None:
             renew_for_s += options.chunk.gather
         if renew_for_s is not None and options.is_isolated:
             renew_for_s += START_S
-        return one.lease, renew_for_s
+        return item.lease, renew_for_s
 
-    # -- waiting -------------------------------------------------------------------
-
-    def _wait(self, found: Counter[str], wanted: dict[str, int]) -> None:
+    def _wait(self, counts: Counter[str], requested: dict[str, int]) -> None:
         options = self._services.options
-        is_empty = not found and not self._has_left_work
+        is_empty = not counts and not self._skipped_have_jobs
         self.is_idle = is_empty and not self._slots.total and not self._acks.pending
         if is_empty:
-            # An end makes room where a queue, or the process, has none; there may be more.
+            # If a queue or the process is full, jobs may be waiting, so claim as soon as a slot is free.
             is_full = (
-                self._free() <= 0
-                or any(room <= 0 for room in self._rooms.values())
-                or any(self._slots.running.get(queue) for queue in self._refused_until)
+                self._free_slots() <= 0
+                or any(capacity <= 0 for capacity in self._capacities.values())
+                or any(self._slots.running.get(queue) for queue in self._throttled_until)
             )
-            self._pause(self._idle.next_s(), ends=1 if is_full else 0)
+            self._pause(self._idle_backoff.next_s(), completions=1 if is_full else 0)
             return
-        self._idle.reset()
-        if found == wanted and self._free() > 0:
-            return  # there is surely more
-        # A round for every single slot would cost a statement a job: let a batch come free. Where every
-        # queue gave less than it was asked for, no slot is missed: only a poke or the cadence calls.
-        has_more = self._has_left_work or any(found[queue] >= rows for queue, rows in wanted.items())
-        ends = max(self._slots.total // 2, 1) if has_more else 0
-        self._pause(spread(options.busy_poll_s), ends=ends)
+        self._idle_backoff.reset()
+        if counts == requested and self._free_slots() > 0:
+            return  # The queues probably have more jobs.
+        # Wait for several free slots, to avoid one claim statement per job. If every queue returned fewer
+        # jobs than requested, free slots do not help, so wait for a notification or the next poll.
+        has_more = self._skipped_have_jobs or any(counts[queue] >= rows for queue, rows in requested.items())
+        completions = max(self._slots.total // 2, 1) if has_more else 0
+        self._pause(spread(options.busy_poll_s), completions=completions)
 
-    def _pause(self, seconds: float, *, ends: int) -> None:
-        """Wait for ends of jobs or a poke; at most until a gathered call is due."""
+    def _pause(self, seconds: float, *, completions: int) -> None:
+        """Wait up to ``seconds``, or until enough jobs finish, a notification arrives or a chunk is due."""
         gathered_s = self.gatherer.next_s()
-        left_s = seconds if gathered_s is None else min(seconds, gathered_s)
-        while not self._slots.wait(min(left_s, HEARD_S), ends=ends) and left_s > HEARD_S:
-            left_s -= HEARD_S
+        remaining_s = seconds if gathered_s is None else min(seconds, gathered_s)
+        while not self._slots.wait(min(remaining_s, HEARD_S), ends=completions) and remaining_s > HEARD_S:
+            remaining_s -= HEARD_S
             self.say_alive()
 
     def _leave_time_to_renew(self) -> None:
-        """In a long outage the leases of living runs ran out: until they are renewed they count for no limit."""
+        """Delay claims from queues with global or partition concurrency after a long outage.
+
+        Running jobs whose leases expired do not count toward those limits until the leases are renewed.
+        """
         options = self._services.options
-        if time.monotonic() - self._answered_at < options.lease_ttl.total_seconds() / 2:
+        if time.monotonic() - self._last_success_at < options.lease_ttl.total_seconds() / 2:
             return
-        self._services.storage.read_clock()  # raises while it is away
+        self._services.storage.read_clock()  # Raises Unavailable if the outage continues.
         until = time.monotonic() + options.renew_interval_s
         for name, queue in self._services.queues.served.items():
             if queue.limits.global_limit is not None or queue.limits.partition is not None:
-                self._kept_until[name] = until
+                self._paused_until[name] = until
 
-    def _went_down(self, error: Unavailable) -> None:
+    def _begin_outage(self, error: Unavailable) -> None:
         self.is_idle = False
         if not self.is_down:
             self.is_down = True
-            worker_log.warning("no claims until the storage answers: %s", error)
+            worker_log.warning("Storage is unavailable; paused claiming jobs: %s", error)
 
-    def _came_up(self) -> None:
-        self._answered_at = time.monotonic()
+    def _end_outage(self) -> None:
+        self._last_success_at = time.monotonic()
         if self.is_down:
             self.is_down = False
-            self._outage.reset()
-            worker_log.warning("claims go on")
+            self._outage_backoff.reset()
+            worker_log.warning("Storage is available again; resumed claiming jobs.")
 
 
-def _reads_journal(run: Run) -> bool:
-    """Whether a run asks for its job's steps, in this process, before anything else."""
+def _needs_history(run: Run) -> bool:
+    """Return whether a run will start by loading its step history in this process."""
     return not run.is_first and run.definition.options.chunk is None and not isinstance(run, IsolatedRun)

@@ -1,4 +1,4 @@
-"""Counts of running jobs: threads report ends, the claim loop does the sums."""
+"""Count the jobs that are running in a worker process."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from collections import deque
 
 
 class Slots:
-    """Which queues' jobs occupy the threads of a process.
+    """The number of occupied slots per queue.
 
-    ``release`` may be called by any thread and costs an append; everything else belongs
-    to the claim loop. Hundreds of short jobs would otherwise fight for one lock.
+    Any thread may call ``release()`` and ``poke()``. Only the claim loop updates the counts, so that short
+    jobs do not contend for a lock.
     """
 
     def __init__(self) -> None:
         self.running: dict[str, int] = {}
         self.total = 0
         self.ended = 0
-        self._ends: deque[str] = deque()
+        self._released: deque[str] = deque()
         self._wake = threading.Event()
         self._wake_after = 0
 
@@ -26,16 +26,16 @@ class Slots:
         self.total += 1
 
     def release(self, queue: str) -> None:
-        """A job of this queue has ended."""
-        self._ends.append(queue)
-        if 0 < self._wake_after <= len(self._ends):
+        """Report that a job from this queue has finished."""
+        self._released.append(queue)
+        if 0 < self._wake_after <= len(self._released):
             self._wake.set()
 
     def settle(self) -> set[str]:
-        """Count the ends that were reported; the queues that they were of."""
+        """Subtract the released slots from the counts, and return the affected queues."""
         queues = set()
-        while self._ends:
-            queue = self._ends.popleft()
+        while self._released:
+            queue = self._released.popleft()
             self.running[queue] -= 1
             self.total -= 1
             self.ended += 1
@@ -43,16 +43,16 @@ class Slots:
         return queues
 
     def wait(self, timeout_s: float, *, ends: int) -> bool:
-        """Wait until so many jobs have ended, or a poke; whether there was either."""
+        """Wait for ``poke()`` or, if nonzero, for ``completions`` jobs to finish. Return false on timeout."""
         self._wake_after = ends
-        if 0 < ends <= len(self._ends):
+        if 0 < ends <= len(self._released):
             self._wake.set()
         woken = self._wake.wait(timeout_s)
         self._wake_after = 0
-        if woken:  # what comes a moment too late for this wait is for the next one
+        if woken:  # Keep a wake-up that arrives just after the timeout for the next wait.
             self._wake.clear()
         return woken
 
     def poke(self) -> None:
-        """Let the claim loop turn now."""
+        """Wake the claim loop."""
         self._wake.set()
