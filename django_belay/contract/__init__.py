@@ -1,4 +1,6 @@
-"""The Belay wire contract v1 as pure functions and records: no Django, no I/O, no clock.
+"""The Belay wire contract v1, implemented as functions and records with no Django, I/O or clock.
 
-Every rule that both storages must agree on lives here, once, with its clause.
+The contract defines the tables, job states and encodings that all Belay SDKs share. It is published at
+https://github.com/b-erdem/belay, and references such as "§7" in django_belay point to its sections.
+Both storage backends use this package for the rules they have in common.
 """

@@ -1,4 +1,4 @@
-"""How many jobs a limited queue may claim now (§6)."""
+"""Calculate how many jobs can be claimed under a queue's concurrency and rate limits (§6)."""
 
 from __future__ import annotations
 
@@ -10,16 +10,15 @@ from typing import Literal
 
 from django_belay.contract.names import queue_bucket, resource_bucket
 
-# belay_rate.count is int4 (rule 13).
+# The belay_rate.count column is a 32-bit integer.
 MAX_COUNT = 2**31 - 1
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Rate:
-    """A sliding-window limit: ``allowed`` units in ``period_s`` seconds.
+    """A sliding-window rate limit of ``allowed`` units per ``period_s`` seconds.
 
-    ``estimate`` units are debited for each claimed job; ``resource`` names a bucket
-    that several queues share.
+    Claiming a job uses ``estimate`` units. Queues with the same ``resource`` share one counter.
     """
 
     allowed: int
@@ -28,13 +27,13 @@ class Rate:
     resource: str | None = None
 
     def bucket(self, queue: str) -> str:
-        """The counter that this rate reads and debits."""
+        """Return the name of the counter that tracks usage of this rate limit."""
         return resource_bucket(self.resource) if self.resource is not None else queue_bucket(queue)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Partition:
-    """Which field of a job fairness is counted by."""
+    """The key in a job's input or metadata that groups jobs for per-group concurrency limits."""
 
     column: Literal["input", "meta"]
     key: str
@@ -42,9 +41,10 @@ class Partition:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Limits:
-    """What makes a queue limited: its claims are serialised under the queue's lock.
+    """The limits on a queue that apply across all workers.
 
-    With a partition, ``global_limit`` (else ``local_limit``) caps each key, not the queue.
+    With a partition, ``global_limit`` applies to each partition key instead of the whole queue, and defaults
+    to the claiming worker's local limit.
     """
 
     global_limit: int | None = None
@@ -53,64 +53,51 @@ class Limits:
 
     @property
     def is_limited(self) -> bool:
-        """Whether claims need the queue's lock (§6)."""
+        """Whether any limit is set, in which case claims must hold the queue's lock (§6)."""
         return self.global_limit is not None or self.rate is not None or self.partition is not None
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class WindowUse:
-    """Counts of the current and of the previous window."""
+    """The units used in the current and previous rate limit windows."""
 
     current: int = 0
     previous: int = 0
 
 
 def window_start(now: datetime, period_s: int) -> int:
-    """Epoch second at which the window holding ``now`` began."""
+    """Return the Unix time at which the window containing ``now`` started."""
     return math.floor(now.timestamp()) // period_s * period_s
 
 
 def admit_under_global_limit(limit: int, running: int, *, demand: int) -> int:
-    """How many jobs fit under a global limit: 0 to ``demand``.
+    """Return how many jobs, up to ``demand``, the global concurrency limit allows to be claimed.
 
-    Args:
-        running: Live-leased running jobs of the queue.
-
-    Contract: §6, global_limit.
+    ``running`` is the number of running jobs in the queue whose lease has not expired.
     """
     return max(0, min(demand, limit - running))
 
 
 def admit_under_rate(rate: Rate, used: WindowUse, *, demand: int, now: datetime) -> int:
-    """How many jobs a queue may claim now under its rate limit: 0 to ``demand``.
-
-    Args:
-        used: Counts of the current and the previous window of ``rate.period_s`` seconds.
-        demand: Free slots of the asking worker.
-
-    Contract: §6, rate; rule 13 for the rounding.
-    """
-    room = max(min(rate.allowed - units_spent(rate, used, now=now), rate.allowed), 0)
-    return min(demand, room // max(rate.estimate, 1))
+    """Return how many jobs, up to ``demand``, the rate limit allows to be claimed now."""
+    available = max(min(rate.allowed - units_spent(rate, used, now=now), rate.allowed), 0)
+    return min(demand, available // max(rate.estimate, 1))
 
 
 def units_spent(rate: Rate, used: WindowUse, *, now: datetime) -> int:
-    """How many of the allowed units count as spent now.
-
-    Contract: §6, rate; rule 13 for the rounding.
-    """
+    """Return the units used in the sliding window, weighting the previous window by its overlap."""
     start = window_start(now, rate.period_s)
-    share = 1 - (now.timestamp() - start) / rate.period_s
-    return used.current + round_half_away(used.previous * share)
+    overlap = 1 - (now.timestamp() - start) / rate.period_s
+    return used.current + round_half_away(used.previous * overlap)
 
 
 def round_half_away(value: float) -> int:
-    """``round`` as the contract's formula means it, for values above zero (rule 13)."""
+    """Round a non-negative number half up, as the contract requires. ``round()`` rounds half to even."""
     return math.floor(value + 0.5)
 
 
 def debit(count: int, amount: int) -> int:
-    """A window's count after a debit, or a credit when ``amount`` is negative, within int4."""
+    """Add ``amount``, which may be negative, to a rate counter and clamp the result to 32 bits."""
     return max(-MAX_COUNT, min(MAX_COUNT, count + amount))
 
 
@@ -121,22 +108,20 @@ def pick_partitioned(
     running: Mapping[str, int],
     take: int,
 ) -> list[int]:
-    """Of ``(id, key)`` in claim order, the ids to claim.
+    """Return the IDs of up to ``take`` jobs to claim without exceeding any partition's limit.
 
-    A row is kept when its rank in its key is at most the limit less the key's
-    live-running jobs. A row's rank depends on earlier rows only, so a prefix of the
-    backlog gives the same answer as the whole (rule 14).
-
-    Contract: §6, partitioned.
+    ``candidates`` yields ``(job ID, partition key)`` in claim order. Whether a job is picked depends only on
+    earlier candidates, so a prefix of the backlog that yields ``take`` jobs gives the same result as the
+    whole backlog.
     """
-    room: dict[str, int] = {}
+    available: dict[str, int] = {}
     picked: list[int] = []
     for job_id, key in candidates:
-        left = room.get(key)
-        if left is None:
-            left = max(per_key_limit - running.get(key, 0), 0)
-        if left > 0 and len(picked) < take:
+        remaining = available.get(key)
+        if remaining is None:
+            remaining = max(per_key_limit - running.get(key, 0), 0)
+        if remaining > 0 and len(picked) < take:
             picked.append(job_id)
-            left -= 1
-        room[key] = left
+            remaining -= 1
+        available[key] = remaining
     return picked

@@ -1,4 +1,4 @@
-"""Retry policy v1: the default backoff of both storages, and reclaim's only one (rule 16)."""
+"""Delays for job retries, unknown job kinds and polling loops."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ JITTER = 0.25
 
 
 def retry_delay(attempt: int, *, jitter: float = 0.0) -> timedelta:
-    """How long to wait before the attempt after ``attempt`` (1, 2, …): 1 s · 2^(n-1), at most 60 s.
+    """Return the default backoff after an attempt: 1 second, doubling per attempt up to 60 seconds.
 
-    Args:
-        jitter: From 0 to 1; adds up to a quarter of the delay.
+    ``jitter``, from 0 to 1, adds up to 25%, so the longest delay is 75 seconds. Reclaimed jobs always use
+    this delay, even if they define their own backoff.
     """
     base = min(2.0 ** min(max(attempt, 1) - 1, 10), CAP_S)
     return timedelta(seconds=base * (1 + JITTER * min(max(jitter, 0.0), 1.0)))
 
 
 def unknown_kind_delay(age: timedelta) -> timedelta:
-    """How long a row of an unknown kind is put back for: a tenth of its age, 1 s to 5 min (rule 4)."""
+    """Return how long to snooze a job of an unknown kind: a tenth of its age, from 1 second to 5 minutes."""
     return max(timedelta(seconds=1), min(age / 10, timedelta(minutes=5)))
 
 
 class Patience:
-    """Delays that double from ``first_s`` to ``cap_s``, each spread by ±25 %."""
+    """A sequence of delays that double from ``first_s`` up to ``cap_s``, with ±25% jitter."""
 
     __slots__ = ("_cap_s", "_delay_s", "_first_s")
 
@@ -34,7 +34,7 @@ class Patience:
         self._cap_s = cap_s
 
     def next_s(self) -> float:
-        """The delay before the next try."""
+        """Return the next delay in seconds."""
         delay = self._delay_s
         self._delay_s = min(delay * 2, self._cap_s)
         return spread(delay)
@@ -45,5 +45,5 @@ class Patience:
 
 
 def spread(delay_s: float) -> float:
-    """The delay ±25 % (the contract's jitter of polling)."""
-    return delay_s * random.uniform(0.75, 1.25)  # noqa: S311 - spreads load, no secret
+    """Return the delay adjusted by a random ±25%."""
+    return delay_s * random.uniform(0.75, 1.25)  # noqa: S311 - not used for security

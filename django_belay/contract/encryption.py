@@ -1,9 +1,7 @@
-"""Inputs encrypted at rest: AES-256-GCM, the same bytes as every SDK of the contract.
+"""Encrypt job inputs with AES-256-GCM, in the format shared by all Belay SDKs (§3).
 
-``{"$enc": base64(iv 12 ‖ tag 16 ‖ ciphertext)}`` with the additional data
-``belay.input.v1``. No error here holds a key or a plaintext.
-
-Contract: §3 ``input``.
+An encrypted input is stored as ``{"$enc": base64(12-byte IV + 16-byte tag + ciphertext)}``, with
+``belay.input.v1`` as the associated data. Errors must never include a key or plaintext.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from django_belay.exceptions import ConfigurationError, InvalidInput, KeyUnavail
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-#: A key of 32 bytes, or a callable that gives one (from a key service, say).
+#: A 32-byte key, or a callable that returns the key, for example from a key management service.
 Key = bytes | Callable[[], bytes]
 
 MARK: Final = "$enc"
@@ -31,29 +29,16 @@ _TAG_BYTES: Final = 16
 
 
 def is_encrypted(input: Any) -> bool:
-    """Whether an input, as it is stored, is an encrypted one.
-
-    Contract: §3 ``input``.
-    """
+    """Return whether a stored job input is encrypted."""
     return isinstance(input, Mapping) and len(input) == 1 and isinstance(input.get(MARK), str)
 
 
 def encrypt(data: bytes, keys: Sequence[Key]) -> dict[str, str]:
-    """Encrypt an input with the newest key.
-
-    Args:
-        data: The input's JSON.
-        keys: Keys of 32 bytes, newest first.
-
-    Returns:
-        The object to store in its place.
+    """Encrypt a JSON-encoded input with the first (newest) key and return the object to store.
 
     Raises:
-        ConfigurationError: There is no key, it has another length, or the ``cryptography``
-            package is missing.
-        KeyUnavailable: Its callable failed.
-
-    Contract: §3 ``input``.
+        ConfigurationError: There is no key, the key is not 32 bytes, or ``cryptography`` is not installed.
+        KeyUnavailable: The key's callable raised an exception.
     """
     _require_keys(keys)
     iv = os.urandom(_IV_BYTES)
@@ -63,46 +48,31 @@ def encrypt(data: bytes, keys: Sequence[Key]) -> dict[str, str]:
 
 
 def decrypt(value: Mapping[str, Any], keys: Sequence[Key]) -> bytes:
-    """Decrypt an input with the first key that fits.
-
-    Args:
-        value: The object as stored.
-        keys: Keys of 32 bytes, newest first; callables are called as far as needed.
-
-    Returns:
-        The input's JSON.
+    """Decrypt a stored input to JSON bytes, trying each key in order. Callable keys are resolved lazily.
 
     Raises:
-        InvalidInput: The object is malformed, was altered, or no key fits.
-        ConfigurationError, KeyUnavailable: As :func:`encrypt`.
-
-    Contract: §3 ``input``.
+        InvalidInput: The input is malformed, was altered, or was encrypted with an unknown key.
+        ConfigurationError, KeyUnavailable: See ``encrypt()``.
     """
     _require_keys(keys)
-    iv, tag, ciphertext = _parts(value)
+    iv, tag, ciphertext = _split_ciphertext(value)
     for index in range(len(keys)):
-        data = _open(_cipher(keys, index), iv, ciphertext + tag)
+        data = _try_decrypt(_cipher(keys, index), iv, ciphertext + tag)
         if data is not None:
             return data
     raise InvalidInput(
-        f"cannot be decrypted: none of the {len(keys)} keys of ENCRYPTION_KEYS fits, or the value was altered; "
-        "add the key it was encrypted with",
+        "cannot be decrypted with any key in ENCRYPTION_KEYS. Either the data was altered, or the key "
+        "that encrypted it must be added to the setting.",
         path="input",
     )
 
 
 def plain(input: Any, keys: Sequence[Key]) -> Any:
-    """An input in the clear, whether it is stored encrypted or not.
-
-    Raises:
-        InvalidInput, ConfigurationError, KeyUnavailable: As :func:`decrypt`.
-
-    Contract: §3 ``input``.
-    """
+    """Return a stored input, decrypted and parsed if it is encrypted. See ``decrypt()`` for errors."""
     return loads(decrypt(input, keys)) if is_encrypted(input) else input
 
 
-def _open(cipher: AESGCM, iv: bytes, sealed: bytes) -> bytes | None:
+def _try_decrypt(cipher: AESGCM, iv: bytes, sealed: bytes) -> bytes | None:
     from cryptography.exceptions import InvalidTag
 
     try:
@@ -111,22 +81,22 @@ def _open(cipher: AESGCM, iv: bytes, sealed: bytes) -> bytes | None:
         return None
 
 
-def _parts(value: Mapping[str, Any]) -> tuple[bytes, bytes, bytes]:
+def _split_ciphertext(value: Mapping[str, Any]) -> tuple[bytes, bytes, bytes]:
     if not is_encrypted(value):
-        raise InvalidInput(f"is not encrypted: expected an object of {MARK} alone, with text", path="input")
+        raise InvalidInput(f"is not encrypted; expected an object with a single {MARK} string", path="input")
     try:
         raw = base64.b64decode(value[MARK], validate=True)
     except (binascii.Error, ValueError):
-        raise InvalidInput("is not base64", path=f"input.{MARK}") from None
-    body = _IV_BYTES + _TAG_BYTES
-    if len(raw) < body:
-        raise InvalidInput(f"has {len(raw)} bytes, at least {body} expected", path=f"input.{MARK}")
-    return raw[:_IV_BYTES], raw[_IV_BYTES:body], raw[body:]
+        raise InvalidInput("is not valid base64", path=f"input.{MARK}") from None
+    header_size = _IV_BYTES + _TAG_BYTES
+    if len(raw) < header_size:
+        raise InvalidInput(f"expected at least {header_size} bytes, got {len(raw)}", path=f"input.{MARK}")
+    return raw[:_IV_BYTES], raw[_IV_BYTES:header_size], raw[header_size:]
 
 
 def _require_keys(keys: Sequence[Key]) -> None:
     if not keys:
-        raise ConfigurationError("ENCRYPTION_KEYS is empty; an encrypted input needs a key of 32 bytes there")
+        raise ConfigurationError("ENCRYPTION_KEYS is empty. Add a 32-byte key to use encrypted inputs.")
 
 
 def _cipher(keys: Sequence[Key], index: int) -> AESGCM:
@@ -134,24 +104,24 @@ def _cipher(keys: Sequence[Key], index: int) -> AESGCM:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
     except ImportError:
         raise ConfigurationError(
-            "encrypted inputs need the cryptography package: pip install cryptography"
+            "Encrypted inputs require the cryptography package. Run 'pip install cryptography'."
         ) from None
-    return AESGCM(_key(keys[index], f"ENCRYPTION_KEYS[{index}]"))
+    return AESGCM(_resolve_key(keys[index], f"ENCRYPTION_KEYS[{index}]"))
 
 
-def _key(key: Key, name: str) -> bytes:
-    found: Any = _called(key, name) if callable(key) else key
-    if not isinstance(found, (bytes, bytearray)):
-        raise ConfigurationError(f"{name} is {type(found).__name__}, expected {_KEY_BYTES} bytes")
-    if len(found) != _KEY_BYTES:
-        raise ConfigurationError(f"{name} has {len(found)} bytes, expected {_KEY_BYTES}")
-    return bytes(found)
+def _resolve_key(key: Key, name: str) -> bytes:
+    resolved: Any = _call_key_provider(key, name) if callable(key) else key
+    if not isinstance(resolved, (bytes, bytearray)):
+        raise ConfigurationError(f"{name} must be bytes, got {type(resolved).__name__}.")
+    if len(resolved) != _KEY_BYTES:
+        raise ConfigurationError(f"{name} must be {_KEY_BYTES} bytes long, got {len(resolved)}.")
+    return bytes(resolved)
 
 
-def _called(key: Callable[[], bytes], name: str) -> Any:
+def _call_key_provider(key: Callable[[], bytes], name: str) -> Any:
     try:
         return key()
     except Exception as error:
         failure = type(error).__name__
-    # Raised out here so that the error, whose text may hold the key, is not its context.
-    raise KeyUnavailable(f"the callable at {name} failed with {failure}")
+    # Raise outside the except block to avoid chaining the original error, which may contain the key.
+    raise KeyUnavailable(f"Could not load the encryption key: the callable at {name} raised {failure}.")

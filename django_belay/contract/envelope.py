@@ -1,9 +1,7 @@
-"""The envelope of step values and job results.
+"""Encode and decode envelopes, the bytes that store step values and job results (§2).
 
-The first byte tells the encoding: 131 is the Erlang external term format, which only the
-Elixir SDK writes; anything else is UTF-8 JSON, which this SDK writes.
-
-Contract: §2.
+An envelope that starts with byte 131 uses the Erlang external term format, which only the Elixir SDK writes.
+Any other envelope is UTF-8 JSON, which this package writes.
 """
 
 from __future__ import annotations
@@ -18,9 +16,9 @@ from django_belay.contract.json_encoding import json_form
 from django_belay.contract.json_value import MAX_DEPTH, JsonError, Rules, dump_with, loads
 from django_belay.exceptions import BelayError, StepTooLarge
 
-#: Ceiling of an encoded step value (§2); ``BELAY["MAX_STEP_BYTES"]`` can only lower it.
+#: The maximum size of an encoded step value. ``BELAY["MAX_STEP_BYTES"]`` can only lower it.
 MAX_STEP_BYTES = 1_048_576
-#: Ceiling of an encoded result on the journal; PostgreSQL has none (rule 6).
+#: The maximum size of an encoded job result on the journal backend. It does not apply to PostgreSQL.
 MAX_JOURNAL_RESULT_BYTES = 4 * 1_048_576
 
 _RULES = Rules.envelope(max_depth=MAX_DEPTH, convert=json_form)
@@ -28,16 +26,16 @@ _PREVIEW_BYTES = 16
 
 
 class EnvelopeError(BelayError, ValueError):
-    """A value that no envelope can carry, or bytes that are no envelope we would read."""
+    """A step value or job result could not be encoded or decoded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Opaque:
-    """A stored value without a JSON view, such as a process id of Erlang.
+    """A stored value that cannot be represented as JSON, such as an Erlang process ID from another SDK.
 
     Attributes:
-        data: The bytes as they are stored.
-        reason: Why there is no JSON view.
+        data: The raw stored bytes.
+        reason: The reason the value could not be decoded.
     """
 
     data: bytes
@@ -45,12 +43,12 @@ class Opaque:
 
     @property
     def preview(self) -> str:
-        """The first bytes in hexadecimal."""
-        shown = self.data[:_PREVIEW_BYTES].hex(" ")
-        return shown + " …" if len(self.data) > _PREVIEW_BYTES else shown
+        """The first 16 bytes of ``data`` in hexadecimal."""
+        prefix = self.data[:_PREVIEW_BYTES].hex(" ")
+        return prefix + " …" if len(self.data) > _PREVIEW_BYTES else prefix
 
     def as_json(self) -> dict[str, Any]:
-        """The value for reports: ``{"$opaque": {"reason", "bytes", "base64"}}``."""
+        """Return a JSON placeholder: ``{"$opaque": {"reason": ..., "bytes": ..., "base64": ...}}``."""
         encoded = base64.b64encode(self.data).decode()
         return {"$opaque": {"reason": self.reason, "bytes": len(self.data), "base64": encoded}}
 
@@ -61,24 +59,14 @@ class Opaque:
 
 
 def encode(value: Any, *, limit: int | None = None) -> bytes:
-    """Encode a step's value or a job's result.
+    """Encode a step value or job result as compact UTF-8 JSON.
 
-    Besides JSON it takes datetime, date, time, timedelta, UUID, Decimal, Enum,
-    dataclasses and sets, in the forms of :mod:`~django_belay.contract.json_encoding`. Tuples
-    become arrays. Whoever decodes the bytes gets these forms, not the Python types.
-
-    Args:
-        limit: Bytes allowed, for step values; job results have no ceiling.
-
-    Returns:
-        Compact UTF-8 JSON; the first byte is never 131.
+    Tuples and the types listed in ``json_encoding`` are converted to JSON. Decoding does not restore their
+    original Python types.
 
     Raises:
-        EnvelopeError: The value is not JSON (NaN, a lone surrogate, keys that are not
-            text, another type) or is nested deeper than 250 levels.
-        StepTooLarge: The bytes are more than ``limit``.
-
-    Contract: §2.
+        EnvelopeError: The value cannot be converted to JSON or is nested deeper than 250 levels.
+        StepTooLarge: The encoded value is longer than ``limit`` bytes.
     """
     try:
         data = dump_with(value, _RULES)
@@ -86,41 +74,32 @@ def encode(value: Any, *, limit: int | None = None) -> bytes:
         raise EnvelopeError(f"value{error.short_path}: {error.message}") from None
     if limit is not None and len(data) > limit:
         raise StepTooLarge(
-            f"the step's value takes {len(data):,} bytes encoded, {limit:,} are allowed (MAX_STEP_BYTES); "
-            "store the data elsewhere and return a reference to it"
+            f"The step's value is {len(data):,} bytes when encoded; the limit is {limit:,} (MAX_STEP_BYTES). "
+            "Store the data elsewhere and return a reference to it."
         )
     return data
 
 
 def is_etf(data: bytes | memoryview) -> bool:
-    """Whether the bytes claim to be in the Erlang external term format."""
+    """Return whether the data starts with the version byte of the Erlang external term format."""
     return len(data) > 0 and data[0] == etf.VERSION
 
 
 def decode(data: bytes | memoryview | None, *, limits: Limits = DEFAULT_LIMITS) -> Any:
-    """Decode what any SDK stored as a step's value or a job's result.
+    """Decode a step value or job result written by any Belay SDK.
 
-    Args:
-        data: The column's bytes; ``None`` is a result that was never written.
-        limits: Bounds on size, depth and elements.
-
-    Returns:
-        A JSON value (``None`` for NULL), or an :class:`Opaque` for a valid Erlang term
-        that has no JSON view.
+    Return ``None`` if no value was stored, and an ``Opaque`` for a valid Erlang term with no JSON equivalent.
 
     Raises:
-        EnvelopeError: The bytes are broken or over the limits; time and memory spent
-            are bounded.
-
-    Contract: §2.
+        EnvelopeError: The data is malformed or exceeds ``limits``, which bound the time and memory used.
     """
     if data is None:
         return None
     raw = bytes(data)
     if not raw:
-        raise EnvelopeError("no bytes at all; an envelope has at least one")
+        raise EnvelopeError("the encoded value is empty")
     if len(raw) > limits.max_bytes:
-        raise EnvelopeError(f"{len(raw):,} bytes; at most {limits.max_bytes:,} are read")
+        raise EnvelopeError(f"the encoded value is {len(raw):,} bytes; the limit is {limits.max_bytes:,}")
     try:
         return etf.loads(raw, limits=limits) if is_etf(raw) else loads(raw, max_depth=limits.max_depth)
     except etf.NoJsonView as error:
@@ -130,10 +109,7 @@ def decode(data: bytes | memoryview | None, *, limits: Limits = DEFAULT_LIMITS) 
 
 
 def decode_or_opaque(data: bytes | memoryview | None, *, limits: Limits = DEFAULT_LIMITS) -> Any:
-    """Decode for display: what :func:`decode` refuses comes as an :class:`Opaque` too.
-
-    Contract: §2.
-    """
+    """Decode a stored value for display, returning an ``Opaque`` if the data is invalid."""
     try:
         return decode(data, limits=limits)
     except EnvelopeError as error:

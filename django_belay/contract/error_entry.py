@@ -1,6 +1,6 @@
-"""Entries of a job's ``errors`` column: built, made storable, kept bounded (§7, rule 25).
+"""Build, sanitize and truncate the entries in a job's ``errors`` column (§7).
 
-Nothing here raises: failing to describe a failure must not keep a job alive.
+These functions must never raise, because that would prevent the job's failure from being recorded.
 """
 
 from __future__ import annotations
@@ -22,36 +22,36 @@ TRACEBACK_BYTES: Final = 4096
 TEXT_BYTES: Final = 2048
 ENTRY_BYTES: Final = 16_384
 
-#: How many entries a job keeps: the first, a marker that counts what was left out, the newest.
+#: The maximum length of a job's ``errors`` list, including the marker that counts omitted entries.
 MAX_ENTRIES: Final = 50
 OMITTED: Final = "omitted"
 
-_FRAMES: Final = 50
+_MAX_FRAMES: Final = 50
 _MAX_INT: Final = 2**63
-# jsonb refuses NUL, UTF-8 refuses lone surrogates.
+# jsonb cannot store NUL, and UTF-8 cannot encode lone surrogates.
 _UNSTORABLE: Final = re.compile("[\x00\ud800-\udfff]")
 _REPLACEMENT: Final = "\ufffd"
-_CUT: Final = "…"
+_ELLIPSIS: Final = "…"
 
 
 def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str, JSON]:
-    """The entry of an attempt that ended with an exception.
+    """Return the error entry for an attempt that raised an exception.
 
-    ``error`` is the exception's message (its type where it has none), ``traceback``
-    the end of the formatted traceback, at most 4 KiB. What looks like a secret is masked in both.
+    ``error`` is the exception's message, or its type if the message is empty. ``traceback`` is the last
+    4 KiB of the traceback. Likely secrets are masked in both.
     """
     kind = _type_name(error)
     return {
-        "error": discreet(_message(error) or kind, max_bytes=ERROR_BYTES),
+        "error": discreet(_safe_message(error) or kind, max_bytes=ERROR_BYTES),
         "attempt": attempt,
         "type": kind,
         "at": iso(at),
-        "traceback": discreet(_formatted(error), max_bytes=TRACEBACK_BYTES, keep_end=True),
+        "traceback": discreet(_safe_traceback(error), max_bytes=TRACEBACK_BYTES, keep_end=True),
     }
 
 
 def named_entry(name: str, *, attempt: int, at: datetime, detail: str | None = None) -> dict[str, JSON]:
-    """The entry of a failure that is no exception, such as ``budget_exceeded``."""
+    """Return the error entry for a failure without an exception, such as ``budget_exceeded``."""
     entry: dict[str, JSON] = {"error": discreet(name, max_bytes=ERROR_BYTES)}
     if detail is not None:
         entry["detail"] = discreet(detail, max_bytes=TEXT_BYTES)
@@ -59,63 +59,67 @@ def named_entry(name: str, *, attempt: int, at: datetime, detail: str | None = N
 
 
 def told(entry: Mapping[str, JSON]) -> str:
-    """An entry as people read it: the exception's type and its message, empty where neither is there."""
+    """Format an error entry as "Type: message", leaving out any part that is missing."""
     error, kind = str(entry.get("error", "")), str(entry.get("type", ""))
     return f"{kind}: {error}" if kind and error and kind != error else error or kind
 
 
 def storable_entry(entry: Mapping[str, JSON]) -> dict[str, JSON]:
-    """An entry that ``jsonb`` takes: text cleaned, masked and cut, odd values as text, the whole bounded."""
-    cleaned = {_key(key): _clean_member(key, value) for key, value in entry.items()}
+    """Return a copy of an error entry that is valid for ``jsonb``, has secrets masked and is size-limited."""
+    cleaned = {_clean_key(key): _clean_member(key, value) for key, value in entry.items()}
     if len(json.dumps(cleaned).encode()) <= ENTRY_BYTES:
         return cleaned
-    kept = {key: value for key, value in cleaned.items() if key in _BOUNDED or isinstance(value, int | float)}
+    kept = {
+        key: value
+        for key, value in cleaned.items()
+        if key in _ESSENTIAL_KEYS or isinstance(value, int | float)
+    }
     return {**kept, "cut": True}
 
 
 def with_entry(errors: Sequence[JSON], entry: Mapping[str, JSON]) -> list[JSON]:
-    """``errors`` with ``entry`` appended, bounded by :data:`MAX_ENTRIES`.
+    """Return ``errors`` with ``entry`` appended, keeping at most ``MAX_ENTRIES`` entries.
 
-    A full list keeps its first entry, replaces the oldest others by the marker
-    ``{"omitted": n}`` and keeps the newest. The same rule stands in SQL.
+    A full list keeps its first and newest entries and replaces those between with ``{"omitted": n}``. The
+    PostgreSQL backend implements the same rule in SQL.
     """
     if len(errors) < MAX_ENTRIES:
         return [*errors, dict(entry)]
     first, second, _third, *rest = errors
-    already = second.get(OMITTED) if isinstance(second, dict) else None
-    omitted = already + 1 if isinstance(already, int) and already < _MAX_INT else 2
+    previous_count = second.get(OMITTED) if isinstance(second, dict) else None
+    omitted = previous_count + 1 if isinstance(previous_count, int) and previous_count < _MAX_INT else 2
     return [first, {OMITTED: omitted}, *rest, dict(entry)]
 
 
 def clean_text(text: str, *, max_bytes: int, keep_end: bool = False) -> str:
-    """Text that ``jsonb`` takes, at most ``max_bytes`` of UTF-8, a cut marked by ``…``."""
-    # A character is a byte at least: cutting first keeps hostile sizes cheap.
-    over = len(text) > max_bytes
+    """Replace characters that ``jsonb`` cannot store and truncate to ``max_bytes`` with an ellipsis."""
+    # Each character takes at least one byte, so slice first to avoid encoding a huge string.
+    too_long = len(text) > max_bytes
     text = text[-max_bytes:] if keep_end else text[:max_bytes]
     data = _UNSTORABLE.sub(_REPLACEMENT, text).encode()
-    if not over and len(data) <= max_bytes:
+    if not too_long and len(data) <= max_bytes:
         return data.decode()
-    room = max_bytes - len(_CUT.encode())
+    available = max_bytes - len(_ELLIPSIS.encode())
     if keep_end:
-        return _CUT + data[-room:].decode(errors="ignore")
-    return data[:room].decode(errors="ignore") + _CUT
+        return _ELLIPSIS + data[-available:].decode(errors="ignore")
+    return data[:available].decode(errors="ignore") + _ELLIPSIS
 
 
 def discreet(text: str, *, max_bytes: int, keep_end: bool = False) -> str:
-    """Clean text without secrets: masked before it is cut, so that no value loses its key and stays."""
-    near = text[-4 * max_bytes :] if keep_end else text[: 4 * max_bytes]
-    return clean_text(mask_secrets(near), max_bytes=max_bytes, keep_end=keep_end)
+    """Mask secrets, then truncate. The reverse order could drop a key name and leave its secret visible."""
+    excerpt = text[-4 * max_bytes :] if keep_end else text[: 4 * max_bytes]
+    return clean_text(mask_secrets(excerpt), max_bytes=max_bytes, keep_end=keep_end)
 
 
-_BOUNDED: Final = frozenset({"error", "reason", "type", "at", "traceback", "detail"})
+_ESSENTIAL_KEYS: Final = frozenset({"error", "reason", "type", "at", "traceback", "detail"})
 
 
-def _key(key: object) -> str:
+def _clean_key(key: object) -> str:
     return clean_text(str(key), max_bytes=128)
 
 
 def _clean_member(key: object, value: JSON, *, depth: int = 8) -> JSON:
-    if is_secret_name(_key(key)):
+    if is_secret_name(_clean_key(key)):
         return MASK
     if key == "traceback" and isinstance(value, str):
         return discreet(value, max_bytes=TRACEBACK_BYTES, keep_end=True)
@@ -132,10 +136,10 @@ def _clean(value: JSON, *, depth: int) -> JSON:
     if isinstance(value, float) and math.isfinite(value):
         return float(value)
     if depth and isinstance(value, Mapping):
-        return {_key(key): _clean_member(key, part, depth=depth - 1) for key, part in value.items()}
+        return {_clean_key(key): _clean_member(key, part, depth=depth - 1) for key, part in value.items()}
     if depth and isinstance(value, list | tuple):
         return [_clean(part, depth=depth - 1) for part in value]
-    return discreet(_shown(value), max_bytes=TEXT_BYTES)
+    return discreet(_safe_repr(value), max_bytes=TEXT_BYTES)
 
 
 def _type_name(error: BaseException) -> str:
@@ -144,21 +148,21 @@ def _type_name(error: BaseException) -> str:
     return clean_text(f"{module}{kind.__qualname__}", max_bytes=256)
 
 
-def _message(error: BaseException) -> str:
+def _safe_message(error: BaseException) -> str:
     try:
         return str(error)
-    except BaseException as broken:  # user code, which may exit as well
-        return f"(the message raised {type(broken).__name__})"
+    except BaseException as format_error:  # A custom __str__() can even raise SystemExit.
+        return f"(the message raised {type(format_error).__name__})"
 
 
-def _formatted(error: BaseException) -> str:
+def _safe_traceback(error: BaseException) -> str:
     try:
-        return "".join(traceback.format_exception(error, limit=-_FRAMES))
-    except BaseException as broken:
-        return f"(the traceback raised {type(broken).__name__})"
+        return "".join(traceback.format_exception(error, limit=-_MAX_FRAMES))
+    except BaseException as format_error:
+        return f"(the traceback raised {type(format_error).__name__})"
 
 
-def _shown(value: object) -> str:
+def _safe_repr(value: object) -> str:
     try:
         return repr(value)
     except BaseException:

@@ -1,4 +1,4 @@
-"""Whose run it is: the fence of every write that ends one (§6, §7; rules 15, 19)."""
+"""Fencing checks, which stop a stale attempt from overwriting a job that was claimed again (§6, §7)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django_belay.contract.state import State
 
 
 class Fence(Protocol):
-    """What is known of a run since it was claimed, or since its lease was seen to have run out."""
+    """The attempt number and lease holder seen when a job was claimed or its lease was found expired."""
 
     @property
     def attempt(self) -> int: ...
@@ -19,16 +19,13 @@ class Fence(Protocol):
 
 
 def is_held(fence: Fence, *, state: State, attempt: int, leased_by: str | None) -> bool:
-    """Whether a row that reads so is still in that run.
+    """Return whether a job with these column values is still running under the fence's lease.
 
-    Contract: §7; rule 15: a snooze and a park return the attempt, so it does not tell runs apart alone.
+    The attempt number alone is not enough, because a job that snoozes or waits for a signal reuses it.
     """
     return state == "running" and attempt == fence.attempt and leased_by == fence.leased_by
 
 
 def has_run_out(lease_until: datetime | None, now: datetime) -> bool:
-    """Whether a running row may be taken back; one that runs under no lease may.
-
-    Contract: §6.
-    """
+    """Return whether a running job's lease has expired. A missing lease counts as expired."""
     return lease_until is None or lease_until <= now

@@ -1,4 +1,4 @@
-"""Records of the wire tables as Python values (§3)."""
+"""Python records for the rows of the contract's tables (§3)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Literal, TypeAlias
 
 from django_belay.contract.state import State
 
-JSON: TypeAlias = Any  # a value that orjson can carry; the only Any in public signatures
+JSON: TypeAlias = Any  # Any JSON-serializable value.
 
 UniqueMode = Literal["incomplete", "window", "always"]
 
@@ -18,12 +18,10 @@ MICROS_PER_DOLLAR = 1_000_000
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class NewJob:
-    """A row to insert: what the enqueuer chooses. The storage adds id and instants.
+    """A job to insert (§5.1). The storage backend assigns its ID and timestamps.
 
-    ``input`` and ``meta`` are JSON objects that were checked already. ``ready_at``
-    is ``None`` for "now". ``state`` is ``held`` for a workflow member with deps.
-
-    Contract: §3, §5.1.
+    ``input`` and ``meta`` must already be validated. If ``ready_at`` is ``None``, the job is due immediately.
+    ``state`` is ``held`` for a workflow member with dependencies.
     """
 
     kind: str
@@ -48,16 +46,14 @@ class NewJob:
     budget_tokens: int | None = None
 
 
+# Not frozen or keyword-only: every claim builds these from tuples, and either option makes that slower.
 @dataclass(slots=True)
 class Job:
-    """A row of ``belay_jobs`` as read at one instant. Nobody writes to it.
+    """A snapshot of a job's row in ``belay_jobs``. Treat it as read-only.
 
-    Instants are aware datetimes in UTC, money is integer micro-dollars, ``result``
-    is an envelope. ``input``, ``meta`` and ``errors`` are decoded JSON, or an
-    ``Opaque`` where a row holds what Python cannot carry (rule 4).
-
-    Contract: §3. (Neither frozen nor keyword-only: claims build thousands a second
-    from tuples, and either would cost three times as much.)
+    Timestamps are aware datetimes in UTC, and money is in micro-dollars (millionths of a dollar). ``result``
+    is the return value as encoded bytes. ``input``, ``meta`` and ``errors`` are decoded JSON, or an
+    ``Opaque`` if the stored value cannot be decoded.
     """
 
     id: int
@@ -96,16 +92,16 @@ class Job:
     finished_at: datetime | None
 
 
-#: A job's id and the claim round that took it: no other lease has both (rule 15).
+#: A job ID and a ``leased_by`` token. The token is unique to each claim, so the pair identifies a lease.
 LeaseKey: TypeAlias = tuple[int, str]
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Lease:
-    """What fences a run: the claim round that took the job (§7, rule 15).
+    """A worker's claim on a job. An ack is accepted only while the job still has this lease (§7).
 
-    ``workflow_id`` and ``parent_id`` never change, so an ack can take their locks
-    before it touches the row (rule 19).
+    ``workflow_id`` and ``parent_id`` never change. They are included so that an ack can take the workflow's
+    and parent's locks before it locks the job's row.
     """
 
     job_id: int
@@ -116,14 +112,14 @@ class Lease:
 
     @property
     def key(self) -> LeaseKey:
-        """What tells this lease from all others."""
+        """The unique identifier of this lease."""
         return self.job_id, self.leased_by
 
     @classmethod
     def of(cls, job: Job) -> Lease:
-        """The lease that a claimed job is held under."""
+        """Return the lease of a claimed job."""
         if job.leased_by is None:
-            raise ValueError(f"job {job.id} is not claimed: state {job.state!r}, no leased_by")
+            raise ValueError(f"Job {job.id} is not claimed: it is {job.state!r} and has no lease holder.")
         return cls(
             job_id=job.id,
             attempt=job.attempt,
@@ -135,7 +131,7 @@ class Lease:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Standing:
-    """What a run re-reads of its job before it pays for a step (§8.2, rules 16, 22)."""
+    """The job's state, lease holder, cancel flag and budget, re-read before a step runs (§8.2)."""
 
     state: State
     leased_by: str | None
@@ -147,20 +143,20 @@ class Standing:
 
     @property
     def over_budget(self) -> bool:
-        """Whether the durable spend exceeds a budget column (§8.2)."""
+        """Whether the recorded spending exceeds the dollar or token budget."""
         usd, tokens = self.budget_usd_micros, self.budget_tokens
         return (usd is not None and self.spent_usd_micros > usd) or (
             tokens is not None and self.spent_tokens > tokens
         )
 
     def is_held_by(self, lease: Lease) -> bool:
-        """Whether the run under ``lease`` still owns the job (rule 15)."""
+        """Return whether the job is still running under ``lease``."""
         return self.state == "running" and self.leased_by == lease.leased_by
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Step:
-    """A journaled step: ``value`` is an envelope (§8.2)."""
+    """A recorded step of a job (§8.2). ``value`` is the step's encoded return value."""
 
     job_id: int
     seq: int
@@ -173,7 +169,14 @@ class Step:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Event:
-    """An entry of a job's append-only stream (§3)."""
+    """An entry in a job's append-only event stream.
+
+    Attributes:
+        job_id: The ID of the job that emitted the event.
+        seq: The event's sequence number within the job's stream.
+        payload: The JSON value that the job emitted.
+        inserted_at: The time the event was stored.
+    """
 
     job_id: int
     seq: int
@@ -183,7 +186,14 @@ class Event:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Signal:
-    """An inbox entry: the latest payload of a name in a scope (§8.1)."""
+    """A signal sent to jobs. Only the latest payload is kept for each scope and name.
+
+    Attributes:
+        scope: The recipient: ``job:<id>``, ``wf:<id>`` for a workflow, or a custom scope.
+        name: The name that jobs use to wait for the signal.
+        payload: The JSON value sent with the signal.
+        inserted_at: The time the signal was last sent.
+    """
 
     scope: str
     name: str
@@ -192,7 +202,7 @@ class Signal:
 
 
 def flat_texts(items: list[Any]) -> list[str]:
-    """The items of a ``text[]``: a column of that type may hold an array of any dimensions (rule 4)."""
+    """Flatten a ``text[]`` value. PostgreSQL allows any number of dimensions in an array column."""
     while any(isinstance(item, list) for item in items):
         items = [part for item in items for part in (item if isinstance(item, list) else [item])]
     return items

@@ -1,4 +1,4 @@
-"""Why a job did not succeed, as the error that whoever asked for its result gets."""
+"""Build the exception raised when a caller requests the result of a failed or cancelled job."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from django_belay.exceptions import BudgetExceeded, JobCancelled, JobError, JobF
 def job_error(
     job_id: int, kind: str, state: State, errors: JSON, *, attempt: int, max_attempts: int
 ) -> JobError:
-    """The error of a job that failed or was cancelled; ``errors`` is its column, whatever it holds."""
-    found = errors if isinstance(errors, list) else []
-    entries = [entry for entry in found if isinstance(entry, dict)]
+    """Return the exception for a failed or cancelled job. Malformed entries in ``errors`` are ignored."""
+    items = errors if isinstance(errors, list) else []
+    entries = [entry for entry in items if isinstance(entry, dict)]
     last = entries[-1] if entries else {}
     if state == "cancelled":
         reason = last.get("reason") or "no reason was given"
-        return JobCancelled(f"job {job_id} ({kind}) was cancelled: {reason}", job_id=job_id, errors=entries)
+        return JobCancelled(f"Job {job_id} ({kind}) was cancelled: {reason}", job_id=job_id, errors=entries)
     text = told(last) or "no error was recorded"
-    error = BudgetExceeded if last.get("error") == "budget_exceeded" else JobFailed
-    detail = f" ({last['detail']})" if error is BudgetExceeded and "detail" in last else ""
-    return error(
-        f"job {job_id} ({kind}) failed at attempt {attempt} of {max_attempts}: {text}{detail}",
+    error_class = BudgetExceeded if last.get("error") == "budget_exceeded" else JobFailed
+    detail = f" ({last['detail']})" if error_class is BudgetExceeded and "detail" in last else ""
+    return error_class(
+        f"Job {job_id} ({kind}) failed on attempt {attempt} of {max_attempts}: {text}{detail}",
         job_id=job_id,
         errors=entries,
     )

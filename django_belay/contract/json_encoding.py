@@ -1,7 +1,7 @@
-"""JSON forms of Python values that JSON itself does not know.
+"""JSON encodings for Python types that JSON does not support.
 
-One form each, shared by job inputs (which are read back by their annotations) and by
-step values and results (which are read back as the form).
+Job inputs are converted back using the job's type annotations. Step values and job results use the same
+encodings but are read back as plain JSON.
 
 ============  ======================================================
 Python        JSON
@@ -31,7 +31,7 @@ from uuid import UUID
 
 import orjson
 
-from django_belay.contract.json_value import FORMED, MAX_UINT64, MIN_INT64, JsonError, unknown_type
+from django_belay.contract.json_value import EXTRA_TYPES, MAX_UINT64, MIN_INT64, JsonError, unknown_type
 
 _DURATION = re.compile(
     r"(?P<sign>-?)P(?:(?P<days>\d{1,9})D)?"
@@ -41,9 +41,9 @@ _DURATION = re.compile(
 
 
 def format_duration(value: timedelta) -> str:
-    """A duration as ISO 8601, exact to the microsecond."""
+    """Format a duration as ISO 8601 with microsecond precision."""
     sign = "-" if value < timedelta(0) else ""
-    # abs() of the most negative timedelta overflows; whole microseconds do not.
+    # Use integer microseconds so that extreme durations cannot overflow.
     micros = abs((value.days * 86_400 + value.seconds) * 1_000_000 + value.microseconds)
     seconds, fraction = divmod(micros, 1_000_000)
     days, seconds = divmod(seconds, 86_400)
@@ -54,36 +54,32 @@ def format_duration(value: timedelta) -> str:
 
 
 def parse_duration(text: str) -> timedelta:
-    """Read ISO 8601 days, hours, minutes and seconds.
-
-    Raises:
-        ValueError: Another shape, or beyond what ``timedelta`` holds.
-    """
+    """Parse an ISO 8601 duration. Raise ``ValueError`` if it is malformed or out of range."""
     match = _DURATION.fullmatch(text)
     if match is None or text[-1] in "PT":
-        raise ValueError("not an ISO 8601 duration of days, hours, minutes and seconds")
+        raise ValueError("Expected an ISO 8601 duration in days, hours, minutes and seconds.")
     days, hours, minutes, seconds = (
         int(match[name] or 0) for name in ("days", "hours", "minutes", "seconds")
     )
     micros = int((match["fraction"] or "").ljust(6, "0"))
-    negative = -1 if match["sign"] else 1
+    sign = -1 if match["sign"] else 1
     try:
         return timedelta(
-            days=negative * days,
-            seconds=negative * (hours * 3_600 + minutes * 60 + seconds),
-            microseconds=negative * micros,
+            days=sign * days,
+            seconds=sign * (hours * 3_600 + minutes * 60 + seconds),
+            microseconds=sign * micros,
         )
     except OverflowError:
-        raise ValueError("a duration of more than 999,999,999 days") from None
+        raise ValueError("A duration cannot exceed 999,999,999 days.") from None
 
 
 def enum_form(member: Enum) -> Any:
-    """A member's JSON form: its value, or its name when the class has values JSON lacks."""
+    """Return an enum member's value, or its name if the enum has values that are not JSON scalars."""
     return member.value if is_enum_by_value(type(member)) else member.name
 
 
 def is_enum_by_value(enum: type[Enum]) -> bool:
-    """Whether members are stored by value: text, integer and flag enums, and those of scalars only."""
+    """Return whether the enum's members are stored by value rather than by name."""
     if issubclass(enum, (str, int, Flag)):
         return True
     return all(_is_scalar(member.value) for member in enum)
@@ -99,48 +95,45 @@ def _is_scalar(value: Any) -> bool:
 
 
 def set_form(items: Iterable[Any]) -> list[Any]:
-    """JSON items of a set in an order that does not depend on the process's hash seed."""
+    """Sort a set's encoded items so that their order does not depend on the hash seed."""
     return sorted(items, key=orjson.dumps)
 
 
-def _dataclass_form(value: Any) -> dict[str, Any]:
+def _encode_dataclass(value: Any) -> dict[str, Any]:
     return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
 
 
-_FORMS: dict[type, Callable[[Any], Any]] = {
+_ENCODERS: dict[type, Callable[[Any], Any]] = {
     datetime: datetime.isoformat,
     date: date.isoformat,
     time: time.isoformat,
     timedelta: format_duration,
     UUID: str,
     Decimal: str,
-    # repr orders any mixture of items, and equal items of a set have one repr.
+    # Sorting by repr() gives a stable order even for items of mixed types.
     set: lambda value: sorted(value, key=repr),
     frozenset: lambda value: sorted(value, key=repr),
 }
 
 
 def json_form(value: Any) -> Any:
-    """One step towards JSON for a value of a type JSON does not know.
-
-    Returns:
-        Plain JSON, or a list or dict whose items may need a form themselves.
+    """Convert a non-JSON value to a JSON type, without converting any items it contains.
 
     Raises:
-        JsonError: There is no form for this type.
+        JsonError: The value's type is not supported.
     """
     if isinstance(value, Enum):
         return enum_form(value)
-    form = _FORMS.get(type(value)) or _inherited_form(value)
-    if form is not None:
-        return form(value)
+    encoder = _ENCODERS.get(type(value)) or _find_base_encoder(value)
+    if encoder is not None:
+        return encoder(value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return _dataclass_form(value)
+        return _encode_dataclass(value)
     if isinstance(value, (bytes, bytearray, memoryview)):
-        raise JsonError("found bytes; JSON holds text only: encode them, for example as base64")
-    raise unknown_type(value, f"{FORMED} are turned into it. Return an identifier or plain data instead")
+        raise JsonError("bytes cannot be stored as JSON. Encode them as a string, for example with base64.")
+    raise unknown_type(value, f"Return an ID or JSON data instead. {EXTRA_TYPES} are also supported.")
 
 
-def _inherited_form(value: Any) -> Callable[[Any], Any] | None:
-    # Subclasses: pandas timestamps, fake dates of test tools, uuid-utils.
-    return next((form for kind, form in _FORMS.items() if isinstance(value, kind)), None)
+def _find_base_encoder(value: Any) -> Callable[[Any], Any] | None:
+    # Support subclasses, such as pandas timestamps and the fake dates of test libraries.
+    return next((encoder for kind, encoder in _ENCODERS.items() if isinstance(value, kind)), None)

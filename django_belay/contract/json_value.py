@@ -1,14 +1,11 @@
-"""What a JSON value may be, and its bytes.
+"""Validate, serialize and parse JSON without losing data (§2).
 
-Two stores take JSON with different limits. A ``jsonb`` column (inputs, meta, signal
-and event payloads) holds no NUL character, and this package keeps its integers within
-64 bits. An envelope (step values, job results) is text in a ``bytea``: NUL is allowed
-and integers keep all their digits.
+Inputs, metadata, signals and events are stored as ``jsonb``, which cannot contain NUL. This package also
+limits their integers to 64 bits. Step values and job results are stored as bytes (see ``envelope``), so they
+may contain NUL and larger integers.
 
-Messages name places and types, never the values: an input may be a secret, and the
-messages end up in ``belay_jobs.errors``.
-
-Contract: §2.
+Error messages include paths and types but never values, because inputs may be secret and the messages are
+saved in ``belay_jobs.errors``.
 """
 
 from __future__ import annotations
@@ -25,18 +22,14 @@ import orjson
 
 from django_belay.exceptions import BelayError, InvalidInput
 
-# Depth counts as in the journal: the root has 1, items and members are one deeper.
-
-#: Depth that :func:`dumps` writes; :func:`loads` reads as many arrays and objects. Within
-#: orjson's own limit, and shallow enough for ``repr`` and ``copy`` under the interpreter's
-#: default recursion limit.
+#: The maximum nesting depth for ``dumps()`` and ``loads()``, where the root has depth 1. It is within
+#: orjson's limit and low enough for ``repr()`` and ``copy`` under Python's default recursion limit.
 MAX_DEPTH = 250
 
-#: Depth of an input, signal or event payload unless ``BELAY["MAX_DEPTH"]`` says otherwise.
+#: The default for ``BELAY["MAX_DEPTH"]``, which limits inputs and signal and event payloads.
 MAX_INPUT_DEPTH = 32
 
-#: Bits of the largest integer an envelope carries: 4,300 digits, where the interpreter
-#: itself stops converting between integers and text.
+#: The size limit for integers in step values and results. It matches Python's 4,300-digit limit for str(int).
 MAX_INT_BITS = 14_284
 
 _MAX_INTEGER = 2**MAX_INT_BITS - 1
@@ -44,14 +37,14 @@ _MAX_INTEGER = 2**MAX_INT_BITS - 1
 MIN_INT64 = -(2**63)
 MAX_UINT64 = 2**64 - 1
 
-# Datetimes, dataclasses and the like are not JSON: without these orjson writes them.
+# Stop orjson from serializing datetimes and dataclasses, which are not JSON types.
 _OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS
 
 _DIGITS_TO_ZERO = bytes(0x30 if 0x30 <= byte <= 0x39 else 0x20 for byte in range(256))
 # The shortest run of digits that orjson may read as a float: -9223372036854775809.
 _LONG_RUN = b"0" * 19
 
-# The closing quote is optional so that a hostile unterminated string costs one pass.
+# The closing quote is optional so that an unterminated string is scanned only once.
 _STRING = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"?', re.DOTALL)
 _NOT_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[]{}")
 _BRACKET_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
@@ -62,11 +55,11 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class JsonError(BelayError, ValueError):
-    """A value, or bytes, that JSON within our bounds cannot hold.
+    """A value is not valid JSON or exceeds a size or depth limit.
 
     Attributes:
-        message: What was found and what is allowed.
-        path: Where, below the value asked about, such as ``.lines[3].name``.
+        message: A description of the problem, without the path.
+        path: The location of the invalid value relative to the root, such as ``.lines[3].name``.
     """
 
     def __init__(self, message: str, path: str = "", *, has_unknown_name: bool = False) -> None:
@@ -80,66 +73,48 @@ class JsonError(BelayError, ValueError):
 
     @property
     def short_path(self) -> str:
-        """The path, its middle left out when it is long."""
+        """The path, with its middle replaced by an ellipsis if it is too long."""
         if len(self.path) <= _MAX_PATH:
             return self.path
         return f"{self.path[: _MAX_PATH // 2]}…{self.path[-_MAX_PATH // 2 :]}"
 
     def as_invalid_input(self, root: str) -> InvalidInput:
-        """The error for who enqueues, with a path from ``root``, such as ``input.lines[3]``."""
+        """Convert this error to an ``InvalidInput`` whose path starts with ``root``."""
         return InvalidInput(self.message, path=root + self.short_path, has_unknown_name=self.has_unknown_name)
 
     def inside(self, part: str | int) -> JsonError:
-        """The same error, seen from the container that holds the value under ``part``."""
+        """Prepend a key or index to the error's path and return the error."""
         self.path = path_part(part) + self.path
         return self
 
 
 def path_part(part: str | int) -> str:
-    """How a key or an index reads in a path: ``.name``, ``["two words"]``, ``[3]``."""
+    """Format a key or index as a path segment, such as ``.name``, ``["two words"]`` or ``[3]``."""
     if isinstance(part, int):
         return f"[{part}]"
     if _IDENTIFIER.fullmatch(part):
         return f".{part}"
-    shown = part if len(part) <= 40 else part[:40] + "…"
-    return f"[{json.dumps(shown)}]"
-
-
-# -- checking and writing ----------------------------------------------------
+    key = part if len(part) <= 40 else part[:40] + "…"
+    return f"[{json.dumps(key)}]"
 
 
 def check_json(value: Any, *, path: str = "input", max_depth: int = MAX_INPUT_DEPTH) -> None:
-    """Refuse what a ``jsonb`` column cannot hold exactly.
+    """Raise ``InvalidInput`` if a ``jsonb`` column cannot store the value exactly.
 
-    Allowed are ``None``, ``bool``, ``int`` from -2**63 to 2**64-1, finite ``float``,
-    ``str`` without NUL and lone surrogates, and ``list``, ``tuple`` (an array) and
-    ``dict`` with ``str`` keys of these.
+    Valid values are ``None``, booleans, integers from -2**63 to 2**64-1, finite floats, strings without NUL
+    or lone surrogates, and lists, tuples and string-keyed dicts of valid values.
 
     Args:
-        path: What the value is called in the message.
-        max_depth: Depth allowed: a bare number has 1, ``{"a": 1}`` has 2.
-
-    Raises:
-        InvalidInput: Names the offending value's path, what was found and what is allowed.
-
-    Contract: §2, §3 ``input``.
+        path: The name of the value in error messages.
+        max_depth: The maximum nesting depth. A number has depth 1, and ``{"a": 1}`` has depth 2.
     """
     dump_jsonb(value, path=path, max_depth=max_depth)
 
 
 def dump_jsonb(value: Any, *, path: str = "input", max_depth: int = MAX_INPUT_DEPTH) -> bytes:
-    """Check a value like :func:`check_json` and write it, in one pass.
-
-    Returns:
-        Compact UTF-8 JSON that PostgreSQL takes as ``jsonb``.
-
-    Raises:
-        InvalidInput: As :func:`check_json` says.
-
-    Contract: §2, §3 ``input``.
-    """
+    """Validate a value as ``check_json()`` does and return it as compact UTF-8 JSON."""
     data = _dump_fast(value, max_depth)
-    # A false alarm (the six characters \u0000 in a text) only costs the slow path.
+    # A string containing a literal \u0000 also matches, but the slow path then accepts it.
     if data is not None and b"\\u0000" not in data:
         return data
     try:
@@ -149,23 +124,17 @@ def dump_jsonb(value: Any, *, path: str = "input", max_depth: int = MAX_INPUT_DE
 
 
 def dumps(value: Any, *, max_depth: int = MAX_DEPTH) -> bytes:
-    """Write a JSON value, integers with all their digits.
-
-    Returns:
-        Compact UTF-8 JSON.
+    """Serialize a value as compact UTF-8 JSON, preserving large integers.
 
     Raises:
-        JsonError: The value is not JSON (NaN, a lone surrogate, a key that is not text,
-            another type), is nested too deep, or has an integer over 4,300 digits.
-
-    Contract: §2.
+        JsonError: The value is not valid JSON, is nested too deeply, or has an integer over 4,300 digits.
     """
     data = _dump_fast(value, max_depth)
     return _write(plain(value, Rules.envelope(max_depth=max_depth))) if data is None else data
 
 
 def json_text(value: Any) -> str:
-    """JSON in one form for equal values: compact, keys sorted. ``exact`` compares texts on SQLite."""
+    """Return compact JSON with sorted keys, because SQLite ``exact`` lookups compare JSON as text."""
     if not value and (value == {} or value == []) and type(value) in (dict, list):
         return "{}" if type(value) is dict else "[]"
     try:
@@ -175,16 +144,16 @@ def json_text(value: Any) -> str:
 
 
 def dump_with(value: Any, rules: Rules) -> bytes:
-    """Write a value under rules of one's own; see :func:`dumps`."""
+    """Serialize a value as ``dumps()`` does, using custom validation rules."""
     data = _dump_fast(value, rules.max_depth)
     return _write(plain(value, rules)) if data is None else data
 
 
 def _dump_fast(value: Any, max_depth: int) -> bytes | None:
-    """The bytes, if orjson writes this very value; else ``None``, and the slow path explains.
+    """Serialize with orjson, or return ``None`` if the value needs the slower, full validation.
 
-    orjson writes NaN as null, and UUIDs and enums in a form of its own, without a word.
-    Reading the bytes back and comparing finds all of these at C speed.
+    orjson silently converts NaN, UUIDs and enums. Parsing the output and comparing it with the original
+    detects these conversions without walking the value in Python.
     """
     try:
         data = orjson.dumps(value, option=_OPTIONS)
@@ -202,80 +171,70 @@ def _write(value: Any) -> bytes:
         return text.encode()
 
 
-# -- the exact walk: explains, and converts -----------------------------------
-
-
-#: What :mod:`~django_belay.contract.json_encoding` adds to JSON.
-FORMED = "datetime, date, time, timedelta, UUID, Decimal, Enum, dataclasses and sets"
+#: The extra types that ``json_encoding`` supports, for error messages.
+EXTRA_TYPES = "Dataclasses, sets, datetime, date, time, timedelta, UUID, Decimal and Enum"
 
 
 def unknown_type(value: Any, advice: str) -> JsonError:
-    """The error for a value whose type has no JSON form: what was found, what is allowed, what to do."""
-    return JsonError(
-        f"found {type(value).__name__}; JSON holds None, bool, int, float, str, list and dict with str keys. {advice}"
-    )
+    """Return the error for a value whose type cannot be stored as JSON."""
+    return JsonError(f"type {type(value).__name__} is not JSON serializable. {advice}")
 
 
-def _refuse(value: Any) -> NoReturn:
+def _reject_type(value: Any) -> NoReturn:
     raise unknown_type(
         value,
-        "Pass an identifier or plain data instead; in a job's input, annotating the parameter "
-        f"admits {FORMED}",
+        "Pass an ID or JSON data (None, bool, int, float, str, list or dict) instead. "
+        f"{EXTRA_TYPES} are supported for job parameters annotated with that type.",
     )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rules:
-    """What :func:`plain` lets through.
+    """Validation rules for a JSON value.
 
     Attributes:
-        max_depth: Depth of the deepest value; the root has 1.
-        nul: Whether text may hold NUL.
-        min_int, max_int: Bounds of integers.
-        convert: Gives a JSON form to a value of another type, or raises ``JsonError``.
+        max_depth: The maximum nesting depth. The root has depth 1.
+        nul: Whether strings may contain NUL.
+        convert: A function that converts a non-JSON value or raises ``JsonError``.
     """
 
     max_depth: int = MAX_INPUT_DEPTH
     nul: bool = False
     min_int: int = MIN_INT64
     max_int: int = MAX_UINT64
-    convert: Callable[[Any], Any] = _refuse
+    convert: Callable[[Any], Any] = _reject_type
 
     @classmethod
-    def envelope(cls, *, max_depth: int, convert: Callable[[Any], Any] = _refuse) -> Rules:
-        """The rules of an envelope: NUL allowed, integers up to 4,300 digits."""
+    def envelope(cls, *, max_depth: int, convert: Callable[[Any], Any] = _reject_type) -> Rules:
+        """Return the rules for step values and results, which allow NUL and integers up to 4,300 digits."""
         return cls(
             max_depth=max_depth, nul=True, min_int=-_MAX_INTEGER, max_int=_MAX_INTEGER, convert=convert
         )
 
 
 def plain(value: Any, rules: Rules, depth: int = 1) -> Any:
-    """A copy of the value in None, bool, int, float, str, list and dict alone.
-
-    Raises:
-        JsonError: With the path of the first value that the rules do not let through.
-    """
+    """Return a copy that uses only built-in JSON types. Raise ``JsonError`` at the first invalid value."""
     if depth > rules.max_depth:
         raise JsonError(
-            f"is nested deeper than {rules.max_depth} levels, or contains itself; "
-            "flatten it, or store the data elsewhere and pass a reference to it"
+            f"exceeds the maximum nesting depth of {rules.max_depth} or contains itself. "
+            "Flatten it, or store the data elsewhere and pass a reference to it."
         )
     if value is None or value is True or value is False:
         return value
     if isinstance(value, str):
-        return _plain_text(value, rules)
+        return _normalize_string(value, rules)
     if isinstance(value, int):
-        return _plain_int(value, rules)
+        return _normalize_int(value, rules)
     if isinstance(value, float):
         return plain_float(value)
     if isinstance(value, dict):
-        return _plain_object(value, rules, depth + 1)
+        return _normalize_object(value, rules, depth + 1)
     if isinstance(value, list) or type(value) is tuple:
-        return _plain_array(value, rules, depth + 1)
+        return _normalize_array(value, rules, depth + 1)
     return plain(rules.convert(value), rules, depth)
 
 
-def _plain_array(value: list[Any] | tuple[Any, ...], rules: Rules, depth: int) -> list[Any]:
+def _normalize_array(value: list[Any] | tuple[Any, ...], rules: Rules, depth: int) -> list[Any]:
     items = []
     for index, item in enumerate(value):
         try:
@@ -286,69 +245,60 @@ def _plain_array(value: list[Any] | tuple[Any, ...], rules: Rules, depth: int) -
     return items
 
 
-def _plain_object(value: dict[Any, Any], rules: Rules, depth: int) -> dict[str, Any]:
+def _normalize_object(value: dict[Any, Any], rules: Rules, depth: int) -> dict[str, Any]:
     members = {}
     for key, item in value.items():
         if not isinstance(key, str):
-            raise JsonError(f"has a key of type {type(key).__name__}; the keys of a JSON object are str")
+            raise JsonError(f"dict keys must be strings, got {type(key).__name__}")
         try:
-            members[_plain_text(key, rules, what="key")] = plain(item, rules, depth)
+            members[_normalize_string(key, rules, label="key")] = plain(item, rules, depth)
         except JsonError as error:
             error.inside(key)
             raise
     return members
 
 
-def _plain_text(value: str, rules: Rules, what: str = "text") -> str:
+def _normalize_string(value: str, rules: Rules, label: str = "string") -> str:
     if not rules.nul and (position := value.find("\0")) >= 0:
         raise JsonError(
-            f"{what} with a NUL character at position {position}, which PostgreSQL cannot store; "
-            "remove it, or encode binary data (base64)"
+            f"the {label} contains a NUL character at position {position}, which PostgreSQL cannot store. "
+            "Remove it, or encode binary data as base64."
         )
-    if not value.isascii() and (found := _SURROGATE.search(value)):
+    if not value.isascii() and (match := _SURROGATE.search(value)):
         raise JsonError(
-            f"{what} with a lone surrogate (U+{ord(found[0]):04X}) at position {found.start()}, "
-            "which is no valid Unicode; decode the text with errors='replace' or pass base64"
+            f"the {label} contains a lone surrogate (U+{ord(match[0]):04X}) at position {match.start()}, "
+            "which is not valid Unicode. Decode the text with errors='replace', or pass it as base64."
         )
     return str.__str__(value)
 
 
-def _plain_int(value: int, rules: Rules) -> int:
+def _normalize_int(value: int, rules: Rules) -> int:
     if rules.min_int <= value <= rules.max_int:
         return int(value)
     if rules.max_int == MAX_UINT64:
-        raise JsonError("integer beyond 64 bits; allowed are -2**63 to 2**64-1. Pass it as text or Decimal")
-    raise JsonError(f"integer of {value.bit_length():,} bits; allowed are {MAX_INT_BITS:,} (4,300 digits)")
+        raise JsonError("integers must fit in 64 bits (-2**63 to 2**64-1). Use a string or Decimal instead.")
+    raise JsonError(
+        f"the integer has {value.bit_length():,} bits; the limit is {MAX_INT_BITS:,} (4,300 digits)"
+    )
 
 
 def plain_float(value: float) -> float:
-    """The float itself, if it is finite.
-
-    Raises:
-        JsonError: NaN or an infinity.
-    """
+    """Return the value as a built-in float. Raise ``JsonError`` for NaN and infinity."""
     if math.isfinite(value):
         return float(value)
     name = "NaN" if math.isnan(value) else "Infinity"
-    raise JsonError(f"found {name}; JSON holds finite numbers only: pass None or text instead")
-
-
-# -- reading -----------------------------------------------------------------
+    raise JsonError(f"{name} cannot be stored as JSON. Use None or a string instead.")
 
 
 def loads(data: bytes, *, max_depth: int = MAX_DEPTH) -> Any:
-    """Read JSON without losing a digit.
-
-    Of a key that stands twice in one object the last counts, as in ``jsonb``.
+    """Parse JSON, preserving large integers. For duplicate keys the last value wins, as in ``jsonb``.
 
     Raises:
-        JsonError: Not UTF-8 JSON by RFC 8259, nested too deep, or with a number beyond
-            a double's range or 4,300 digits.
-
-    Contract: §2.
+        JsonError: The data is not valid UTF-8 JSON (RFC 8259), is nested too deeply, or contains an
+            out-of-range float or an integer over 4,300 digits.
     """
     if not is_within_depth(data, max_depth):
-        raise JsonError(f"JSON nested deeper than {max_depth} levels")
+        raise JsonError(f"the JSON exceeds the maximum nesting depth of {max_depth}")
     if _LONG_RUN in data.translate(_DIGITS_TO_ZERO):
         # orjson reads an integer beyond 64 bits as a float.
         return _loads_slowly(data)
@@ -360,35 +310,35 @@ def loads(data: bytes, *, max_depth: int = MAX_DEPTH) -> Any:
 
 def _loads_slowly(data: bytes) -> Any:
     try:
-        value = json.loads(data.decode(), parse_float=_finite, parse_constant=_refuse_constant)
-        if b"\\u" in data:  # the only way to a lone surrogate, which orjson refuses
+        value = json.loads(data.decode(), parse_float=_parse_finite_float, parse_constant=_reject_constant)
+        if b"\\u" in data:  # Reject lone surrogates as orjson does. Only an escape can produce them.
             json.dumps(value, ensure_ascii=False).encode()
     except UnicodeDecodeError:
-        raise JsonError("not valid JSON: not UTF-8") from None
+        raise JsonError("not valid JSON: the data is not UTF-8") from None
     except UnicodeEncodeError:
-        raise JsonError("not valid JSON: a lone surrogate in a text") from None
+        raise JsonError("not valid JSON: a string contains a lone surrogate") from None
     except json.JSONDecodeError as error:
         raise JsonError(f"not valid JSON: {error}") from None
     except JsonError:
         raise
     except ValueError:
-        raise JsonError("has an integer of more than 4,300 digits") from None
+        raise JsonError("the JSON contains an integer with more than 4,300 digits") from None
     return value
 
 
-def _finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     value = float(text)
     if math.isinf(value):
-        raise JsonError("has a number beyond the range of a double")
+        raise JsonError("the JSON contains a number that is too large for a float")
     return value
 
 
-def _refuse_constant(name: str) -> NoReturn:
-    raise JsonError(f"not valid JSON: {name}")
+def _reject_constant(name: str) -> NoReturn:
+    raise JsonError(f"not valid JSON: {name} is not allowed")
 
 
 def is_within_depth(data: bytes, max_depth: int) -> bool:
-    """Whether at most ``max_depth`` arrays and objects stand within each other; never recurses."""
+    """Return whether JSON bytes nest at most ``max_depth`` arrays and objects, without using recursion."""
     if data.count(b"[") + data.count(b"{") <= max_depth:
         return True
     brackets = _STRING.sub(b"", data).translate(_BRACKET_STEPS, _NOT_BRACKETS)

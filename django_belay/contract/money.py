@@ -1,4 +1,4 @@
-"""Money is integer micro-dollars inside, ``Decimal`` at the edge (§2)."""
+"""Step costs and job budgets. The API takes dollars, which are stored as integer micro-dollars (§2)."""
 
 from __future__ import annotations
 
@@ -13,35 +13,43 @@ _MAX_BIGINT = 2**63 - 1
 
 
 def to_micros(usd: Dollars) -> int:
-    """Dollars as integer micro-dollars.
+    """Convert dollars to integer micro-dollars.
 
     Raises:
-        ValueError: Not a number, negative, finer than a micro-dollar, or beyond bigint.
-            A ``float`` is refused too: 0.1 has no exact value.
+        ValueError: The amount is not a number, is negative, has more than six decimal places or overflows
+            ``bigint``. Floats are rejected because they cannot represent amounts such as 0.1 exactly.
     """
     if isinstance(usd, float | bool):
         raise ValueError(
-            f"usd={usd!r}: pass a Decimal, an int or a string such as '0.02', not a {type(usd).__name__}"
+            f"usd must be a Decimal, an int or a string such as '0.02', got the {type(usd).__name__} {usd!r}."
         )
     try:
         micros = Decimal(usd) * MICROS_PER_DOLLAR
     except (InvalidOperation, TypeError) as error:
-        raise ValueError(f"usd={usd!r} is not a number") from error
+        raise ValueError(f"usd must be a number, got {usd!r}.") from error
     if not micros.is_finite() or micros != micros.to_integral_value():
-        raise ValueError(f"usd={usd!r}: amounts are whole micro-dollars, at most six decimal places")
+        raise ValueError(f"usd must be a finite number with at most six decimal places, got {usd!r}.")
     if not 0 <= micros <= _MAX_BIGINT:
-        raise ValueError(f"usd={usd!r}: an amount is from 0 to {_MAX_BIGINT // MICROS_PER_DOLLAR}")
+        raise ValueError(f"usd must be between 0 and {_MAX_BIGINT // MICROS_PER_DOLLAR}, got {usd!r}.")
     return int(micros)
 
 
 def to_dollars(micros: int) -> Decimal:
-    """Integer micro-dollars as dollars."""
+    """Convert integer micro-dollars to dollars."""
     return Decimal(micros) / MICROS_PER_DOLLAR
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Cost:
-    """The price of one step: dollars and tokens."""
+    """The cost of a step, which counts toward the job's budget.
+
+    Attributes:
+        usd: The cost in US dollars, as a ``Decimal``, an ``int`` or a string such as ``"0.02"``.
+        tokens: The number of tokens used.
+
+    Raises:
+        ValueError: An amount is negative, too large or a float, or ``usd`` has more than six decimal places.
+    """
 
     usd: Dollars = 0
     tokens: int = 0
@@ -52,13 +60,21 @@ class Cost:
 
     @property
     def usd_micros(self) -> int:
-        """The dollars in micro-dollars."""
+        """The cost in micro-dollars (millionths of a dollar)."""
         return to_micros(self.usd)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Budget:
-    """What a job's steps may spend; ``None`` is no limit (§8.2)."""
+    """A limit on the total cost of a job's steps.
+
+    Attributes:
+        usd: The limit in US dollars, as a ``Decimal``, an ``int`` or a string, or ``None`` for no limit.
+        tokens: The limit in tokens, or ``None`` for no limit.
+
+    Raises:
+        ValueError: An amount is negative, too large or a float, or ``usd`` has more than six decimal places.
+    """
 
     usd: Dollars | None = None
     tokens: int | None = None
@@ -71,10 +87,10 @@ class Budget:
 
     @property
     def usd_micros(self) -> int | None:
-        """The dollars in micro-dollars."""
+        """The limit in micro-dollars (millionths of a dollar), or ``None`` if there is no dollar limit."""
         return None if self.usd is None else to_micros(self.usd)
 
 
 def _check_tokens(tokens: int) -> None:
     if type(tokens) is not int or not 0 <= tokens <= _MAX_BIGINT:
-        raise ValueError(f"tokens={tokens!r}: a whole number from 0 to {_MAX_BIGINT}")
+        raise ValueError(f"tokens must be an integer between 0 and {_MAX_BIGINT}, got {tokens!r}.")

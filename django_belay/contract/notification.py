@@ -1,4 +1,4 @@
-"""Payloads on the NOTIFY channel and when to send a poke (§9.2, rule 11)."""
+"""Encode, decode and throttle the notifications that wake workers and waiting clients (§9.2)."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ NotifyMode = Literal["auto", "always", "off"]
 
 @dataclass(slots=True, frozen=True)
 class Poke:
-    """A queue may have a claimable row."""
+    """A notification that a queue may have a job ready to claim."""
 
     queue: str
 
 
 @dataclass(slots=True, frozen=True)
 class Ended:
-    """A job that somebody waits for has ended."""
+    """A notification that a job has finished, for clients waiting on its result."""
 
     job_id: int
 
@@ -29,16 +29,17 @@ Hint: TypeAlias = Poke | Ended
 
 
 def encode_hint(hint: Hint) -> str:
-    """The channel payload of a hint (§9.2)."""
+    """Encode a notification as a NOTIFY payload."""
     if isinstance(hint, Poke):
         return json.dumps({"t": "p", "q": hint.queue}, separators=(",", ":"), ensure_ascii=False)
     return json.dumps({"t": "r", "id": hint.job_id}, separators=(",", ":"))
 
 
 def decode_hint(payload: str) -> Hint | None:
-    """The hint in a channel payload; ``None`` for anything else, which is ignored.
+    """Decode a NOTIFY payload, or return ``None`` if it is not a valid notification.
 
-    Whoever may connect to a database may notify: a name that is no text would stop who passes it on.
+    Any database user can send a payload. Invalid Unicode is rejected here because it would crash the code
+    that forwards the notification.
     """
     try:
         value = json.loads(payload)
@@ -55,10 +56,10 @@ def decode_hint(payload: str) -> Hint | None:
 
 @dataclass(slots=True)
 class PokePolicy:
-    """Decides which queues a process pokes: at most one poke a queue an interval under ``auto``.
+    """Throttles a process's queue notifications. Mode ``auto`` sends at most one per queue per interval.
 
-    Lost pokes cost latency only, so a poke whose transaction rolls back may
-    suppress the next one. Threads may share a policy: the worst race pokes twice.
+    A notification that is rolled back may suppress the next one, which only adds latency. Threads can share
+    a policy, because a race at worst sends a duplicate.
     """
 
     mode: NotifyMode = "auto"
@@ -67,7 +68,7 @@ class PokePolicy:
     _poked_at: dict[str, datetime] = field(default_factory=dict)
 
     def due(self, queues: Iterable[str], *, now: datetime) -> list[str]:
-        """The queues to poke now, sorted; remembers that they were."""
+        """Return the queues to notify now, sorted, and record them as notified."""
         return [queue for queue in sorted(set(queues)) if self._is_due(queue, now)]
 
     def _is_due(self, queue: str, now: datetime) -> bool:

@@ -1,4 +1,4 @@
-"""How a run can end, and what each end writes (§7)."""
+"""The possible outcomes of an attempt, and the changes each makes to the job's row (§7)."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ CANCEL_REQUESTED: Final = "cancel_requested"
 
 @dataclass(slots=True, frozen=True)
 class Succeeded:
-    """The job returned; ``result`` is an envelope or ``None``."""
+    """The job returned normally. ``result`` is its encoded return value, if any."""
 
     result: bytes | None = None
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Retried:
-    """The attempt failed and another is left; ``error`` is an entry of ``errors``."""
+    """The attempt failed, and the job will run again at ``ready_at``."""
 
     ready_at: datetime
     error: dict[str, JSON]
@@ -29,31 +29,33 @@ class Retried:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Failed:
-    """The job failed for good."""
+    """The job failed and will not be retried automatically."""
 
     error: dict[str, JSON]
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Cancelled:
-    """The job ended as cancelled; ``reason`` goes into ``errors``."""
+    """The job was cancelled. ``reason`` is recorded in its ``errors`` column."""
 
     reason: str
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Snoozed:
-    """The job asked to run later, or is handed back; the attempt is returned."""
+    """The job was snoozed or released by its worker. This does not consume an attempt."""
 
     until: datetime
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Awaiting:
-    """The job parks on a signal; the attempt is returned.
+    """The job is suspended until a signal arrives. This does not consume an attempt.
 
-    ``scope`` is what the row records, ``read_scopes`` all that the job would read
-    (rule 23), ``newer_than`` excludes an already observed payload (rule 27).
+    Attributes:
+        scope: The scope stored in the job's row.
+        read_scopes: All scopes in which a signal can wake the job.
+        newer_than: If set, only a signal sent after this time wakes the job.
     """
 
     scope: str
@@ -68,11 +70,12 @@ Outcome: TypeAlias = Succeeded | Retried | Failed | Cancelled | Snoozed | Awaiti
 
 @dataclass(slots=True, kw_only=True)
 class Changes:
-    """What an outcome writes to the row, besides clearing the lease columns.
+    """The column changes for a job's state transition, apart from clearing its lease.
 
-    ``ready_at`` and ``finished_at`` are written as they stand unless ``keep_ready_at``;
-    ``error`` is appended to ``errors`` when present; ``result`` only by a success.
-    Nobody writes to it. (Not frozen: each end of a run makes one, at three times the cost.)
+    ``finished_at`` is always written, even if it is ``None``, and so is ``ready_at`` unless ``keep_ready_at``
+    is set. ``error``, if any, is appended to ``errors``. ``result`` is written only on success.
+
+    Treat instances as read-only. The class is not frozen because that would slow down every ack.
     """
 
     state: State
@@ -90,15 +93,13 @@ class Changes:
 def apply_outcome(
     outcome: Outcome, *, now: datetime, cancel_requested: bool, signal_present: bool = False
 ) -> Changes:
-    """The column effects of ``outcome`` on a running row whose lease is the acker's.
+    """Return the changes that an outcome makes to a running job. The caller must check the lease.
 
     Args:
-        cancel_requested: The row's flag, read under its lock. An outcome that would
-            leave the job alive becomes ``cancelled`` when it is set (rule 22).
-        signal_present: For a park, whether the signal was found under the scope
-            locks; the job then returns to ``ready`` instead (§7, park-and-wake).
-
-    Contract: §7, outcome effects.
+        cancel_requested: The job's cancel flag, read under the row lock. If it is set, an outcome that would
+            leave the job unfinished cancels it instead.
+        signal_present: Whether the awaited signal already exists, checked under the scope locks. If so, the
+            job becomes ``ready`` instead of ``awaiting``.
     """
     if cancel_requested and isinstance(outcome, Retried | Snoozed | Awaiting):
         error = outcome.error if isinstance(outcome, Retried) else None
@@ -139,12 +140,9 @@ def _cancelled(reason: str, *, now: datetime, error: dict[str, JSON] | None = No
 def reclaim_outcome(
     *, attempt: int, max_attempts: int, now: datetime, ready_at: datetime
 ) -> Retried | Failed:
-    """What becomes of a job whose lease ran out: another attempt, or failed.
+    """Return the outcome for a job whose lease expired: a retry, or a failure if no attempts remain (§6).
 
-    Args:
-        ready_at: ``now`` plus retry policy v1's delay (rule 16: never user backoff).
-
-    Contract: §6, leases.
+    ``ready_at`` must come from the default backoff, never from the job's own backoff.
     """
     error: dict[str, JSON] = {"error": "lease_expired", "at": iso(now), "attempt": attempt}
     if attempt < max_attempts:
@@ -153,5 +151,5 @@ def reclaim_outcome(
 
 
 def iso(instant: datetime) -> str:
-    """An instant as ISO 8601 text in UTC ending in ``Z``."""
+    """Format a UTC timestamp as ISO 8601 with a ``Z`` suffix."""
     return instant.isoformat().replace("+00:00", "Z")

@@ -1,7 +1,6 @@
-"""``belay_queues.opts``: what they mean, what is wrong with them, how they are written (§3, rule 2).
+"""Parse, validate and serialize queue options from ``belay_queues.opts`` (§3) or the ``QUEUES`` setting.
 
-The settings' ``QUEUES`` take the same options and are read by the same function. Reading
-never raises: rows are written by other SDKs too, and one bad value spoils no other.
+Other SDKs also write to the table, so parsing never raises and an invalid option does not affect the others.
 """
 
 from __future__ import annotations
@@ -14,20 +13,20 @@ from typing import Any, Final
 from django_belay.contract.admission import MAX_COUNT, Limits, Partition, Rate
 from django_belay.contract.job import JSON
 
-#: All that a row may hold: an Elixir node stops its queue sync on an unknown key (rule 2).
+#: The only keys that may be stored. The Elixir SDK stops syncing its queues if it finds an unknown key.
 KEYS: Final = ("limit", "global_limit", "rate", "partition")
 BOUND_KEYS: Final = ("min", "max")
 RATE_KEYS: Final = ("allowed", "period", "resource", "estimate")
 
-#: The most jobs that one process runs of a queue.
+#: The maximum concurrency of a queue in one process.
 MAX_LIMIT: Final = 10_000
-#: A year; a longer window is surely a mistake in the unit.
+#: One year. A longer rate limit period is probably in the wrong unit.
 MAX_PERIOD_S: Final = 366 * 86_400
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Finding:
-    """Something wrong: the keys that lead to it, what was found, what is allowed."""
+    """A validation problem in queue options, with the path to the option and a hint for fixing it."""
 
     path: tuple[str, ...]
     message: str
@@ -40,59 +39,56 @@ class Finding:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class QueueOpts:
-    """Options of one queue; ``None`` is "not said".
+    """A queue's options. ``None`` means that an option is not set.
 
-    ``limit`` is the least and the most that one process runs at a time.
+    ``limit`` is the minimum and maximum concurrency per process.
     """
 
     limit: tuple[int, int] | None = None
     limits: Limits = field(default_factory=Limits)
 
     def over(self, base: QueueOpts) -> QueueOpts:
-        """These options over others: what is not said here stays as it is there."""
-        mine, theirs = self.limits, base.limits
+        """Return these options with unset values taken from ``base``."""
+        own, defaults = self.limits, base.limits
         return QueueOpts(
             limit=base.limit if self.limit is None else self.limit,
             limits=Limits(
-                global_limit=theirs.global_limit if mine.global_limit is None else mine.global_limit,
-                rate=mine.rate or theirs.rate,
-                partition=mine.partition or theirs.partition,
+                global_limit=defaults.global_limit if own.global_limit is None else own.global_limit,
+                rate=own.rate or defaults.rate,
+                partition=own.partition or defaults.partition,
             ),
         )
 
 
 def parse(opts: object) -> tuple[QueueOpts, list[Finding]]:
-    """What opts say, and all that is wrong with them; a bad value counts as not said, but for a rate too low.
+    """Return the parsed queue options and a list of validation problems.
 
-    Contract: §3; rules 2, 4, 13.
+    Invalid options are treated as unset, except that a rate limit too low to admit any job still applies.
     """
     reader = _Reader([])
     values = reader.mapping((), opts)
-    reader.only((), values, KEYS)
-    found = QueueOpts(
+    reader.check_keys((), values, KEYS)
+    parsed = QueueOpts(
         limit=reader.limit(values.get("limit")),
         limits=Limits(
-            global_limit=reader.whole(("global_limit",), values.get("global_limit"), most=MAX_COUNT),
+            global_limit=reader.integer(("global_limit",), values.get("global_limit"), maximum=MAX_COUNT),
             rate=reader.rate(values.get("rate")),
             partition=reader.partition(values.get("partition")),
         ),
     )
-    return found, reader.findings
+    return parsed, reader.findings
 
 
 def to_json(opts: QueueOpts) -> dict[str, JSON]:
-    """The JSON object that every SDK reads: what is not said is left out.
-
-    Contract: §3, opts.
-    """
+    """Serialize queue options for ``belay_queues.opts``, omitting unset values."""
     return dict(_items(opts))
 
 
 def _items(opts: QueueOpts) -> Iterator[tuple[str, JSON]]:
     limits = opts.limits
     if opts.limit is not None:
-        least, most = opts.limit
-        yield "limit", most if least == most else {"min": least, "max": most}
+        minimum, maximum = opts.limit
+        yield "limit", maximum if minimum == maximum else {"min": minimum, "max": maximum}
     if limits.global_limit is not None:
         yield "global_limit", limits.global_limit
     if limits.rate is not None:
@@ -106,86 +102,96 @@ def _items(opts: QueueOpts) -> Iterator[tuple[str, JSON]]:
 
 @dataclass(slots=True, frozen=True)
 class _Reader:
-    """Reads values one by one and notes what does not fit."""
+    """Parses individual queue options and collects validation problems."""
 
     findings: list[Finding]
 
-    def refuse(self, path: tuple[str, ...], message: str, hint: str) -> None:
+    def report(self, path: tuple[str, ...], message: str, hint: str) -> None:
         self.findings.append(Finding(path=path, message=message, hint=hint))
 
     def mapping(self, path: tuple[str, ...], value: object) -> Mapping[str, Any]:
         if isinstance(value, Mapping):
             return value
-        self.refuse(path, f"is {_shown(value)}", "Make it an object.")
+        self.report(path, f"must be a dictionary, got {_short_repr(value)}", 'For example: {"limit": 10}.')
         return {}
 
-    def only(self, path: tuple[str, ...], values: Mapping[str, Any], known: Collection[str]) -> None:
+    def check_keys(self, path: tuple[str, ...], values: Mapping[str, Any], known: Collection[str]) -> None:
         for key in values:
             if key not in known:
-                self.refuse((*path, str(key)), "is no known key", f"Known here: {', '.join(known)}.")
+                self.report(
+                    (*path, str(key)), "is not a valid option", f"Valid options are: {', '.join(known)}."
+                )
 
-    def whole(self, path: tuple[str, ...], value: object, *, least: int = 1, most: int) -> int | None:
-        """A whole number in a range; ``None`` for one that is not given or does not fit."""
+    def integer(self, path: tuple[str, ...], value: object, *, minimum: int = 1, maximum: int) -> int | None:
+        """Return the value if it is an integer in range, or ``None`` if it is missing or invalid."""
         if value is None:
             return None
-        if type(value) is int and least <= value <= most:
+        if type(value) is int and minimum <= value <= maximum:
             return value
-        self.refuse(path, f"is {_shown(value)}", f"Give a whole number from {least} to {most:,}.")
+        self.report(
+            path, f"cannot be {_short_repr(value)}", f"Use an integer between {minimum} and {maximum:,}."
+        )
         return None
 
     def limit(self, value: object) -> tuple[int, int] | None:
         if not isinstance(value, Mapping):
-            limit = self.whole(("limit",), value, most=MAX_LIMIT)
+            limit = self.integer(("limit",), value, maximum=MAX_LIMIT)
             return None if limit is None else (limit, limit)
-        self.only(("limit",), value, BOUND_KEYS)
-        least = self.whole(("limit", "min"), value.get("min", 1), most=MAX_LIMIT)
-        most = self.whole(("limit", "max"), value.get("max", 10), most=MAX_LIMIT)
-        if least is None or most is None:
+        self.check_keys(("limit",), value, BOUND_KEYS)
+        minimum = self.integer(("limit", "min"), value.get("min", 1), maximum=MAX_LIMIT)
+        maximum = self.integer(("limit", "max"), value.get("max", 10), maximum=MAX_LIMIT)
+        if minimum is None or maximum is None:
             return None
-        if least > most:
-            self.refuse(("limit", "min"), f"is {least}, above max {most}", "Give a min of at most max.")
+        if minimum > maximum:
+            self.report(
+                ("limit", "min"),
+                f"cannot be greater than max ({maximum}), got {minimum}",
+                "Lower min or raise max.",
+            )
             return None
-        return least, most
+        return minimum, maximum
 
     def rate(self, value: object) -> Rate | None:
         if value is None:
             return None
         if not isinstance(value, Mapping):
-            example = '{"allowed": 100, "period": 60}'
-            self.refuse(("rate",), f"is {_shown(value)}", f"Give units and whole seconds: {example}.")
+            hint = 'For example, {"allowed": 100, "period": 60} allows 100 units per 60 seconds.'
+            self.report(("rate",), f"must be a dictionary, got {_short_repr(value)}", hint)
             return None
-        before = len(self.findings)
+        problem_count = len(self.findings)
         values: Mapping[str, Any] = value
-        self.only(("rate",), values, RATE_KEYS)
-        allowed = self._needed(values, "allowed", least=0, most=MAX_COUNT)
-        period = self._needed(
-            {**values, "period": _whole_seconds(values.get("period"))}, "period", most=MAX_PERIOD_S
+        self.check_keys(("rate",), values, RATE_KEYS)
+        allowed = self._required_integer(values, "allowed", minimum=0, maximum=MAX_COUNT)
+        period = self._required_integer(
+            {**values, "period": _coerce_seconds(values.get("period"))}, "period", maximum=MAX_PERIOD_S
         )
-        estimate = self.whole(("rate", "estimate"), values.get("estimate", 1), least=0, most=MAX_COUNT)
+        estimate = self.integer(("rate", "estimate"), values.get("estimate", 1), minimum=0, maximum=MAX_COUNT)
         resource = self._resource(values.get("resource"))
-        if allowed is None or period is None or estimate is None or len(self.findings) > before:
+        if allowed is None or period is None or estimate is None or len(self.findings) > problem_count:
             return None
         if estimate > allowed > 0:
-            # Left out it would let everything through; 0 allowed says what it does.
-            self.refuse(
+            # Keep the limit, because dropping it would admit every job. allowed=0 is deliberate.
+            self.report(
                 ("rate", "estimate"),
-                f"is {estimate}, above the {allowed} allowed: the rate holds, and no job is ever claimed",
-                "Give an estimate of at most allowed.",
+                f"is {estimate}, but the rate limit allows only {allowed}, so no job can ever be claimed",
+                "Lower 'estimate' or raise 'allowed'.",
             )
         return replace(Rate(allowed=allowed, period_s=period, estimate=estimate), resource=resource)
 
-    def _needed(self, values: Mapping[str, Any], key: str, *, least: int = 1, most: int) -> int | None:
+    def _required_integer(
+        self, values: Mapping[str, Any], key: str, *, minimum: int = 1, maximum: int
+    ) -> int | None:
         if values.get(key) is None:
-            self.refuse(
-                ("rate", key), "is missing", "A rate needs allowed (units) and period (whole seconds)."
+            self.report(
+                ("rate", key), "is missing", "A rate limit requires 'allowed' (units) and 'period' (seconds)."
             )
             return None
-        return self.whole(("rate", key), values[key], least=least, most=most)
+        return self.integer(("rate", key), values[key], minimum=minimum, maximum=maximum)
 
     def _resource(self, value: object) -> str | None:
         if value is None or (isinstance(value, str) and _is_storable(value)):
             return value
-        self.refuse(("rate", "resource"), f"is {_shown(value)}", "Give a text that is not empty.")
+        self.report(("rate", "resource"), f"cannot be {_short_repr(value)}", "Use a non-empty string.")
         return None
 
     def partition(self, value: object) -> Partition | None:
@@ -194,21 +200,21 @@ class _Reader:
                 return None
             case ("input" | "meta" as column, str(key)) if _is_storable(key):
                 return Partition(column=column, key=key)
-        self.refuse(("partition",), f"is {_shown(value)}", 'Give ["input", key] or ["meta", key].')
+        self.report(("partition",), f"cannot be {_short_repr(value)}", 'Use ["input", key] or ["meta", key].')
         return None
 
 
 def _is_storable(text: str) -> bool:
-    """Not empty, and neither a NUL nor a lone surrogate in it."""
+    """Return whether the string is non-empty and contains no NUL or lone surrogate."""
     return bool(text) and "\0" not in text and text == text.encode("utf-8", "replace").decode()
 
 
-def _whole_seconds(value: object) -> object:
-    """A ``timedelta`` or ``60.0`` as 60; anything else as it is."""
+def _coerce_seconds(value: object) -> object:
+    """Convert a ``timedelta`` to seconds and a whole float to an int. Return other values unchanged."""
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     return int(seconds) if isinstance(seconds, float) and seconds.is_integer() else seconds
 
 
-def _shown(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 60 else f"{text[:57]}…"

@@ -1,4 +1,4 @@
-"""Workflow settlement as a pure function that every writer shares (§8.3)."""
+"""Workflow settlement: release or cancel held jobs as their dependencies finish (§8.3)."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Final
 
 from django_belay.contract.state import State
 
-#: The reason in the ``errors`` of a doomed member.
+#: The reason recorded when a workflow job is cancelled because a dependency did not succeed.
 DOOMED: Final = "dependency_failed"
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Member:
-    """What settlement reads of a workflow's job; a foreign one without a name is nobody's dep."""
+    """A workflow job's state and dependencies. Other SDKs may omit the name, so no job can depend on it."""
 
     job_id: int
     name: str | None
@@ -26,27 +26,26 @@ class Member:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Settlement:
-    """Job ids to release to ``ready`` and to doom to ``cancelled``, each sorted."""
+    """The sorted IDs of the held jobs to make ready (``releases``) and to cancel (``dooms``)."""
 
     releases: tuple[int, ...] = ()
     dooms: tuple[int, ...] = ()
 
 
 def settle(members: Iterable[Member]) -> Settlement:
-    """Which held jobs a workflow's states release or doom, to the fixpoint.
+    """Return the held jobs in a workflow that should now be released or cancelled.
 
-    A held job with deps releases when every dep succeeded, or ended with a
-    matching ``ignore`` flag; it is doomed when a dep ended without one. Doomed jobs count as
-    cancelled for their own dependents. A dep whose row is gone neither releases nor
-    dooms (rule 33). Where a foreign workflow uses a name twice, the newest row speaks
-    for it. Independent of the order of ``members``; linear in edges.
+    A job is released once every dependency has succeeded or finished in a state listed in its ``ignore``. It
+    is cancelled ("doomed") if a dependency finishes in any other state, and this cascades to its dependents.
+    A deleted dependency neither releases nor cancels a job. If another SDK used a name twice, the newest job
+    with that name counts.
 
-    Contract: §8.3.
+    The result does not depend on the order of ``members``. The cost is linear in the number of dependencies.
     """
     ordered = sorted(members, key=lambda member: member.job_id)
     state = {member.name: member.state for member in ordered if member.name is not None}
     held = [member for member in ordered if member.state == "held" and member.deps]
-    dooms = _doomed(ordered, held, state)
+    dooms = _find_doomed(ordered, held, state)
     releases = [
         member.job_id
         for member in held
@@ -55,10 +54,10 @@ def settle(members: Iterable[Member]) -> Settlement:
     return Settlement(releases=tuple(sorted(releases)), dooms=tuple(sorted(dooms)))
 
 
-def _doomed(ordered: list[Member], held: list[Member], state: dict[str, State]) -> set[int]:
-    """Job ids of held members that cannot run any more; marks them cancelled in ``state``.
+def _find_doomed(ordered: list[Member], held: list[Member], state: dict[str, State]) -> set[int]:
+    """Return the IDs of the held jobs that can no longer run, and mark them cancelled in ``state``.
 
-    Of a name that stands twice the newest row speaks: the doom of an older one tells nobody.
+    If two jobs share a name, cancelling the older job does not affect that name's dependents.
     """
     newest = {member.name: member.job_id for member in ordered}
     dependents: defaultdict[str, list[Member]] = defaultdict(list)
@@ -68,9 +67,9 @@ def _doomed(ordered: list[Member], held: list[Member], state: dict[str, State]) 
     dooms: set[int] = set()
     waiting = deque(name for name, value in state.items() if value in ("failed", "cancelled"))
     while waiting:
-        ended = waiting.popleft()
-        for member in dependents[ended]:
-            if member.job_id not in dooms and not _satisfies(state[ended], member):
+        finished_name = waiting.popleft()
+        for member in dependents[finished_name]:
+            if member.job_id not in dooms and not _satisfies(state[finished_name], member):
                 dooms.add(member.job_id)
                 if member.name is not None and newest[member.name] == member.job_id:
                     state[member.name] = "cancelled"

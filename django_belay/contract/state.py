@@ -1,4 +1,4 @@
-"""The states of a job and who may write them (§4)."""
+"""Job states and the transitions that each operation may make (§4)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ Writer = Literal[
     "claim", "ack", "hand_back", "wake", "settle", "reclaim", "retry", "cancel", "freeze", "unfreeze"
 ]
 
-_TRANSITIONS: Final[dict[Writer, dict[State, frozenset[State]]]] = {
+#: The allowed transitions, by operation. Cancelling a running job only sets ``cancel_requested`` (§8.6).
+TRANSITIONS: Final[dict[Writer, dict[State, frozenset[State]]]] = {
     "claim": {"ready": frozenset({"running"}), "awaiting": frozenset({"running"})},
     "ack": {"running": frozenset({"ready", "awaiting", "succeeded", "failed", "cancelled"})},
     "hand_back": {"running": frozenset({"ready", "cancelled"})},
@@ -34,33 +35,17 @@ _TRANSITIONS: Final[dict[Writer, dict[State, frozenset[State]]]] = {
         "held": frozenset({"cancelled"}),
         "paused": frozenset({"cancelled"}),
     },
-    # Rule 5: an operator's freeze of a parked or ready job.
+    # An operator can pause and resume an individual job.
     "freeze": {"ready": frozenset({"paused"}), "awaiting": frozenset({"paused"})},
     "unfreeze": {"paused": frozenset({"ready", "awaiting"})},
 }
 
 
 def is_terminal(state: State) -> bool:
-    """Whether a job in this state has ended.
-
-    Contract: §4.
-    """
+    """Return whether a job in this state has finished."""
     return state in TERMINAL
 
 
-def may_write(writer: Writer, before: State, after: State) -> bool:
-    """Whether ``writer`` may move a job from ``before`` to ``after``.
-
-    Cancelling a running job is no transition: it sets ``cancel_requested`` (§8.6).
-
-    Contract: §4, legal writers.
-    """
-    return after in _TRANSITIONS[writer].get(before, frozenset())
-
-
 def sources(writer: Writer) -> frozenset[State]:
-    """The states that ``writer`` may move a job out of.
-
-    Contract: §4, legal writers.
-    """
-    return frozenset(_TRANSITIONS[writer])
+    """Return the states from which an operation may transition a job."""
+    return frozenset(TRANSITIONS[writer])

@@ -1,4 +1,4 @@
-"""What a job's row and its step ``$await:<name>:<n>:until`` tell of its wait: all read it alike (rules 23, 26, 27)."""
+"""Read and write the details of a signal wait, stored in the job's row and in a reserved step."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from django_belay.contract.outcome import Awaiting, iso
 def recorded_wait(
     job_id: int, workflow_id: str | None, *, scope: str | None, name: str, newer_than: datetime | None
 ) -> Awaiting:
-    """The wait that a row's await columns tell of, as its park check saw it.
+    """Rebuild a waiting job's ``Awaiting`` outcome from its await columns.
 
     Args:
-        scope: ``None`` where a foreign row names none: its own.
-        newer_than: Of :func:`latest_newer_than`.
+        scope: The stored scope. Other SDKs may store ``None``, which means the job's own scope.
+        newer_than: The result of ``latest_newer_than()``.
     """
     return Awaiting(
         scope=job_scope(job_id) if scope is None else scope,
@@ -31,9 +31,10 @@ def recorded_wait(
 def wait_record(
     *, until: datetime | None, newer_than: datetime | None = None, attempt: int | None = None
 ) -> dict[str, JSON]:
-    """The value journaled before the first park of a wait: its deadline, and what it has seen.
+    """Return the step value to record before a wait suspends the job for the first time.
 
-    ``attempt`` is the one that journals it: a later run under the same one follows a park.
+    ``attempt`` is the current attempt number. If the job later runs with the same number, it was resumed
+    after the wait rather than retried.
     """
     record = {
         "until": None if until is None else iso(until),
@@ -43,25 +44,22 @@ def wait_record(
 
 
 def latest_newer_than(name: str, steps: Iterable[tuple[str, bytes | None]]) -> datetime | None:
-    """The instant that a payload must be later than to wake the job's current wait on ``name``.
+    """Return the time after which a signal must be sent to end the job's current wait for ``name``.
 
-    Args:
-        steps: Names and values of journaled steps of the job, others among them; the
-            record with the highest n speaks. A foreign one is not interpreted.
-
-    Contract: rules 3, 23, 27.
+    ``steps`` yields the names and values of the job's recorded steps. Only the latest wait for ``name``
+    counts. Return ``None`` if that wait has no such time or was recorded in another SDK's format.
     """
-    numbered = [(n, value) for step, value in steps if (n := _occurrence(name, step)) is not None]
+    numbered = [(n, value) for step, value in steps if (n := _parse_wait_number(name, step)) is not None]
     if not numbered:
         return None
-    _, value = max(numbered, key=lambda found: found[0])
+    _, value = max(numbered, key=lambda pair: pair[0])
     if value is None or value[:1] != b"{":
         return None
     record = envelope.decode_or_opaque(value)
     return instant_of(record.get("newer_than")) if isinstance(record, dict) else None
 
 
-def _occurrence(name: str, step: str) -> int | None:
+def _parse_wait_number(name: str, step: str) -> int | None:
     number = step.removeprefix(f"$await:{name}:").removesuffix(":until")
     if not number.isascii() or not number.isdigit() or len(number) > 9:
         return None
@@ -69,9 +67,9 @@ def _occurrence(name: str, step: str) -> int | None:
 
 
 def instant_of(text: JSON) -> datetime | None:
-    """The instant that a text of :func:`~django_belay.contract.outcome.iso` names; ``None`` for anything else."""
+    """Parse an ISO 8601 timestamp with an offset and convert it to UTC. Return ``None`` if it is invalid."""
     try:
-        instant = datetime.fromisoformat(text)
-        return instant.astimezone(UTC) if instant.tzinfo is not None else None
-    except (TypeError, ValueError, OverflowError):  # the last where only its own zone has that day
+        timestamp = datetime.fromisoformat(text)
+        return timestamp.astimezone(UTC) if timestamp.tzinfo is not None else None
+    except (TypeError, ValueError, OverflowError):  # Conversion to UTC can overflow in years 1 and 9999.
         return None

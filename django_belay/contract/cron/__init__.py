@@ -1,18 +1,15 @@
-"""Cron expressions: their grammar, their days, their slots.
+"""Parse cron expressions and calculate their slots, the UTC minutes at which they are due (§8.5).
 
-An expression has five fields (minute, hour, day of the month, month, day of the week) or
-is a nickname. A field is ``*`` or a list of numbers and ranges, with steps over ``*`` and
-ranges; months and days of the week may go by their English names of three letters.
-Nothing else: no seconds, years, ``L``, ``W``, ``#``, ``?``, ``@reboot``.
+An expression is an alias such as ``@daily``, or five fields: minute, hour, day of the month, month and day of
+the week. Each field is ``*`` or a list of numbers and ranges, and ``*`` and ranges can have a step. Months
+and weekdays can use three-letter English names. Seconds, years, ``L``, ``W``, ``#``, ``?`` and ``@reboot``
+are not supported.
 
-A slot is a minute in UTC. Where the clocks of the zone change:
+When the time zone's UTC offset changes, as for daylight saving time:
 
-* An entry with a fixed time (minute and hour hold neither ``*`` nor a step) runs once a
-  local day: a time that the change leaps over gives the first minute after it, one that
-  comes twice counts the first time.
-* Any other runs at every real minute whose wall clock matches.
-
-Contract: §8.5; rule 35.
+* A fixed time (no ``*`` or step in the minute or hour) runs once per local day. A skipped time runs in the
+  first minute after the change, and a repeated time runs only at its first occurrence.
+* Any other schedule runs at every actual minute whose local time matches.
 """
 
 from __future__ import annotations
@@ -39,137 +36,133 @@ NICKNAMES = {
     "@annually": "0 0 1 1 *",
 }
 
-#: Longer ones are surely a mistake: all sixty minutes one by one take 169 characters.
+#: The maximum length of an expression. Listing all 60 minutes takes only 169 characters.
 MAX_EXPRESSION = 500
 
-_GRAMMAR = (
-    "allowed are five fields (minute, hour, day of the month, month, day of the week) of *, numbers, "
-    f"ranges, lists and steps such as */5 or 8-18/2, and {', '.join(NICKNAMES)}"
+_SYNTAX_HINT = (
+    "Use five fields (minute, hour, day of the month, month, day of the week) containing *, numbers, "
+    f"ranges, lists or steps such as */5 or 8-18/2, or use one of {', '.join(NICKNAMES)}."
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Field:
-    """What one field may hold; ``names`` start at ``first_named``."""
+    """The valid values of a cron field. The first of ``names`` has the value ``first_named``."""
 
     name: str
-    least: int
-    most: int
+    minimum: int
+    maximum: int
     names: tuple[str, ...] = ()
     first_named: int = 0
 
     @property
-    def full(self) -> range:
-        """What ``*`` stands for; 7 is only another name of Sunday."""
-        return range(self.least, min(self.most, 6) + 1 if self.most == 7 else self.most + 1)
+    def all_values(self) -> range:
+        """The values that ``*`` matches. Weekday 7 is left out because it is an alias for Sunday (0)."""
+        return range(self.minimum, min(self.maximum, 6) + 1 if self.maximum == 7 else self.maximum + 1)
 
     @property
-    def described(self) -> str:
-        names = f", or {self.names[0]} to {self.names[-1]}" if self.names else ""
-        return f"{self.least} to {self.most}{names}"
+    def range_label(self) -> str:
+        names = f" or {self.names[0]}-{self.names[-1]}" if self.names else ""
+        return f"{self.minimum}-{self.maximum}{names}"
 
 
 _MONTHS = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
 _DAYS = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _FIELDS = (
-    _Field(name="minute", least=0, most=59),
-    _Field(name="hour", least=0, most=23),
-    _Field(name="day of the month", least=1, most=31),
-    _Field(name="month", least=1, most=12, names=_MONTHS, first_named=1),
-    _Field(name="day of the week", least=0, most=7, names=_DAYS),
+    _Field(name="minute", minimum=0, maximum=59),
+    _Field(name="hour", minimum=0, maximum=23),
+    _Field(name="day of the month", minimum=1, maximum=31),
+    _Field(name="month", minimum=1, maximum=12, names=_MONTHS, first_named=1),
+    _Field(name="day of the week", minimum=0, maximum=7, names=_DAYS),
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
-    """A checked expression in its zone: an endless row of slots in both directions.
+    """A validated cron expression with its time zone.
 
     Attributes:
-        expression: As it was given.
-        zone: Where its wall clock hangs.
-        is_fixed: Whether it names times of the day, which run once a local day.
+        expression: The original expression.
+        zone: The time zone in which the expression is evaluated.
+        is_fixed: Whether the expression lists fixed times of day, which each run once per local day.
     """
 
     expression: str
     zone: tzinfo
     is_fixed: bool
-    # The fields in cronsim's spelling.
-    spelled: str = field(repr=False)
+    # The expression normalized for cronsim.
+    normalized: str = field(repr=False)
 
-    def after(self, instant: datetime) -> Iterator[datetime]:
-        """Slots later than an instant, in order."""
-        walk = wall_clock.fixed_after if self.is_fixed else wall_clock.real_after
-        return walk(self.spelled, self.zone, instant)
+    def after(self, timestamp: datetime) -> Iterator[datetime]:
+        """Iterate over the scheduled times after a timestamp, oldest first."""
+        iterate = wall_clock.fixed_after if self.is_fixed else wall_clock.matching_after
+        return iterate(self.normalized, self.zone, timestamp)
 
-    def until(self, instant: datetime) -> Iterator[datetime]:
-        """Slots not later than an instant, newest first."""
-        walk = wall_clock.fixed_until if self.is_fixed else wall_clock.real_until
-        return walk(self.spelled, self.zone, instant)
+    def until(self, timestamp: datetime) -> Iterator[datetime]:
+        """Iterate over the scheduled times at or before a timestamp, newest first."""
+        iterate = wall_clock.fixed_until if self.is_fixed else wall_clock.matching_until
+        return iterate(self.normalized, self.zone, timestamp)
 
 
 @lru_cache(maxsize=1024)
 def parse_schedule(expression: str, timezone: str | None = None) -> Schedule:
-    """Check an expression and its zone.
-
-    Args:
-        timezone: A name of the IANA database such as ``Europe/Berlin``; ``None`` is UTC.
-
-    Raises:
-        InvalidCron: Says what was found and what is allowed.
-
-    Contract: §8.5; rule 35.
-    """
+    """Parse a cron expression in an IANA time zone (default UTC). Raise ``InvalidCron`` if it is invalid."""
     texts = _split(expression)
     values = [_parse_field(field, text, expression) for field, text in zip(_FIELDS, texts, strict=True)]
-    spelled = " ".join(_spell(text, numbers) for text, numbers in zip(texts, values, strict=True))
+    normalized = " ".join(
+        _normalize_field(text, numbers) for text, numbers in zip(texts, values, strict=True)
+    )
     try:
-        CronSim(spelled, datetime(2000, 1, 1))
+        CronSim(normalized, datetime(2000, 1, 1))
     except CronSimError:
         raise InvalidCron(
-            f"cron expression {_shown(expression)}: no month it names has the day {texts[2]}; it would never run"
+            f"Cron expression {_short_repr(expression)} would never run: "
+            f"none of its months has day {texts[2]}."
         ) from None
     return Schedule(
-        expression=expression, zone=find_zone(timezone), is_fixed=_is_fixed(texts, values), spelled=spelled
+        expression=expression,
+        zone=find_zone(timezone),
+        is_fixed=_is_fixed(texts, values),
+        normalized=normalized,
     )
 
 
 def find_zone(timezone: str | None) -> tzinfo:
-    """The zone of a name; ``None`` is UTC.
-
-    Raises:
-        InvalidCron: There is no such zone.
-    """
+    """Return the named time zone, or UTC for ``None``. Raise ``InvalidCron`` if the name is unknown."""
     if timezone is None:
         return UTC
     try:
-        # "localtime" is a file on some machines, and another zone on each.
+        # Some systems accept "localtime", but it can mean a different zone on each machine.
         if isinstance(timezone, str) and timezone != "localtime":
             return ZoneInfo(timezone)
     except (LookupError, ValueError, OSError):
         pass
     raise InvalidCron(
-        f"time zone {_shown(timezone)} is not known here; give a name of the IANA database such as "
-        "'Europe/Berlin' (where the system has none, install the tzdata package)"
+        f"Unknown time zone {_short_repr(timezone)}. Use an IANA name such as 'Europe/Berlin'. "
+        "If this system has no time zone database, install the tzdata package."
     )
+
+
+def _syntax_error(expression: object, problem: str) -> InvalidCron:
+    return InvalidCron(f"Invalid cron expression {_short_repr(expression)}: {problem}. {_SYNTAX_HINT}")
 
 
 def _split(expression: object) -> list[str]:
     if not isinstance(expression, str):
-        raise InvalidCron(f"cron expression {_shown(expression)} is no text; {_GRAMMAR}")
+        raise _syntax_error(expression, "expected a string")
     if len(expression) > MAX_EXPRESSION:
-        raise InvalidCron(
-            f"cron expression {_shown(expression)} has {len(expression):,} characters, "
-            f"{MAX_EXPRESSION} are allowed; {_GRAMMAR}"
+        raise _syntax_error(
+            expression, f"expected at most {MAX_EXPRESSION} characters, got {len(expression):,}"
         )
     text = expression.strip(" \t")
     if text.startswith("@"):
         text = NICKNAMES.get(text.lower(), text)
     if text.startswith("@"):
-        raise InvalidCron(f"cron expression {_shown(expression)} is no known nickname; {_GRAMMAR}")
+        raise _syntax_error(expression, "unknown alias")
     texts = text.upper().replace("\t", " ").split(" ")
     texts = [part for part in texts if part]
     if len(texts) != len(_FIELDS):
-        raise InvalidCron(f"cron expression {_shown(expression)} has {len(texts)} fields; {_GRAMMAR}")
+        raise _syntax_error(expression, f"expected 5 fields, got {len(texts)}")
     return texts
 
 
@@ -179,61 +172,59 @@ def _parse_field(field: _Field, text: str, expression: str) -> frozenset[int]:
         try:
             numbers.update(_parse_item(field, item))
         except ValueError as error:
-            raise InvalidCron(
-                f"cron expression {_shown(expression)}: {field.name} {_shown(text)}: {error}; {_GRAMMAR}"
+            raise _syntax_error(
+                expression, f"in the {field.name} field {_short_repr(text)}, {error}"
             ) from None
     return frozenset(numbers)
 
 
 def _parse_item(field: _Field, item: str) -> range:
-    """The numbers of one item of a list; a ``ValueError`` says what does not fit."""
-    span, has_step, step = item.partition("/")
-    low, is_range, high = span.partition("-")
-    if span == "*":
-        found = field.full
+    """Return the values matched by one comma-separated item. Raise ``ValueError`` if it is invalid."""
+    base, has_step, step = item.partition("/")
+    low, is_range, high = base.partition("-")
+    if base == "*":
+        values = field.all_values
     elif is_range:
-        found = range(_number(field, low), _number(field, high) + 1)
-        if not found:
-            raise ValueError(f"the range {span} runs backwards")
+        values = range(_parse_number(field, low), _parse_number(field, high) + 1)
+        if not values:
+            raise ValueError(f"the range {base} starts after it ends")
     elif has_step:
-        raise ValueError(
-            f"{item} has a step without a range; {span}-{field.full[-1]}/{step} says from where to where"
-        )
+        raise ValueError(f"{item} has a step without a range (try {base}-{field.all_values[-1]}/{step})")
     else:
-        found = range(_number(field, low), _number(field, low) + 1)
-    return found[:: _step(field, step)] if has_step else found
+        values = range(_parse_number(field, low), _parse_number(field, low) + 1)
+    return values[:: _parse_step(field, step)] if has_step else values
 
 
-def _number(field: _Field, text: str) -> int:
+def _parse_number(field: _Field, text: str) -> int:
     if text in field.names:
         return field.names.index(text) + field.first_named
-    if not (text.isascii() and text.isdigit() and len(text) <= 2):
-        raise ValueError(f"{_shown(text)} is not from {field.described}")
-    if not field.least <= int(text) <= field.most:
-        raise ValueError(f"{text} is not from {field.described}")
+    if not (
+        text.isascii() and text.isdigit() and len(text) <= 2 and field.minimum <= int(text) <= field.maximum
+    ):
+        raise ValueError(f"{_short_repr(text)} is not in the range {field.range_label}")
     return int(text)
 
 
-def _step(field: _Field, text: str) -> int:
-    size = len(field.full)
+def _parse_step(field: _Field, text: str) -> int:
+    size = len(field.all_values)
     if not (text.isascii() and text.isdigit() and len(text) <= 2 and 1 <= int(text) <= size):
-        raise ValueError(f"the step {_shown(text)} is not from 1 to {size}")
+        raise ValueError(f"the step {_short_repr(text)} is not in the range 1-{size}")
     return int(text)
 
 
-def _spell(text: str, numbers: frozenset[int]) -> str:
-    """A field in cronsim's spelling.
+def _normalize_field(text: str, numbers: frozenset[int]) -> str:
+    """Expand a field to a list of numbers for cronsim, unless it is exactly ``*``.
 
-    cronsim takes a day that starts with ``*`` for one that is not restricted; here only the
-    bare ``*`` is, so that ``*/2`` counts for the OR of the two days (rule 35).
+    When both day fields are restricted, a date may match either field. cronsim treats any field that starts
+    with ``*`` as unrestricted, but ``*/2`` must count as a restriction here.
     """
     return "*" if text == "*" else ",".join(map(str, sorted(numbers)))
 
 
 def _is_fixed(texts: list[str], values: list[frozenset[int]]) -> bool:
-    """Whether minute and hour name times: no ``*``, no step, and not all there are."""
+    """Return whether the minute and hour fields list specific values, with no ``*``, step or full range."""
     return all(
-        "*" not in text and "/" not in text and len(numbers) < len(field.full)
+        "*" not in text and "/" not in text and len(numbers) < len(field.all_values)
         for field, text, numbers in zip(_FIELDS[:2], texts, values, strict=False)
     )
 
@@ -242,5 +233,5 @@ _REPR = reprlib.Repr()
 _REPR.maxstring = _REPR.maxother = 80
 
 
-def _shown(value: object) -> str:
+def _short_repr(value: object) -> str:
     return _REPR.repr(value)

@@ -1,7 +1,4 @@
-"""Which slots to fire now: what is due, what was missed, how much of it is caught up.
-
-Contract: §8.5; rule 35.
-"""
+"""Decide which scheduled times (slots) to enqueue now, including catch-up after downtime (§8.5)."""
 
 from __future__ import annotations
 
@@ -16,22 +13,20 @@ CATCH_UP: tuple[CatchUp, ...] = ("latest", "all", "none")
 
 #: Missed slots older than this are not caught up.
 MAX_AGE = timedelta(days=7)
-#: With ``all``, so many of an entry's missed slots at most, the newest ones.
+#: The maximum number of missed slots per schedule that the ``all`` policy enqueues.
 MAX_CAUGHT_UP = 100
 
 
 def due_slots(
     schedule: Schedule, *, since: datetime, on_time_since: datetime, now: datetime, catch_up: CatchUp
 ) -> list[datetime]:
-    """The slots to fire, oldest first.
-
-    Slots later than ``on_time_since`` are fired all. Of those before it, which nobody was
-    there to fire, ``all`` takes the newest ``MAX_CAUGHT_UP``, ``none`` takes none, and
-    ``latest`` takes the newest where nothing is due on time.
+    """Return the scheduled times (slots) to enqueue now, oldest first.
 
     Args:
-        since: The newest slot that is settled; only later ones count.
-        on_time_since: From when on slots are on time.
+        since: The newest slot already handled. Only later slots are considered.
+        on_time_since: Slots after this time are always included. Earlier slots count as missed.
+        catch_up: The policy for missed slots. ``all`` includes the newest ``MAX_CAUGHT_UP``, ``latest``
+            includes the newest unless another slot is on time, and ``none`` skips them.
     """
     since = max(since, now - MAX_AGE)
     on_time: list[datetime] = []
@@ -41,14 +36,14 @@ def due_slots(
             break
         if slot > on_time_since:
             on_time.append(slot)
-        elif len(missed) < _most_missed(catch_up, has_on_time=bool(on_time)):
+        elif len(missed) < _max_missed(catch_up, has_on_time=bool(on_time)):
             missed.append(slot)
         else:
             break
     return [*reversed(missed), *reversed(on_time)]
 
 
-def _most_missed(catch_up: CatchUp, *, has_on_time: bool) -> int:
+def _max_missed(catch_up: CatchUp, *, has_on_time: bool) -> int:
     match catch_up:
         case "all":
             return MAX_CAUGHT_UP

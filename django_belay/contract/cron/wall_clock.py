@@ -1,9 +1,6 @@
-"""From wall-clock times to slots, across the changes of a zone's clocks.
+"""Convert cronsim's naive local times to UTC, handling daylight saving and other offset changes.
 
-cronsim walks naive wall-clock times; here they become minutes in UTC. The walks know two
-kinds of entries, see :mod:`django_belay.contract.cron`.
-
-Contract: §8.5; rule 35.
+The package docstring explains how fixed-time schedules differ from other schedules.
 """
 
 from __future__ import annotations
@@ -14,109 +11,109 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from cronsim import CronSim
 
 MINUTE = timedelta(minutes=1)
-# No zone changes its clocks twice in so short a time.
+# The search step for offset changes. Assumes that no zone changes its offset twice within this time.
 _STRIDE = timedelta(hours=12)
 
 
-def fixed_after(spelled: str, zone: tzinfo, instant: datetime) -> Iterator[datetime]:
-    """Slots of fixed times later than ``instant``, in order."""
-    last = instant
-    for wall in CronSim(spelled, _wall(instant, zone)):
-        slot = _first_real(wall, zone)
-        # Times that a change leaps over meet in one slot; one that comes again is over.
+def fixed_after(normalized: str, zone: tzinfo, timestamp: datetime) -> Iterator[datetime]:
+    """Yield the UTC times of a fixed-time schedule after a timestamp, oldest first."""
+    last = timestamp
+    for wall in CronSim(normalized, _to_local(timestamp, zone)):
+        slot = _first_occurrence(wall, zone)
+        # Skipped local times collapse into one slot, and a repeated local time has already run.
         if slot > last:
             yield slot
             last = slot
 
 
-def fixed_until(spelled: str, zone: tzinfo, instant: datetime) -> Iterator[datetime]:
-    """Slots of fixed times not later than ``instant``, newest first."""
-    last = _floor(instant) + MINUTE
-    # In a repeated hour, later wall-clock times had their first turn already.
-    start = _wall(instant, zone) + _repeated(instant, zone)
-    for wall in _backwards(spelled, start):
-        slot = _first_real(wall, zone)
+def fixed_until(normalized: str, zone: tzinfo, timestamp: datetime) -> Iterator[datetime]:
+    """Yield the UTC times of a fixed-time schedule at or before a timestamp, newest first."""
+    last = _floor_minute(timestamp) + MINUTE
+    # During the second pass through a repeated hour, later local times have already occurred once.
+    start = _to_local(timestamp, zone) + _repeated_duration(timestamp, zone)
+    for wall in _iter_backward(normalized, start):
+        slot = _first_occurrence(wall, zone)
         if slot < last:
             yield slot
             last = slot
 
 
-def real_after(spelled: str, zone: tzinfo, instant: datetime) -> Iterator[datetime]:
-    """Every real minute later than ``instant`` whose wall clock matches, in order."""
-    # Each turn walks one stretch of time without a change of the clocks.
-    reached, start = instant, _wall(instant, zone)
+def matching_after(normalized: str, zone: tzinfo, timestamp: datetime) -> Iterator[datetime]:
+    """Yield every UTC minute after a timestamp whose local time matches the expression, oldest first."""
+    # Each iteration covers a period with a constant UTC offset.
+    cursor, start = timestamp, _to_local(timestamp, zone)
     while True:
-        offset = _offset(reached, zone)
-        for wall in CronSim(spelled, start):
-            slot = _floor((wall - offset).replace(tzinfo=UTC))
-            change = _change(zone, reached, slot)
+        offset = _offset(cursor, zone)
+        for wall in CronSim(normalized, start):
+            slot = _floor_minute((wall - offset).replace(tzinfo=UTC))
+            change = _find_offset_change(zone, cursor, slot)
             if change is not None:
                 break
             yield slot
-            reached = slot
+            cursor = slot
         else:
             return
-        # The walk leaves out where it starts, and the first minute counts.
-        reached, start = change, _wall(change, zone) - timedelta(seconds=1)
+        # cronsim excludes its start time, so go back a second to include the first minute.
+        cursor, start = change, _to_local(change, zone) - timedelta(seconds=1)
 
 
-def real_until(spelled: str, zone: tzinfo, instant: datetime) -> Iterator[datetime]:
-    """Every real minute not later than ``instant`` whose wall clock matches, newest first."""
-    reached = instant
+def matching_until(normalized: str, zone: tzinfo, timestamp: datetime) -> Iterator[datetime]:
+    """Yield every UTC minute up to a timestamp whose local time matches the expression, newest first."""
+    cursor = timestamp
     while True:
-        offset = _offset(reached, zone)
-        for wall in _backwards(spelled, _wall(reached, zone)):
-            slot = _floor((wall - offset).replace(tzinfo=UTC))
-            change = _change(zone, reached, slot)
+        offset = _offset(cursor, zone)
+        for wall in _iter_backward(normalized, _to_local(cursor, zone)):
+            slot = _floor_minute((wall - offset).replace(tzinfo=UTC))
+            change = _find_offset_change(zone, cursor, slot)
             if change is not None:
                 break
             yield slot
-            reached = slot
+            cursor = slot
         else:
             return
-        reached = change
+        cursor = change
 
 
-def _backwards(spelled: str, wall: datetime) -> Iterator[datetime]:
-    """Matches at or before a wall-clock time, newest first."""
-    return CronSim(spelled, wall.replace(second=0, microsecond=0) + MINUTE, reverse=True)
+def _iter_backward(normalized: str, wall: datetime) -> Iterator[datetime]:
+    """Iterate over the matching local times at or before ``wall``, newest first."""
+    return CronSim(normalized, wall.replace(second=0, microsecond=0) + MINUTE, reverse=True)
 
 
-def _wall(instant: datetime, zone: tzinfo) -> datetime:
-    return instant.astimezone(zone).replace(tzinfo=None, fold=0)
+def _to_local(timestamp: datetime, zone: tzinfo) -> datetime:
+    return timestamp.astimezone(zone).replace(tzinfo=None, fold=0)
 
 
-def _offset(instant: datetime, zone: tzinfo) -> timedelta:
-    return instant.astimezone(zone).utcoffset() or timedelta(0)
+def _offset(timestamp: datetime, zone: tzinfo) -> timedelta:
+    return timestamp.astimezone(zone).utcoffset() or timedelta(0)
 
 
-def _floor(instant: datetime) -> datetime:
-    """The minute in UTC that holds an instant."""
-    return instant.astimezone(UTC).replace(second=0, microsecond=0)
+def _floor_minute(timestamp: datetime) -> datetime:
+    """Convert a timestamp to UTC and round it down to the minute."""
+    return timestamp.astimezone(UTC).replace(second=0, microsecond=0)
 
 
-def _first_real(wall: datetime, zone: tzinfo) -> datetime:
-    """The first minute that shows a wall-clock time, or the first after the change that leaps over it."""
+def _first_occurrence(wall: datetime, zone: tzinfo) -> datetime:
+    """Return the first occurrence of a local time in UTC, or the end of the gap if the time is skipped."""
     first = wall.replace(tzinfo=zone, fold=0).astimezone(UTC)
     second = wall.replace(tzinfo=zone, fold=1).astimezone(UTC)
-    if second >= first:  # it exists, once or twice
-        return _floor(first)
-    change = _change(zone, second - MINUTE, first)
-    return _floor(first) if change is None else change
+    if second >= first:  # The local time is not skipped.
+        return _floor_minute(first)
+    change = _find_offset_change(zone, second - MINUTE, first)
+    return _floor_minute(first) if change is None else change
 
 
-def _repeated(instant: datetime, zone: tzinfo) -> timedelta:
-    """How much wall-clock time is repeated when ``instant`` is in its second turn."""
-    local = instant.astimezone(zone)
+def _repeated_duration(timestamp: datetime, zone: tzinfo) -> timedelta:
+    """Return how far the clocks went back if the timestamp is a repeated local time, otherwise zero."""
+    local = timestamp.astimezone(zone)
     if not local.fold:
         return timedelta(0)
     first, second = local.replace(fold=0).utcoffset(), local.utcoffset()
     return (first or timedelta(0)) - (second or timedelta(0))
 
 
-def _change(zone: tzinfo, start: datetime, end: datetime) -> datetime | None:
-    """The minute nearest to ``start`` on the way to ``end`` with another offset; ``None``: all have one."""
-    start, end = _floor(start), _floor(end)
+def _find_offset_change(zone: tzinfo, start: datetime, end: datetime) -> datetime | None:
+    """Return the first minute from ``start`` toward ``end`` with a different UTC offset, or ``None``."""
+    start, end = _floor_minute(start), _floor_minute(end)
     offset = _offset(start, zone)
     stride = _STRIDE if end > start else -_STRIDE
     same, other = start, start
@@ -129,9 +126,9 @@ def _change(zone: tzinfo, start: datetime, end: datetime) -> datetime | None:
 
 
 def _bisect(zone: tzinfo, same: datetime, other: datetime, offset: timedelta) -> datetime:
-    """The minute nearest to ``same`` that has another offset, as ``other`` does."""
+    """Binary-search from ``same`` toward ``other`` for the first minute with a different UTC offset."""
     while abs(other - same) > MINUTE:
-        middle = _floor(same + (other - same) / 2)
+        middle = _floor_minute(same + (other - same) / 2)
         if _offset(middle, zone) == offset:
             same = middle
         else:

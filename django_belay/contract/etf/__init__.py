@@ -1,17 +1,13 @@
-"""A bounded reader of the Erlang external term format, giving JSON values.
+"""Decode the Erlang external term format (ETF) to JSON values, in bounded time and memory (§2).
 
-One pass over the bytes with an explicit stack, so that no input can exhaust the
-interpreter's. Every length is checked against the bytes that are left before anything is
-made of it. Atoms become text and are interned nowhere; functions, process ids, references
-and ports are skipped, never built.
+The decoder makes one pass without recursion and checks each length against the remaining data before using
+it. Atoms are never interned. Functions, process IDs, references and ports are skipped, never constructed.
 
-``nil``, ``true``, ``false`` become null, true, false and other atoms their name; UTF-8
-binaries become text; lists and tuples arrays; maps objects, whose text, atom and integer
-keys become text; DateTime, NaiveDateTime, Date, Time and Decimal become text, other
-structs objects with ``__struct__``. A term without such a view is still read to its end,
-so that broken bytes are refused and not shown as opaque.
+* ``nil``, ``true`` and ``false`` become null, true and false. Other atoms and UTF-8 binaries become strings.
+* Lists and tuples become arrays. Maps with string, atom or integer keys become objects.
+* Elixir dates, times and decimals become strings. Other structs become objects with a ``__struct__`` key.
 
-Contract: §2.
+A term with no JSON equivalent is still read to the end, so that malformed data is reported as an error.
 """
 
 from __future__ import annotations
@@ -22,26 +18,26 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from django_belay.contract.etf.containers import Container, Map, ProperList, Tuple
-from django_belay.contract.etf.scalars import EtfError, Leaves, NoJsonView, Tag
+from django_belay.contract.etf.scalars import EtfError, NoJsonView, ScalarReader, Tag
 from django_belay.contract.json_value import MAX_DEPTH
 
 __all__ = ["DEFAULT_LIMITS", "VERSION", "EtfError", "Limits", "NoJsonView", "loads"]
 
-#: First byte of every term, the discriminator of the envelope.
+#: The first byte of all ETF data, which distinguishes it from JSON.
 VERSION: Final = 131
 
-_HEADER_BYTES = 6  # of a compressed term: version, tag, size
+_HEADER_BYTES = 6  # A compressed term starts with the version, tag and uncompressed size.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Bounds of a decoder.
+    """Resource limits for decoding a stored value.
 
     Attributes:
-        max_bytes: Bytes read at all.
-        max_inflated_bytes: Bytes a compressed term may unpack to.
-        max_depth: Arrays and objects (lists, tuples and maps) within each other.
-        max_elements: Erlang terms in all; each integer of a compact list counts.
+        max_bytes: The maximum size of the encoded data.
+        max_inflated_bytes: The maximum size of a compressed term after decompression.
+        max_depth: The maximum nesting depth of lists, tuples and maps.
+        max_elements: The maximum number of Erlang terms, counting each integer in a byte list.
     """
 
     max_bytes: int = 268_435_456
@@ -54,25 +50,17 @@ DEFAULT_LIMITS: Final = Limits()
 
 
 def loads(data: bytes, *, limits: Limits = DEFAULT_LIMITS) -> Any:
-    """Read one term as a JSON value.
-
-    Args:
-        data: The whole term, its version byte included, and nothing after it.
-
-    Returns:
-        ``None``, ``bool``, ``int``, ``float``, ``str``, ``list`` or ``dict``.
+    """Decode one Erlang term, including its version byte, to a JSON value.
 
     Raises:
-        EtfError: Broken bytes, bytes after the term, or more than the limits allow.
-        NoJsonView: A valid term that holds a process id, a function, bytes that are not
-            UTF-8, an improper list, a key JSON has not, or an integer over 4,300 digits.
-
-    Contract: §2.
+        EtfError: The data is malformed, has trailing bytes or exceeds ``limits``.
+        NoJsonView: The term is valid but has no JSON equivalent. For example, it contains a process ID,
+            a non-UTF-8 binary, an improper list or an integer over 4,300 digits.
     """
     if len(data) > limits.max_bytes:
-        raise EtfError(f"{len(data):,} bytes; at most {limits.max_bytes:,} are read")
+        raise EtfError(f"the Erlang term is {len(data):,} bytes; the limit is {limits.max_bytes:,}")
     if not data or data[0] != VERSION:
-        raise EtfError("does not begin with the version byte 131")
+        raise EtfError("an Erlang term must start with the version byte 131")
     if len(data) > 1 and data[1] == Tag.COMPRESSED:
         return _Reader(_inflate(data, limits), 0, limits).read()
     return _Reader(data, 1, limits).read()
@@ -80,27 +68,29 @@ def loads(data: bytes, *, limits: Limits = DEFAULT_LIMITS) -> Any:
 
 def _inflate(data: bytes, limits: Limits) -> bytes:
     if len(data) < _HEADER_BYTES:
-        raise EtfError("ends inside the header of a compressed term")
+        raise EtfError("the header of a compressed Erlang term is truncated")
     size = int.from_bytes(data[2:_HEADER_BYTES], "big")
     if size > limits.max_inflated_bytes:
         raise EtfError(
-            f"a compressed term of {size:,} bytes; at most {limits.max_inflated_bytes:,} are unpacked"
+            f"the Erlang term decompresses to {size:,} bytes; the limit is {limits.max_inflated_bytes:,}"
         )
     inflater = zlib.decompressobj()
     try:
-        # One byte more than claimed shows a false claim without unpacking the rest.
+        # One extra byte is enough to detect a wrong declared size without decompressing everything.
         inflated = inflater.decompress(memoryview(data)[_HEADER_BYTES:], size + 1)
     except zlib.error:
-        raise EtfError("a compressed term that is no zlib stream") from None
+        raise EtfError("the compressed Erlang term is not valid zlib data") from None
     if len(inflated) != size or not inflater.eof:
-        raise EtfError(f"a compressed term that does not unpack to the {size:,} bytes it claims")
+        raise EtfError(f"the Erlang term does not decompress to its declared size of {size:,}")
     if inflater.unused_data:
-        raise EtfError(f"{len(inflater.unused_data):,} bytes after the compressed term")
+        raise EtfError(
+            f"unexpected data of length {len(inflater.unused_data):,} after the compressed Erlang term"
+        )
     return inflated
 
 
-class _Reader(Leaves):
-    """Reads one term; containers wait on a stack until their last term has come."""
+class _Reader(ScalarReader):
+    """Decodes one Erlang term, keeping incomplete containers on an explicit stack."""
 
     __slots__ = ("max_depth",)
 
@@ -110,10 +100,10 @@ class _Reader(Leaves):
 
     def read(self) -> Any:
         value = self._read_term()
-        if self.left():
-            raise EtfError(f"{self.left():,} bytes after the end of the term")
-        if self.no_view:
-            raise NoJsonView(self.no_view)
+        if self.remaining():
+            raise EtfError(f"unexpected data of length {self.remaining():,} after the end of the Erlang term")
+        if self.unsupported_reason:
+            raise NoJsonView(self.unsupported_reason)
         return value
 
     def _read_term(self) -> Any:
@@ -124,12 +114,12 @@ class _Reader(Leaves):
                 stack[-1].tag = tag
             opener = _OPENERS.get(tag)
             if opener is None:
-                value = self.read_leaf(tag)
+                value = self.read_scalar(tag)
             else:
                 container = opener(self)
                 if len(stack) >= self.max_depth:
-                    raise EtfError(f"terms nested deeper than {self.max_depth} levels")
-                if container.left:
+                    raise EtfError(f"the Erlang term exceeds the maximum nesting depth of {self.max_depth}")
+                if container.remaining:
                     stack.append(container)
                     continue
                 value = container.value()

@@ -1,16 +1,11 @@
-"""Erlang lists, tuples and maps that are still being read.
-
-Each takes its terms one by one through ``add``, which answers whether that was the last.
-
-Contract: §2.
-"""
+"""Builders that collect the elements of Erlang lists, tuples and maps during decoding."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-from django_belay.contract.etf.scalars import ATOM_TAGS, EtfError, Leaves, Tag
-from django_belay.contract.etf.structs import struct_text
+from django_belay.contract.etf.scalars import ATOM_TAGS, EtfError, ScalarReader, Tag
+from django_belay.contract.etf.structs import format_struct
 
 _KEY_KINDS: Final[dict[int, str]] = {
     **dict.fromkeys(ATOM_TAGS, "atom"),
@@ -19,128 +14,124 @@ _KEY_KINDS: Final[dict[int, str]] = {
 }
 _ATOM_NAMES: Final[dict[bool | None, str]] = {None: "nil", True: "true", False: "false"}
 _NO_KEY: Final = object()
-# Within what every interpreter setting lets be written as text (640 digits).
+# Below 640 digits, the lowest limit that Python can be configured to put on str(int).
 _MAX_KEY_BITS = 2_100
 
 
 class Container:
-    """Terms read so far, and how many are still to come.
+    """A partially decoded Erlang container. ``tag`` is the tag of the element currently being read."""
 
-    Attributes:
-        tag: Tag of the term that comes next, or has just come.
-    """
+    __slots__ = ("remaining", "tag")
 
-    __slots__ = ("left", "tag")
-
-    def __init__(self, left: int) -> None:
-        self.left = left
+    def __init__(self, remaining: int) -> None:
+        self.remaining = remaining
         self.tag = 0
 
-    def add(self, value: Any, leaves: Leaves) -> bool:
-        """Take the next term; whether it was the last."""
+    def add(self, value: Any, reader: ScalarReader) -> bool:
+        """Add the next element and return whether the container is complete."""
         raise NotImplementedError
 
     def value(self) -> Any:
-        """The JSON value, once the last term has come."""
+        """Return the completed container as a JSON value."""
         raise NotImplementedError
 
 
 class Tuple(Container):
-    """A tuple, seen as an array."""
+    """An Erlang tuple, decoded as a JSON array."""
 
     __slots__ = ("_items",)
 
-    def __init__(self, left: int) -> None:
-        super().__init__(left)
+    def __init__(self, remaining: int) -> None:
+        super().__init__(remaining)
         self._items: list[Any] = []
 
-    def add(self, value: Any, leaves: Leaves) -> bool:
+    def add(self, value: Any, reader: ScalarReader) -> bool:
         self._items.append(value)
-        self.left -= 1
-        return not self.left
+        self.remaining -= 1
+        return not self.remaining
 
     def value(self) -> list[Any]:
         return self._items
 
 
 class ProperList(Tuple):
-    """A list: its elements, then a tail that is a list itself, mostly the empty one."""
+    """An Erlang list. Its elements are followed by a tail, which is usually the empty list."""
 
     __slots__ = ("_improper",)
 
-    def __init__(self, left: int) -> None:
-        super().__init__(left)
+    def __init__(self, remaining: int) -> None:
+        super().__init__(remaining)
         self._improper = False
 
-    def add(self, value: Any, leaves: Leaves) -> bool:
+    def add(self, value: Any, reader: ScalarReader) -> bool:
         self._items.append(value)
-        self.left -= 1
-        return not self.left and (self._improper or self._read_tail(leaves))
+        self.remaining -= 1
+        return not self.remaining and (self._improper or self._read_tail(reader))
 
-    def _read_tail(self, leaves: Leaves) -> bool:
-        tag = leaves.peek_tag()
+    def _read_tail(self, reader: ScalarReader) -> bool:
+        tag = reader.peek_tag()
         if tag in (Tag.NIL, Tag.STRING):
-            self._items += leaves.read_leaf(leaves.read_tag())
+            self._items += reader.read_scalar(reader.read_tag())
             return True
         if tag == Tag.LIST:
-            leaves.read_tag()
-            self.left = leaves.read_count(terms_each=1)
+            reader.read_tag()
+            self.remaining = reader.read_count(terms_each=1)
             return False
-        leaves.miss("an improper list")
+        reader.mark_unsupported("an improper list")
         self._improper = True
-        self.left = 1
+        self.remaining = 1
         return False
 
 
 class Map(Container):
-    """A map, seen as an object; its keys and values come by turns."""
+    """An Erlang map, decoded as a JSON object from alternating keys and values."""
 
     __slots__ = ("_key", "_kinds", "_members", "_struct")
 
-    def __init__(self, left: int) -> None:
-        super().__init__(left)
-        self._key: Any = None  # the text of the key whose value comes next
+    def __init__(self, remaining: int) -> None:
+        super().__init__(remaining)
+        self._key: Any = None  # The key whose value is read next.
         self._kinds: dict[str, str] = {}
         self._members: dict[str, Any] = {}
         self._struct = False
 
-    def add(self, value: Any, leaves: Leaves) -> bool:
-        self.left -= 1
+    def add(self, value: Any, reader: ScalarReader) -> bool:
+        self.remaining -= 1
         if self._key is None:
-            self._key = self._take_key(value, leaves)
+            self._key = self._take_key(value, reader)
             return False
         if self._key is not _NO_KEY:
             self._members[self._key] = value
             if self._key == "__struct__" and self._kinds[self._key] == "atom":
                 self._struct = self.tag in ATOM_TAGS
         self._key = None
-        return not self.left
+        return not self.remaining
 
-    def _take_key(self, value: Any, leaves: Leaves) -> Any:
+    def _take_key(self, value: Any, reader: ScalarReader) -> Any:
         kind = _KEY_KINDS.get(self.tag)
         if kind is None:
-            leaves.miss("a map key that is not text, an atom or an integer")
+            reader.mark_unsupported("a map key that is not text, an atom or an integer")
             return _NO_KEY
-        text = _key_text(kind, value, leaves)
+        text = _key_text(kind, value, reader)
         if text is None:
             return _NO_KEY
         if self._kinds.setdefault(text, kind) != kind:
-            leaves.miss("two map keys whose text is the same")
+            reader.mark_unsupported("two map keys whose text is the same")
         elif text in self._members:
-            raise EtfError("the same map key twice")
+            raise EtfError("an Erlang map contains a duplicate key")
         return text
 
     def value(self) -> Any:
-        text = struct_text(self._members) if self._struct else None
+        text = format_struct(self._members) if self._struct else None
         return self._members if text is None else text
 
 
-def _key_text(kind: str, value: Any, leaves: Leaves) -> str | None:
+def _key_text(kind: str, value: Any, reader: ScalarReader) -> str | None:
     if kind == "atom":
         return value if isinstance(value, str) else _ATOM_NAMES[value]
     if kind == "integer" and value is not None:
         if value.bit_length() > _MAX_KEY_BITS:
-            leaves.miss(f"a map key that is an integer of {value.bit_length():,} bits")
+            reader.mark_unsupported(f"a map key that is an integer of {value.bit_length():,} bits")
             return None
         return str(value)
     return value if isinstance(value, str) else None

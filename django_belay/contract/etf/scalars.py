@@ -1,7 +1,4 @@
-"""Erlang terms that hold no other term, read from bytes.
-
-Contract: §2.
-"""
+"""Decode Erlang terms that are not containers, such as numbers, atoms and binaries."""
 
 from __future__ import annotations
 
@@ -15,15 +12,15 @@ from django_belay.contract.json_value import MAX_INT_BITS
 
 
 class EtfError(ValueError):
-    """The bytes are no whole, valid term, or are over the limits."""
+    """The data is not a valid Erlang term or exceeds the decoder's limits."""
 
 
 class NoJsonView(ValueError):
-    """A valid term, but nothing in JSON stands for it; the message says why."""
+    """A valid Erlang term has no JSON equivalent. The message names the unsupported value."""
 
 
 class Tag:
-    """First byte of a term, by the names of Erlang's documentation without ``_EXT``."""
+    """The type tags of Erlang terms, named as in the Erlang documentation without the ``_EXT`` suffix."""
 
     NEW_FLOAT: Final = 70
     BIT_BINARY: Final = 77
@@ -74,14 +71,14 @@ _MAX_REFERENCE_WORDS = 5
 _ATOM_VALUES: Final[dict[str, bool | None]] = {"nil": None, "true": True, "false": False}
 
 
-class Leaves:
-    """A position in the bytes of a term, and the terms that can be read at one go.
+class ScalarReader:
+    """A cursor over encoded Erlang data that reads tags, lengths and scalar terms.
 
     Attributes:
-        no_view: Why the term read so far has no JSON view; empty as long as it has one.
+        unsupported_reason: A description of the first value with no JSON equivalent, or an empty string.
     """
 
-    __slots__ = ("_data", "_elements_left", "_end", "_max_elements", "_position", "no_view")
+    __slots__ = ("_data", "_elements_left", "_end", "_max_elements", "_position", "unsupported_reason")
 
     def __init__(self, data: bytes, position: int, *, max_elements: int) -> None:
         self._data = data
@@ -89,51 +86,50 @@ class Leaves:
         self._end = len(data)
         self._max_elements = max_elements
         self._elements_left = max_elements
-        self.no_view = ""
+        self.unsupported_reason = ""
 
-    def left(self) -> int:
-        """Bytes not read yet."""
+    def remaining(self) -> int:
+        """Return the number of unread bytes."""
         return self._end - self._position
 
-    def miss(self, reason: str) -> None:
-        """Note that the term has no JSON view; the first reason stays."""
-        self.no_view = self.no_view or reason
+    def mark_unsupported(self, reason: str) -> None:
+        """Record that the term has no JSON equivalent. Only the first reason is kept."""
+        self.unsupported_reason = self.unsupported_reason or reason
 
-    # -- numbers and bytes -------------------------------------------------------
+    def _truncated_error(self, size: int) -> EtfError:
+        return EtfError(f"the Erlang term is truncated inside a {size:,}-byte field")
 
     def _take(self, size: int) -> bytes:
         start = self._position
         if size > self._end - start:
-            raise EtfError(f"ends {size - (self._end - start):,} bytes too early")
+            raise self._truncated_error(size)
         self._position = start + size
         return self._data[start : start + size]
 
     def _read(self, layout: Struct) -> Any:
         start = self._position
         if layout.size > self._end - start:
-            raise EtfError(f"ends {layout.size - (self._end - start):,} bytes too early")
+            raise self._truncated_error(layout.size)
         self._position = start + layout.size
         return layout.unpack_from(self._data, start)[0]
 
     def _count(self, terms: int) -> None:
         self._elements_left -= terms
         if self._elements_left < 0:
-            raise EtfError(f"more than {self._max_elements:,} terms")
-
-    # -- what containers ask for ---------------------------------------------------
+            raise EtfError(f"the data contains more than {self._max_elements:,} Erlang terms")
 
     def read_tag(self) -> int:
-        """Pass the next term's tag. A list of no elements is passed over: its tail is the value."""
+        """Consume and return the next tag. A zero-length list header is skipped, as it equals its tail."""
         tag = self.peek_tag()
         self._position += 1
         self._count(1)
         return tag
 
     def peek_tag(self) -> int:
-        """The tag that :meth:`read_tag` will pass."""
+        """Return the next tag without consuming it."""
         start = self._position
         if start >= self._end:
-            raise EtfError("ends where a term should begin")
+            raise EtfError("expected an Erlang term but reached the end of the data")
         tag = self._data[start]
         if tag == _LIST and self._data[start + 1 : start + 5] == b"\0\0\0\0":
             self._position = start + 5
@@ -146,40 +142,33 @@ class Leaves:
         return self.peek_tag()
 
     def read_arity(self) -> int:
-        """One byte's number of terms that follow."""
-        return self._fits(self.read_byte())
+        """Read the one-byte length of a small tuple."""
+        return self._check_term_count(self.read_byte())
 
     def read_count(self, *, terms_each: int) -> int:
-        """A 32-bit number of items, as the terms that follow."""
-        return self._fits(int(self._read(_U32)) * terms_each)
+        """Read a container's 32-bit item count and return the number of terms that follow."""
+        return self._check_term_count(int(self._read(_U32)) * terms_each)
 
-    def _fits(self, terms: int) -> int:
-        # A term takes a byte at least, so a false count is known before its terms are read.
-        if terms > self.left():
-            raise EtfError(f"says {terms:,} terms follow where only {self.left():,} bytes do")
+    def _check_term_count(self, terms: int) -> int:
+        # Each term takes at least one byte, so an impossible count can be rejected early.
+        if terms > self.remaining():
+            raise EtfError(
+                f"an Erlang container's term count ({terms:,}) exceeds the "
+                f"bytes remaining ({self.remaining():,})"
+            )
         return terms
 
-    def read_leaf(self, tag: int) -> Any:
-        """The value of a term that holds no other.
-
-        Returns:
-            Its JSON value, or ``None`` after :meth:`miss` if there is none.
-
-        Raises:
-            EtfError: An unknown tag, or broken bytes.
-        """
-        read = _LEAVES.get(tag)
+    def read_scalar(self, tag: int) -> Any:
+        """Decode a scalar term. If it has no JSON equivalent, record the reason and return ``None``."""
+        read = _SCALAR_READERS.get(tag)
         if read is None:
-            raise EtfError(f"unknown tag {tag}")
+            raise EtfError(f"unknown Erlang term tag {tag}")
         return read(self)
 
-    # -- integers and floats -------------------------------------------------------
-
     def read_byte(self) -> int:
-        """One byte, which is also what a small integer is."""
         start = self._position
         if start >= self._end:
-            raise EtfError("ends 1 byte too early")
+            raise self._truncated_error(1)
         self._position = start + 1
         return self._data[start]
 
@@ -196,20 +185,18 @@ class Leaves:
         sign = self.read_byte()
         value = int.from_bytes(self._take(size), "little")
         if value.bit_length() > MAX_INT_BITS:
-            self.miss(f"an integer of {value.bit_length():,} bits")
+            self.mark_unsupported(f"an integer of {value.bit_length():,} bits")
             return None
         return -value if sign else value
 
     def _new_float(self) -> float:
-        return _finite(self._read(_F64))
+        return _require_finite(self._read(_F64))
 
     def _old_float(self) -> float:
         text = self._take(_OLD_FLOAT_BYTES)
         if _OLD_FLOAT.fullmatch(text) is None:
-            raise EtfError("a text float that is no number")
-        return _finite(float(text.rstrip(b"\0")))
-
-    # -- text, lists of bytes --------------------------------------------------------
+            raise EtfError("a text-encoded Erlang float is not a valid number")
+        return _require_finite(float(text.rstrip(b"\0")))
 
     def _binary(self) -> str | None:
         return self._text(self._take(self._read(_U32)))
@@ -220,15 +207,15 @@ class Leaves:
         if bits == 8:
             return self._text(data)
         if not 0 < bits < 8 or not size:
-            raise EtfError(f"a bit string with {bits} bits in its last byte")
-        self.miss("a bit string")
+            raise EtfError(f"an Erlang bit string has an invalid trailing bit count of {bits}")
+        self.mark_unsupported("a bit string")
         return None
 
     def _text(self, data: bytes) -> str | None:
         try:
             return data.decode()
         except UnicodeDecodeError:
-            self.miss("a binary that is not UTF-8")
+            self.mark_unsupported("a binary that is not UTF-8")
             return None
 
     def _nil(self) -> list[int]:
@@ -238,8 +225,6 @@ class Leaves:
         size = self._read(_U16)
         self._count(size)
         return list(self._take(size))
-
-    # -- atoms -------------------------------------------------------------------
 
     def _atom(self) -> str | bool | None:
         return self._atom_value(self._read(_U16), "latin-1")
@@ -257,41 +242,41 @@ class Leaves:
         try:
             name = self._take(size).decode(encoding)
         except UnicodeDecodeError:
-            raise EtfError("an atom whose name is not UTF-8") from None
+            raise EtfError("an Erlang atom is not valid UTF-8") from None
         if len(name) > _MAX_ATOM_CHARACTERS:
-            raise EtfError(f"an atom of {len(name):,} characters; Erlang allows {_MAX_ATOM_CHARACTERS}")
+            raise EtfError(
+                f"an Erlang atom has {len(name):,} characters; the limit is {_MAX_ATOM_CHARACTERS}"
+            )
         return _ATOM_VALUES.get(name, name)
-
-    # -- terms that are no data ----------------------------------------------------
 
     def _skip_atom(self) -> None:
         tag = self.read_tag()
         if tag not in ATOM_TAGS:
-            raise EtfError(f"tag {tag} where an atom should be")
-        self.read_leaf(tag)
+            raise EtfError(f"expected an Erlang atom, got tag {tag}")
+        self.read_scalar(tag)
 
-    def _skip_node(self, reason: str, *, then: int) -> None:
+    def _skip_node(self, reason: str, *, trailing_bytes: int) -> None:
         self._skip_atom()
-        self._take(then)
-        self.miss(reason)
+        self._take(trailing_bytes)
+        self.mark_unsupported(reason)
 
     def _pid(self) -> None:
-        self._skip_node("a process id", then=9)
+        self._skip_node("a process id", trailing_bytes=9)
 
     def _new_pid(self) -> None:
-        self._skip_node("a process id", then=12)
+        self._skip_node("a process id", trailing_bytes=12)
 
     def _port(self) -> None:
-        self._skip_node("a port", then=5)
+        self._skip_node("a port", trailing_bytes=5)
 
     def _new_port(self) -> None:
-        self._skip_node("a port", then=8)
+        self._skip_node("a port", trailing_bytes=8)
 
     def _v4_port(self) -> None:
-        self._skip_node("a port", then=12)
+        self._skip_node("a port", trailing_bytes=12)
 
     def _reference(self) -> None:
-        self._skip_node("a reference", then=5)
+        self._skip_node("a reference", trailing_bytes=5)
 
     def _new_reference(self) -> None:
         self._skip_words(creation=1)
@@ -302,61 +287,61 @@ class Leaves:
     def _skip_words(self, *, creation: int) -> None:
         words = self._read(_U16)
         if not 0 < words <= _MAX_REFERENCE_WORDS:
-            raise EtfError(f"a reference of {words} words")
-        self._skip_node("a reference", then=creation + 4 * words)
+            raise EtfError(f"an Erlang reference has an invalid length of {words} words")
+        self._skip_node("a reference", trailing_bytes=creation + 4 * words)
 
     def _export(self) -> None:
         self._skip_atom()
         self._skip_atom()
         if self.read_tag() != Tag.SMALL_INTEGER:
-            raise EtfError("a function without its arity")
+            raise EtfError("an Erlang function is missing its arity")
         self.read_byte()
-        self.miss("a function")
+        self.mark_unsupported("a function")
 
     def _new_fun(self) -> None:
-        # The size counts its own four bytes. What a function holds is not looked into.
+        # The size includes its own four bytes. The function's contents are not validated.
         size = self._read(_U32)
         if size < 4:
-            raise EtfError(f"a function of {size} bytes")
+            raise EtfError(f"an Erlang function has an invalid size of {size}")
         self._take(size - 4)
-        self.miss("a function")
+        self.mark_unsupported("a function")
 
     def _local(self) -> None:
-        # Only the node that wrote it can read it, so there is nothing to check.
-        self._take(self.left())
-        self.miss("a term in a node's own format")
+        # Only the Erlang node that wrote this format can read it, so it cannot be validated.
+        self._take(self.remaining())
+        self.mark_unsupported("a term in a node's own format")
 
 
-def _finite(value: float) -> float:
+def _require_finite(value: float) -> float:
     if not math.isfinite(value):
-        raise EtfError("a float that is not finite")
+        raise EtfError("an Erlang float is not finite")
     return value
 
 
-_LEAVES: Final[dict[int, Callable[[Leaves], Any]]] = {
-    Tag.SMALL_INTEGER: Leaves.read_byte,
-    Tag.INTEGER: Leaves._integer,
-    Tag.SMALL_BIG: Leaves._small_big,
-    Tag.LARGE_BIG: Leaves._large_big,
-    Tag.NEW_FLOAT: Leaves._new_float,
-    Tag.FLOAT: Leaves._old_float,
-    Tag.BINARY: Leaves._binary,
-    Tag.BIT_BINARY: Leaves._bit_binary,
-    Tag.NIL: Leaves._nil,
-    Tag.STRING: Leaves._string,
-    Tag.ATOM: Leaves._atom,
-    Tag.SMALL_ATOM: Leaves._small_atom,
-    Tag.ATOM_UTF8: Leaves._atom_utf8,
-    Tag.SMALL_ATOM_UTF8: Leaves._small_atom_utf8,
-    Tag.PID: Leaves._pid,
-    Tag.NEW_PID: Leaves._new_pid,
-    Tag.PORT: Leaves._port,
-    Tag.NEW_PORT: Leaves._new_port,
-    Tag.V4_PORT: Leaves._v4_port,
-    Tag.REFERENCE: Leaves._reference,
-    Tag.NEW_REFERENCE: Leaves._new_reference,
-    Tag.NEWER_REFERENCE: Leaves._newer_reference,
-    Tag.EXPORT: Leaves._export,
-    Tag.NEW_FUN: Leaves._new_fun,
-    Tag.LOCAL: Leaves._local,
+_SCALAR_READERS: Final[dict[int, Callable[[ScalarReader], Any]]] = {
+    Tag.SMALL_INTEGER: ScalarReader.read_byte,
+    Tag.INTEGER: ScalarReader._integer,
+    Tag.SMALL_BIG: ScalarReader._small_big,
+    Tag.LARGE_BIG: ScalarReader._large_big,
+    Tag.NEW_FLOAT: ScalarReader._new_float,
+    Tag.FLOAT: ScalarReader._old_float,
+    Tag.BINARY: ScalarReader._binary,
+    Tag.BIT_BINARY: ScalarReader._bit_binary,
+    Tag.NIL: ScalarReader._nil,
+    Tag.STRING: ScalarReader._string,
+    Tag.ATOM: ScalarReader._atom,
+    Tag.SMALL_ATOM: ScalarReader._small_atom,
+    Tag.ATOM_UTF8: ScalarReader._atom_utf8,
+    Tag.SMALL_ATOM_UTF8: ScalarReader._small_atom_utf8,
+    Tag.PID: ScalarReader._pid,
+    Tag.NEW_PID: ScalarReader._new_pid,
+    Tag.PORT: ScalarReader._port,
+    Tag.NEW_PORT: ScalarReader._new_port,
+    Tag.V4_PORT: ScalarReader._v4_port,
+    Tag.REFERENCE: ScalarReader._reference,
+    Tag.NEW_REFERENCE: ScalarReader._new_reference,
+    Tag.NEWER_REFERENCE: ScalarReader._newer_reference,
+    Tag.EXPORT: ScalarReader._export,
+    Tag.NEW_FUN: ScalarReader._new_fun,
+    Tag.LOCAL: ScalarReader._local,
 }

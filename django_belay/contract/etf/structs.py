@@ -1,10 +1,4 @@
-"""The text of Elixir structs that have one: dates, times and decimals.
-
-A struct whose fields are not as Elixir makes them has no text, and is shown as the
-object it is.
-
-Contract: §2.
-"""
+"""Format Elixir's date, time and decimal structs as strings."""
 
 from __future__ import annotations
 
@@ -16,39 +10,35 @@ _UTC = "Etc/UTC"
 _MAX_FRACTION_DIGITS = 6
 
 
-class _Odd(Exception):
-    """The struct is not as Elixir makes it."""
+class _MalformedStruct(Exception):
+    """An Elixir struct has missing, extra or out-of-range fields."""
 
 
-def struct_text(members: dict[str, Any]) -> str | None:
-    """ISO 8601 text of a DateTime, NaiveDateTime, Date or Time, digits of a Decimal.
+def format_struct(members: dict[str, Any]) -> str | None:
+    """Format an Elixir DateTime, NaiveDateTime, Date or Time as ISO 8601, or a Decimal as digits.
 
-    Args:
-        members: The struct as an object, with the module's name under ``__struct__``.
-
-    Returns:
-        ``None`` for other structs, and for fields out of their range.
+    Return ``None`` for other structs and for malformed ones, which the caller keeps as JSON objects.
     """
-    text = _TEXTS.get(members["__struct__"])
-    if text is None:
+    formatter = _FORMATTERS.get(members["__struct__"])
+    if formatter is None:
         return None
     try:
-        return text(members)
-    except _Odd:
+        return formatter(members)
+    except _MalformedStruct:
         return None
 
 
 def _integer(members: dict[str, Any], name: str, low: int, high: int) -> int:
     value = members.get(name)
     if type(value) is not int or not low <= value <= high:
-        raise _Odd
+        raise _MalformedStruct
     return value
 
 
 def _require_fields(members: dict[str, Any], count: int) -> None:
-    # A field too many would be lost in the text.
+    # An extra field would be lost in the formatted string.
     if len(members) != count or members.get("calendar") != _ISO_CALENDAR:
-        raise _Odd
+        raise _MalformedStruct
 
 
 def _date_part(members: dict[str, Any]) -> str:
@@ -68,10 +58,10 @@ def _time_part(members: dict[str, Any]) -> str:
 
 def _fraction(microsecond: Any) -> str:
     if not isinstance(microsecond, list) or [type(item) for item in microsecond] != [int, int]:
-        raise _Odd
+        raise _MalformedStruct
     value, precision = microsecond
     if not 0 <= value <= 999_999 or not 0 <= precision <= _MAX_FRACTION_DIGITS:
-        raise _Odd
+        raise _MalformedStruct
     return f".{value:06d}"[: 1 + precision] if precision else ""
 
 
@@ -107,20 +97,20 @@ def _datetime(members: dict[str, Any]) -> str:
 
 def _decimal(members: dict[str, Any]) -> str:
     if len(members) != 4 or members.get("sign") not in (1, -1):
-        raise _Odd
+        raise _MalformedStruct
     sign = "-" if members["sign"] == -1 else ""
     coefficient = members.get("coef")
     if coefficient == "NaN":
         return "NaN"
     if coefficient == "inf":
         return f"{sign}Infinity"
-    # Digits within what every interpreter setting lets be written as text.
+    # Stay below 640 digits, the lowest limit that Python can be configured to put on str(int).
     digits = str(_integer(members, "coef", 0, 10**600))
     return sign + _scientific(digits, _integer(members, "exp", -(10**9), 10**9))
 
 
 def _scientific(digits: str, exponent: int) -> str:
-    """Text of ``digits × 10^exponent`` as the General Decimal Arithmetic writes it."""
+    """Format ``digits × 10^exponent`` according to the General Decimal Arithmetic specification."""
     adjusted = exponent + len(digits) - 1
     if exponent <= 0 and adjusted >= -6:
         if exponent == 0:
@@ -131,7 +121,7 @@ def _scientific(digits: str, exponent: int) -> str:
     return f"{digits[0]}{tail}E{adjusted:+d}"
 
 
-_TEXTS: Final[dict[str, Callable[[dict[str, Any]], str]]] = {
+_FORMATTERS: Final[dict[str, Callable[[dict[str, Any]], str]]] = {
     "Elixir.DateTime": _datetime,
     "Elixir.NaiveDateTime": _naive_datetime,
     "Elixir.Date": _date,

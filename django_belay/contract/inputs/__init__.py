@@ -1,11 +1,8 @@
-"""A job's signature as the codec of its input.
+"""Validate, encode and decode job arguments using the job function's signature.
 
-The input of a job is a JSON object of its arguments by name. The codec binds and checks
-the arguments at the call, writes them in JSON forms, and gives them back typed by the
-job's annotations. Arguments that are left out are not stored: the default of the code
-that runs the job applies.
-
-Contract: §3 ``input``.
+A job's input is a JSON object that maps parameter names to arguments (§3). Arguments are validated when the
+job is enqueued and converted back to their annotated types when it runs. Omitted arguments are not stored, so
+they get the defaults of the code version that runs the job.
 """
 
 from __future__ import annotations
@@ -32,7 +29,7 @@ _Converter = Callable[[Any], Any]
 
 @dataclass(frozen=True, slots=True)
 class _Converters:
-    """One direction: by name, and for the names that ``**kwargs`` takes."""
+    """The encoders or decoders for a function's parameters. ``extra`` handles ``**kwargs``."""
 
     by_name: dict[str, _Converter]
     extra: _Converter | None
@@ -40,20 +37,18 @@ class _Converters:
 
 @dataclass(frozen=True, slots=True)
 class _Compiled:
-    types: dict[str, str]  # name -> type as messages show it
+    types: dict[str, str]  # The type name of each parameter, for error messages.
     encoders: _Converters
     decoders: _Converters
 
 
 class InputCodec:
-    """Checks, writes and reads the arguments of one function.
+    """Validates a job function's arguments and converts them to and from JSON.
 
     Attributes:
-        parameters: Names of the arguments that the input holds.
-        required: Those without a default.
-        takes_context: Whether the first parameter is the context and so no input.
-
-    Contract: §3 ``input``.
+        parameters: The names of the parameters that are stored in the input.
+        required: The names of the parameters without a default.
+        takes_context: Whether the function's first parameter is the job context, which is not stored.
     """
 
     __slots__ = (
@@ -80,17 +75,12 @@ class InputCodec:
 
     @classmethod
     def for_function(cls, function: Callable[..., Any], skip_first: str | None = "ctx") -> InputCodec:
-        """The codec of a function's arguments.
+        """Return the codec for a function, skipping a first parameter named ``skip_first``.
 
-        Annotations are resolved at first use, so that a job may name types that are
-        imported later; :meth:`compile` resolves them now.
-
-        Args:
-            skip_first: Name of a first parameter that is no input: the job's context.
+        Annotations are resolved on first use, so they may refer to types that are imported later.
 
         Raises:
-            ConfigurationError: The function takes ``*args`` or positional-only arguments,
-                which an object of names cannot hold.
+            ConfigurationError: The function has ``*args`` or positional-only parameters.
         """
         signature = read_signature(function)
         parameters = list(signature.parameters.values())
@@ -99,18 +89,14 @@ class InputCodec:
         for parameter in inputs:
             if parameter.kind in (_Parameter.VAR_POSITIONAL, _Parameter.POSITIONAL_ONLY):
                 raise ConfigurationError(
-                    f"{_name(function)}: {parameter} cannot be given by name, and a job's input is an object "
-                    "of names; make it an ordinary parameter"
+                    f"Parameter {parameter.name!r} of {_function_name(function)}() cannot be passed by "
+                    "keyword. Job arguments are stored by name, so *args and positional-only "
+                    "parameters are not supported."
                 )
         return cls(function, signature.replace(parameters=inputs), takes_context=takes_context)
 
     def compile(self) -> None:
-        """Resolve the annotations now.
-
-        Raises:
-            ConfigurationError: An annotation cannot be resolved, or is of a type that
-                inputs cannot hold; the message names function, parameter and type.
-        """
+        """Resolve the annotations now. Raise ``ConfigurationError`` if any is undefined or unsupported."""
         self._compile()
 
     def encode(
@@ -121,20 +107,16 @@ class InputCodec:
         path: str = "input",
         max_depth: int = MAX_INPUT_DEPTH,
     ) -> dict[str, Any]:
-        """Arguments as a JSON object, checked in full.
+        """Validate arguments and return them as a JSON object that ``jsonb`` can store exactly.
 
         Args:
-            args: Positional arguments, without the context.
-            path: What the input is called in messages, such as ``inputs[17]``.
-            max_depth: Depth allowed; the object itself has 1.
-
-        Returns:
-            An object that ``jsonb`` holds exactly. Arguments left out are not in it.
+            args: The positional arguments, without the job context.
+            path: The name of the input in error messages, such as ``inputs[17]``.
+            max_depth: The maximum nesting depth. The object itself has depth 1.
 
         Raises:
-            InvalidInput: Names the arguments missing, unexpected or of the wrong type,
-                or the path of a value that PostgreSQL or JSON cannot hold.
-            ConfigurationError: As :meth:`compile`.
+            InvalidInput: An argument is missing, unexpected, of the wrong type or cannot be stored.
+            ConfigurationError: An annotation is undefined or unsupported.
         """
         return self.encode_json(args, kwargs, path=path, max_depth=max_depth)[0]
 
@@ -146,35 +128,30 @@ class InputCodec:
         path: str = "input",
         max_depth: int = MAX_INPUT_DEPTH,
     ) -> tuple[dict[str, Any], bytes]:
-        """Like :meth:`encode`; also gives the object's compact UTF-8 JSON, which the check makes anyway."""
-        found = self._bind(args, kwargs, path) if args else kwargs
-        members = self._convert(found, (self._compiled or self._compile()).encoders, path)
+        """Return the result of ``encode()`` and its JSON bytes, which validation produces anyway."""
+        arguments = self._bind(args, kwargs, path) if args else kwargs
+        members = self._convert(arguments, (self._compiled or self._compile()).encoders, path)
         if is_encrypted(members):
-            raise InvalidInput("an object of $enc alone is how encrypted inputs are stored", path=path)
+            raise InvalidInput(
+                "an object whose only key is '$enc' is reserved for encrypted inputs", path=path
+            )
         return members, dump_jsonb(members, path=path, max_depth=max_depth)
 
     def decode(self, input: Mapping[str, Any], *, path: str = "input") -> dict[str, Any]:
-        """Keyword arguments from a stored input, typed by the annotations.
+        """Convert a stored, decrypted input to keyword arguments of the annotated types.
 
-        Args:
-            input: The JSON object, decrypted; another SDK or an older version of the code
-                may have written it.
+        The input is validated again because another SDK or version of the code may have written it.
 
         Raises:
-            InvalidInput: The object misses an argument that has no default, has one that
-                the function does not take, or one of the wrong type.
-            ConfigurationError: As :meth:`compile`.
+            InvalidInput: An argument is missing, unexpected or of the wrong type.
+            ConfigurationError: An annotation is undefined or unsupported.
         """
         if not isinstance(input, Mapping):
-            raise InvalidInput(misfit(input, "object of the job's arguments").message, path=path)
+            raise InvalidInput(misfit(input, "a JSON object of job arguments").message, path=path)
         return self._convert(input, (self._compiled or self._compile()).decoders, path)
 
     def check_names(self, names: Collection[str], *, path: str = "input") -> None:
-        """Whether the function takes arguments of these names; others may be missing.
-
-        Raises:
-            InvalidInput: It does not take one of them.
-        """
+        """Raise ``InvalidInput`` if the function does not accept one of these argument names."""
         if (self._compiled or self._compile()).encoders.extra is None and not set(names) <= set(
             self.parameters
         ):
@@ -182,71 +159,68 @@ class InputCodec:
             raise InvalidInput(f"{problems}; {self._describe()}", path=path)
 
     def describe_arguments(self) -> str:
-        """The arguments with their types, such as ``order_id: int, copy: bool (optional)``.
-
-        Raises:
-            ConfigurationError: As :meth:`compile`.
-        """
+        """Return the parameters and their types, such as ``order_id: int, copy: bool (optional)``."""
         types = (self._compiled or self._compile()).types
         return ", ".join(
             f"{name}: {kind}{'' if name in self.required else ' (optional)'}" for name, kind in types.items()
         )
 
-    # -- in parts ----------------------------------------------------------------
-
-    def _convert(self, found: Mapping[str, Any], converters: _Converters, path: str) -> dict[str, Any]:
+    def _convert(self, arguments: Mapping[str, Any], converters: _Converters, path: str) -> dict[str, Any]:
         by_name, extra = converters.by_name, converters.extra
         name = ""
         converted: dict[str, Any] = {}
         try:
-            for name, value in found.items():
+            for name, value in arguments.items():
                 convert = by_name.get(name, extra)
                 if convert is None:
-                    self._refuse_names(found, path)
+                    self._reject_names(arguments, path)
                 converted[name] = convert(value)
         except JsonError as error:
             raise error.inside(name).as_invalid_input(path) from error.__cause__
         except RecursionError:
-            raise InvalidInput("contains itself, or is nested too deep", path=f"{path}.{name}") from None
+            raise InvalidInput("contains itself or is nested too deeply", path=f"{path}.{name}") from None
         if not self.required <= converted.keys():
-            self._refuse_names(found, path)
+            self._reject_names(arguments, path)
         return converted
 
     def _bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], path: str) -> dict[str, Any]:
         if len(args) > len(self._positional):
             raise InvalidInput(
-                f"{len(args)} positional arguments, at most {len(self._positional)} are taken; {self._describe()}",
+                f"too many positional arguments (expected at most {len(self._positional)}, got {len(args)}); "
+                f"{self._describe()}",
                 path=path,
             )
         bound = dict(zip(self._positional, args, strict=False))
         if not kwargs:
             return bound
-        twice = bound.keys() & kwargs.keys()
-        if twice:
-            raise InvalidInput(f"given twice: {', '.join(sorted(twice))}; {self._describe()}", path=path)
+        duplicates = bound.keys() & kwargs.keys()
+        if duplicates:
+            raise InvalidInput(
+                f"got multiple values for {', '.join(sorted(duplicates))}; {self._describe()}", path=path
+            )
         return bound | dict(kwargs)
 
-    def _refuse_names(self, found: Mapping[str, Any], path: str) -> NoReturn:
-        takes_any = (self._compiled or self._compile()).encoders.extra is not None
-        allowed = found.keys() if takes_any else self.parameters
-        problems = f"{name_problems(found, allowed, self.required)}; {self._describe()}"
-        if (self.required - found.keys()) & {"ctx", "context"}:
-            problems += "; the context of a job is its first parameter, called ctx"
-        raise InvalidInput(problems, path=path, has_unknown_name=not found.keys() <= set(allowed))
+    def _reject_names(self, arguments: Mapping[str, Any], path: str) -> NoReturn:
+        has_var_keyword = (self._compiled or self._compile()).encoders.extra is not None
+        allowed = arguments.keys() if has_var_keyword else self.parameters
+        problems = f"{name_problems(arguments, allowed, self.required)}; {self._describe()}"
+        if (self.required - arguments.keys()) & {"ctx", "context"}:
+            problems += ". To receive the job context, name the first parameter 'ctx'."
+        raise InvalidInput(problems, path=path, has_unknown_name=not arguments.keys() <= set(allowed))
 
     def _describe(self) -> str:
-        return f"{_name(self._function)} takes {self.describe_arguments() or 'no arguments'}"
-
-    # -- compiling ---------------------------------------------------------------
+        return f"{_function_name(self._function)}() takes {self.describe_arguments() or 'no arguments'}"
 
     def _compile(self) -> _Compiled:
-        # Two threads may compile at once; either result is right.
+        # No lock is needed, because threads that compile concurrently produce equivalent results.
         compiler = Compiler()
         codecs = {
             parameter.name: self._compile_parameter(parameter, compiler)
             for parameter in self._signature.parameters.values()
         }
-        extra = next((codecs.pop(p.name) for p in self._signature.parameters.values() if _is_extra(p)), None)
+        extra = next(
+            (codecs.pop(p.name) for p in self._signature.parameters.values() if _is_var_keyword(p)), None
+        )
         self._compiled = _Compiled(
             {name: codec.name for name, codec in codecs.items()},
             _Converters(
@@ -267,15 +241,15 @@ class InputCodec:
             return allow_default(compiler.compile(_resolve(self._function, parameter)), parameter.default)
         except ConfigurationError as error:
             raise ConfigurationError(
-                f"{_name(self._function)}, parameter {parameter.name}: {error}"
+                f"Parameter {parameter.name!r} of {_function_name(self._function)}(): {error}"
             ) from error
 
 
-def _is_extra(parameter: inspect.Parameter) -> bool:
+def _is_var_keyword(parameter: inspect.Parameter) -> bool:
     return parameter.kind is _Parameter.VAR_KEYWORD
 
 
-def _name(function: Callable[..., Any]) -> str:
+def _function_name(function: Callable[..., Any]) -> str:
     return getattr(function, "__qualname__", None) or repr(function)
 
 
@@ -284,10 +258,10 @@ def _resolve(function: Callable[..., Any], parameter: inspect.Parameter) -> Any:
         return resolve_annotation(function, parameter, include_extras=True)
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
         raise ConfigurationError(
-            f"the annotation {_shown(parameter.annotation)} cannot be resolved: {error}. "
-            "Import the type at the module's level, not for type checkers only"
+            f"the annotation {_format_annotation(parameter.annotation)} cannot be resolved: {error}. "
+            "Import the type at module level, outside any TYPE_CHECKING block."
         ) from error
 
 
-def _shown(annotation: Any) -> str:
+def _format_annotation(annotation: Any) -> str:
     return repr(annotation) if isinstance(annotation, str) else inspect.formatannotation(annotation)

@@ -1,7 +1,4 @@
-"""Compiles an annotation into the codec of its values.
-
-Contract: §3 ``input``.
-"""
+"""Build JSON codecs from type annotations."""
 
 from __future__ import annotations
 
@@ -40,17 +37,13 @@ _WRAPPERS = (typing.Annotated, typing.Required, typing.NotRequired, typing.Final
 
 
 class Compiler:
-    """Compiles annotations; types that contain themselves are compiled once."""
+    """Builds codecs from type annotations, including recursive types."""
 
     def __init__(self) -> None:
-        self._known: dict[Any, TypeCodec] = {}
+        self._cache: dict[Any, TypeCodec] = {}
 
     def compile(self, annotation: Any) -> TypeCodec:
-        """The codec of a resolved annotation.
-
-        Raises:
-            ConfigurationError: A type that inputs cannot hold; the message names it.
-        """
+        """Return the codec for a resolved annotation. Raise ``ConfigurationError`` if it is unsupported."""
         codec = _scalar(annotation)
         if codec is not None:
             return codec
@@ -64,7 +57,7 @@ class Compiler:
         if isinstance(annotation, typing.NewType):
             return self.compile(annotation.__supertype__)
         if hasattr(annotation, "__value__"):  # `type X = ...` of Python 3.12
-            return self._once(annotation, lambda: self.compile(annotation.__value__))
+            return self._build_once(annotation, lambda: self.compile(annotation.__value__))
         return self._container(annotation, origin or annotation, arguments)
 
     def _container(self, annotation: Any, origin: Any, arguments: tuple[Any, ...]) -> TypeCodec:
@@ -80,30 +73,30 @@ class Compiler:
             key, value = arguments or (str, Any)
             return dict_codec(self._key(key), self.compile(value))
         if typing.is_typeddict(annotation):
-            return self._once(annotation, lambda: self._typed_dict(annotation))
+            return self._build_once(annotation, lambda: self._typed_dict(annotation))
         if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
-            return self._once(annotation, lambda: self._dataclass(annotation))
+            return self._build_once(annotation, lambda: self._dataclass(annotation))
         raise ConfigurationError(
-            f"{_type_name(annotation)} is no type a job's input can hold; use JSON types, datetime, date, time, "
-            "timedelta, UUID, Decimal, Enum, dataclasses, TypedDict, or collections of these"
+            f"{_type_name(annotation)} is not a supported type for job arguments. Use JSON types, datetime, "
+            "date, time, timedelta, UUID, Decimal, Enum, dataclasses, TypedDict, or collections of these."
         )
 
     def _item(self, arguments: tuple[Any, ...]) -> TypeCodec:
         return self.compile(arguments[0]) if arguments else ANY
 
-    def _once(self, key: Any, build: Callable[[], TypeCodec]) -> TypeCodec:
-        """Build a codec that may meet its own type while it is being built."""
-        if key in self._known:
-            return self._known[key]
+    def _build_once(self, key: Any, build: Callable[[], TypeCodec]) -> TypeCodec:
+        """Build and cache a codec, registering a placeholder first so that the type can refer to itself."""
+        if key in self._cache:
+            return self._cache[key]
         built: list[TypeCodec] = []
-        self._known[key] = TypeCodec(
+        self._cache[key] = TypeCodec(
             _type_name(key),
             lambda value: built[0].encode(value),
             lambda value: built[0].decode(value),
             frozenset({"object", "array"}),
         )
         built.append(build())
-        self._known[key] = built[0]
+        self._cache[key] = built[0]
         return built[0]
 
     def _tuple(self, annotation: Any, arguments: tuple[Any, ...]) -> TypeCodec:
@@ -115,9 +108,9 @@ class Compiler:
 
     def _union(self, arguments: tuple[Any, ...]) -> TypeCodec:
         arms = [self.compile(argument) for argument in arguments]
-        others = [arm for arm in arms if arm is not NONE]
-        if len(others) == 1:
-            return optional_codec(others[0])
+        non_null = [arm for arm in arms if arm is not NONE]
+        if len(non_null) == 1:
+            return optional_codec(non_null[0])
         return union_codec(arms)
 
     def _key(self, annotation: Any) -> TypeCodec:
@@ -127,8 +120,8 @@ class Compiler:
         if codec.kinds == {"int"}:
             return integer_key_codec(codec)
         raise ConfigurationError(
-            f"a dict with keys of type {codec.name} is no type a job's input can hold; "
-            "JSON keys are text: use str, int, or a type stored as text"
+            f"dict keys of type {codec.name} are not supported in job arguments. "
+            "Use str, int, or a type that is stored as a string, such as UUID."
         )
 
     def _dataclass(self, cls: type) -> TypeCodec:
@@ -137,7 +130,8 @@ class Compiler:
         for name, hint in hints.items():
             if isinstance(hint, dataclasses.InitVar):
                 raise ConfigurationError(
-                    f"{cls.__qualname__}.{name} is an InitVar, which cannot be read back from an instance"
+                    f"{cls.__qualname__}.{name} is an InitVar, so its value cannot be stored with the job. "
+                    "Use a regular field."
                 )
         members = {
             field.name: allow_default(self._member(cls, field.name, hints[field.name]), field.default)
@@ -175,11 +169,7 @@ def _scalar(annotation: Any) -> TypeCodec | None:
 
 
 def resolve_class(cls: Any) -> dict[str, Any]:
-    """The annotations of a dataclass or TypedDict, with names in text looked up.
-
-    Raises:
-        ConfigurationError: A name cannot be resolved.
-    """
+    """Return a dataclass's or TypedDict's resolved annotations, or raise ``ConfigurationError``."""
     try:
         return typing.get_type_hints(cls, include_extras=True)
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
@@ -193,7 +183,7 @@ def _has_default(field: dataclasses.Field[Any]) -> bool:
 
 
 def _is_required(cls: Any, name: str, hint: Any) -> bool:
-    # With postponed annotations __required_keys__ does not see the wrappers.
+    # With postponed annotations, __required_keys__ ignores Required and NotRequired.
     origin = typing.get_origin(hint)
     if origin is typing.Annotated:
         return _is_required(cls, name, typing.get_args(hint)[0])

@@ -1,7 +1,4 @@
-"""Codecs of lists, tuples, sets, dicts, dataclasses, typed dicts and unions.
-
-Contract: §3 ``input``.
-"""
+"""JSON codecs for lists, tuples, sets, dicts, dataclasses, typed dicts and unions."""
 
 from __future__ import annotations
 
@@ -13,10 +10,10 @@ from django_belay.contract.json_encoding import set_form
 from django_belay.contract.json_value import JsonError
 
 
-def _each(values: Any, convert: Callable[[Any], Any]) -> list[Any]:
+def _convert_items(values: Any, convert: Callable[[Any], Any]) -> list[Any]:
     converted: list[Any] = []
     try:
-        # Not a comprehension: the items done so far are the index of a misfit.
+        # Use a loop so that len(converted) gives the index of an invalid item.
         for value in values:
             converted.append(convert(value))
     except JsonError as error:
@@ -25,36 +22,36 @@ def _each(values: Any, convert: Callable[[Any], Any]) -> list[Any]:
     return converted
 
 
-def _array(value: Any, name: str) -> list[Any]:
+def _require_array(value: Any, name: str) -> list[Any]:
     if type(value) is list:
         return value
     raise misfit(value, name)
 
 
 def list_codec(item: TypeCodec, kind: type[list[Any]] | type[tuple[Any, ...]]) -> TypeCodec:
-    """The codec of a list, or of a tuple of any length."""
+    """Return the codec for a list or a variable-length tuple."""
     name = f"{kind.__name__}[{item.name}{', ...' if kind is tuple else ''}]"
 
     def encode(value: Any) -> list[Any]:
         if not isinstance(value, kind):
             raise misfit(value, name)
-        return _each(value, item.encode)
+        return _convert_items(value, item.encode)
 
     def decode(value: Any) -> Any:
-        return kind(_each(_array(value, name), item.decode))
+        return kind(_convert_items(_require_array(value, name), item.decode))
 
     return TypeCodec(name, encode, decode, frozenset({"array"}))
 
 
 def tuple_codec(items: list[TypeCodec]) -> TypeCodec:
-    """The codec of a tuple with one type for each place."""
+    """Return the codec for a fixed-length tuple with a type for each position."""
     name = f"tuple[{', '.join(item.name for item in items) or '()'}]"
 
     def convert(value: Any, converters: list[Callable[[Any], Any]]) -> list[Any]:
         if len(value) != len(converters):
-            raise JsonError(f"found {len(value)} items, expected {name}")
+            raise JsonError(f"expected {name}, got a sequence of length {len(value)}")
         convert_next = iter(converters)
-        return _each(value, lambda item: next(convert_next)(item))
+        return _convert_items(value, lambda item: next(convert_next)(item))
 
     def encode(value: Any) -> list[Any]:
         if not isinstance(value, tuple):
@@ -62,52 +59,54 @@ def tuple_codec(items: list[TypeCodec]) -> TypeCodec:
         return convert(value, [item.encode for item in items])
 
     def decode(value: Any) -> tuple[Any, ...]:
-        return tuple(convert(_array(value, name), [item.decode for item in items]))
+        return tuple(convert(_require_array(value, name), [item.decode for item in items]))
 
     return TypeCodec(name, encode, decode, frozenset({"array"}))
 
 
 def set_codec(item: TypeCodec, kind: type[set[Any]] | type[frozenset[Any]]) -> TypeCodec:
-    """The codec of a set, stored as an array in a stable order."""
+    """Return the codec for a set, which is stored as a sorted JSON array."""
     name = f"{kind.__name__}[{item.name}]"
 
     def encode(value: Any) -> list[Any]:
         if not isinstance(value, kind):
             raise misfit(value, name)
-        return set_form(_each(value, item.encode))
+        return set_form(_convert_items(value, item.encode))
 
     def decode(value: Any) -> Any:
         try:
-            return kind(_each(_array(value, name), item.decode))
+            return kind(_convert_items(_require_array(value, name), item.decode))
         except TypeError:
-            raise JsonError(f"has items that are not hashable, expected {name}") from None
+            raise JsonError(f"expected {name}, got items that are not hashable") from None
 
     return TypeCodec(name, encode, decode, frozenset({"array"}))
 
 
 def dict_codec(key: TypeCodec, value: TypeCodec) -> TypeCodec:
-    """The codec of a dict, stored as an object."""
+    """Return the codec for a dict, which is stored as a JSON object."""
     name = f"dict[{key.name}, {value.name}]"
 
-    def convert(members: dict[Any, Any], of_key: Callable[[Any], Any], of_value: Callable[[Any], Any]) -> Any:
+    def convert(
+        members: dict[Any, Any], convert_key: Callable[[Any], Any], convert_value: Callable[[Any], Any]
+    ) -> Any:
         converted = {}
-        for found, member in members.items():
+        for item_key, member in members.items():
             try:
-                converted[_convert_key(found, of_key)] = of_value(member)
+                converted[_convert_key(item_key, convert_key)] = convert_value(member)
             except JsonError as error:
-                error.inside(found if isinstance(found, str) else str(found))
+                error.inside(item_key if isinstance(item_key, str) else str(item_key))
                 raise
         return converted
 
-    def encode(found: Any) -> Any:
-        if not isinstance(found, dict):
-            raise misfit(found, name)
-        return convert(found, key.encode, value.encode)
+    def encode(mapping: Any) -> Any:
+        if not isinstance(mapping, dict):
+            raise misfit(mapping, name)
+        return convert(mapping, key.encode, value.encode)
 
-    def decode(found: Any) -> Any:
-        if type(found) is not dict:
-            raise misfit(found, name)
-        return convert(found, key.decode, value.decode)
+    def decode(mapping: Any) -> Any:
+        if type(mapping) is not dict:
+            raise misfit(mapping, name)
+        return convert(mapping, key.decode, value.decode)
 
     return TypeCodec(name, encode, decode, frozenset({"object"}), rank=1)
 
@@ -116,29 +115,26 @@ def _convert_key(key: Any, convert: Callable[[Any], Any]) -> Any:
     try:
         return convert(key)
     except JsonError as error:
-        raise JsonError(f"has a key that does not fit: {error.message}") from None
+        raise JsonError(f"invalid dict key: {error.message}") from None
 
 
 def integer_key_codec(codec: TypeCodec) -> TypeCodec:
-    """The codec of keys that are integers: JSON has their digits."""
+    """Return the codec for integer dict keys, which JSON stores as strings."""
 
     def decode(text: str) -> Any:
         digits = text.removeprefix("-")
         if not (digits.isascii() and digits.isdigit() and len(digits) <= 20):
-            raise JsonError(f"found text that is no int, expected {codec.name}")
+            raise JsonError(f"expected {codec.name}, got a string that is not an integer")
         return codec.decode(int(text))
 
     return TypeCodec(codec.name, lambda value: str(codec.encode(value)), decode, frozenset({"str"}))
 
 
-# -- objects with known members ------------------------------------------------
-
-
-def name_problems(found: Iterable[str], known: Iterable[str], required: Iterable[str]) -> str:
-    """Names that are missing or unexpected, as a message; empty if all is well."""
-    given = {name if isinstance(name, str) else repr(name) for name in found}
-    missing = sorted(set(required) - given)
-    unexpected = sorted(given.difference(known))
+def name_problems(names: Iterable[str], known: Iterable[str], required: Iterable[str]) -> str:
+    """Return a message listing the missing and unexpected names, or an empty string if there are none."""
+    provided = {name if isinstance(name, str) else repr(name) for name in names}
+    missing = sorted(set(required) - provided)
+    unexpected = sorted(provided.difference(known))
     problems = []
     if missing:
         problems.append("missing " + ", ".join(missing))
@@ -148,13 +144,15 @@ def name_problems(found: Iterable[str], known: Iterable[str], required: Iterable
 
 
 def ascii_name(name: str) -> str:
-    """A name someone else chose, safe and short enough to print."""
+    """Escape and truncate an untrusted name for use in an error message."""
     return name if name.isidentifier() and len(name) <= 80 else ascii(name[:80])
 
 
-def _convert_members(found: dict[str, Any], converters: Mapping[str, Callable[[Any], Any]]) -> dict[str, Any]:
+def _convert_members(
+    mapping: dict[str, Any], converters: Mapping[str, Callable[[Any], Any]]
+) -> dict[str, Any]:
     converted = {}
-    for name, value in found.items():
+    for name, value in mapping.items():
         try:
             converted[name] = converters[name](value)
         except JsonError as error:
@@ -164,44 +162,45 @@ def _convert_members(found: dict[str, Any], converters: Mapping[str, Callable[[A
 
 
 def _check_names(
-    found: dict[Any, Any], members: Mapping[str, TypeCodec], required: frozenset[str], name: str
+    mapping: dict[Any, Any], members: Mapping[str, TypeCodec], required: frozenset[str], name: str
 ) -> None:
-    if found.keys() <= members.keys() and required <= found.keys():
+    if mapping.keys() <= members.keys() and required <= mapping.keys():
         return
-    if not all(isinstance(key, str) for key in found):
-        raise JsonError(f"has keys that are not str, expected {name}")
+    if not all(isinstance(key, str) for key in mapping):
+        raise JsonError(f"expected {name}, got a dict with non-string keys")
     raise JsonError(
-        f"{name_problems(found, members, required)}; expected {name} of {', '.join(members) or 'no members'}",
-        has_unknown_name=not found.keys() <= members.keys(),
+        f"{name_problems(mapping, members, required)}; {name} takes {', '.join(members) or 'no fields'}",
+        has_unknown_name=not mapping.keys() <= members.keys(),
     )
 
 
 def dataclass_codec(cls: type, members: dict[str, TypeCodec], required: frozenset[str]) -> TypeCodec:
-    """The codec of a dataclass, stored as an object of the fields its ``__init__`` takes."""
+    """Return the codec for a dataclass, which is stored as a JSON object of its ``__init__`` fields."""
     name = cls.__name__
     encoders = {field: codec.encode for field, codec in members.items()}
     decoders = {field: codec.decode for field, codec in members.items()}
 
     def encode(value: Any) -> dict[str, Any]:
-        if type(value) is not cls:  # a subclass has fields that would be lost
+        if type(value) is not cls:  # A subclass's extra fields would be lost.
             raise misfit(value, name)
         return _convert_members({field: getattr(value, field) for field in members}, encoders)
 
     def decode(value: Any) -> Any:
         if type(value) is not dict:
-            raise misfit(value, f"object of a {name}")
+            raise misfit(value, f"{name} as a JSON object")
         _check_names(value, members, required, name)
         fields = _convert_members(value, decoders)
         try:
             return cls(**fields)
-        except Exception as error:  # whatever its __post_init__ raises
-            raise JsonError(f"{name} refused its fields with {type(error).__name__}") from error
+        except Exception as error:  # __post_init__() can raise anything.
+            raise JsonError(
+                f"creating {name} from the stored fields raised {type(error).__name__}"
+            ) from error
 
     return TypeCodec(name, encode, decode, frozenset({"object"}))
 
 
 def typed_dict_codec(name: str, members: dict[str, TypeCodec], required: frozenset[str]) -> TypeCodec:
-    """The codec of a ``TypedDict``."""
     encoders = {key: codec.encode for key, codec in members.items()}
     decoders = {key: codec.decode for key, codec in members.items()}
 
@@ -219,11 +218,8 @@ def typed_dict_codec(name: str, members: dict[str, TypeCodec], required: frozens
     )
 
 
-# -- unions --------------------------------------------------------------------
-
-
 def optional_codec(arm: TypeCodec) -> TypeCodec:
-    """The codec of a type or ``None``."""
+    """Wrap a codec so that it also accepts ``None``."""
     encode_arm, decode_arm = arm.encode, arm.decode
     name = f"{arm.name} | None"
     return TypeCodec(
@@ -236,11 +232,10 @@ def optional_codec(arm: TypeCodec) -> TypeCodec:
 
 
 def union_codec(arms: list[TypeCodec]) -> TypeCodec:
-    """The codec of a union.
+    """Return the codec for a union.
 
-    JSON tells arms apart by its own kinds only, so ``date | str`` is ambiguous. Reading
-    tries the narrower arm first; writing reads its own form back, and refuses a value that
-    would come back as another one: a text that looks like a date, for instance.
+    Several types may share a JSON type, as in ``date | str``. Decoding tries the most specific type first.
+    Encoding rejects a value that would not survive a round trip, such as a string that looks like a date.
     """
     name = " | ".join(arm.name for arm in arms)
     readers = sorted(arms, key=lambda arm: arm.rank)
@@ -248,17 +243,19 @@ def union_codec(arms: list[TypeCodec]) -> TypeCodec:
     is_ambiguous = sum(len(arm.kinds) for arm in arms) > len(kinds)
 
     def encode(value: Any) -> Any:
-        lost = False
+        is_lossy = False
         for arm in arms:
             try:
-                form = arm.encode(value)
+                encoded = arm.encode(value)
             except JsonError:
                 continue
-            if not is_ambiguous or _is_same(value, _read_back(decode, form)):
-                return form
-            lost = True
-        if lost:
-            raise JsonError(f"found {type(value).__name__} that would be read back as another type of {name}")
+            if not is_ambiguous or _is_same(value, _try_decode(decode, encoded)):
+                return encoded
+            is_lossy = True
+        if is_lossy:
+            raise JsonError(
+                f"this {type(value).__name__} is ambiguous in {name} and would be read back as another type"
+            )
         raise misfit(value, name)
 
     def decode(value: Any) -> Any:
@@ -274,9 +271,9 @@ def union_codec(arms: list[TypeCodec]) -> TypeCodec:
     return TypeCodec(name, encode, decode, kinds, max(arm.rank for arm in arms))
 
 
-def _read_back(decode: Callable[[Any], Any], form: Any) -> Any:
+def _try_decode(decode: Callable[[Any], Any], encoded: Any) -> Any:
     try:
-        return decode(form)
+        return decode(encoded)
     except JsonError:
         return _UNREADABLE
 
@@ -284,5 +281,5 @@ def _read_back(decode: Callable[[Any], Any], form: Any) -> Any:
 _UNREADABLE = object()
 
 
-def _is_same(value: Any, back: Any) -> bool:
-    return bool(isinstance(value, type(back)) and value == back)
+def _is_same(value: Any, decoded: Any) -> bool:
+    return bool(isinstance(value, type(decoded)) and value == decoded)

@@ -1,7 +1,4 @@
-"""What a type's codec is, and the codecs of single values.
-
-Contract: §3 ``input``.
-"""
+"""The ``TypeCodec`` record, and JSON codecs for scalars, enums and literals."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from django_belay.contract.json_value import JsonError, plain_float
 
 JsonKind = Literal["null", "bool", "int", "float", "str", "array", "object"]
 
-#: Kinds of JSON value, by the Python type that a JSON reader gives.
+#: The JSON type that corresponds to each Python type a JSON parser returns.
 KINDS: dict[type, JsonKind] = {
     type(None): "null",
     bool: "bool",
@@ -35,14 +32,14 @@ ALL_KINDS = frozenset(KINDS.values())
 
 @dataclass(frozen=True, slots=True)
 class TypeCodec:
-    """How values of one annotation become JSON and come back.
+    """Converts values of one annotated type to and from JSON.
 
     Attributes:
-        name: The type as messages show it.
-        encode: Value to JSON; raises ``JsonError`` for a value of another type.
-        decode: JSON to value; raises ``JsonError`` likewise.
-        kinds: Kinds of JSON value that ``encode`` gives.
-        rank: Order in which the arms of a union try a JSON value: the narrower first.
+        name: The type's name in error messages.
+        encode: Converts a value to JSON, or raises ``JsonError`` if it has the wrong type.
+        decode: Converts JSON to a value, or raises ``JsonError`` if it is invalid.
+        kinds: The JSON types that ``encode`` can return.
+        rank: The decoding order within a union. More specific types have a lower rank and are tried first.
     """
 
     name: str
@@ -53,16 +50,8 @@ class TypeCodec:
 
 
 def misfit(value: Any, expected: str) -> JsonError:
-    """The error for a value of the wrong type; it shows the type, never the value."""
-    return JsonError(f"found {type(value).__name__}, expected {expected}")
-
-
-def unreadable(expected: str) -> JsonError:
-    """The error for text that is not of the form its type is stored in."""
-    return JsonError(f"found text that is no {expected}")
-
-
-# -- JSON's own types --------------------------------------------------------
+    """Return the error for a value of the wrong type. The value is omitted because it may be secret."""
+    return JsonError(f"expected {expected}, got {type(value).__name__}")
 
 
 def _any(value: Any) -> Any:
@@ -99,18 +88,18 @@ def _str(value: Any) -> str:
 def _encode_float(value: Any) -> float | int:
     if isinstance(value, float):
         return plain_float(value)
-    whole = _whole(value)
-    if _to_float(whole) != whole:
-        raise JsonError("found int that a float cannot hold exactly, expected float")
-    return whole
+    integer = _require_integer(value)
+    if _to_float(integer) != integer:
+        raise JsonError("expected float, got an int that a float cannot represent exactly")
+    return integer
 
 
 def _decode_float(value: Any) -> float:
-    # A jsonb column gives 1e300 back as an integer of 301 digits.
-    return value if type(value) is float else _to_float(_whole(value))
+    # A jsonb column returns 1e300 as a 301-digit integer.
+    return value if type(value) is float else _to_float(_require_integer(value))
 
 
-def _whole(value: Any) -> int:
+def _require_integer(value: Any) -> int:
     if isinstance(value, int) and not isinstance(value, bool):
         return int(value)
     raise misfit(value, "float")
@@ -120,7 +109,7 @@ def _to_float(value: int) -> float:
     try:
         return float(value)
     except OverflowError:
-        raise JsonError("found int beyond the range of a float, expected float") from None
+        raise JsonError("expected float, got an int that is too large to convert") from None
 
 
 ANY = TypeCodec("any JSON value", _any, _any, ALL_KINDS, rank=9)
@@ -131,43 +120,39 @@ FLOAT = TypeCodec("float", _encode_float, _decode_float, frozenset({"float", "in
 STR = TypeCodec("str", _str, _str, frozenset({"str"}), rank=2)
 
 
-# -- types stored as text ------------------------------------------------------
-
-
 def text_codec(
-    kind: type, format: Callable[[Any], str], parse: Callable[[str], Any], *, but: type | None = None
+    kind: type, format: Callable[[Any], str], parse: Callable[[str], Any], *, exclude: type | None = None
 ) -> TypeCodec:
-    """The codec of a type that is stored as text.
+    """Return the codec for a type that is stored as a string.
 
-    Args:
-        but: A subclass whose values the form would cut, such as ``datetime`` for ``date``.
+    ``exclude`` is a subclass to reject because encoding would lose data, such as ``datetime`` for ``date``.
     """
     name = kind.__name__
 
     def encode(value: Any) -> str:
-        if not isinstance(value, kind) or (but is not None and isinstance(value, but)):
+        if not isinstance(value, kind) or (exclude is not None and isinstance(value, exclude)):
             raise misfit(value, name)
         return format(value)
 
     def decode(value: Any) -> Any:
         if not isinstance(value, str):
-            raise misfit(value, f"text of a {name}")
+            raise misfit(value, f"{name} as a string")
         try:
             return parse(value)
         except (ValueError, InvalidOperation):
-            raise unreadable(name) from None
+            raise JsonError(f"the string is not a valid {name}") from None
 
     return TypeCodec(name, encode, decode, frozenset({"str"}))
 
 
 def _parse_datetime(text: str) -> datetime:
-    if "T" not in text and " " not in text:  # fromisoformat also takes a mere date
+    if "T" not in text and " " not in text:  # fromisoformat() would accept a date without a time.
         raise ValueError
     return datetime.fromisoformat(text)
 
 
 def _parse_decimal(text: str) -> Decimal:
-    if "_" in text or text != text.strip():  # Decimal takes what no JSON writer means
+    if "_" in text or text != text.strip():  # Decimal() would accept underscores and whitespace.
         raise ValueError
     return Decimal(text)
 
@@ -182,7 +167,7 @@ SCALARS: dict[Any, TypeCodec] = {
     object: ANY,
     Any: ANY,
     datetime: text_codec(datetime, datetime.isoformat, _parse_datetime),
-    date: text_codec(date, date.isoformat, date.fromisoformat, but=datetime),
+    date: text_codec(date, date.isoformat, date.fromisoformat, exclude=datetime),
     time: text_codec(time, time.isoformat, time.fromisoformat),
     timedelta: text_codec(timedelta, format_duration, parse_duration),
     UUID: text_codec(UUID, str, UUID),
@@ -190,20 +175,17 @@ SCALARS: dict[Any, TypeCodec] = {
 }
 
 
-# -- enums and literals ----------------------------------------------------------
-
-
 def enum_codec(enum: type[Enum]) -> TypeCodec:
-    """The codec of an enum: by value if every value is a JSON scalar, else by name."""
+    """Return the codec for an enum, stored by value if all values are JSON scalars and otherwise by name."""
     if issubclass(enum, Flag):
         return _flag_codec(enum)
     by_value = is_enum_by_value(enum)
-    # All names, aliases too: a row may hold a name that has become an alias since.
-    forms = {
-        _typed(_plain_scalar(member.value) if by_value else name): member
+    # Include aliases, because a stored name may have become an alias after the job was enqueued.
+    by_encoding = {
+        _lookup_key(_plain_scalar(member.value) if by_value else name): member
         for name, member in enum.__members__.items()
     }
-    kinds = frozenset(KINDS[kind] for kind, _ in forms)
+    kinds = frozenset(KINDS[kind] for kind, _ in by_encoding)
 
     def encode(value: Any) -> Any:
         if not isinstance(value, enum):
@@ -211,7 +193,7 @@ def enum_codec(enum: type[Enum]) -> TypeCodec:
         return _plain_scalar(enum_form(value))
 
     def decode(value: Any) -> Any:
-        return _look_up(forms, value, enum.__name__)
+        return _decode_choice(by_encoding, value, enum.__name__)
 
     return TypeCodec(enum.__name__, encode, decode, kinds)
 
@@ -222,47 +204,46 @@ def _flag_codec(enum: type[Flag]) -> TypeCodec:
             raise misfit(value, enum.__name__)
         return int(value.value)
 
-    # Whatever the class would make of bits that no member has, dropping them in silence (the
-    # default before Python 3.11.4) is not for an input; only KEEP keeps what was stored.
-    keeps = getattr(enum, "_boundary_", None) is FlagBoundary.KEEP
-    known = reduce(or_, (member.value for member in enum.__members__.values()), 0)
+    # Reject unknown bits unless the flag uses FlagBoundary.KEEP. Otherwise the class might silently drop
+    # them, which was the default before Python 3.11.4.
+    keeps_unknown_bits = getattr(enum, "_boundary_", None) is FlagBoundary.KEEP
+    known_bits = reduce(or_, (member.value for member in enum.__members__.values()), 0)
 
     def decode(value: Any) -> Any:
         number = _int(value)
         try:
-            if not keeps and number > 0 and number & ~known:
+            if not keeps_unknown_bits and number > 0 and number & ~known_bits:
                 raise ValueError
             return enum(number)
         except ValueError:
-            raise JsonError(f"found int that is no value of {enum.__name__}") from None
+            raise JsonError(f"the integer is not a valid {enum.__name__} value") from None
 
     return TypeCodec(enum.__name__, encode, decode, frozenset({"int"}))
 
 
 def literal_codec(values: Iterable[Any]) -> TypeCodec:
-    """The codec of ``Literal[...]``: text, integers, booleans, None and enum members."""
+    """Return the codec for a ``Literal`` of strings, integers, booleans, ``None`` or enum members."""
     choices = list(values)
     name = "one of " + ", ".join(repr(choice) for choice in choices)
-    forms = {
-        _typed(_plain_scalar(enum_form(value) if isinstance(value, Enum) else value)): value
+    by_encoding = {
+        _lookup_key(_plain_scalar(enum_form(value) if isinstance(value, Enum) else value)): value
         for value in choices
     }
 
     def encode(value: Any) -> Any:
-        for (_, form), choice in forms.items():
+        for (_, encoded), choice in by_encoding.items():
             if choice == value and isinstance(value, type(choice)) and _is_bool(value) == _is_bool(choice):
-                return form
+                return encoded
         raise misfit(value, name)
 
     def decode(value: Any) -> Any:
-        return _look_up(forms, value, name)
+        return _decode_choice(by_encoding, value, name)
 
-    return TypeCodec(name, encode, decode, frozenset(KINDS[kind] for kind, _ in forms))
+    return TypeCodec(name, encode, decode, frozenset(KINDS[kind] for kind, _ in by_encoding))
 
 
 def _plain_scalar(value: Any) -> Any:
-    # Text and integer enums and their values may be subclasses, which orjson takes too,
-    # but which are no keys of a dict of forms.
+    # Convert subclasses of str and int to the built-in type, because choices are looked up by exact type.
     if isinstance(value, str):
         return str.__str__(value)
     if isinstance(value, int) and not isinstance(value, bool):
@@ -274,23 +255,23 @@ def _is_bool(value: Any) -> bool:
     return isinstance(value, bool)
 
 
-def _typed(value: Any) -> tuple[type, Any]:
-    # Without the type, True and 1 are one key.
+def _lookup_key(value: Any) -> tuple[type, Any]:
+    # Include the type so that True and 1 are different dict keys.
     return type(value), value
 
 
-def _look_up(forms: dict[tuple[type, Any], Any], value: Any, expected: str) -> Any:
+def _decode_choice(by_encoding: dict[tuple[type, Any], Any], value: Any, expected: str) -> Any:
     if type(value) not in (list, dict):
-        found = forms.get((type(value), value), forms)
-        if found is forms and type(value) is int:
-            # jsonb gives the float 1e16 back as an integer.
-            found = forms.get((float, value), forms)
-        if found is not forms:
-            return found
-    raise JsonError(f"found {type(value).__name__}, expected {_allowed(forms, expected)}")
+        choice = by_encoding.get((type(value), value), by_encoding)
+        if choice is by_encoding and type(value) is int:
+            # A jsonb column returns the float 1e16 as an integer.
+            choice = by_encoding.get((float, value), by_encoding)
+        if choice is not by_encoding:
+            return choice
+    raise misfit(value, _describe_choices(by_encoding, expected))
 
 
-def _allowed(forms: dict[tuple[type, Any], Any], expected: str) -> str:
-    shown = [repr(form) for _, form in forms]
-    listed = ", ".join(shown[:8]) + (", …" if len(shown) > 8 else "")
+def _describe_choices(by_encoding: dict[tuple[type, Any], Any], expected: str) -> str:
+    labels = [repr(encoded) for _, encoded in by_encoding]
+    listed = ", ".join(labels[:8]) + (", …" if len(labels) > 8 else "")
     return f"{expected} ({listed})" if not expected.startswith("one of") else expected

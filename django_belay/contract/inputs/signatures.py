@@ -32,5 +32,5 @@ def _globals(function: Any) -> dict[str, Any]:
     inner = inspect.unwrap(function)
     while isinstance(inner, functools.partial):
         inner = inspect.unwrap(inner.func)
-    found = getattr(inner, "__globals__", None) or getattr(type(inner).__call__, "__globals__", {})
-    return dict(found)
+    namespace = getattr(inner, "__globals__", None) or getattr(type(inner).__call__, "__globals__", {})
+    return dict(namespace)

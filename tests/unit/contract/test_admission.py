@@ -1,4 +1,4 @@
-"""Admission arithmetic: contract §6; rules 13, 14."""
+"""Tests for global concurrency, rate limit and partition calculations (§6)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from django_belay.contract.admission import (
 T0 = datetime(2030, 1, 1, tzinfo=UTC)
 
 counts = st.integers(-MAX_COUNT, MAX_COUNT)
-instants = st.datetimes(datetime(1990, 1, 1), datetime(2090, 1, 1), timezones=st.just(UTC))
+timestamps = st.datetimes(datetime(1990, 1, 1), datetime(2090, 1, 1), timezones=st.just(UTC))
 rates = st.builds(
     Rate,
     allowed=st.integers(0, MAX_COUNT),
@@ -37,52 +37,44 @@ uses = st.builds(WindowUse, current=counts, previous=counts)
 demands = st.integers(0, 10**6)
 
 
-# -- global limit
-
-
 @given(st.integers(-5, 10**6), st.integers(0, 10**6), demands)
-def test_6_global_limit_is_bounded_by_demand_and_by_what_is_left(
-    limit: int, running: int, demand: int
-) -> None:
-    got = admit_under_global_limit(limit, running, demand=demand)
-    assert 0 <= got <= demand
-    assert running + got <= max(limit, running)
+def test_global_limit_is_bounded_by_demand_and_capacity(limit: int, running: int, demand: int) -> None:
+    admitted = admit_under_global_limit(limit, running, demand=demand)
+    assert 0 <= admitted <= demand
+    assert running + admitted <= max(limit, running)
 
 
 @given(st.integers(0, 100), st.integers(0, 100), st.integers(0, 100))
-def test_6_global_limit_is_monotone(limit: int, running: int, demand: int) -> None:
-    got = admit_under_global_limit(limit, running, demand=demand)
-    assert admit_under_global_limit(limit + 1, running, demand=demand) >= got
-    assert admit_under_global_limit(limit, running + 1, demand=demand) <= got
-    assert admit_under_global_limit(limit, running, demand=demand + 1) >= got
+def test_global_limit_is_monotonic(limit: int, running: int, demand: int) -> None:
+    admitted = admit_under_global_limit(limit, running, demand=demand)
+    assert admit_under_global_limit(limit + 1, running, demand=demand) >= admitted
+    assert admit_under_global_limit(limit, running + 1, demand=demand) <= admitted
+    assert admit_under_global_limit(limit, running, demand=demand + 1) >= admitted
 
 
-# -- rate
+@given(rates, uses, demands, timestamps)
+def test_rate_limit_is_bounded(rate: Rate, used: WindowUse, demand: int, now: datetime) -> None:
+    admitted = admit_under_rate(rate, used, demand=demand, now=now)
+    assert 0 <= admitted <= demand
+    assert admitted * max(rate.estimate, 1) <= rate.allowed
 
 
-@given(rates, uses, demands, instants)
-def test_6_rate_is_bounded(rate: Rate, used: WindowUse, demand: int, now: datetime) -> None:
-    got = admit_under_rate(rate, used, demand=demand, now=now)
-    assert 0 <= got <= demand
-    assert got * max(rate.estimate, 1) <= rate.allowed
-
-
-@given(rates, uses, demands, instants, st.integers(1, 1000))
-def test_6_rate_is_monotone(rate: Rate, used: WindowUse, demand: int, now: datetime, more: int) -> None:
-    got = admit_under_rate(rate, used, demand=demand, now=now)
+@given(rates, uses, demands, timestamps, st.integers(1, 1000))
+def test_rate_limit_is_monotonic(rate: Rate, used: WindowUse, demand: int, now: datetime, more: int) -> None:
+    admitted = admit_under_rate(rate, used, demand=demand, now=now)
     spent = WindowUse(current=used.current + more, previous=used.previous)
     before = WindowUse(current=used.current, previous=used.previous + more)
     wider = Rate(allowed=rate.allowed + more, period_s=rate.period_s, estimate=rate.estimate)
-    dearer = Rate(allowed=rate.allowed, period_s=rate.period_s, estimate=max(rate.estimate, 1) + more)
-    assert admit_under_rate(rate, spent, demand=demand, now=now) <= got
-    assert admit_under_rate(rate, before, demand=demand, now=now) <= got
-    assert admit_under_rate(wider, used, demand=demand, now=now) >= got
-    assert admit_under_rate(dearer, used, demand=demand, now=now) <= got
-    assert admit_under_rate(rate, used, demand=demand + more, now=now) >= got
+    costlier = Rate(allowed=rate.allowed, period_s=rate.period_s, estimate=max(rate.estimate, 1) + more)
+    assert admit_under_rate(rate, spent, demand=demand, now=now) <= admitted
+    assert admit_under_rate(rate, before, demand=demand, now=now) <= admitted
+    assert admit_under_rate(wider, used, demand=demand, now=now) >= admitted
+    assert admit_under_rate(costlier, used, demand=demand, now=now) <= admitted
+    assert admit_under_rate(rate, used, demand=demand + more, now=now) >= admitted
 
 
 @given(st.integers(0, 1000), st.integers(0, 1000), st.integers(0, 59), st.integers(1, 59))
-def test_6_rate_grows_while_the_window_slides_on(current: int, previous: int, at: int, later: int) -> None:
+def test_rate_capacity_grows_as_window_slides(current: int, previous: int, at: int, later: int) -> None:
     rate = Rate(allowed=500, period_s=60)
     used = WindowUse(current=current, previous=previous)
     first, second = (T0 + timedelta(seconds=s) for s in (at, min(at + later, 59)))
@@ -103,33 +95,33 @@ def test_6_rate_grows_while_the_window_slides_on(current: int, previous: int, at
         (0, 0, 0, 3, 3),
         (0, 0, 0, 0, 10),  # an estimate below one counts as one
         (12, 0, 0, 1, 0),
-        (-50, 0, 0, 1, 10),  # credits make room for no more than is allowed
+        (-50, 0, 0, 1, 10),  # Credits cannot raise capacity above the limit.
     ],
 )
-def test_6_rate_by_example(current: int, previous: int, second: int, estimate: int, admitted: int) -> None:
+def test_rate_limit_examples(current: int, previous: int, second: int, estimate: int, admitted: int) -> None:
     rate = Rate(allowed=10, period_s=60, estimate=estimate)
     used = WindowUse(current=current, previous=previous)
     assert admit_under_rate(rate, used, demand=100, now=T0 + timedelta(seconds=second)) == admitted
 
 
 @pytest.mark.parametrize(("value", "rounded"), [(0.5, 1), (1.5, 2), (2.5, 3), (2.49, 2), (0.0, 0)])
-def test_rule_13_round_is_half_away_from_zero(value: float, rounded: int) -> None:
+def test_halves_round_up(value: float, rounded: int) -> None:
     assert round_half_away(value) == rounded
 
 
 @given(counts, st.integers(-(2**40), 2**40))
-def test_rule_13_counters_stay_within_int4(count: int, amount: int) -> None:
+def test_counters_are_clamped_to_32_bits(count: int, amount: int) -> None:
     assert -MAX_COUNT <= debit(count, amount) <= MAX_COUNT
 
 
-@given(instants, st.integers(1, 10**6))
-def test_6_a_window_starts_at_a_multiple_of_its_period(now: datetime, period_s: int) -> None:
+@given(timestamps, st.integers(1, 10**6))
+def test_window_starts_at_multiple_of_period(now: datetime, period_s: int) -> None:
     start = window_start(now, period_s)
     assert start % period_s == 0
     assert start <= now.timestamp() < start + period_s
 
 
-def test_6_buckets() -> None:
+def test_rate_bucket_names() -> None:
     assert Rate(allowed=1, period_s=1).bucket("q") == "queue:q"
     assert Rate(allowed=1, period_s=1, resource="llm").bucket("q") == "resource:llm"
 
@@ -143,11 +135,8 @@ def test_6_buckets() -> None:
         (Limits(partition=Partition(column="meta", key="k")), True),
     ],
 )
-def test_6_any_limit_needs_the_queues_lock(limits: Limits, is_limited: bool) -> None:
+def test_any_limit_makes_queue_limited(limits: Limits, is_limited: bool) -> None:
     assert limits.is_limited is is_limited
-
-
-# -- partitions
 
 
 backlogs = st.lists(st.sampled_from("abc"), max_size=40).map(lambda keys: list(enumerate(keys)))
@@ -157,25 +146,25 @@ running = st.dictionaries(st.sampled_from("abc"), st.integers(0, 4))
 def by_ranking(
     candidates: list[tuple[int, str]], per_key_limit: int, live: dict[str, int], take: int
 ) -> list[int]:
-    """The contract's query, word for word: rank in the key, keep, order, cut."""
+    """Pick jobs by ranking them within their partition, as the contract's query does."""
     kept = []
-    for place, (job_id, key) in enumerate(candidates):
-        rank = sum(1 for _, other in candidates[: place + 1] if other == key)
+    for index, (job_id, key) in enumerate(candidates):
+        rank = sum(1 for _, other in candidates[: index + 1] if other == key)
         if rank <= max(per_key_limit - live.get(key, 0), 0):
             kept.append(job_id)
     return kept[:take]
 
 
 @given(backlogs, st.integers(0, 5), running, st.integers(0, 12))
-def test_6_partitioned_is_the_contracts_ranking(
+def test_partition_selection_matches_reference(
     candidates: list[tuple[int, str]], per_key_limit: int, live: dict[str, int], take: int
 ) -> None:
-    got = pick_partitioned(candidates, per_key_limit=per_key_limit, running=live, take=take)
-    assert got == by_ranking(candidates, per_key_limit, live, take)
+    admitted = pick_partitioned(candidates, per_key_limit=per_key_limit, running=live, take=take)
+    assert admitted == by_ranking(candidates, per_key_limit, live, take)
 
 
 @given(backlogs, st.integers(0, 5), running, st.integers(0, 12), st.integers(0, 40))
-def test_rule_14_a_prefix_that_fills_the_take_is_exact(
+def test_backlog_prefix_selects_same_jobs_as_full_backlog(
     candidates: list[tuple[int, str]], per_key_limit: int, live: dict[str, int], take: int, width: int
 ) -> None:
     whole = pick_partitioned(candidates, per_key_limit=per_key_limit, running=live, take=take)
@@ -186,14 +175,14 @@ def test_rule_14_a_prefix_that_fills_the_take_is_exact(
 
 
 @given(backlogs, st.integers(1, 5), running, st.integers(0, 12))
-def test_rule_14_rows_beyond_a_keys_limit_can_be_left_out_beforehand(
+def test_dropping_rows_over_partition_limit_does_not_change_selection(
     candidates: list[tuple[int, str]], per_key_limit: int, live: dict[str, int], take: int
 ) -> None:
-    """What lets the ranking statement drop them on the server."""
+    """The ranking query relies on this to filter those rows in the database."""
     short = [
         row
-        for place, row in enumerate(candidates)
-        if sum(1 for _, other in candidates[: place + 1] if other == row[1]) <= per_key_limit
+        for index, row in enumerate(candidates)
+        if sum(1 for _, other in candidates[: index + 1] if other == row[1]) <= per_key_limit
     ]
     assert pick_partitioned(short, per_key_limit=per_key_limit, running=live, take=take) == pick_partitioned(
         candidates, per_key_limit=per_key_limit, running=live, take=take

@@ -1,4 +1,4 @@
-"""Which slots are fired now, late or not at all."""
+"""Tests for due slots and the cron catch-up policies."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def due(
 
 
 @pytest.mark.parametrize("catch_up", ["latest", "all", "none"])
-def test_slots_on_time_are_fired_whatever_the_policy(catch_up: CatchUp) -> None:
+def test_on_time_slots_are_due_under_every_policy(catch_up: CatchUp) -> None:
     assert due("* * * * *", since=3 * MINUTE, on_time=3 * MINUTE, catch_up=catch_up) == [
         "10 11:58", "10 11:59", "10 12:00",
     ]  # fmt: skip
 
 
 @pytest.mark.parametrize("catch_up", ["latest", "all", "none"])
-def test_nothing_since_the_settled_slot_is_nothing_due(catch_up: CatchUp) -> None:
+def test_nothing_is_due_without_new_slot(catch_up: CatchUp) -> None:
     assert due("* * * * *", since=timedelta(seconds=20), catch_up=catch_up) == []
     assert due("0 13 * * *", since=timedelta(hours=2), catch_up=catch_up) == []
 
@@ -46,7 +46,7 @@ def test_latest_takes_one_missed_slot() -> None:
     assert due("0 8 * * *", since=timedelta(days=3), catch_up="latest") == ["10 08:00"]
 
 
-def test_latest_takes_no_missed_slot_beside_one_on_time() -> None:
+def test_latest_skips_missed_slots_if_one_is_on_time() -> None:
     assert due("*/10 * * * *", since=timedelta(days=3), catch_up="latest") == ["10 12:00"]
 
 
@@ -63,37 +63,37 @@ def test_none_takes_no_missed_slot() -> None:
 
 
 def test_all_is_bounded_in_number_and_keeps_the_newest() -> None:
-    found = due("* * * * *", since=timedelta(days=2), catch_up="all")
-    assert len(found) == MAX_CAUGHT_UP + 1
-    assert found[-1] == "10 12:00"
-    assert found == sorted(found)
+    slots = due("* * * * *", since=timedelta(days=2), catch_up="all")
+    assert len(slots) == MAX_CAUGHT_UP + 1
+    assert slots[-1] == "10 12:00"
+    assert slots == sorted(slots)
 
 
 @pytest.mark.parametrize("catch_up", ["latest", "all"])
-def test_what_was_missed_long_ago_is_not_caught_up(catch_up: CatchUp) -> None:
+def test_old_missed_slots_are_skipped(catch_up: CatchUp) -> None:
     # The second of January is eight days ago.
     assert due("0 8 2 1 *", since=timedelta(days=30), catch_up=catch_up) == []
     assert due("0 8 4 1 *", since=timedelta(days=30), catch_up=catch_up) == ["04 08:00"]
 
 
-class Counting:
-    """A schedule that counts the slots it is asked for."""
+class CountingSchedule:
+    """A schedule that counts the slots it yields."""
 
     def __init__(self, expression: str) -> None:
-        self.asked = 0
+        self.yielded = 0
         self._schedule = parse_schedule(expression)
 
-    def until(self, instant: datetime) -> Iterator[datetime]:
-        for slot in self._schedule.until(instant):
-            self.asked += 1
+    def until(self, timestamp: datetime) -> Iterator[datetime]:
+        for slot in self._schedule.until(timestamp):
+            self.yielded += 1
             yield slot
 
 
-@pytest.mark.parametrize(("catch_up", "most"), [("latest", 3), ("none", 3), ("all", MAX_CAUGHT_UP + 3)])
-def test_a_long_downtime_costs_no_walk_through_all_of_it(catch_up: CatchUp, most: int) -> None:
-    schedule = Counting("* * * * *")
+@pytest.mark.parametrize(("catch_up", "limit"), [("latest", 3), ("none", 3), ("all", MAX_CAUGHT_UP + 3)])
+def test_iteration_is_bounded_after_long_downtime(catch_up: CatchUp, limit: int) -> None:
+    schedule = CountingSchedule("* * * * *")
     due_slots(
         cast("Schedule", schedule), since=NOW - timedelta(days=3650), on_time_since=NOW - MINUTE, now=NOW,
         catch_up=catch_up,
     )  # fmt: skip
-    assert schedule.asked <= most
+    assert schedule.yielded <= limit

@@ -1,4 +1,4 @@
-"""Encrypted inputs, in the bytes of the contract."""
+"""Tests for job input encryption."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SECRET = b'{"card":"4242"}'
 KNOWN = "AAECAwQFBgcICQoLWmTEoGZfEwcjgLR/x4uE5zwgtXq3geAhr3Wlv4PLBQ=="
 
 
-def test_a_value_comes_back() -> None:
+def test_round_trip() -> None:
     value = encrypt(SECRET, [NEW, OLD])
     assert is_encrypted(value)
     assert decrypt(value, [NEW, OLD]) == SECRET
@@ -37,7 +37,7 @@ def test_the_layout_is_iv_tag_ciphertext() -> None:
     assert decryptor.update(raw[28:]) + decryptor.finalize() == SECRET
 
 
-def test_bytes_of_another_implementation_are_read() -> None:
+def test_decrypts_known_vector() -> None:
     assert decrypt({"$enc": KNOWN}, [OLD]) == SECRET
 
 
@@ -45,13 +45,13 @@ def test_every_encryption_differs() -> None:
     assert encrypt(SECRET, [NEW]) != encrypt(SECRET, [NEW])
 
 
-def test_the_newest_key_encrypts_and_older_ones_still_read() -> None:
+def test_newest_key_encrypts_and_older_keys_decrypt() -> None:
     value = encrypt(SECRET, [NEW, OLD])
     assert decrypt(value, [NEW]) == SECRET
     assert decrypt(encrypt(SECRET, [OLD]), [NEW, OLD]) == SECRET
 
 
-def test_a_callable_gives_a_key_and_is_called_only_when_needed() -> None:
+def test_callable_keys_are_resolved_lazily() -> None:
     def unreachable() -> bytes:
         raise AssertionError
 
@@ -59,13 +59,13 @@ def test_a_callable_gives_a_key_and_is_called_only_when_needed() -> None:
     assert decrypt(value, [lambda: NEW, unreachable]) == SECRET
 
 
-def test_no_key_fits() -> None:
-    with pytest.raises(InvalidInput, match="none of the 1 keys of ENCRYPTION_KEYS fits"):
+def test_wrong_key_is_rejected() -> None:
+    with pytest.raises(InvalidInput, match="cannot be decrypted with any key in ENCRYPTION_KEYS"):
         decrypt(encrypt(SECRET, [OLD]), [NEW])
 
 
 @pytest.mark.parametrize("position", [0, 12, 28])
-def test_an_altered_value_is_refused(position: int) -> None:
+def test_altered_ciphertext_is_rejected(position: int) -> None:
     raw = bytearray(base64.b64decode(encrypt(SECRET, [NEW])["$enc"]))
     raw[position] ^= 1
     with pytest.raises(InvalidInput, match="altered"):
@@ -73,35 +73,35 @@ def test_an_altered_value_is_refused(position: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "says"),
+    ("value", "message"),
     [
-        ({"$enc": "%%%"}, "not base64"),
-        ({"$enc": "ůů"}, "not base64"),
-        ({"$enc": base64.b64encode(bytes(27)).decode()}, "has 27 bytes, at least 28"),
+        ({"$enc": "%%%"}, "not valid base64"),
+        ({"$enc": "ůů"}, "not valid base64"),
+        ({"$enc": base64.b64encode(bytes(27)).decode()}, "at least 28 bytes, got 27"),
         ({"a": 1}, "is not encrypted"),
         ({"$enc": 1}, "is not encrypted"),
     ],
 )
-def test_a_malformed_value_is_refused(value: dict[str, Any], says: str) -> None:
-    with pytest.raises(InvalidInput, match=says):
+def test_malformed_input_is_rejected(value: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidInput, match=message):
         decrypt(value, [NEW])
 
 
 @pytest.mark.parametrize(
-    ("keys", "says"),
+    ("keys", "message"),
     [
         ([], "ENCRYPTION_KEYS is empty"),
-        ([b"short"], r"ENCRYPTION_KEYS\[0\] has 5 bytes, expected 32"),
-        (["x" * 32], r"ENCRYPTION_KEYS\[0\] is str"),
-        ([lambda: None], r"ENCRYPTION_KEYS\[0\] is NoneType"),
+        ([b"short"], r"ENCRYPTION_KEYS\[0\] must be 32 bytes long, got 5"),
+        (["x" * 32], r"ENCRYPTION_KEYS\[0\] must be bytes, got str"),
+        ([lambda: None], r"ENCRYPTION_KEYS\[0\] must be bytes, got NoneType"),
     ],
 )
-def test_a_key_that_does_not_fit_is_named(keys: list[Any], says: str) -> None:
-    with pytest.raises(ConfigurationError, match=says):
+def test_invalid_key_is_reported(keys: list[Any], message: str) -> None:
+    with pytest.raises(ConfigurationError, match=message):
         encrypt(SECRET, keys)
 
 
-def test_no_error_holds_a_key_or_a_plaintext() -> None:
+def test_errors_omit_keys_and_plaintext() -> None:
     def broken() -> bytes:
         raise RuntimeError(f"cannot parse {NEW!r}")
 
@@ -120,7 +120,7 @@ def test_no_error_holds_a_key_or_a_plaintext() -> None:
             assert secret not in str(error)
 
 
-def test_a_missing_package_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_cryptography_package_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", None)
     with pytest.raises(ConfigurationError, match="pip install cryptography"):
         encrypt(SECRET, [NEW])

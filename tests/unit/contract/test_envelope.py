@@ -1,4 +1,4 @@
-"""The envelope both ways."""
+"""Tests for encoding and decoding step values and job results."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ class Shape(enum.Enum):
 
 
 @dataclasses.dataclass
-class Found:
+class SearchResult:
     at: datetime
     tags: set[str]
     colour: Colour = Colour.RED
 
 
 @given(VALUE)
-def test_a_value_comes_back(value: Any) -> None:
+def test_round_trip(value: Any) -> None:
     data = encode(value)
     assert not is_etf(data)
     assert repr(decode(data)) == repr(value)
@@ -67,7 +67,7 @@ def test_a_value_comes_back(value: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "form"),
+    ("value", "encoded"),
     [
         (datetime(2026, 7, 21, 9, 30, tzinfo=UTC), "2026-07-21T09:30:00+00:00"),
         (datetime(2026, 7, 21, 9, 30, tzinfo=timezone(timedelta(hours=2))), "2026-07-21T09:30:00+02:00"),
@@ -85,61 +85,61 @@ def test_a_value_comes_back(value: Any) -> None:
         ("a\0b", "a\0b"),
         (10**100, 10**100),
         (
-            [Found(datetime(2026, 1, 1), {"x"})],
+            [SearchResult(datetime(2026, 1, 1), {"x"})],
             [{"at": "2026-01-01T00:00:00", "tags": ["x"], "colour": "red"}],
         ),
     ],
 )
-def test_what_steps_return_has_a_json_form(value: Any, form: Any) -> None:
-    assert decode(encode(value)) == form
-    assert decode(encode({"a": [value, 10**30]})) == {"a": [form, 10**30]}
+def test_python_types_are_converted_to_json(value: Any, encoded: Any) -> None:
+    assert decode(encode(value)) == encoded
+    assert decode(encode({"a": [value, 10**30]})) == {"a": [encoded, 10**30]}
 
 
 @pytest.mark.parametrize(
-    ("value", "says"),
+    ("value", "message"),
     [
-        ({"a": [float("nan")]}, r"value\.a\[0\]: found NaN"),
-        ({"a": "\ud800"}, r"value\.a: text with a lone surrogate"),
-        ({1: 2}, "key of type int"),
-        (b"x", "found bytes; .*base64"),
-        (object(), "found object; .*Return an identifier"),
-        (Colour, "found EnumType|found EnumMeta"),
-        (Found, "found type"),
+        ({"a": [float("nan")]}, r"value\.a\[0\]: NaN cannot be stored"),
+        ({"a": "\ud800"}, r"value\.a: the string contains a lone surrogate"),
+        ({1: 2}, "keys must be strings, got int"),
+        (b"x", "bytes cannot be stored.*base64"),
+        (object(), "type object is not JSON serializable. Return an ID"),
+        (Colour, "type EnumType is not|type EnumMeta is not"),
+        (SearchResult, "type type is not"),
     ],
 )
-def test_what_json_cannot_hold_is_refused(value: Any, says: str) -> None:
-    with pytest.raises(EnvelopeError, match=says) as refused:
+def test_unserializable_value_is_rejected(value: Any, message: str) -> None:
+    with pytest.raises(EnvelopeError, match=message) as caught:
         encode(value)
-    assert isinstance(refused.value, BelayError)
-    assert isinstance(refused.value, ValueError)
+    assert isinstance(caught.value, BelayError)
+    assert isinstance(caught.value, ValueError)
 
 
-def test_a_value_that_contains_itself_is_refused() -> None:
+def test_circular_reference_is_rejected() -> None:
     value: dict[str, Any] = {}
     value["self"] = value
     with pytest.raises(EnvelopeError, match="contains itself"):
         encode(value)
 
 
-def test_a_step_value_has_a_ceiling() -> None:
+def test_step_size_limit() -> None:
     assert len(encode("x" * (MAX_STEP_BYTES - 2), limit=MAX_STEP_BYTES)) == MAX_STEP_BYTES
-    with pytest.raises(StepTooLarge, match="1,048,577 bytes encoded, 1,048,576 are allowed"):
+    with pytest.raises(StepTooLarge, match="1,048,577 bytes when encoded; the limit is 1,048,576"):
         encode("x" * (MAX_STEP_BYTES - 1), limit=MAX_STEP_BYTES)
 
 
-def test_no_result_is_none() -> None:
+def test_missing_result_decodes_to_none() -> None:
     assert decode(None) is None
     assert decode_or_opaque(None) is None
 
 
 @pytest.mark.parametrize("data", [b"", b"{", b"\xff", b"nil", b"\x83", b"\x82"])
-def test_broken_bytes_are_refused(data: bytes) -> None:
+def test_malformed_data_is_rejected(data: bytes) -> None:
     with pytest.raises(EnvelopeError):
         decode(data)
 
 
 class Trap:
-    """What runs when it is unpickled."""
+    """An object that creates a file when it is unpickled."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -149,23 +149,23 @@ class Trap:
 
 
 @pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))
-def test_a_pickle_is_refused_and_not_opened(tmp_path: Path, protocol: int) -> None:
+def test_pickle_is_rejected_without_unpickling(tmp_path: Path, protocol: int) -> None:
     data = pickle.dumps(Trap(tmp_path / "sprung"), protocol)
     with pytest.raises(EnvelopeError):
         decode(data)
     assert isinstance(decode_or_opaque(data), Opaque)
     assert not list(tmp_path.iterdir())
     pickle.loads(data)
-    assert list(tmp_path.iterdir())  # it was a trap
+    assert list(tmp_path.iterdir())  # Confirm that unpickling would have been detected.
 
 
-def test_broken_bytes_can_still_be_shown() -> None:
-    shown = decode_or_opaque(b"\x83\x01")
-    assert shown == Opaque(b"\x83\x01", "refused: unknown tag 1")
-    assert str(shown) == "<opaque, 2 bytes: refused: unknown tag 1; 83 01>"
+def test_malformed_data_is_displayed_as_opaque() -> None:
+    opaque = decode_or_opaque(b"\x83\x01")
+    assert opaque == Opaque(b"\x83\x01", "refused: unknown Erlang term tag 1")
+    assert str(opaque) == "<opaque, 2 bytes: refused: unknown Erlang term tag 1; 83 01>"
 
 
-def test_a_term_without_a_json_view_is_opaque_and_keeps_its_bytes() -> None:
+def test_non_json_term_decodes_to_opaque() -> None:
     value = decode(memoryview(PID))
     assert value == Opaque(PID, "a process id")
     assert str(value) == "<opaque, 18 bytes: a process id; 83 58 64 00 01 6e 00 00 00 5e 00 00 00 00 00 00 …>"
@@ -179,38 +179,38 @@ def test_an_opaque_value_cannot_be_changed() -> None:
 
 
 def test_input_size_and_depth_are_bounded() -> None:
-    with pytest.raises(EnvelopeError, match="at most 3 are read"):
+    with pytest.raises(EnvelopeError, match="the limit is 3"):
         decode(b'"abc"', limits=Limits(max_bytes=3))
-    with pytest.raises(EnvelopeError, match="deeper than 2"):
+    with pytest.raises(EnvelopeError, match="nesting depth of 2"):
         decode(b"[[[]]]", limits=Limits(max_depth=2))
 
 
 @given(st.timedeltas())
-def test_a_duration_comes_back(value: timedelta) -> None:
+def test_duration_round_trip(value: timedelta) -> None:
     assert parse_duration(format_duration(value)) == value
 
 
 @pytest.mark.parametrize("value", [timedelta.min, timedelta.max, timedelta(microseconds=-1), timedelta(0)])
-def test_extreme_durations_come_back(value: timedelta) -> None:
+def test_extreme_duration_round_trip(value: timedelta) -> None:
     assert parse_duration(format_duration(value)) == value
 
 
 @pytest.mark.parametrize(
     "text", ["", "P", "PT", "P1DT", "1D", "P1Y", "P1D2H", "PT1.S", "P9999999999D", "P-1D", "PT1S\n"]
 )
-def test_what_is_no_duration_is_refused(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="duration"):
         parse_duration(text)
 
 
-def test_iso_durations_of_others_are_read() -> None:
+def test_other_iso_duration_formats_are_parsed() -> None:
     assert parse_duration("PT0.5S") == timedelta(milliseconds=500)
     assert parse_duration("P2D") == timedelta(days=2)
     assert parse_duration("-P0DT00H00M01.000000S") == timedelta(seconds=-1)  # as Django writes them
 
 
 @given(st.binary(max_size=300))
-def test_random_bytes_decode_or_are_refused(data: bytes) -> None:
+def test_random_bytes_raise_only_envelope_error(data: bytes) -> None:
     with contextlib.suppress(EnvelopeError):
         decode(data)
     assert decode_or_opaque(data) is not None or data.strip() == b"null"

@@ -1,4 +1,4 @@
-"""Entries of ``errors``: rule 25, field lessons 59 and 61."""
+"""Tests for the entries in a job's ``errors`` column."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ anything = st.recursive(
 def is_storable(value: Any) -> bool:
     text = json.dumps(value, allow_nan=False, ensure_ascii=False)
     text.encode()
-    # An even number of backslashes before it is an escaped backslash, then plain text.
+    # Ignore \u0000 when its backslash is itself escaped.
     return re.search(r"(?<!\\)(?:\\\\)*\\u0000", text) is None
 
 
@@ -46,14 +46,14 @@ def raised(error: BaseException) -> BaseException:
         return caught
 
 
-def test_an_exception_is_described() -> None:
+def test_entry_for_exception() -> None:
     entry = error_entry(raised(ValueError("no")), attempt=3, at=NOW)
     assert (entry["error"], entry["type"], entry["attempt"]) == ("no", "ValueError", 3)
     assert entry["at"] == "2030-01-01T00:00:00Z"
     assert entry["traceback"].endswith("ValueError: no\n")
 
 
-class Mute(Exception):
+class UnprintableError(Exception):
     def __str__(self) -> str:
         raise RuntimeError("cannot say")
 
@@ -61,7 +61,7 @@ class Mute(Exception):
 @pytest.mark.parametrize(
     "error",
     [
-        Mute(),
+        UnprintableError(),
         ValueError("a\0b\ud800" * 10_000),
         ValueError(),
         KeyboardInterrupt(),
@@ -70,7 +70,7 @@ class Mute(Exception):
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_25_describing_a_failure_never_fails(error: BaseException) -> None:
+def test_unusual_exceptions_produce_storable_entries(error: BaseException) -> None:
     entry = error_entry(raised(error), attempt=1, at=NOW)
     assert is_storable(entry)
     assert entry["error"]
@@ -78,34 +78,34 @@ def test_25_describing_a_failure_never_fails(error: BaseException) -> None:
     assert len(entry["traceback"].encode()) <= TRACEBACK_BYTES
 
 
-def test_a_named_entry_has_its_detail() -> None:
+def test_named_entry_includes_detail() -> None:
     assert named_entry("budget_exceeded", attempt=1, at=NOW, detail="6 of 5") == {
         "error": "budget_exceeded", "detail": "6 of 5", "attempt": 1, "at": "2030-01-01T00:00:00Z",
     }  # fmt: skip
 
 
 @given(st.dictionaries(st.text(st.characters()), anything, max_size=5))
-def test_25_whatever_an_entry_holds_it_is_storable(entry: dict[str, Any]) -> None:
+def test_arbitrary_entry_is_made_storable(entry: dict[str, Any]) -> None:
     stored = storable_entry(entry)
     assert is_storable(stored)
     assert len(json.dumps(stored).encode()) <= ENTRY_BYTES + 64
     assert storable_entry(stored) == stored
 
 
-def test_25_an_entry_that_is_too_large_keeps_what_matters() -> None:
+def test_oversized_entry_keeps_essential_keys() -> None:
     stored = storable_entry({"error": "no", "attempt": 1, "extra": ["x" * 2_000] * 20})
     assert stored == {"error": "no", "attempt": 1, "cut": True}
 
 
 @given(st.text(st.characters()), st.integers(8, 40), st.booleans())
-def test_25_text_is_cut_within_its_bytes(text: str, limit: int, keep_end: bool) -> None:
-    cut = clean_text(text, max_bytes=limit, keep_end=keep_end)
-    assert len(cut.encode()) <= limit
-    assert clean_text(cut, max_bytes=limit, keep_end=keep_end) == cut
+def test_text_is_truncated_to_byte_limit(text: str, limit: int, keep_end: bool) -> None:
+    truncated = clean_text(text, max_bytes=limit, keep_end=keep_end)
+    assert len(truncated.encode()) <= limit
+    assert clean_text(truncated, max_bytes=limit, keep_end=keep_end) == truncated
 
 
 @given(st.integers(0, 4 * MAX_ENTRIES))
-def test_25_the_list_keeps_the_first_the_newest_and_the_count_of_the_rest(count: int) -> None:
+def test_full_list_keeps_first_and_newest_entries(count: int) -> None:
     errors: list[Any] = []
     for n in range(count):
         errors = with_entry(errors, {"n": n})
@@ -118,7 +118,7 @@ def test_25_the_list_keeps_the_first_the_newest_and_the_count_of_the_rest(count:
         assert errors == [{"n": n} for n in range(count)]
 
 
-def test_the_check_of_these_tests_knows_a_nul_from_an_escaped_backslash() -> None:
+def test_is_storable_distinguishes_nul_from_escaped_backslash() -> None:
     assert is_storable({"a": r"b'\u0000'"})
     assert not is_storable({"a": "\0"})
     assert not is_storable({"a": "\\\0"})

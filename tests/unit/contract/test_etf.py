@@ -1,4 +1,4 @@
-"""The reader of Erlang terms, on bytes written by hand."""
+"""Tests for the Erlang external term format decoder."""
 
 from __future__ import annotations
 
@@ -134,15 +134,15 @@ NODE = atom("n@h")
         (fields("Elixir.Point", x=integer(1)), {"__struct__": "Elixir.Point", "x": 1}),
     ],
 )
-def test_a_term_has_its_json_view(term: bytes, value: Any) -> None:
-    found = loads(b"\x83" + term)
-    assert found == value
-    assert repr(found) == repr(value)
+def test_term_decodes_to_json(term: bytes, value: Any) -> None:
+    decoded = loads(b"\x83" + term)
+    assert decoded == value
+    assert repr(decoded) == repr(value)
     assert loads(compressed(term)) == value
 
 
 @pytest.mark.parametrize(
-    "odd",
+    "members",
     [
         DAY | {"month": integer(13)},
         DAY | {"day": text("21")},
@@ -151,8 +151,8 @@ def test_a_term_has_its_json_view(term: bytes, value: Any) -> None:
         DAY | {"year": integer(10**30)},
     ],
 )
-def test_a_struct_that_is_not_as_elixir_makes_it_is_an_object(odd: dict[str, bytes]) -> None:
-    value = loads(b"\x83" + fields("Elixir.Date", **odd))
+def test_malformed_struct_decodes_to_object(members: dict[str, bytes]) -> None:
+    value = loads(b"\x83" + fields("Elixir.Date", **members))
     assert isinstance(value, dict)
     assert value["__struct__"] == "Elixir.Date"
 
@@ -187,9 +187,9 @@ def test_a_struct_that_is_not_as_elixir_makes_it_is_an_object(odd: dict[str, byt
         (integer(2**14284), "14,285 bits"),
     ],
 )
-def test_a_term_without_a_json_view_is_said_to_have_none(term: bytes, reason: str) -> None:
+def test_unsupported_term_raises_no_json_view(term: bytes, reason: str) -> None:
     for wrapped in (term, sequence(integer(1), term), map_((text("k"), term), (text("l"), integer(2)))):
-        if term[0] != 0x79:  # its end cannot be known
+        if term[0] != 0x79:  # A node-local term has no length, so it cannot be nested.
             with pytest.raises(NoJsonView, match=reason):
                 loads(b"\x83" + wrapped)
     with pytest.raises(NoJsonView, match=reason):
@@ -197,55 +197,55 @@ def test_a_term_without_a_json_view_is_said_to_have_none(term: bytes, reason: st
 
 
 @pytest.mark.parametrize(
-    ("data", "says"),
+    ("data", "message"),
     [
         (b"", "version byte"),
         (b"\x82\x61\x01", "version byte"),
-        (b"\x83", "where a term should begin"),
-        (b"\x83\x01", "unknown tag 1"),
-        (b"\x83\x83\x61\x01", "unknown tag 131"),
-        (b"\x83\x62\x00", "3 bytes too early"),
-        (b"\x83\x61", "1 byte too early"),
-        (b"\x83\x6d\xff\xff\xff\xff", "4,294,967,295 bytes too early"),
-        (b"\x83\x6c\xff\xff\xff\xff\x61\x01", "says 4,294,967,295 terms follow"),
-        (b"\x83\x68\x02\x61", "says 2 terms follow"),
-        (b"\x83\x69\xff\xff\xff\xff", "says 4,294,967,295 terms follow"),
-        (b"\x83\x74\xff\xff\xff\xff", "says 8,589,934,590 terms follow"),
-        (b"\x83\x6f\xff\xff\xff\xff\x00", "4,294,967,295 bytes too early"),
-        (b"\x83\x6c\x00\x00\x00\x01\x61\x01", "where a term should begin"),
-        (b"\x83\x6c\x00\x00\x00\x00", "where a term should begin"),
-        (b"\x83" + map_((integer(1), integer(2)), (b"\x62\x00\x00\x00\x01", integer(3))), "key twice"),
-        (b"\x83\x74\x00\x00\x00\x01\x61\x01", "where a term should begin"),
-        (b"\x83\x61\x01\x00", "1 bytes after the end"),
+        (b"\x83", "reached the end of the data"),
+        (b"\x83\x01", "unknown Erlang term tag 1"),
+        (b"\x83\x83\x61\x01", "unknown Erlang term tag 131"),
+        (b"\x83\x62\x00", "truncated inside a 4-byte field"),
+        (b"\x83\x61", "truncated inside a 1-byte field"),
+        (b"\x83\x6d\xff\xff\xff\xff", "truncated inside a 4,294,967,295-byte field"),
+        (b"\x83\x6c\xff\xff\xff\xff\x61\x01", r"term count \(4,294,967,295\) exceeds"),
+        (b"\x83\x68\x02\x61", r"term count \(2\) exceeds"),
+        (b"\x83\x69\xff\xff\xff\xff", r"term count \(4,294,967,295\) exceeds"),
+        (b"\x83\x74\xff\xff\xff\xff", r"term count \(8,589,934,590\) exceeds"),
+        (b"\x83\x6f\xff\xff\xff\xff\x00", "truncated inside a 4,294,967,295-byte field"),
+        (b"\x83\x6c\x00\x00\x00\x01\x61\x01", "reached the end of the data"),
+        (b"\x83\x6c\x00\x00\x00\x00", "reached the end of the data"),
+        (b"\x83" + map_((integer(1), integer(2)), (b"\x62\x00\x00\x00\x01", integer(3))), "duplicate key"),
+        (b"\x83\x74\x00\x00\x00\x01\x61\x01", "reached the end of the data"),
+        (b"\x83\x61\x01\x00", "length 1 after the end"),
         (b"\x83\x46" + struct.pack(">d", float("nan")), "not finite"),
         (b"\x83\x46" + struct.pack(">d", float("inf")), "not finite"),
-        (b"\x83\x63" + b"1_0.5".ljust(31, b"\0"), "no number"),
+        (b"\x83\x63" + b"1_0.5".ljust(31, b"\0"), "not a valid number"),
         (b"\x83\x63" + b"1.5e+999".ljust(31, b"\0"), "not finite"),
-        (b"\x83\x77\x02\xc3\x28", "not UTF-8"),
+        (b"\x83\x77\x02\xc3\x28", "not valid UTF-8"),
         (b"\x83\x76\x01\x00" + b"a" * 256, "256 characters"),
-        (b"\x83\x4d\x00\x00\x00\x01\x09A", "9 bits"),
-        (b"\x83\x4d\x00\x00\x00\x01\x00A", "0 bits"),
-        (b"\x83\x58" + integer(1) + bytes(12), "where an atom should be"),
-        (b"\x83\x5a\xff\xff" + NODE + bytes(16), "reference of 65535 words"),
-        (b"\x83\x5a\x00\x00" + NODE + bytes(4), "reference of 0 words"),
-        (b"\x83\x71" + atom("m") + atom("f") + atom("a"), "without its arity"),
-        (b"\x83\x70\x00\x00\x00\x03", "function of 3 bytes"),
-        (b"\x83\x70\xff\xff\xff\xff", "bytes too early"),
-        # A value without a view does not hide that the rest is broken.
-        (b"\x83" + tuple_(text(b"\xff"), b"\x01"), "unknown tag 1"),
-        (b"\x83\x50", "header of a compressed term"),
-        (b"\x83\x50\x00\x00\x00\x02garbage", "no zlib stream"),
-        (compressed(integer(1), size=1), "does not unpack to the 1 bytes"),
-        (compressed(integer(1), size=3), "does not unpack to the 3 bytes"),
-        (compressed(integer(1), size=2**32 - 1), "4,294,967,295 bytes; at most"),
-        (compressed(integer(1)) + b"\x00", "1 bytes after the compressed"),
-        (compressed(integer(1))[:-1], "does not unpack"),
-        (compressed(b"\x83" + integer(1)), "unknown tag 131"),
-        (compressed(compressed(integer(1))[1:]), "unknown tag 80"),
+        (b"\x83\x4d\x00\x00\x00\x01\x09A", "bit count of 9"),
+        (b"\x83\x4d\x00\x00\x00\x01\x00A", "bit count of 0"),
+        (b"\x83\x58" + integer(1) + bytes(12), "expected an Erlang atom"),
+        (b"\x83\x5a\xff\xff" + NODE + bytes(16), "invalid length of 65535 words"),
+        (b"\x83\x5a\x00\x00" + NODE + bytes(4), "invalid length of 0 words"),
+        (b"\x83\x71" + atom("m") + atom("f") + atom("a"), "missing its arity"),
+        (b"\x83\x70\x00\x00\x00\x03", "invalid size of 3"),
+        (b"\x83\x70\xff\xff\xff\xff", "truncated"),
+        # An unsupported value must not hide malformed data after it.
+        (b"\x83" + tuple_(text(b"\xff"), b"\x01"), "unknown Erlang term tag 1"),
+        (b"\x83\x50", "header of a compressed Erlang term"),
+        (b"\x83\x50\x00\x00\x00\x02garbage", "not valid zlib data"),
+        (compressed(integer(1), size=1), "declared size of 1"),
+        (compressed(integer(1), size=3), "declared size of 3"),
+        (compressed(integer(1), size=2**32 - 1), "4,294,967,295 bytes; the limit"),
+        (compressed(integer(1)) + b"\x00", "length 1 after the compressed"),
+        (compressed(integer(1))[:-1], "does not decompress"),
+        (compressed(b"\x83" + integer(1)), "unknown Erlang term tag 131"),
+        (compressed(compressed(integer(1))[1:]), "unknown Erlang term tag 80"),
     ],
 )
-def test_broken_bytes_are_refused(data: bytes, says: str) -> None:
-    with pytest.raises(EtfError, match=says):
+def test_malformed_data_is_rejected(data: bytes, message: str) -> None:
+    with pytest.raises(EtfError, match=message):
         loads(data)
 
 
@@ -282,7 +282,7 @@ def deep(tag: bytes, levels: int) -> bytes:
         "arities",
     ],
 )
-def test_hostile_bytes_are_refused_in_bounded_time_and_memory(data: bytes) -> None:
+def test_oversized_terms_are_rejected_in_bounded_time_and_memory(data: bytes) -> None:
     tracemalloc.start()
     started = time.perf_counter()
     try:
@@ -291,15 +291,15 @@ def test_hostile_bytes_are_refused_in_bounded_time_and_memory(data: bytes) -> No
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert time.perf_counter() - started < 20  # a second or two; tracing and a busy machine included
+    assert time.perf_counter() - started < 20  # Allow for tracemalloc overhead and a busy machine.
     assert peak < 100_000_000
 
 
-def test_a_list_in_many_parts_is_one_list_however_many() -> None:
+def test_chained_list_tails_do_not_count_as_nesting() -> None:
     assert loads(b"\x83" + b"\x6c\x00\x00\x00\x01\x61\x01" * 1_000 + b"\x6a") == [1] * 1_000
 
 
-def test_limits_hold_exactly() -> None:
+def test_limit_boundaries() -> None:
     term = b"\x83" + sequence(sequence(integer(1)))
     assert loads(term, limits=Limits(max_depth=2, max_elements=5, max_bytes=len(term))) == [[1]]
     for limits in (Limits(max_depth=1), Limits(max_elements=4), Limits(max_bytes=len(term) - 1)):
@@ -308,14 +308,14 @@ def test_limits_hold_exactly() -> None:
 
 
 def test_bytes_of_a_compact_list_count_as_elements() -> None:
-    with pytest.raises(EtfError, match="more than 10 terms"):
+    with pytest.raises(EtfError, match="more than 10 Erlang terms"):
         loads(b"\x83\x6b\x00\x0a" + bytes(10), limits=Limits(max_elements=10))
 
 
 def test_inflated_size_is_bounded() -> None:
     term = text("x" * 100)
     assert loads(compressed(term), limits=Limits(max_inflated_bytes=len(term))) == "x" * 100
-    with pytest.raises(EtfError, match="are unpacked"):
+    with pytest.raises(EtfError, match="decompresses to"):
         loads(compressed(term), limits=Limits(max_inflated_bytes=len(term) - 1))
 
 
@@ -327,15 +327,15 @@ SEEDS = [
 ]
 
 
-def settle(data: bytes) -> None:
+def try_decode(data: bytes) -> None:
     with contextlib.suppress(EtfError, NoJsonView):
         loads(data)
 
 
 @given(st.binary(max_size=400))
 @example(b"\x74\x00\x00\x00\x01\x61")
-def test_random_bytes_are_read_or_refused(data: bytes) -> None:
-    settle(b"\x83" + data)
+def test_random_bytes_raise_only_decoder_errors(data: bytes) -> None:
+    try_decode(b"\x83" + data)
 
 
 @given(
@@ -343,12 +343,14 @@ def test_random_bytes_are_read_or_refused(data: bytes) -> None:
     st.lists(st.tuples(st.integers(0, 10_000), st.integers(0, 255)), min_size=1, max_size=6),
     st.integers(0, 60),
 )
-def test_changed_terms_are_read_or_refused(seed: bytes, changes: list[tuple[int, int]], cut: int) -> None:
+def test_mutated_terms_raise_only_decoder_errors(
+    seed: bytes, changes: list[tuple[int, int]], cut: int
+) -> None:
     data = bytearray(seed)
     for position, byte in changes:
         data[1 + position % (len(data) - 1)] = byte
-    settle(bytes(data))
-    settle(bytes(data[: len(data) - cut]) or b"\x83")
+    try_decode(bytes(data))
+    try_decode(bytes(data[: len(data) - cut]) or b"\x83")
 
 
 TERM = st.recursive(
@@ -374,5 +376,5 @@ def write(value: Any) -> bytes:
 
 
 @given(TERM)
-def test_what_a_writer_writes_comes_back(value: Any) -> None:
+def test_round_trip(value: Any) -> None:
     assert repr(loads(b"\x83" + write(value))) == repr(value)

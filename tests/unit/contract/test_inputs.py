@@ -1,4 +1,4 @@
-"""A job's signature as the codec of its input."""
+"""Tests for validating, encoding and decoding job arguments."""
 
 from __future__ import annotations
 
@@ -75,21 +75,21 @@ def codec(annotation: Any) -> InputCodec:
     return InputCodec.for_function(job)
 
 
-def stored(form: Any) -> Any:
-    return json.loads(json.dumps(form))
+def stored(encoded: Any) -> Any:
+    return json.loads(json.dumps(encoded))
 
 
 def round_trip(annotation: Any, value: Any) -> Any:
-    found = codec(annotation)
-    form = found.encode((value,))
-    back = found.decode(stored(form))["value"]
-    assert back == value
-    assert type(back) is type(value)
-    return form["value"]
+    input_codec = codec(annotation)
+    encoded = input_codec.encode((value,))
+    decoded = input_codec.decode(stored(encoded))["value"]
+    assert decoded == value
+    assert type(decoded) is type(value)
+    return encoded["value"]
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "form"),
+    ("annotation", "value", "encoded"),
     [
         (int, 5, 5),
         (str, "x", "x"),
@@ -158,90 +158,88 @@ def round_trip(annotation: Any, value: Any) -> Any:
         (object, [1], [1]),
     ],
 )
-def test_a_typed_argument_comes_back(annotation: Any, value: Any, form: Any) -> None:
-    assert round_trip(annotation, value) == form
+def test_typed_argument_round_trip(annotation: Any, value: Any, encoded: Any) -> None:
+    assert round_trip(annotation, value) == encoded
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "path", "says"),
+    ("annotation", "value", "path", "message"),
     [
-        (int, True, "input.value", "found bool, expected int"),
-        (int, 1.0, "input.value", "found float, expected int"),
-        (int, 2**64, "input.value", "beyond 64 bits"),
-        (float, True, "input.value", "found bool, expected float"),
-        (float, float("nan"), "input.value", "found NaN"),
-        (float, 2**53 + 1, "input.value", "cannot hold exactly"),
-        (float, 10**400, "input.value", "beyond the range"),
-        (str, 1, "input.value", "found int, expected str"),
+        (int, True, "input.value", "expected int, got bool"),
+        (int, 1.0, "input.value", "expected int, got float"),
+        (int, 2**64, "input.value", "must fit in 64 bits"),
+        (float, True, "input.value", "expected float, got bool"),
+        (float, float("nan"), "input.value", "NaN cannot be stored"),
+        (float, 2**53 + 1, "input.value", "cannot represent exactly"),
+        (float, 10**400, "input.value", "too large"),
+        (str, 1, "input.value", "expected str, got int"),
         (str, "a\0", "input.value", "NUL"),
         (str, "\ud800", "input.value", "surrogate"),
-        (date, datetime(2026, 1, 1), "input.value", "found datetime, expected date"),
-        (datetime, date(2026, 1, 1), "input.value", "found date, expected datetime"),
-        (uuid.UUID, str(ID), "input.value", "found str, expected UUID"),
-        (Decimal, 1, "input.value", "found int, expected Decimal"),
-        (Colour, "red", "input.value", "found str, expected Colour"),
-        (Line, {"sku": "a"}, "input.value", "found dict, expected Line"),
+        (date, datetime(2026, 1, 1), "input.value", "expected date, got datetime"),
+        (datetime, date(2026, 1, 1), "input.value", "expected datetime, got date"),
+        (uuid.UUID, str(ID), "input.value", "expected UUID, got str"),
+        (Decimal, 1, "input.value", "expected Decimal, got int"),
+        (Colour, "red", "input.value", "expected Colour, got str"),
+        (Line, {"sku": "a"}, "input.value", "expected Line, got dict"),
         (
             Order,
             Order(ID, [Line("a"), Line("b", "2")]),
             "input.value.lines[1].quantity",
-            "found str, expected int",
+            "expected int, got str",
         ),  # type: ignore[arg-type]
-        (list[int], [1, "x"], "input.value[1]", "found str, expected int"),
-        (list[int], (1,), "input.value", r"found tuple, expected list\[int\]"),
-        (tuple[int, str], (1,), "input.value", "found 1 items"),
-        (tuple[int, str], (1, 2), "input.value[1]", "found int, expected str"),
-        (set[int], frozenset(), "input.value", "found frozenset"),
-        (dict[str, int], {"a b": "x"}, 'input.value["a b"]', "found str, expected int"),
-        (dict[int, int], {"a": 1}, "input.value.a", "key that does not fit"),
+        (list[int], [1, "x"], "input.value[1]", "expected int, got str"),
+        (list[int], (1,), "input.value", r"expected list\[int\], got tuple"),
+        (tuple[int, str], (1,), "input.value", "length 1"),
+        (tuple[int, str], (1, 2), "input.value[1]", "expected str, got int"),
+        (set[int], frozenset(), "input.value", "got frozenset"),
+        (dict[str, int], {"a b": "x"}, 'input.value["a b"]', "expected int, got str"),
+        (dict[int, int], {"a": 1}, "input.value.a", "invalid dict key"),
         (Address, {"since": date(2026, 1, 1), "zip": 1}, "input.value", "missing city; unexpected zip"),
-        (int | str, 1.5, "input.value", r"found float, expected int \| str"),
+        (int | str, 1.5, "input.value", r"expected int \| str, got float"),
         (date | str, "2026-01-01", "input.value", "read back as another type"),
         (Level | int, 1, "input.value", "read back as another type"),
-        (Literal["a", 1], True, "input.value", "found bool, expected one of 'a', 1"),
-        (Any, {"a": [date(2026, 1, 1)]}, "input.value.a[0]", "found date"),
-        (None, 0, "input.value", "found int, expected None"),
+        (Literal["a", 1], True, "input.value", "expected one of 'a', 1, got bool"),
+        (Any, {"a": [date(2026, 1, 1)]}, "input.value.a[0]", "type date is not JSON serializable"),
+        (None, 0, "input.value", "expected None, got int"),
     ],
 )
-def test_a_wrong_argument_is_refused_with_its_path(annotation: Any, value: Any, path: str, says: str) -> None:
-    with pytest.raises(InvalidInput, match=says) as refused:
+def test_invalid_argument_is_rejected_with_path(annotation: Any, value: Any, path: str, message: str) -> None:
+    with pytest.raises(InvalidInput, match=message) as caught:
         codec(annotation).encode((value,))
-    assert refused.value.path == path
+    assert caught.value.path == path
 
 
 @pytest.mark.parametrize(
-    ("annotation", "form", "path", "says"),
+    ("annotation", "encoded", "path", "message"),
     [
-        (int, "1", "input.value", "found str, expected int"),
-        (int, 1.0, "input.value", "found float, expected int"),
-        (datetime, "2026-01-01", "input.value", "no datetime"),
-        (datetime, 5, "input.value", "found int, expected text of a datetime"),
-        (date, "2026-13-01", "input.value", "no date"),
-        (timedelta, "5 s", "input.value", "no timedelta"),
-        (uuid.UUID, "x", "input.value", "no UUID"),
-        (Decimal, "1_0", "input.value", "no Decimal"),
+        (int, "1", "input.value", "expected int, got str"),
+        (int, 1.0, "input.value", "expected int, got float"),
+        (datetime, "2026-01-01", "input.value", "not a valid datetime"),
+        (datetime, 5, "input.value", "expected datetime as a string, got int"),
+        (date, "2026-13-01", "input.value", "not a valid date"),
+        (timedelta, "5 s", "input.value", "not a valid timedelta"),
+        (uuid.UUID, "x", "input.value", "not a valid UUID"),
+        (Decimal, "1_0", "input.value", "not a valid Decimal"),
         (Colour, "green", "input.value", r"expected Colour \('red', 'blue'\)"),
-        (Colour, [], "input.value", "found list"),
-        (Level, True, "input.value", "found bool"),
-        (Right, 8, "input.value", "no value of Right"),
+        (Colour, [], "input.value", "got list"),
+        (Level, True, "input.value", "got bool"),
+        (Right, 8, "input.value", "not a valid Right value"),
         (Line, {"quantity": 1}, "input.value", "missing sku"),
         (Line, {"sku": "a", "old": 1}, "input.value", "unexpected old"),
-        (Line, {"sku": 1}, "input.value.sku", "found int"),
-        (list[int], {}, "input.value", "found dict"),
+        (Line, {"sku": 1}, "input.value.sku", "got int"),
+        (list[int], {}, "input.value", "got dict"),
         (set[Any], [[]], "input.value", "not hashable"),
-        (dict[int, int], {"1.5": 1}, 'input.value["1.5"]', "key that does not fit"),
-        (date | int, "x", "input.value", r"found str, expected date \| int"),
+        (dict[int, int], {"1.5": 1}, 'input.value["1.5"]', "invalid dict key"),
+        (date | int, "x", "input.value", r"expected date \| int, got str"),
     ],
 )
-def test_a_stored_value_that_does_not_fit_is_refused(
-    annotation: Any, form: Any, path: str, says: str
-) -> None:
-    with pytest.raises(InvalidInput, match=says) as refused:
-        codec(annotation).decode({"value": form})
-    assert refused.value.path == path
+def test_invalid_stored_value_is_rejected(annotation: Any, encoded: Any, path: str, message: str) -> None:
+    with pytest.raises(InvalidInput, match=message) as caught:
+        codec(annotation).decode({"value": encoded})
+    assert caught.value.path == path
 
 
-def test_what_jsonb_does_to_floats_is_undone() -> None:
+def test_floats_that_jsonb_returns_as_integers_are_restored() -> None:
     assert repr(codec(float).decode({"value": 10**300})["value"]) == "1e+300"
     half = enum.Enum("half", {"BIG": 1e16})
     assert codec(half).decode({"value": 10**16})["value"] is half.BIG  # type: ignore[attr-defined]
@@ -254,7 +252,7 @@ def send(ctx: Context, order_id: int, note: str = "", *, day: date | None = None
 SEND = InputCodec.for_function(send)
 
 
-def test_arguments_are_bound_by_place_and_by_name() -> None:
+def test_positional_and_keyword_arguments_are_bound() -> None:
     assert SEND.encode((1,), {"day": date(2026, 1, 1)}) == {"order_id": 1, "day": "2026-01-01"}
     assert SEND.encode((), {"order_id": 1}) == {"order_id": 1}
     assert SEND.takes_context
@@ -262,47 +260,51 @@ def test_arguments_are_bound_by_place_and_by_name() -> None:
     assert SEND.required == {"order_id"}
 
 
-def test_the_bytes_are_those_of_the_object() -> None:
+def test_encode_json_returns_matching_object_and_bytes() -> None:
     members, data = SEND.encode_json((1, "ů"))
     assert json.loads(data) == members == {"order_id": 1, "note": "ů"}
 
 
 @pytest.mark.parametrize(
-    ("args", "kwargs", "says"),
+    ("args", "kwargs", "message"),
     [
-        ((), {}, r"missing order_id; send takes order_id: int, note: str \(optional\), day: date \| None"),
+        (
+            (),
+            {},
+            r"missing order_id; send\(\) takes order_id: int, note: str \(optional\), day: date \| None",
+        ),
         ((), {"order": 1}, "missing order_id; unexpected order;"),
         ((1,), {"b": 1, "a": 1}, "unexpected a, b;"),
-        ((1,), {"order_id": 1}, "given twice: order_id"),
-        ((1, "x", None), {}, "3 positional arguments, at most 2"),
+        ((1,), {"order_id": 1}, "multiple values for order_id"),
+        ((1, "x", None), {}, "expected at most 2, got 3"),
         ((), {"order_id": 1, 5: 1}, "unexpected '5'"),
         ((), {"order_id": 1, "\x1b[31m": 1}, r"unexpected '\\x1b\[31m'"),
     ],
 )
-def test_missing_and_unexpected_arguments_are_named(args: Any, kwargs: Any, says: str) -> None:
-    with pytest.raises(InvalidInput, match=says):
+def test_missing_and_unexpected_arguments_are_named(args: Any, kwargs: Any, message: str) -> None:
+    with pytest.raises(InvalidInput, match=message):
         SEND.encode(args, kwargs)
 
 
 @pytest.mark.parametrize("function", [lambda context, order_id: None, lambda order_id, ctx: None])
-def test_a_context_by_another_name_or_place_is_explained(function: Any) -> None:
-    with pytest.raises(InvalidInput, match="the context of a job is its first parameter, called ctx"):
+def test_misdeclared_context_parameter_gets_hint(function: Any) -> None:
+    with pytest.raises(InvalidInput, match="name the first parameter 'ctx'"):
         InputCodec.for_function(function).encode((), {"order_id": 1})
 
 
-def test_a_bulk_input_is_named_by_its_place() -> None:
-    with pytest.raises(InvalidInput, match=r"^inputs\[17\]\.note: found int"):
+def test_bulk_input_error_includes_index() -> None:
+    with pytest.raises(InvalidInput, match=r"^inputs\[17\]\.note: expected str, got int"):
         SEND.encode((), {"order_id": 1, "note": 2}, path="inputs[17]")
 
 
-def test_a_default_is_not_stored_so_that_the_running_code_decides() -> None:
+def test_defaults_are_not_stored() -> None:
     assert SEND.decode(SEND.encode((1,))) == {"order_id": 1}
 
 
-def test_rows_of_other_code_are_refused_clearly() -> None:
+def test_incompatible_stored_input_is_rejected() -> None:
     with pytest.raises(InvalidInput, match="missing order_id; unexpected id;"):
         SEND.decode({"id": 1})
-    with pytest.raises(InvalidInput, match="found list, expected object of the job's arguments"):
+    with pytest.raises(InvalidInput, match="expected a JSON object of job arguments, got list"):
         SEND.decode([])  # type: ignore[arg-type]
 
 
@@ -315,31 +317,31 @@ def test_a_job_may_have_no_context_and_no_arguments() -> None:
         InputCodec.for_function(job).decode({"a": 1})
 
 
-def test_extra_names_go_to_a_job_that_takes_any() -> None:
+def test_extra_arguments_go_to_var_keyword() -> None:
     def job(ctx: Context, a: int, **rest: date) -> None: ...
 
-    found = InputCodec.for_function(job)
-    form = found.encode((1,), {"b": date(2026, 1, 1)})
-    assert form == {"a": 1, "b": "2026-01-01"}
-    assert found.decode(form) == {"a": 1, "b": date(2026, 1, 1)}
-    with pytest.raises(InvalidInput, match=r"input\.b: found int"):
-        found.encode((1,), {"b": 1})
+    input_codec = InputCodec.for_function(job)
+    encoded = input_codec.encode((1,), {"b": date(2026, 1, 1)})
+    assert encoded == {"a": 1, "b": "2026-01-01"}
+    assert input_codec.decode(encoded) == {"a": 1, "b": date(2026, 1, 1)}
+    with pytest.raises(InvalidInput, match=r"input\.b: expected date, got int"):
+        input_codec.encode((1,), {"b": 1})
     with pytest.raises(InvalidInput, match="missing a"):
-        found.decode({"b": "2026-01-01"})
+        input_codec.decode({"b": "2026-01-01"})
 
 
-def test_what_looks_encrypted_is_refused() -> None:
+def test_encryption_marker_is_rejected() -> None:
     def job(ctx: Context, **rest: Any) -> None: ...
 
     with pytest.raises(InvalidInput, match=r"\$enc"):
         InputCodec.for_function(job).encode((), {"$enc": "x"})
 
 
-def test_arguments_that_contain_themselves_are_refused() -> None:
+def test_circular_reference_is_rejected() -> None:
     lines: list[Any] = []
     order = Order(ID, lines)
     lines.append(lines)
-    with pytest.raises(InvalidInput, match="found list, expected Line"):
+    with pytest.raises(InvalidInput, match="expected Line, got list"):
         codec(Order).encode((order,))
     looped = Order(ID, [])
     object.__setattr__(looped, "parent", looped)
@@ -349,13 +351,13 @@ def test_arguments_that_contain_themselves_are_refused() -> None:
         codec(Any).encode((lines,))
 
 
-def test_depth_has_a_ceiling() -> None:
+def test_depth_limit() -> None:
     assert codec(Any).encode(([[]],), max_depth=3)
-    with pytest.raises(InvalidInput, match="deeper than 2"):
+    with pytest.raises(InvalidInput, match="nesting depth of 2"):
         codec(Any).encode(([[]],), max_depth=2)
 
 
-def test_a_dataclass_that_refuses_its_fields_is_named() -> None:
+def test_post_init_error_is_reported() -> None:
     @dataclasses.dataclass
     class Positive:
         value: int
@@ -364,14 +366,14 @@ def test_a_dataclass_that_refuses_its_fields_is_named() -> None:
             if self.value < 0:
                 raise KeyError(self.value)
 
-    with pytest.raises(InvalidInput, match="Positive refused its fields with KeyError"):
+    with pytest.raises(InvalidInput, match="creating Positive from the stored fields raised KeyError"):
         codec(Positive).decode({"value": {"value": -1}})
 
 
-def test_a_subclass_of_a_dataclass_would_lose_fields() -> None:
+def test_dataclass_subclass_is_rejected() -> None:
     class Special(Line): ...
 
-    with pytest.raises(InvalidInput, match="found Special, expected Line"):
+    with pytest.raises(InvalidInput, match="expected Line, got Special"):
         codec(Line).encode((Special("a"),))
 
 
@@ -388,42 +390,46 @@ class Unknown:
 def test_annotations_are_resolved_at_first_use() -> None:
     def job(ctx: Context, value: Late) -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
-    found = InputCodec.for_function(job)
+    input_codec = InputCodec.for_function(job)
     globals()["Late"] = int
     try:
-        assert found.encode((1,)) == {"value": 1}
+        assert input_codec.encode((1,)) == {"value": 1}
     finally:
         del globals()["Late"]
 
 
 @pytest.mark.parametrize(
-    ("annotation", "says"),
+    ("annotation", "message"),
     [
         (
             "Missing",
-            "parameter value: the annotation 'Missing' cannot be resolved: name 'Missing' is not defined",
+            "'value' of .*: the annotation 'Missing' cannot be resolved: name 'Missing' is not defined",
         ),
         ("1 +", "cannot be resolved"),
-        (bytes, "parameter value: bytes is no type"),
-        (list[Bad], "Bad.number: complex is no type"),
+        (bytes, "'value' of .*: bytes is not a supported type"),
+        (list[Bad], "Bad.number: complex is not a supported type"),
         (Unknown, "an annotation of Unknown cannot be resolved"),
         (dict[bool, int], "keys of type bool"),
-        (Callable[[], int], "no type a job's input can hold"),
+        (Callable[[], int], "not a supported type"),
     ],
 )
-def test_an_annotation_that_does_not_work_is_named(annotation: Any, says: str) -> None:
-    found = codec(annotation)
-    for use in (found.compile, lambda: found.encode((1,)), lambda: found.decode({"value": 1})):
-        with pytest.raises(ConfigurationError, match=says):
+def test_invalid_annotation_is_reported(annotation: Any, message: str) -> None:
+    input_codec = codec(annotation)
+    for use in (
+        input_codec.compile,
+        lambda: input_codec.encode((1,)),
+        lambda: input_codec.decode({"value": 1}),
+    ):
+        with pytest.raises(ConfigurationError, match=message):
             use()
 
 
-def test_a_function_that_cannot_be_called_by_name_is_refused() -> None:
+def test_var_positional_and_positional_only_parameters_are_rejected() -> None:
     def star(ctx: Context, *args: int) -> None: ...
     def positional(ctx: Context, a: int, /) -> None: ...
 
     for function in (star, positional):
-        with pytest.raises(ConfigurationError, match="cannot be given by name"):
+        with pytest.raises(ConfigurationError, match="cannot be passed by keyword"):
             InputCodec.for_function(function)
 
 
@@ -442,12 +448,12 @@ def test_wrapped_functions_and_callables_work() -> None:
 def test_messages_do_not_show_values() -> None:
     secret = "hunter2"
     for annotation in (int, date, Colour, Literal["a"], date | int, uuid.UUID, list[int]):
-        with pytest.raises(InvalidInput) as refused:
+        with pytest.raises(InvalidInput) as caught:
             codec(annotation).encode((secret,))
-        assert secret not in str(refused.value)
-        with pytest.raises(InvalidInput) as refused:
+        assert secret not in str(caught.value)
+        with pytest.raises(InvalidInput) as caught:
             codec(annotation).decode({"value": secret})
-        assert secret not in str(refused.value)
+        assert secret not in str(caught.value)
 
 
 TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"))
@@ -464,15 +470,15 @@ TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0")
         TEXT | st.dates() | st.integers(-5, 5) | st.none(),
     )
 )
-def test_any_arguments_come_back_or_are_refused(values: tuple[Any, ...]) -> None:
+def test_arbitrary_arguments_round_trip_unless_ambiguous(values: tuple[Any, ...]) -> None:
     annotations = (datetime, timedelta, Decimal, float, dict[int, time], set[date])
     for annotation, value in zip(annotations, values, strict=False):
-        found = codec(annotation)
-        assert found.decode(stored(found.encode((value,)))) == {"value": value}
+        input_codec = codec(annotation)
+        assert input_codec.decode(stored(input_codec.encode((value,)))) == {"value": value}
     union = codec(date | int | str | None)
     try:
-        form = union.encode((values[-1],))
-    except InvalidInput as refused:
-        assert "read back as another type" in str(refused)  # noqa: PT017 - the message is the point
+        encoded = union.encode((values[-1],))
+    except InvalidInput as caught:
+        assert "read back as another type" in str(caught)  # noqa: PT017 - only some examples raise
     else:
-        assert union.decode(stored(form)) == {"value": values[-1]}
+        assert union.decode(stored(encoded)) == {"value": values[-1]}

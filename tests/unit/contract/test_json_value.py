@@ -1,4 +1,4 @@
-"""What jsonb holds, and JSON bytes that lose no digit."""
+"""Tests for JSON validation and lossless serialization."""
 
 from __future__ import annotations
 
@@ -50,31 +50,31 @@ JSON = st.recursive(
 
 
 @pytest.mark.parametrize(
-    ("value", "path", "says"),
+    ("value", "path", "message"),
     [
         ({"lines": [1, 2, {"name": "a\0"}]}, "input.lines[2].name", "NUL character at position 1"),
-        ({"a\0": 1}, r'input["a\\u0000"]', "key with a NUL"),
+        ({"a\0": 1}, r'input["a\\u0000"]', "key contains a NUL"),
         ({"a": "x\ud800"}, "input.a", r"lone surrogate \(U\+D800\) at position 1"),
-        ({"two words": [float("nan")]}, r'input\["two words"\]\[0\]', "found NaN"),
-        ({"a": float("inf")}, "input.a", "found Infinity"),
-        ({"a": float("-inf")}, "input.a", "found Infinity"),
-        ({"a": 2**64}, "input.a", r"beyond 64 bits; allowed are -2\*\*63 to 2\*\*64-1"),
-        ({"a": -(2**63) - 1}, "input.a", "beyond 64 bits"),
-        ({"a": {1: 2}}, "input.a", "key of type int"),
-        ({"a": b"x"}, "input.a", "found bytes; JSON holds None, bool, int"),
-        ({"a": {1, 2}}, "input.a", "found set"),
-        ({"a": object()}, "input.a", "found object"),
-        ({"a": nested(31)}, "input.a", "nested deeper than 32"),
+        ({"two words": [float("nan")]}, r'input\["two words"\]\[0\]', "NaN cannot be stored"),
+        ({"a": float("inf")}, "input.a", "Infinity cannot be stored"),
+        ({"a": float("-inf")}, "input.a", "Infinity cannot be stored"),
+        ({"a": 2**64}, "input.a", r"must fit in 64 bits \(-2\*\*63 to 2\*\*64-1"),
+        ({"a": -(2**63) - 1}, "input.a", "must fit in 64 bits"),
+        ({"a": {1: 2}}, "input.a", "keys must be strings, got int"),
+        ({"a": b"x"}, "input.a", "type bytes is not JSON serializable"),
+        ({"a": {1, 2}}, "input.a", "type set is not JSON serializable"),
+        ({"a": object()}, "input.a", "type object is not JSON serializable"),
+        ({"a": nested(31)}, "input.a", "nesting depth of 32"),
         (cyclic(), "input", "or contains itself"),
     ],
 )
-def test_what_jsonb_cannot_hold_is_refused_with_its_path(value: Any, path: str, says: str) -> None:
-    with pytest.raises(InvalidInput, match=says) as refused:
+def test_invalid_jsonb_value_is_rejected_with_path(value: Any, path: str, message: str) -> None:
+    with pytest.raises(InvalidInput, match=message) as caught:
         check_json(value)
-    assert refused.value.path.startswith(path.replace("\\\\", "\\").replace("\\[", "[").replace("\\]", "]"))
+    assert caught.value.path.startswith(path.replace("\\\\", "\\").replace("\\[", "[").replace("\\]", "]"))
 
 
-def test_types_that_orjson_would_write_silently_are_refused() -> None:
+def test_types_that_orjson_converts_are_rejected() -> None:
     import dataclasses
     import datetime
     import enum
@@ -86,14 +86,14 @@ def test_types_that_orjson_would_write_silently_are_refused() -> None:
 
     plain_enum = enum.Enum("plain_enum", {"A": 1})
     for value in (Point(), datetime.date(2026, 1, 1), uuid.UUID(int=1), plain_enum.A, orjson.Fragment(b"1")):
-        with pytest.raises(InvalidInput, match=f"found {type(value).__name__}"):
+        with pytest.raises(InvalidInput, match=f"type {type(value).__name__} is not JSON serializable"):
             check_json({"a": value})
 
 
-def test_a_long_path_leaves_out_its_middle() -> None:
-    with pytest.raises(InvalidInput) as refused:
+def test_long_path_is_shortened() -> None:
+    with pytest.raises(InvalidInput) as caught:
         check_json(nested(3000, "\0"), max_depth=300)
-    assert len(refused.value.path) < 250
+    assert len(caught.value.path) < 250
 
 
 @pytest.mark.parametrize(
@@ -114,11 +114,11 @@ def test_a_long_path_leaves_out_its_middle() -> None:
         {"": ""},
     ],
 )
-def test_what_jsonb_holds_passes(value: Any) -> None:
+def test_valid_jsonb_value_is_accepted(value: Any) -> None:
     assert json.loads(dump_jsonb(value)) == json.loads(json.dumps(value))
 
 
-def test_subclasses_are_written_as_what_they_are() -> None:
+def test_str_subclass_is_serialized_as_string() -> None:
     class Text(str):
         __slots__ = ()
 
@@ -127,14 +127,14 @@ def test_subclasses_are_written_as_what_they_are() -> None:
 
 def test_depth_counts_the_root_as_one() -> None:
     check_json({"a": 1}, max_depth=2)
-    with pytest.raises(InvalidInput, match="deeper than 1 "):
+    with pytest.raises(InvalidInput, match="nesting depth of 1 "):
         check_json({"a": 1}, max_depth=1)
 
 
 @given(JSON)
-def test_a_json_value_comes_back_from_its_bytes(value: Any) -> None:
-    back = loads(dumps(value))
-    assert repr(back) == repr(value)
+def test_round_trip(value: Any) -> None:
+    decoded = loads(dumps(value))
+    assert repr(decoded) == repr(value)
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_integers_beyond_64_bits_keep_their_digits(text: str) -> None:
     assert dumps(value) == text.encode()
 
 
-def test_integers_over_4300_digits_are_refused_both_ways() -> None:
+def test_loads_and_dumps_reject_integers_over_4300_digits() -> None:
     with pytest.raises(JsonError, match="more than 4,300 digits"):
         loads(b"1" * 4301)
     with pytest.raises(JsonError, match="bits"):
@@ -171,7 +171,7 @@ def test_integers_over_4300_digits_are_refused_both_ways() -> None:
         b"\xff",
         b'"\x00"',
         b"\xef\xbb\xbf1",
-        # The same through the exact reader, which a long number calls.
+        # A long number forces the fallback parser, which must reject the same inputs.
         b"[12345678901234567890123,NaN]",
         b"[12345678901234567890123,-Infinity]",
         b"[12345678901234567890123,1e400]",
@@ -182,48 +182,47 @@ def test_integers_over_4300_digits_are_refused_both_ways() -> None:
         b"12345678901234567890123 4",
     ],
 )
-def test_what_is_not_json_is_refused(data: bytes) -> None:
+def test_invalid_json_is_rejected(data: bytes) -> None:
     with pytest.raises(JsonError):
         loads(data)
 
 
-def test_the_last_of_two_equal_keys_counts() -> None:
+def test_last_duplicate_key_wins() -> None:
     assert loads(b'{"a":1,"a":2}') == {"a": 2}
 
 
-def test_depth_is_bounded_both_ways() -> None:
+def test_loads_and_dumps_limit_depth() -> None:
     assert loads(b"[" * MAX_DEPTH + b"]" * MAX_DEPTH)
     for data in (b"[" * (MAX_DEPTH + 1) + b"]" * (MAX_DEPTH + 1), b"[" * 1_000_000, b'{"a":' * 1_000_000):
-        with pytest.raises(JsonError, match="nested deeper"):
+        with pytest.raises(JsonError, match="maximum nesting depth"):
             loads(data)
     assert dumps(nested(MAX_DEPTH - 1))
-    with pytest.raises(JsonError, match="nested deeper"):
+    with pytest.raises(JsonError, match="maximum nesting depth"):
         dumps(nested(MAX_DEPTH))
-    with pytest.raises(JsonError, match="nested deeper"):
+    with pytest.raises(JsonError, match="maximum nesting depth"):
         dumps(nested(100_000))
 
 
-def test_brackets_in_text_are_no_depth() -> None:
+def test_brackets_in_strings_do_not_count_as_nesting() -> None:
     text = b'["' + b"[" * 300 + b'","\\"[[' + b"{" * 300 + b'"]'
     assert is_within_depth(text, 1)
     assert loads(text)
 
 
 @given(JSON)
-def test_depth_of_bytes_is_the_depth_of_the_value(value: Any) -> None:
-    def depth(found: Any) -> int:
-        if isinstance(found, dict):
-            found = list(found.values())
-        return 1 + max(map(depth, found), default=0) if isinstance(found, list) else 0
+def test_is_within_depth_matches_actual_depth(value: Any) -> None:
+    def depth(item: Any) -> int:
+        if isinstance(item, dict):
+            item = list(item.values())
+        return 1 + max(map(depth, item), default=0) if isinstance(item, list) else 0
 
     data = orjson.dumps(value)
-    # Padding past the quick count of brackets, which would hide the exact one.
     assert is_within_depth(data, depth(value))
     assert not depth(value) or not is_within_depth(data, depth(value) - 1)
 
 
 @given(st.binary(max_size=200))
-def test_random_bytes_decode_or_are_refused(data: bytes) -> None:
+def test_random_bytes_raise_only_json_error(data: bytes) -> None:
     try:
         value = loads(data)
     except JsonError:
@@ -231,13 +230,15 @@ def test_random_bytes_decode_or_are_refused(data: bytes) -> None:
     assert dumps(value) is not None
 
 
-@pytest.mark.parametrize(("part", "shown"), [("name", ".name"), (3, "[3]"), ("a b", '["a b"]'), ("", '[""]')])
-def test_a_part_of_a_path_reads_like_code(part: str | int, shown: str) -> None:
-    assert path_part(part) == shown
+@pytest.mark.parametrize(
+    ("part", "expected"), [("name", ".name"), (3, "[3]"), ("a b", '["a b"]'), ("", '[""]')]
+)
+def test_path_segment_format(part: str | int, expected: str) -> None:
+    assert path_part(part) == expected
 
 
 def test_messages_do_not_show_values() -> None:
     secret = "hunter2"
-    with pytest.raises(InvalidInput) as refused:
+    with pytest.raises(InvalidInput) as caught:
         check_json({"password": secret + "\0"})
-    assert secret not in str(refused.value)
+    assert secret not in str(caught.value)

@@ -1,4 +1,4 @@
-"""Secrets in what a failure says."""
+"""Tests for masking secrets in error messages."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SECRET = "hunter2"
         f"Set-Cookie: {SECRET}; path=/",
     ],
 )
-def test_a_secret_is_masked_and_the_rest_stays(text: str) -> None:
+def test_secret_is_masked_and_prefix_is_kept(text: str) -> None:
     masked = mask_secrets(text)
     assert SECRET not in masked
     assert "***" in masked
@@ -76,7 +76,7 @@ def test_a_secret_is_masked_and_the_rest_stays(text: str) -> None:
         f"-----BEGIN RSA PRIVATE KEY-----\nDEK-Info: AES-128-CBC,0\n\n{SECRET}\n-----END RSA PRIVATE KEY-----",
     ],
 )
-def test_no_form_of_a_secret_stays(text: str) -> None:
+def test_secrets_are_masked_in_common_formats(text: str) -> None:
     assert SECRET not in mask_secrets(text)
 
 
@@ -97,11 +97,11 @@ def test_no_form_of_a_secret_stays(text: str) -> None:
         "    if not token:\n  File",
     ],
 )
-def test_what_is_no_secret_stays(text: str) -> None:
+def test_text_without_secrets_is_unchanged(text: str) -> None:
     assert mask_secrets(text) == text
 
 
-def test_what_stands_beside_a_secret_stays() -> None:
+def test_text_around_secret_is_kept() -> None:
     trace = "    token = fetch(\n            ^^^^^^\n  File 'a.py'"
     assert mask_secrets(trace) == trace.replace("fetch(", "***")
     assert mask_secrets("{'password': ['x'], 'order': 17}") == "{'password': ***, 'order': 17}"
@@ -127,7 +127,7 @@ def test_what_stands_beside_a_secret_stays() -> None:
         "-----BEGIN PRIVATE KEY-----",
     ],
 )
-def test_no_text_makes_the_search_slow(part: str) -> None:
+def test_masking_takes_linear_time(part: str) -> None:
     assert grows_linearly(lambda size: mask_secrets(part * size))
 
 
@@ -146,19 +146,19 @@ def test_an_exception_is_stored_without_its_secrets() -> None:
     assert SECRET not in str(entry["traceback"])
 
 
-def test_a_secret_is_masked_before_the_text_is_cut() -> None:
+def test_secret_is_masked_before_truncation() -> None:
     error = ConnectionError(f"password={SECRET * 100} " + "x" * (TRACEBACK_BYTES - 300))
     assert SECRET not in str(error_entry(error, attempt=1, at=NOW)["traceback"])
 
 
-def test_whoever_gives_a_job_up_tells_no_secret() -> None:
-    """``Fail`` and ``Cancel`` often say what another exception said."""
+def test_fail_and_cancel_reasons_are_masked() -> None:
+    """``Fail`` and ``Cancel`` reasons often quote another exception's message."""
     reason = f"refused: password={SECRET}"
     assert named_entry(reason, attempt=1, at=NOW)["error"] == "refused: password=***"
     assert storable_entry({"reason": reason}) == {"reason": "refused: password=***"}
 
 
-def test_details_and_nested_values_too() -> None:
+def test_details_and_nested_values_are_masked() -> None:
     assert named_entry("n", attempt=1, at=NOW, detail=f"token={SECRET}")["detail"] == "token=***"
     stored = storable_entry({"error": "e", "context": {"api-key": SECRET, "n": 1}, "token": SECRET})
     assert stored["token"] == "***"

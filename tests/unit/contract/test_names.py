@@ -1,4 +1,4 @@
-"""Names that every SDK spells alike: contract §§6-9; rules 11, 20, 23, 26."""
+"""Tests for lock, scope, channel and reserved step names."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from django_belay.contract import names
 
 
-def test_the_contracts_lock_strings() -> None:
+def test_contract_lock_names() -> None:
     assert names.queue_lock("mail") == "belay:mail"
     assert names.scope_lock("job:7") == "belay_sig:job:7"
     assert names.workflow_lock("w") == "belay_wf:w"
 
 
-def test_rule_20_our_own_lock_has_a_namespace_of_its_own() -> None:
+def test_resource_lock_uses_separate_namespace() -> None:
     assert names.resource_lock("llm") == "belay_x_resource:llm"
 
 
@@ -38,19 +38,19 @@ def test_scopes_and_buckets() -> None:
         (None, "job:7", ("job:7",)),
     ],
 )
-def test_rule_23_the_scopes_a_job_reads_the_winning_one_first(
+def test_read_scopes_are_ordered_by_precedence(
     workflow: str | None, explicit: str | None, scopes: tuple[str, ...]
 ) -> None:
     assert names.read_scopes(7, workflow, explicit) == scopes
 
 
 @given(st.integers(0, 2**63 - 1))
-def test_a_job_scope_is_read_back(job_id: int) -> None:
+def test_job_scope_round_trip(job_id: int) -> None:
     assert names.job_of_scope(names.job_scope(job_id)) == job_id
 
 
 @given(st.text())
-def test_any_other_scope_names_no_job_or_workflow(scope: str) -> None:
+def test_only_canonical_scopes_are_parsed(scope: str) -> None:
     job_id = names.job_of_scope(scope)
     assert job_id is None or names.job_scope(job_id) == scope
     workflow_id = names.workflow_of_scope(scope)
@@ -60,7 +60,7 @@ def test_any_other_scope_names_no_job_or_workflow(scope: str) -> None:
 @pytest.mark.parametrize(
     "scope", ["job:", "job:07", "job:-1", "job:٣", "job:1 ", f"job:{2**63}", "JOB:1", "job:" + "9" * 5000]
 )
-def test_odd_scopes_name_no_job(scope: str) -> None:
+def test_malformed_job_scope_returns_none(scope: str) -> None:
     assert names.job_of_scope(scope) is None
 
 
@@ -73,12 +73,12 @@ def test_odd_scopes_name_no_job(scope: str) -> None:
         ("x" * 80, "belay_" + "x" * 57),
     ],
 )
-def test_9_2_the_channel_by_example(database: str, channel: str) -> None:
+def test_channel_name_examples(database: str, channel: str) -> None:
     assert names.channel(database) == channel
 
 
 @given(st.text(min_size=1))
-def test_rule_11_a_channel_fits_postgresql(database: str) -> None:
+def test_channel_name_is_valid_in_postgresql(database: str) -> None:
     assert re.fullmatch(r"belay_[A-Za-z0-9_]{1,57}", names.channel(database))
 
 
@@ -90,7 +90,3 @@ def test_reserved_names() -> None:
     assert names.await_until_step("go", 2) == "$await:go:2:until"
     assert all(names.is_reserved(name) for name in (names.CHILDREN_SIGNAL, names.STEER_SIGNAL, "$x"))
     assert not names.is_reserved("go")
-
-
-def test_unique_sorts_and_drops_repetitions() -> None:
-    assert names.unique(["b", "a", "b"]) == ("a", "b")

@@ -1,4 +1,4 @@
-"""Column effects of outcomes: contract §7, rules 16, 22, 24."""
+"""Tests for the column changes made by each attempt outcome (§7)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from django_belay.contract.outcome import (
     iso,
     reclaim_outcome,
 )
-from django_belay.contract.state import may_write
+
+from .transitions import may_write
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 LATER = NOW + timedelta(minutes=1)
@@ -54,37 +55,37 @@ TABLE: list[tuple[Outcome, Changes]] = [
 
 
 @pytest.mark.parametrize(("outcome", "changes"), TABLE, ids=lambda part: type(part).__name__)
-def test_7_the_table_of_outcomes(outcome: Outcome, changes: Changes) -> None:
+def test_changes_for_each_outcome(outcome: Outcome, changes: Changes) -> None:
     assert apply_outcome(outcome, now=NOW, cancel_requested=False) == changes
     assert may_write("ack", "running", changes.state)
 
 
-def test_7_a_park_without_a_deadline_has_no_ready_at() -> None:
+def test_wait_without_deadline_has_no_ready_at() -> None:
     park = Awaiting(scope="s", name="n", read_scopes=("s",))
     assert apply_outcome(park, now=NOW, cancel_requested=False).ready_at is None
 
 
-def test_7_a_park_whose_signal_is_there_is_ready_now_and_returns_the_attempt() -> None:
+def test_wait_with_existing_signal_is_ready_without_consuming_attempt() -> None:
     changes = apply_outcome(PARK, now=NOW, cancel_requested=False, signal_present=True)
     assert changes == Changes(state="ready", ready_at=NOW, attempt_delta=-1, keep_await=False)
 
 
 @pytest.mark.parametrize("outcome", [outcome for outcome, _ in TABLE], ids=lambda part: type(part).__name__)
-def test_22_a_request_to_cancel_ends_what_would_go_on_and_nothing_else(outcome: Outcome) -> None:
-    plain = apply_outcome(outcome, now=NOW, cancel_requested=False)
-    asked = apply_outcome(outcome, now=NOW, cancel_requested=True, signal_present=True)
-    if plain.finished_at is not None:
-        assert asked == plain
+def test_cancel_request_overrides_only_non_terminal_outcomes(outcome: Outcome) -> None:
+    without_cancel = apply_outcome(outcome, now=NOW, cancel_requested=False)
+    with_cancel = apply_outcome(outcome, now=NOW, cancel_requested=True, signal_present=True)
+    if without_cancel.finished_at is not None:
+        assert with_cancel == without_cancel
         return
-    assert (asked.state, asked.finished_at, asked.attempt_delta) == ("cancelled", NOW, 0)
-    assert asked.error is not None
-    assert asked.error["reason"] == CANCEL_REQUESTED
+    assert (with_cancel.state, with_cancel.finished_at, with_cancel.attempt_delta) == ("cancelled", NOW, 0)
+    assert with_cancel.error is not None
+    assert with_cancel.error["reason"] == CANCEL_REQUESTED
     if isinstance(outcome, Retried):
-        assert asked.error["error"] == "no"
+        assert with_cancel.error["error"] == "no"
 
 
 @pytest.mark.parametrize(("attempt", "state"), [(1, "ready"), (2, "ready"), (3, "failed"), (4, "failed")])
-def test_6_a_lost_lease_burns_an_attempt(attempt: int, state: str) -> None:
+def test_expired_lease_consumes_attempt(attempt: int, state: str) -> None:
     outcome = reclaim_outcome(attempt=attempt, max_attempts=3, now=NOW, ready_at=LATER)
     changes = apply_outcome(outcome, now=NOW, cancel_requested=False)
     assert changes.state == state

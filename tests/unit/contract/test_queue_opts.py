@@ -1,4 +1,4 @@
-"""``belay_queues.opts``: contract §3, rules 2 and 13."""
+"""Tests for parsing and serializing queue options (§3)."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ FULL: dict[str, Any] = {
 }
 
 
-def test_opts_of_the_contract_come_back_as_they_were() -> None:
-    found, findings = parse(FULL)
+def test_round_trip() -> None:
+    parsed, findings = parse(FULL)
     assert findings == []
-    assert found == QueueOpts(
+    assert parsed == QueueOpts(
         limit=(2, 20),
         limits=Limits(
             global_limit=40,
@@ -29,18 +29,18 @@ def test_opts_of_the_contract_come_back_as_they_were() -> None:
             partition=Partition(column="input", key="tenant"),
         ),
     )
-    assert to_json(found) == FULL
+    assert to_json(parsed) == FULL
 
 
-def test_what_is_not_said_is_not_written() -> None:
+def test_unset_options_are_omitted() -> None:
     assert to_json(parse({"limit": 5, "global_limit": None})[0]) == {"limit": 5}
     assert to_json(parse({})[0]) == {}
 
 
 def test_periods_are_whole_seconds() -> None:
-    found, findings = parse({"rate": {"allowed": 1, "period": timedelta(minutes=1)}})
+    parsed, findings = parse({"rate": {"allowed": 1, "period": timedelta(minutes=1)}})
     assert not findings
-    assert to_json(found) == {"rate": {"allowed": 1, "period": 60, "estimate": 1}}
+    assert to_json(parsed) == {"rate": {"allowed": 1, "period": 60, "estimate": 1}}
 
 
 @pytest.mark.parametrize(
@@ -70,26 +70,25 @@ def test_periods_are_whole_seconds() -> None:
         ({"partition": ["input", "x", "y"]}, ("partition",)),
     ],
 )
-def test_what_does_not_fit_is_found_with_its_path(opts: Any, path: tuple[str, ...]) -> None:
+def test_invalid_option_is_reported_with_path(opts: Any, path: tuple[str, ...]) -> None:
     _, findings = parse(opts)
     assert path in [finding.path for finding in findings]
 
 
-def test_a_rate_that_never_admits_a_job_is_found_and_holds() -> None:
-    """Nobody said so, and the queue stood still."""
-    found, [finding] = parse({"rate": {"allowed": 2, "period": 60, "estimate": 3}})
+def test_rate_that_admits_no_jobs_is_reported_and_kept() -> None:
+    parsed, [finding] = parse({"rate": {"allowed": 2, "period": 60, "estimate": 3}})
     assert finding.path == ("rate", "estimate")
-    assert found.limits.rate == Rate(allowed=2, period_s=60, estimate=3)
+    assert parsed.limits.rate == Rate(allowed=2, period_s=60, estimate=3)
     assert parse({"rate": {"allowed": 0, "period": 60}})[1] == []
 
 
-def test_a_bad_value_spoils_no_other() -> None:
-    found, findings = parse({"limit": "many", "global_limit": 4, "colour": "red"})
+def test_invalid_option_does_not_affect_others() -> None:
+    parsed, findings = parse({"limit": "many", "global_limit": 4, "colour": "red"})
     assert len(findings) == 2
-    assert to_json(found) == {"global_limit": 4}
+    assert to_json(parsed) == {"global_limit": 4}
 
 
-def test_a_row_goes_over_the_settings_key_by_key() -> None:
+def test_stored_options_override_settings_per_key() -> None:
     base = parse({"limit": 3, "rate": {"allowed": 1, "period": 1}})[0]
     row = parse({"limit": 7, "partition": ["meta", "k"]})[0]
     assert to_json(row.over(base)) == {

@@ -1,4 +1,4 @@
-"""Settlement as a pure function: contract §8.3, §11.5, rule 33."""
+"""Tests for releasing and cancelling held workflow jobs (§8.3)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NAMES = "abcdefgh"
 
 @st.composite
 def workflows(draw: st.DrawFn) -> list[Member]:
-    """Any members at all: cycles, gaps, names used twice or not given, self-deps."""
+    """Generate workflows, including cycles, missing dependencies, and duplicate or missing names."""
     count = draw(st.integers(0, 8))
     return [
         Member(
@@ -38,20 +38,20 @@ def applied(members: list[Member], settlement: Settlement) -> list[Member]:
 
 
 def naive(members: list[Member]) -> Settlement:
-    """The contract's sentence, iterated: doom until nothing moves, then release."""
+    """Settle a workflow by brute force: cancel jobs until nothing changes, then release jobs."""
     current = {member.job_id: member for member in sorted(members, key=lambda member: member.job_id)}
     dooms: set[int] = set()
 
-    def state_of(dep: str) -> State | None:
-        found = [member.state for member in current.values() if member.name == dep]
-        return found[-1] if found else None
+    def get_state(dep: str) -> State | None:
+        states = [member.state for member in current.values() if member.name == dep]
+        return states[-1] if states else None
 
     def satisfied(member: Member, dep: str) -> bool:
-        state = state_of(dep)
+        state = get_state(dep)
         return state == "succeeded" or (state in ("failed", "cancelled") and state in member.ignore)
 
     def doomed(member: Member, dep: str) -> bool:
-        return state_of(dep) in ("failed", "cancelled") and not satisfied(member, dep)
+        return get_state(dep) in ("failed", "cancelled") and not satisfied(member, dep)
 
     moved = True
     while moved:
@@ -69,31 +69,31 @@ def naive(members: list[Member]) -> Settlement:
     return Settlement(releases=tuple(sorted(releases)), dooms=tuple(sorted(dooms)))
 
 
-def with_names_once(members: list[Member]) -> list[Member]:
+def deduplicate_names(members: list[Member]) -> list[Member]:
     return list({member.name or member.job_id: member for member in members}.values())
 
 
 @given(workflows())
-def test_8_3_settlement_is_what_the_contract_says(members: list[Member]) -> None:
-    members = with_names_once(members)
+def test_settlement_matches_reference(members: list[Member]) -> None:
+    members = deduplicate_names(members)
     assert settle(members) == naive(members)
 
 
 @given(workflows())
-def test_11_5_settlement_is_a_fixpoint(members: list[Member]) -> None:
-    members = with_names_once(members)
+def test_settlement_is_idempotent(members: list[Member]) -> None:
+    members = deduplicate_names(members)
     assert settle(applied(members, settle(members))) == Settlement()
 
 
 @given(workflows(), st.randoms(use_true_random=False))
-def test_8_3_settlement_does_not_depend_on_order(members: list[Member], chance: random.Random) -> None:
+def test_member_order_does_not_matter(members: list[Member], rng: random.Random) -> None:
     shuffled = list(members)
-    chance.shuffle(shuffled)
+    rng.shuffle(shuffled)
     assert settle(shuffled) == settle(members)
 
 
 @given(workflows())
-def test_8_3_only_held_members_with_deps_move_and_each_once(members: list[Member]) -> None:
+def test_only_held_members_with_dependencies_change(members: list[Member]) -> None:
     settlement = settle(members)
     movable = {member.job_id for member in members if member.state == "held" and member.deps}
     assert set(settlement.releases) | set(settlement.dooms) <= movable
@@ -101,12 +101,14 @@ def test_8_3_only_held_members_with_deps_move_and_each_once(members: list[Member
 
 
 @given(workflows(), st.data())
-def test_19_fewer_ends_move_a_subset(members: list[Member], data: st.DataObject) -> None:
-    """An ack that turns out stale leaves no row to settle that was not locked."""
-    members = with_names_once(members)
-    ended = [m for m in members if m.state in ("succeeded", "failed", "cancelled")]
+def test_fewer_finished_jobs_affect_subset_of_members(members: list[Member], data: st.DataObject) -> None:
+    """Dropping a stale ack must not require changes to rows that were not already locked."""
+    members = deduplicate_names(members)
+    finished = [m for m in members if m.state in ("succeeded", "failed", "cancelled")]
     stale = (
-        set(data.draw(st.lists(st.sampled_from([m.job_id for m in ended]), max_size=3))) if ended else set()
+        set(data.draw(st.lists(st.sampled_from([m.job_id for m in finished]), max_size=3)))
+        if finished
+        else set()
     )
     fewer = settle([replace(m, state="running") if m.job_id in stale else m for m in members])
     every = settle(members)
@@ -128,7 +130,7 @@ def test_19_fewer_ends_move_a_subset(members: list[Member], data: st.DataObject)
         (None, ("failed", "cancelled"), None),
     ],
 )
-def test_8_3_one_dep(dep: State | None, ignore: tuple[str, ...], moves: str | None) -> None:
+def test_single_dependency(dep: State | None, ignore: tuple[str, ...], moves: str | None) -> None:
     members = [Member(job_id=2, name="b", state="held", deps=("a",), ignore=ignore)]
     if dep is not None:
         members.append(Member(job_id=1, name="a", state=dep))
@@ -138,17 +140,17 @@ def test_8_3_one_dep(dep: State | None, ignore: tuple[str, ...], moves: str | No
     assert settle(members) == expected[moves]
 
 
-def test_8_3_a_held_job_without_deps_is_an_operators() -> None:
+def test_held_job_without_dependencies_stays_held() -> None:
     assert settle([Member(job_id=1, name="a", state="held")]) == Settlement()
 
 
-def test_8_3_a_long_chain_is_doomed_in_linear_time() -> None:
+def test_cancellation_cascades_through_long_chain() -> None:
     members = [Member(job_id=0, name="n0", state="failed")]
     members += [Member(job_id=n, name=f"n{n}", state="held", deps=(f"n{n - 1}",)) for n in range(1, 20_001)]
     assert len(settle(members).dooms) == 20_000
 
 
-def test_the_doom_of_an_older_row_of_a_name_speaks_for_nobody() -> None:
+def test_cancelling_older_duplicate_name_does_not_affect_dependents() -> None:
     members = [
         Member(job_id=0, name="x", state="failed"),
         Member(job_id=1, name="a", state="held", deps=("x",)),

@@ -1,4 +1,4 @@
-"""The state machine: contract §4; rule 5."""
+"""Tests for job states and allowed transitions (§4)."""
 
 from __future__ import annotations
 
@@ -6,21 +6,14 @@ from typing import get_args
 
 import pytest
 
-from django_belay.contract.state import (
-    INCOMPLETE,
-    STATES,
-    TERMINAL,
-    State,
-    Writer,
-    is_terminal,
-    may_write,
-    sources,
-)
+from django_belay.contract.state import INCOMPLETE, STATES, TERMINAL, State, Writer, is_terminal, sources
+
+from .transitions import may_write
 
 WRITERS: tuple[Writer, ...] = get_args(Writer)
 
 
-def test_4_the_states() -> None:
+def test_state_groups() -> None:
     assert set(STATES) == set(get_args(State))
     assert {"succeeded", "failed", "cancelled"} == TERMINAL
     assert {"ready", "running", "awaiting", "held", "paused"} == INCOMPLETE
@@ -50,7 +43,7 @@ def test_4_the_states() -> None:
         ("unfreeze", "paused", "awaiting"),
     ],
 )
-def test_4_legal_writers(writer: Writer, before: State, after: State) -> None:
+def test_allowed_transitions(writer: Writer, before: State, after: State) -> None:
     assert may_write(writer, before, after)
 
 
@@ -70,19 +63,19 @@ def test_4_legal_writers(writer: Writer, before: State, after: State) -> None:
         ("settle", "ready", "cancelled"),
     ],
 )
-def test_4_illegal_writes(writer: Writer, before: State, after: State) -> None:
+def test_forbidden_transitions(writer: Writer, before: State, after: State) -> None:
     assert not may_write(writer, before, after)
 
 
-def test_4_only_an_operators_retry_leaves_a_terminal_state() -> None:
+def test_only_retry_leaves_terminal_state() -> None:
     for writer in WRITERS:
-        left = sources(writer) & TERMINAL
-        assert left == ({"failed", "cancelled"} if writer == "retry" else frozenset())
+        terminal_sources = sources(writer) & TERMINAL
+        assert terminal_sources == ({"failed", "cancelled"} if writer == "retry" else frozenset())
 
 
-def test_4_held_leaves_only_by_settlement_or_cancel() -> None:
+def test_only_settlement_and_cancel_leave_held_state() -> None:
     assert {writer for writer in WRITERS if "held" in sources(writer)} == {"settle", "cancel"}
 
 
-def test_4_a_succeeded_job_stays_so() -> None:
+def test_succeeded_state_is_final() -> None:
     assert not any(may_write(writer, "succeeded", after) for writer in WRITERS for after in STATES)

@@ -1,4 +1,4 @@
-"""What is written to jobs that no run ends: contract §4, §8.1, §8.6; rules 5, 23."""
+"""Tests for transitions of jobs that are not running."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ import pytest
 
 from django_belay.contract import transition
 from django_belay.contract.outcome import Changes
-from django_belay.contract.state import State, Writer, may_write
+from django_belay.contract.state import State, Writer
+
+from .transitions import may_write
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
@@ -32,14 +34,14 @@ NOW = datetime(2030, 1, 1, tzinfo=UTC)
         ),
     ],
 )
-def test_4_each_goes_where_its_writer_may(
+def test_transition_produces_allowed_state(
     writer: Writer, before: State, changes: Changes, after: State
 ) -> None:
     assert changes.state == after
     assert may_write(writer, before, after)
 
 
-def test_5_a_thawed_wait_keeps_its_deadline_and_what_it_waits_for() -> None:
+def test_unfreeze_keeps_wait_deadline_and_signal() -> None:
     changes = transition.unfreeze(is_waiting=True, signal_present=False, now=NOW)
     assert changes.keep_ready_at
     assert changes.keep_await

@@ -1,4 +1,4 @@
-"""What a wait's record says: rules 3, 23, 26, 27."""
+"""Tests for the stored details of a signal wait."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ def step(n: int, newer_than: datetime | None, name: str = "go") -> tuple[str, by
     return await_until_step(name, n), envelope.encode(record)
 
 
-def test_23_a_wait_whose_row_names_no_scope_is_in_the_jobs_own() -> None:
-    found = recorded_wait(7, "w", scope=None, name="go", newer_than=None)
-    assert found == Awaiting(scope="job:7", name="go", read_scopes=("job:7", "wf:w"))
+def test_missing_scope_defaults_to_job_scope() -> None:
+    wait = recorded_wait(7, "w", scope=None, name="go", newer_than=None)
+    assert wait == Awaiting(scope="job:7", name="go", read_scopes=("job:7", "wf:w"))
 
 
-def test_27_the_highest_n_speaks() -> None:
+def test_latest_wait_is_used() -> None:
     steps = [step(9, NOW), step(10, NOW + timedelta(seconds=1)), step(2, None)]
     assert latest_newer_than("go", steps) == NOW + timedelta(seconds=1)
     assert latest_newer_than("go", [*steps, step(11, None)]) is None
 
 
-def test_names_with_colons_are_told_apart() -> None:
+def test_signal_names_with_colons_are_distinguished() -> None:
     steps = [step(1, NOW, "go:1"), step(1, NOW + timedelta(1), "go")]
     assert latest_newer_than("go:1", steps) == NOW
     assert latest_newer_than("go", steps) == NOW + timedelta(1)
@@ -41,12 +41,12 @@ def test_names_with_colons_are_told_apart() -> None:
     [None, b"", b"\x83t\x00", b"{", b"[1]", b'{"newer_than": 7}', b'{"newer_than": "soon"}',
      b'{"newer_than": "2030-01-01T00:00:00"}', b'{"newer_than": "0001-01-01T00:00:00+23:00"}', b"null"],
 )  # fmt: skip
-def test_3_what_is_no_record_of_ours_excludes_nothing(value: bytes | None) -> None:
+def test_unrecognized_record_is_ignored(value: bytes | None) -> None:
     assert latest_newer_than("go", [(await_until_step("go", 1), value)]) is None
 
 
 @pytest.mark.parametrize(
     "name", ["$await:go:until", "$await:go:1", "$await:go:01:until", "$await:go:x:until", "go"]
 )
-def test_other_steps_are_passed_over(name: str) -> None:
+def test_unrelated_steps_are_ignored(name: str) -> None:
     assert latest_newer_than("go", [(name, step(1, NOW)[1])]) is None

@@ -1,4 +1,4 @@
-"""Which names and dependencies make a workflow: contract §8.3, §8.6."""
+"""Tests for workflow graph validation and ordering (§8.3, §8.6)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from django_belay.exceptions import InvalidWorkflow
 from tests.growth import grows_linearly
 
 
-def test_dependencies_come_first_and_the_given_order_decides_between_equals() -> None:
+def test_dependencies_come_first_and_ties_keep_input_order() -> None:
     assert topological_order({"c": ["b"], "x": [], "b": ["a"], "a": []}) == ["x", "a", "b", "c"]
 
 
@@ -19,30 +19,30 @@ def test_a_dependency_named_twice_counts_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("deps", "said"),
+    ("deps", "message"),
     [
         ({"a": ["a"]}, "a → a"),
         ({"a": ["c"], "b": ["a"], "c": ["b"], "d": []}, "a → c → b → a"),
-        ({"start": [], "x": ["start", "z"], "y": ["x"], "z": ["y"], "after": ["z"]}, "z → y → x → z"),
+        ({"start": [], "x": ["start", "z"], "y": ["x"], "z": ["y"], "after": ["z"]}, "x → z → y → x"),
     ],
 )
-def test_a_cycle_is_named(deps: dict[str, list[str]], said: str) -> None:
-    with pytest.raises(InvalidWorkflow, match=said):
+def test_error_lists_cycle(deps: dict[str, list[str]], message: str) -> None:
+    with pytest.raises(InvalidWorkflow, match=message):
         topological_order(deps)
 
 
-def test_a_long_cycle_is_cut() -> None:
+def test_long_cycle_is_truncated() -> None:
     ring = {str(n): [str((n + 1) % 1000)] for n in range(1000)}
     with pytest.raises(InvalidWorkflow, match="… 981 more"):
         topological_order(ring)
 
 
-def test_an_unknown_dependency_is_named_with_the_nearest_member() -> None:
-    with pytest.raises(InvalidWorkflow, match=r"'b' depends on 'ferch'.*did you mean 'fetch'"):
+def test_unknown_dependency_suggests_closest_name() -> None:
+    with pytest.raises(InvalidWorkflow, match=r"'b' depends on 'ferch'.*Did you mean 'fetch'"):
         topological_order({"fetch": [], "b": ["ferch"]})
 
 
-def test_ten_thousand_members_and_edges_take_no_quadratic_time() -> None:
+def test_sorting_takes_linear_time() -> None:
     def order(size: int) -> None:
         deps = {str(n): [str(n - 1)] if n else [] for n in range(size)}
         deps["all"] = [str(n) for n in range(size)]
@@ -51,14 +51,14 @@ def test_ten_thousand_members_and_edges_take_no_quadratic_time() -> None:
     assert grows_linearly(order)
 
 
-def test_what_can_be_ignored_is_said() -> None:
+def test_ignore_is_validated_and_normalized() -> None:
     assert check_ignore("a", ["cancelled", "failed", "failed"]) == ("failed", "cancelled")
     assert check_ignore("a", "failed") == ("failed",)
-    with pytest.raises(InvalidWorkflow, match="'a' ignores 'succeeded'; give 'failed' or 'cancelled'"):
+    with pytest.raises(InvalidWorkflow, match=r"'a' cannot ignore 'succeeded'\. Use 'failed' or 'cancelled'"):
         check_ignore("a", ["succeeded"])
 
 
-def test_what_would_be_doomed_again_stays_out_of_a_retry() -> None:
+def test_retry_omits_jobs_that_would_be_cancelled_again() -> None:
     members = [
         Member(job_id=1, name="failed", state="failed"),
         Member(job_id=2, name="doomed", state="cancelled", deps=("failed",)),
@@ -72,7 +72,7 @@ def test_what_would_be_doomed_again_stays_out_of_a_retry() -> None:
     assert everything.index(3) < everything.index(4)
 
 
-def test_a_foreign_workflow_with_a_cycle_is_retried_by_id() -> None:
+def test_cyclic_workflow_is_retried_in_id_order() -> None:
     members = [
         Member(job_id=2, name="b", state="cancelled", deps=("a",)),
         Member(job_id=1, name="a", state="cancelled", deps=("b",)),
