@@ -31,7 +31,7 @@ from tests.behaviour.index_contents import held, mark_of, shown, wait_until_show
 from tests.behaviour.operations import ack_of, add, claim, claim_one, end, running
 
 DAY = timedelta(days=1)
-QUICK = IndexOptions(interval_s=0.01, retry_s=0.02, most_retry_s=0.05)
+QUICK = IndexOptions(interval_s=0.01, retry_s=0.02, max_retry_s=0.05)
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def path(tmp_path: Path) -> Path:
 @contextmanager
 def indexed(store: JournalStore, path: Path, **options: Any) -> Iterator[Indexer]:
     """The index of a store, written in the background; at the end it has seen everything."""
-    quick = {"interval_s": 0.01, "retry_s": 0.02, "most_retry_s": 0.05, **options}
+    quick = {"interval_s": 0.01, "retry_s": 0.02, "max_retry_s": 0.05, **options}
     indexer = start_index(store, path, IndexOptions(**quick))
     try:
         yield indexer
@@ -70,7 +70,7 @@ def work(store: JournalStore, clock: SimClock, rounds: int = 3) -> None:
 
 
 def is_built(caplog: pytest.LogCaptureFixture) -> bool:
-    return any("was built" in record.message for record in caplog.records)
+    return any("Built the inspection index" in record.message for record in caplog.records)
 
 
 # -- following ------------------------------------------------------------------
@@ -319,7 +319,7 @@ def full_disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 def test_a_full_disk_stops_the_index_and_nothing_else(
     journal_store: JournalStore, clock: SimClock, path: Path, full_disk: SimpleNamespace
 ) -> None:
-    with indexed(journal_store, path, most_values=20) as indexer:
+    with indexed(journal_store, path, max_values=20) as indexer:
         work(journal_store, clock)
         wait_until_shown(journal_store, path)
         before = shown(path)
@@ -408,7 +408,7 @@ def test_a_reader_that_stays_holds_up_so_much_and_no_more(
 def test_after_some_patience_other_readers_get_a_new_file(
     journal_store: JournalStore, clock: SimClock, path: Path
 ) -> None:
-    with indexed(journal_store, path, wal_bytes=100_000, reader_patience_s=0.0):
+    with indexed(journal_store, path, wal_bytes=100_000, reader_timeout_s=0.0):
         work(journal_store, clock)
         wait_until_shown(journal_store, path)
         inode = path.stat().st_ino
@@ -456,7 +456,7 @@ def test_only_the_newest_state_of_a_row_waits() -> None:
 
 
 def test_many_values_are_forgotten_and_their_ids_kept() -> None:
-    pending = Pending(most_values=3)
+    pending = Pending(max_values=3)
     for number in range(4):
         pending.note(number, {number: {"id": number}}, {})  # type: ignore[dict-item]
     assert pending.jobs == dict.fromkeys(range(4), REREAD)

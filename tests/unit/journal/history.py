@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from django_belay.storage.journal.format.definition import JobDefinition, define_job
@@ -22,10 +23,16 @@ from django_belay.storage.journal.format.event_v2 import (
     ScheduleDefinition,
     ScheduleState,
 )
+from django_belay.storage.journal.format.limits import MAX_TIME
 from django_belay.storage.journal.format.pair import Payload
 from django_belay.storage.journal.format.snapshot import Job
-from django_belay.storage.journal.state.retry import draw_due
+from django_belay.storage.journal.state.retry import delay_ms, jitter_ms
 from django_belay.storage.journal.state.store_state import StoreState
+
+
+def draw_due(attempt: int, at: int, randbelow: Callable[[int], int]) -> int:
+    """Return a random retry time that is valid under retry policy v1."""
+    return min(MAX_TIME, at + delay_ms(attempt) + randbelow(jitter_ms(attempt) + 1))
 
 
 def definition(**changes: object) -> JobDefinition:

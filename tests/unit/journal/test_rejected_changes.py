@@ -111,11 +111,11 @@ def test_an_operation_that_cannot_be_read_back_changes_nothing(
 def test_a_job_keeps_its_place_when_its_promotion_is_refused(root: str) -> None:
     with own(root) as journal:
         journal.append([insertion(1, 1)])
-        place = journal.state._places[FIRST]
+        place = journal.state._positions[FIRST]
         row = Row(job_id=FIRST, row=encode_body({"revision": 1, "state": "ready"}))
         with pytest.raises(JournalError):
             journal.append([row, row])
-        assert journal.state._places[FIRST] == place
+        assert journal.state._positions[FIRST] == place
         journal.append(
             [
                 Started(job_id=FIRST, expected_revision=1, at=6, attempt=1, cycle_token=1),

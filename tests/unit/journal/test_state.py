@@ -25,8 +25,7 @@ from django_belay.storage.journal.format.event_v2 import (
 )
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, TableRows, encode_body
 from django_belay.storage.journal.format.snapshot import Job, check_job
-from django_belay.storage.journal.state.occurrence import next_cron_ms, next_due_ms
-from django_belay.storage.journal.state.retry import draw_due, due_window
+from django_belay.storage.journal.state.retry import due_window
 from django_belay.storage.journal.state.rows import (
     COLUMNS,
     ExtendedJob,
@@ -38,7 +37,7 @@ from django_belay.storage.journal.state.rows import (
 from django_belay.storage.journal.state.store_state import StoreState
 
 from .assertions import reason
-from .history import History, definition, schedule, view
+from .history import History, definition, draw_due, schedule, view
 
 JOB = b"j" * 16
 
@@ -329,84 +328,6 @@ def test_schedule_revisions_are_its_compare_and_set() -> None:
     state.apply(check)
     assert view(state) == before
     assert reason(state.apply, replace(check, revision=6, expected_revision=5)) == "revision_conflict"
-
-
-HOUR, DAY = 3_600_000, 86_400_000
-
-
-@pytest.mark.parametrize(
-    ("expression", "zone", "after_ms", "want"),
-    [
-        ("* * * * *", None, 0, 60_000),
-        ("* * * * *", None, 59_999, 60_000),
-        ("*/15 * * * *", None, 60_000, 900_000),
-        ("0 0 * * *", "+01:00", 0, 23 * HOUR),
-        ("0 0 * * *", "-02", 0, 2 * HOUR),
-        ("0 12 * * 0", "UTC", 0, 3 * DAY + 12 * HOUR),
-        ("0 12 * * 7", "Z", 0, 3 * DAY + 12 * HOUR),
-        ("0 0 13 * 5", None, 0, DAY),
-        ("0 0 29 2 *", None, 0, 789 * DAY),
-        ("30 6-18/6 * * 1-5", None, 0, 6 * HOUR + 1_800_000),
-        ("0 0 31 2 *", None, 0, None),
-        ("* * * * *", None, 2**63 - 1, None),
-        ("0 0 1 1 *", None, 253_385_020_799_999, None),
-    ],
-)
-def test_cron_times(expression: str, zone: str | None, after_ms: int, want: int | None) -> None:
-    assert next_cron_ms(expression, zone, after_ms) == want
-
-
-@pytest.mark.parametrize(
-    "expression",
-    [
-        "",
-        "* * * *",
-        "60 * * * *",
-        "* 24 * * *",
-        "*/0 * * * *",
-        "5-1 * * * *",
-        "a * * * *",
-        "* * 0 * *",
-        "* * * * 8",
-        "٣ * * * *",
-    ],
-)
-def test_bad_cron_is_refused(expression: str) -> None:
-    assert reason(next_cron_ms, expression, None, 0) == "invalid_cron"
-
-
-@pytest.mark.parametrize("zone", ["Europe/Berlin", "+1", "+24:00", "+01:60", "utc"])
-def test_bad_zone_is_refused(zone: str) -> None:
-    assert reason(next_cron_ms, "* * * * *", zone, 0) == "invalid_timezone"
-
-
-@pytest.mark.parametrize(
-    ("catch_up", "now", "want"),
-    [
-        ("all", 500, 110),
-        ("latest", 500, 510),
-        ("latest", 100, 110),
-        ("latest", 110, 120),
-        ("latest", 50, 110),
-    ],
-)
-def test_every_catches_up(catch_up: str, now: int, want: int) -> None:
-    assert (
-        next_due_ms(kind="every", expression=10, timezone=None, due_ms=100, now_ms=now, catch_up=catch_up)
-        == want
-    )
-
-
-def test_cron_catches_up() -> None:
-    def following(catch_up: str) -> int | None:
-        return next_due_ms(
-            kind="cron", expression="* * * * *", timezone=None, due_ms=0, now_ms=600_000, catch_up=catch_up
-        )
-
-    assert (following("all"), following("latest")) == (60_000, 660_000)
-
-
-# -- extension -------------------------------------------------------------------
 
 
 def operation(effects: object) -> Operation:

@@ -1,2 +1,4 @@
-"""The inspection index: a disposable SQLite file with the wire tables' names and columns, which the
-models, the admin and the commands read. No decision of the engine reads it."""
+"""The inspection index, a disposable SQLite copy of the journal with the same tables as on PostgreSQL.
+
+The models, the admin and the management commands read the index. Job execution never depends on it.
+"""

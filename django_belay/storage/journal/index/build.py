@@ -1,4 +1,4 @@
-"""Building the index anew from the store, while the store goes on."""
+"""Rebuild the inspection index while the journal continues to accept writes."""
 
 from __future__ import annotations
 
@@ -13,45 +13,44 @@ from django_belay.storage.journal.store.store import JournalStore
 from .file import Changes, IndexFile
 from .rows import TABLES
 
-#: Rows read at one go under the owner's lock: some milliseconds, when they come from the segments.
+#: The number of rows read per acquisition of the journal lock. It is small because rows may come from disk.
 CHUNK: Final = 64
 
 
 def fill(file: IndexFile, store: JournalStore, *, pace: Callable[[], None]) -> None:
-    """Write every row of the store into empty tables, within the caller's transaction.
+    """Copy all rows from the journal into the empty index, within the caller's transaction.
 
-    What changes meanwhile may be written in either state: the caller notes changes from before the
-    first row is read and writes them afterwards.
-
-    Args:
-        pace: Called between chunks; raises to give up.
+    Rows that change during the copy may be stale, so the caller must track changes from before the call and
+    write them afterward. ``between_chunks`` is called after each chunk and may raise to abort the copy.
     """
     with store.journal.lock:
         newest_first = store.memory.newest_first()
         first = list(islice(newest_first, 1))
         keys = {table: list(store.memory.table(table)) for table in TABLES}
-    # Rows that come in ascending order fill their pages. Jobs that come meanwhile are above the first.
+    # Insert in ascending ID order to fill SQLite's pages. Jobs added from now on have IDs above these.
     job_ids = array("Q", first)
     job_ids.extend(newest_first)
     for start in range(len(job_ids) - 1, -1, -CHUNK):
         with store.journal.lock:
-            some = job_ids[max(start - CHUNK + 1, 0) : start + 1]
-            jobs = {job_id: find_row(store, job_id) for job_id in reversed(some)}
+            chunk_ids = job_ids[max(start - CHUNK + 1, 0) : start + 1]
+            jobs = {job_id: find_row(store, job_id) for job_id in reversed(chunk_ids)}
         file.write(Changes({job_id: row for job_id, row in jobs.items() if row is not None}, {}))
         pace()
-    for table, its_keys in keys.items():
-        for chunk in _chunks(its_keys):
+    for table, table_keys in keys.items():
+        for chunk in _chunks(table_keys):
             with store.journal.lock:
-                found = store.memory.table(table)
+                stored_rows = store.memory.table(table)
                 rows: dict[str, Any] = {
-                    key: found[key] for key in chunk if _is_shown(store, table, found.get(key))
+                    key: stored_rows[key]
+                    for key in chunk
+                    if _should_index(store, table, stored_rows.get(key))
                 }
             file.write(Changes({}, {table: rows}))
             pace()
 
 
 def find_row(store: JournalStore, job_id: int) -> Row | None:
-    """A job's row; ``None`` for one that is past its retention or went with a compaction. Under the lock."""
+    """Return a job's row, or ``None`` if it was pruned. The caller must hold the journal lock."""
     memory = store.memory
     row = memory.view.open.get(job_id)
     if row is not None:
@@ -62,8 +61,8 @@ def find_row(store: JournalStore, job_id: int) -> Row | None:
     return memory.find(job_id)
 
 
-def _is_shown(store: JournalStore, table: str, row: dict[str, Any] | None) -> bool:
-    """Steps and events go with their job."""
+def _should_index(store: JournalStore, table: str, row: dict[str, Any] | None) -> bool:
+    """Return whether a row belongs in the index. The steps and events of pruned jobs do not."""
     if row is None:
         return False
     return table not in ("steps", "events") or store.memory.has(row["job_id"])

@@ -1,4 +1,4 @@
-"""An index that is written by the operations themselves: for tests, which read what they just did."""
+"""A synchronously updated inspection index, so that tests can read their own writes immediately."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .rows import TABLES
 
 
 class DirectIndex:
-    """Builds the index of a store at once, and writes each operation's changes before it answers."""
+    """Builds the inspection index on creation, then updates it before each journal operation returns."""
 
     def __init__(self, store: JournalStore, path: Path) -> None:
         self._store = store
@@ -24,26 +24,26 @@ class DirectIndex:
             self._file.make_tables()
             fill(self._file, store, pace=lambda: None)
             self._file.make_lookups()
-            self._put_mark()
-            self._leave = store.watch(self._note)
+            self._write_watermark()
+            self._unsubscribe = store.watch(self._on_change)
         store.index_lag = lambda: 0.0
 
     def close(self) -> None:
-        """Write no more, and let go of the file."""
-        self._leave()
+        """Stop updating the index and close its file."""
+        self._unsubscribe()
         self._file.close()
 
-    def _note(
+    def _on_change(
         self,
         sequence: int,
         rows: Mapping[int, Row | None],
         tables: Mapping[str, Mapping[str, dict[str, Any] | None]],
     ) -> None:
-        shown = {table: dict(changed) for table, changed in tables.items() if table in TABLES}
+        indexed_tables = {table: dict(changed) for table, changed in tables.items() if table in TABLES}
         with self._file.transaction():
-            self._file.write(Changes(dict(rows), shown))
-            self._put_mark()
+            self._file.write(Changes(dict(rows), indexed_tables))
+            self._write_watermark()
 
-    def _put_mark(self) -> None:
+    def _write_watermark(self) -> None:
         generation, through = self._store.durable_sequence()
         self._file.put_mark(store=self._store.journal.store_id.hex(), generation=generation, through=through)

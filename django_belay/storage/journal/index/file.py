@@ -1,4 +1,4 @@
-"""The SQLite file of the index, as its only writer sees it."""
+"""Write access to the inspection index's SQLite file."""
 
 from __future__ import annotations
 
@@ -16,17 +16,21 @@ from . import statements
 from .rows import TABLES, TableRow, job_columns, key_columns
 from .statements import FORMAT, statement
 
-#: A checkpoint moves what has gathered in the -wal file into the index itself.
+#: The size at which SQLite's write-ahead log (WAL) is checkpointed into the main file.
 CHECKPOINT_BYTES: Final = 16 * 2**20
 BUSY_MS: Final = 500
-_KEPT: Final = frozenset(
+_CONNECTION_USABLE_CODES: Final = frozenset(
     {sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_NOMEM}
 )
-_PASSING: Final = _KEPT | {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM}
+_TRANSIENT_CODES: Final = _CONNECTION_USABLE_CODES | {
+    sqlite3.SQLITE_IOERR,
+    sqlite3.SQLITE_CANTOPEN,
+    sqlite3.SQLITE_PERM,
+}
 
 
 class Mark(NamedTuple):
-    """Of which store the index is, and through which record."""
+    """Identifies the journal that an index was built from and the last record it includes."""
 
     format: int
     store: str
@@ -36,52 +40,51 @@ class Mark(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """Rows to write, by id and by table and key; ``None`` for what is gone."""
+    """Rows to write to the index, keyed by job ID or by table and key. ``None`` deletes a row."""
 
     jobs: dict[int, Row | None]
     tables: dict[str, dict[str, TableRow | None]]
 
 
 def is_passing(error: sqlite3.Error) -> bool:
-    """Whether the file may be as good as ever once the cause is gone: no space, no memory, a lock."""
-    return _code_of(error) in _PASSING
+    """Return whether an error is temporary, such as a full disk or a lock, so the file can be kept."""
+    return _result_code(error) in _TRANSIENT_CODES
 
 
 def is_kept(error: sqlite3.Error) -> bool:
-    """Whether the connection is as good as ever, too."""
-    return _code_of(error) in _KEPT
+    """Return whether the SQLite connection can still be used after an error."""
+    return _result_code(error) in _CONNECTION_USABLE_CODES
 
 
-def _code_of(error: sqlite3.Error) -> int:
-    """SQLite's primary result code; that of a damaged file where there is none."""
+def _result_code(error: sqlite3.Error) -> int:
+    """Return an error's primary SQLite result code, or ``SQLITE_CORRUPT`` if it has none."""
     return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
 
 
 def remove(path: Path) -> None:
-    """Remove an index with what belongs to it; the -wal first, which another file must never get."""
+    """Delete an index's files. The WAL is deleted first so that it is never applied to a new index."""
     for name in (f"{path}-wal", f"{path}-shm", str(path)):
         Path(name).unlink(missing_ok=True)
 
 
 def _make_private(path: Path) -> None:
-    """See to it that the file is this user's alone before a row is in it; a link there is not followed."""
+    """Create the file if needed and restrict it to the current user. A symlink is replaced, not followed."""
     if path.is_symlink():
         remove(path)
     try:
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
     except FileExistsError:
-        os.chmod(path, 0o600)  # opened and closed, it would lose the locks of readers in this process
+        os.chmod(path, 0o600)  # Opening and closing the file would drop this process's SQLite locks.
 
 
-def _within(value: Any) -> Any:
+def _clamp_int64(value: Any) -> Any:
     return min(max(value, -(2**63)), 2**63 - 1) if type(value) is int else value
 
 
 class IndexFile:
-    """A connection that writes. One thread at a time; the file is made when it is missing.
+    """A write connection to the inspection index, which is created if it is missing. Not thread-safe.
 
-    Raises:
-        sqlite3.Error: From every method; :func:`is_passing` tells what to do about it.
+    Methods may raise ``sqlite3.Error``. Use ``is_transient()`` to decide whether to retry or rebuild.
     """
 
     def __init__(self, path: Path) -> None:
@@ -90,7 +93,7 @@ class IndexFile:
         self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
         try:
             self._set_up()
-            self._left_as = self._look()
+            self._fingerprint = self._read_fingerprint()
         except BaseException:
             self._connection.close()
             raise
@@ -107,36 +110,36 @@ class IndexFile:
             self._connection.execute(f"PRAGMA {pragma}").fetchall()
 
     def close(self) -> None:
-        """Close without a word about what is wrong with the file."""
+        """Close the connection, ignoring SQLite errors."""
         with suppress(sqlite3.Error):
             self._connection.close()
 
-    # -- what it is ---------------------------------------------------------
-
     def is_whole(self) -> bool:
-        """Whether SQLite finds the file sound; reads all of it."""
-        found = self._connection.execute("PRAGMA quick_check(1)").fetchone()
-        return bool(found == ("ok",))
+        """Return whether the file passes SQLite's quick integrity check, which reads the entire file."""
+        result = self._connection.execute("PRAGMA quick_check(1)").fetchone()
+        return bool(result == ("ok",))
 
     @property
     def is_in_place(self) -> bool:
-        """Whether the file still stands where readers look for it."""
-        return self.path.exists() and os.stat(self.path).st_ino == self._left_as[0]
+        """Whether the open file is still at its path, rather than deleted or replaced."""
+        return self.path.exists() and os.stat(self.path).st_ino == self._fingerprint[0]
 
     @property
     def is_untouched(self) -> bool:
-        """Whether nobody else has written to it; its pages here would not show that."""
-        return self._look() == self._left_as
+        """Whether the file is free of outside modifications, which SQLite's page cache could hide."""
+        return self._read_fingerprint() == self._fingerprint
 
-    def _look(self) -> tuple[int, ...]:
-        """Inode, size and time of the file, which a checkpoint alone writes, and SQLite's own count of
-        what other connections have committed."""
-        found = os.stat(self.path)
+    def _read_fingerprint(self) -> tuple[int, ...]:
+        """Return the inode, size, modification time and SQLite data version, to detect outside writes.
+
+        This connection changes the main file only during a checkpoint.
+        """
+        stat = os.stat(self.path)
         (version,) = self._connection.execute("PRAGMA data_version").fetchone()
-        return found.st_ino, found.st_size, found.st_mtime_ns, version
+        return stat.st_ino, stat.st_size, stat.st_mtime_ns, version
 
     def read_mark(self) -> Mark | None:
-        """What the index holds; ``None`` where it holds nothing yet."""
+        """Return the journal position that the index has reached, or ``None`` if it has not been built."""
         try:
             row = self._connection.execute(statement("read_mark")).fetchone()
         except sqlite3.OperationalError as error:
@@ -147,17 +150,15 @@ class IndexFile:
 
     @property
     def wal_bytes(self) -> int:
-        """The size of what readers and the index have between them."""
+        """The size of SQLite's write-ahead log in bytes."""
         try:
             return os.stat(f"{self.path}-wal").st_size
         except FileNotFoundError:
             return 0
 
-    # -- writing ------------------------------------------------------------
-
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        """All or nothing for readers."""
+        """Run the block in a write transaction, rolling back if it raises."""
         self._connection.execute("BEGIN IMMEDIATE")
         try:
             yield
@@ -168,60 +169,60 @@ class IndexFile:
             raise
 
     def make_tables(self) -> None:
-        """Empty tables in place of all that is there."""
-        found = self._connection.execute(
+        """Drop all existing tables and create empty ones."""
+        tables = self._connection.execute(
             "SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite%'"
         ).fetchall()
-        for (name,) in found:
+        for (name,) in tables:
             quoted = name.replace('"', '""')
             self._connection.execute(f'DROP TABLE "{quoted}"')
-        for text in statements.schema():
-            self._connection.execute(text)
+        for sql in statements.schema():
+            self._connection.execute(sql)
 
     def make_lookups(self) -> None:
-        """The indexes, over rows that are there."""
-        for text in statements.lookups():
-            self._connection.execute(text)
+        """Create the SQL indexes. Call this after loading the rows."""
+        for sql in statements.lookups():
+            self._connection.execute(sql)
 
     def put_mark(self, *, store: str, generation: str, through: int) -> None:
-        """Say what the index holds with this transaction."""
+        """Record the journal position that the index reaches when the current transaction commits."""
         self._connection.execute(statement("put_mark"), (FORMAT, store, generation, through))
 
     def write(self, changes: Changes) -> None:
-        """Bring rows to where they are now."""
-        put = [job_columns(row) for row in changes.jobs.values() if row is not None]
-        if put:
-            self._put("put_jobs", put)
-        gone = [(job_id,) for job_id, row in changes.jobs.items() if row is None]
+        """Insert, update and delete the changed rows."""
+        upserts = [job_columns(row) for row in changes.jobs.values() if row is not None]
+        if upserts:
+            self._upsert("put_jobs", upserts)
+        deletions = [(job_id,) for job_id, row in changes.jobs.items() if row is None]
         for table, rows in changes.tables.items():
             self._write_table(table, rows)
-        if gone:
+        if deletions:
             for name in ("drop_jobs", "drop_steps_of_jobs", "drop_events_of_jobs"):
-                self._connection.executemany(statement(name), gone)
+                self._connection.executemany(statement(name), deletions)
 
     def _write_table(self, table: str, rows: dict[str, TableRow | None]) -> None:
-        columns_of = TABLES[table]
-        put, gone = [], []
+        to_columns = TABLES[table]
+        upserts, deletions = [], []
         for key, row in rows.items():
-            columns = None if row is None else columns_of(key, row)
+            columns = None if row is None else to_columns(key, row)
             if columns is None:
-                gone.append(key_columns(table, key))
+                deletions.append(key_columns(table, key))
             else:
-                put.append(columns)
-        if put:
-            self._put(f"put_{table}", put)
-        if gone:
-            self._connection.executemany(statement(f"drop_{table}"), gone)
+                upserts.append(columns)
+        if upserts:
+            self._upsert(f"put_{table}", upserts)
+        if deletions:
+            self._connection.executemany(statement(f"drop_{table}"), deletions)
 
-    def _put(self, name: str, rows: list[tuple[Any, ...]]) -> None:
+    def _upsert(self, name: str, rows: list[tuple[Any, ...]]) -> None:
         try:
             self._connection.executemany(statement(name), rows)
         except OverflowError:
-            # Another program's store may hold a number that no column does: its nearest is shown.
-            self._connection.executemany(statement(name), [tuple(map(_within, row)) for row in rows])
+            # A journal written by another program may contain integers that are too large for SQLite.
+            self._connection.executemany(statement(name), [tuple(map(_clamp_int64, row)) for row in rows])
 
     def checkpoint(self) -> bool:
-        """Move what was written into the file and empty the -wal; whether no reader was in the way of it."""
+        """Checkpoint and truncate the write-ahead log. Return ``False`` if a reader blocked it."""
         busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-        self._left_as = self._look()
+        self._fingerprint = self._read_fingerprint()
         return not busy

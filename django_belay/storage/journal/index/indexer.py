@@ -1,8 +1,7 @@
-"""The thread of the owner that keeps the inspection index.
+"""The background thread in the journal owner that keeps the inspection index up to date.
 
-The index is written behind the store and never asked by it: whatever happens here, the engine goes
-on. What cannot be written waits, as ids alone once there are many; a file that is damaged, of another
-store or not where the store is, is built anew.
+The journal never reads the index, so a failure here does not stop jobs. Changes are buffered until they can
+be written. An index that is corrupt, belongs to another journal or is out of sync is rebuilt.
 """
 
 from __future__ import annotations
@@ -30,75 +29,76 @@ logger = get_logger("django_belay.journal")
 
 _DURABLE_POLL_S: Final = 0.002
 _IDLE_S: Final = 1.0
-#: The index begins so long after a change: whoever made it is answered first.
-_AFTER_S: Final = 0.02
-#: An index that is behind by more than this writes is built anew by the next owner, who waits for us.
-_CLOSE_S: Final = 1.0
+#: The delay before indexing a change, so that the client that made it gets its response first.
+_WRITE_DELAY_S: Final = 0.02
+#: The time allowed for the final write, which delays the next owner. On timeout, that owner rebuilds.
+_CLOSE_TIMEOUT_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IndexOptions:
-    """How the index is written. The defaults are those of production.
+    """Tuning options for the inspection index writer. The defaults are used in production.
 
-    Args:
-        interval_s: At most one transaction in so many seconds; the first change goes at once.
-        retry_s: How long a failure is left alone the first time, ``most_retry_s`` at last.
-        reserve_bytes: Free space that the index never takes: the journal refuses work below 64 MiB.
-        wal_bytes: What a reader may hold up; with more, nothing is written until it is done.
-        reader_patience_s: How long it is waited for; then readers to come get a new file.
+    Attributes:
+        interval_s: The minimum time between transactions.
+        retry_s: The initial delay after a failure. It doubles up to ``max_retry_s``.
+        reserve_bytes: The free disk space below which indexing pauses. The journal itself needs 64 MiB.
+        wal_bytes: The write-ahead log size at which indexing pauses if a reader is blocking checkpoints.
+        reader_timeout_s: The time to wait for that reader before replacing the index with a new file.
+        max_values: The number of changed rows to buffer before keeping only their keys.
     """
 
     interval_s: float = 0.25
     retry_s: float = 1.0
-    most_retry_s: float = 30.0
+    max_retry_s: float = 30.0
     reserve_bytes: int = 128 * 2**20
     wal_bytes: int = 128 * 2**20
-    reader_patience_s: float = 60.0
-    most_values: int = MOST_VALUES
+    reader_timeout_s: float = 60.0
+    max_values: int = MOST_VALUES
 
 
 class _Stopped(Exception):
-    """The owner closes, or its journal can no longer be written."""
+    """Indexing must stop because the journal is closing or can no longer be written."""
 
 
-class _NotNow(Exception):
-    """Nothing can be written at the moment; says why."""
+class _RetryLater(Exception):
+    """The index is temporarily unwritable. The message gives the reason."""
 
 
 class Indexer:
-    """Keeps one index of one store. :meth:`start` it before the store changes, close it before the store.
+    """Copies a journal's changes to its inspection index in a background thread.
 
-    ``store.index_lag`` answers from then on.
+    Start the indexer before the first write to the store, and close it before closing the store.
     """
 
     def __init__(self, store: JournalStore, path: Path, options: IndexOptions | None = None) -> None:
         self._store = store
         self._path = path
         self._options = options or IndexOptions()
-        self._pending = Pending(most_values=self._options.most_values)
+        self._pending = Pending(max_values=self._options.max_values)
         self._stop = threading.Event()
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._run, name="belay-index", daemon=True)
         self._file: IndexFile | None = None
-        #: What the file holds if it is ours: as it was left by the owner before, then as we left it.
-        self._mark: Mark
+        #: The watermark that the file must have to be reused. Any other value triggers a rebuild.
+        self._watermark: Mark
         self._busy_since: float | None = None
-        self._held_since: float | None = None
+        self._blocked_since: float | None = None
         self._next_checkpoint_at = 0.0
         self._is_current = False
         self._retry_s = self._options.retry_s
-        self._trouble: str | None = None
-        self._give_up_at = float("inf")
+        self._last_error: str | None = None
+        self._close_deadline = float("inf")
 
     def start(self) -> None:
-        """Note changes from now on, and write."""
+        """Subscribe to the store's changes, provide ``store.index_lag`` and start the thread."""
         with self._store.journal.lock:
-            self._leave = self._store.watch(self._note)
-            self._mark = self._position()
-            # What is known of a run in memory alone: its lease, and who holds it.
+            self._unsubscribe = self._store.watch(self._on_change)
+            self._watermark = self._position()
+            # Refresh running jobs, whose lease details may exist only in memory.
             for running in self._store.memory.view.running.values():
                 self._pending.note_ids(running)
-            # And what was pruned before anybody watched: no sequence tells of it.
+            # Remove jobs that were already pruned, because pruning does not advance the sequence number.
             hidden = self._store.memory.hidden
             if hidden:
                 self._pending.note(0, dict.fromkeys(hidden), {})
@@ -107,21 +107,19 @@ class Indexer:
         self._thread.start()
 
     def close(self) -> None:
-        """Write what is pending, if that is possible within some seconds, and let go of the file."""
-        self._give_up_at = time.monotonic() + _CLOSE_S
+        """Stop the thread, waiting up to two seconds for it to write pending changes and close the file."""
+        self._close_deadline = time.monotonic() + _CLOSE_TIMEOUT_S
         self._stop.set()
         self._wake.set()
-        self._thread.join(2 * _CLOSE_S)
-        self._leave()
+        self._thread.join(2 * _CLOSE_TIMEOUT_S)
+        self._unsubscribe()
 
     def lag_s(self) -> float:
-        """How long ago the oldest change came that readers do not see yet."""
-        moments = [at for at in (self._busy_since, self._pending.since) if at is not None]
-        return time.monotonic() - min(moments) if moments else 0.0
+        """Return the age in seconds of the oldest change that is not yet visible in the index."""
+        timestamps = [at for at in (self._busy_since, self._pending.since) if at is not None]
+        return time.monotonic() - min(timestamps) if timestamps else 0.0
 
-    # -- the owner's side ---------------------------------------------------
-
-    def _note(
+    def _on_change(
         self,
         sequence: int,
         rows: Mapping[int, Row | None],
@@ -135,165 +133,161 @@ class Indexer:
         generation, sequence = self._store.durable_sequence()
         return Mark(FORMAT, self._store.journal.store_id.hex(), generation, sequence)
 
-    # -- the thread ---------------------------------------------------------
-
     def _run(self) -> None:
         journal = self._store.journal
         try:
             while not (self._stop.is_set() or journal.closed or journal.tail.poisoned):
-                self._attempt()
+                self._run_until_error()
         finally:
-            self._let_go()
+            self._close_file()
 
-    def _attempt(self) -> None:
-        """Open and write until something is wrong, or until the end."""
+    def _run_until_error(self) -> None:
+        """Open the index and write changes until the indexer stops or an error occurs."""
         try:
             file = self._open()
             while not self._stop.is_set():
-                self._turn(file)
+                self._run_iteration(file)
             self._write_pending(file)
             file.checkpoint()
         except _Stopped:
             pass
-        except _NotNow as reason:
+        except _RetryLater as reason:
             self._pause(str(reason))
         except sqlite3.Error as error:
             if not is_passing(error):
-                self._replace(f"it is damaged ({error})")
+                self._discard_file(f"the file is corrupt ({error})")
             elif not is_kept(error):
-                self._let_go()
+                self._close_file()
             self._pause(str(error))
         except OSError as error:
-            self._let_go()
+            self._close_file()
             self._pause(str(error))
         except Exception as error:
-            if self._trouble != repr(error):
-                logger.exception("The inspection index cannot be written")
-            self._let_go()
+            if self._last_error != repr(error):
+                logger.exception("Could not update the inspection index.")
+            self._close_file()
             self._pause(repr(error))
 
-    def _turn(self, file: IndexFile) -> None:
-        """One transaction, and the pause to the next."""
+    def _run_iteration(self, file: IndexFile) -> None:
+        """Wait for changes, write them in one transaction, then sleep for the rest of the interval."""
         if self._wake.wait(_IDLE_S):
-            self._stop.wait(_AFTER_S)
+            self._stop.wait(_WRITE_DELAY_S)
         self._wake.clear()
         if not file.is_in_place:
-            self._let_go()
-            raise _NotNow("the file was removed")
+            self._close_file()
+            raise _RetryLater("the index file was deleted or replaced")
         if not file.is_untouched:
-            self._replace("somebody else wrote to it")
-            raise _NotNow("the file is made anew")
-        began = time.monotonic()
-        self._keep_small(file)
+            self._discard_file("the file was modified by another writer")
+            raise _RetryLater("the index file must be rebuilt")
+        started = time.monotonic()
+        self._limit_wal_size(file)
         self._write_pending(file)
-        self._trouble, self._retry_s = None, self._options.retry_s
-        self._stop.wait(max(self._options.interval_s - (time.monotonic() - began), 0.0))
+        self._last_error, self._retry_s = None, self._options.retry_s
+        self._stop.wait(max(self._options.interval_s - (time.monotonic() - started), 0.0))
 
-    def _pause(self, why: str) -> None:
-        """Leave it alone, twice as long each time."""
-        if self._trouble != why:
-            self._trouble = why
-            logger.warning("The inspection index waits: %s", why)
+    def _pause(self, reason: str) -> None:
+        """Wait before retrying, with exponential backoff. Log the reason unless it is unchanged."""
+        if self._last_error != reason:
+            self._last_error = reason
+            logger.warning("Inspection index updates are paused and will be retried: %s", reason)
         self._stop.wait(self._retry_s)
         self._wake.set()
-        self._retry_s = min(self._retry_s * 2, self._options.most_retry_s)
+        self._retry_s = min(self._retry_s * 2, self._options.max_retry_s)
 
-    def _replace(self, why: str) -> None:
-        logger.warning("The inspection index %s is built anew: %s", self._path, why)
-        self._let_go()
+    def _discard_file(self, reason: str) -> None:
+        logger.warning("Rebuilding the inspection index %s: %s", self._path, reason)
+        self._close_file()
         remove(self._path)
 
-    def _let_go(self) -> None:
+    def _close_file(self) -> None:
         self._is_current = False
         if self._file is not None:
             self._file.close()
             self._file = None
 
-    # -- opening ------------------------------------------------------------
-
     def _open(self) -> IndexFile:
-        """The file, holding what :attr:`_mark` says."""
+        """Open and return the index file, rebuilding it if it is corrupt or out of sync."""
         if self._file is None:
             if not self._path.exists():
-                remove(self._path)  # a -wal that its file is gone from
+                remove(self._path)  # Delete any WAL left behind by the missing file.
             self._file = IndexFile(self._path)
             if not self._file.is_whole():
-                self._replace("it is damaged")
+                self._discard_file("the file is corrupt")
                 self._file = IndexFile(self._path)
         if not self._is_current:
-            if self._file.read_mark() != self._mark:
+            if self._file.read_mark() != self._watermark:
                 self._build(self._file)
             self._is_current = True
         return self._file
 
     def _build(self, file: IndexFile) -> None:
-        """Everything anew, in one transaction; readers see the state before until it is done."""
-        began = self._busy_since = time.monotonic()
+        """Rebuild the index in one transaction. Readers see the old contents until it commits."""
+        started = self._busy_since = time.monotonic()
         self._check_space()
         if file.read_mark() is None:
             with file.transaction():
-                file.make_tables()  # readers find nothing, and no error, until the rows are there
+                file.make_tables()  # Let readers see empty tables instead of errors during the first build.
         with self._store.journal.lock:
-            self._pending = Pending(most_values=self._options.most_values)
+            self._pending = Pending(max_values=self._options.max_values)
             mark = self._position()
         with file.transaction():
             file.make_tables()
             fill(file, self._store, pace=self._check_stop)
             file.make_lookups()
-            self._commit_mark(file, mark)
-        self._mark = mark
+            self._commit_watermark(file, mark)
+        self._watermark = mark
         self._busy_since = None
-        logger.info("The inspection index was built in %.1f s", time.monotonic() - began)
+        logger.info("Built the inspection index in %.1f seconds.", time.monotonic() - started)
 
     def _check_stop(self) -> None:
         if self._stop.is_set():
             raise _Stopped
 
-    # -- writing ------------------------------------------------------------
-
     def _write_pending(self, file: IndexFile) -> None:
-        """All that is pending, in one transaction, once it is durable."""
+        """Write all pending changes in one transaction, committing once they are durable in the journal."""
         with self._store.journal.lock:
-            taken, self._pending = self._pending, Pending(most_values=self._options.most_values)
+            batch, self._pending = self._pending, Pending(max_values=self._options.max_values)
             mark = self._position()
-            self._busy_since = taken.since
-        if taken.is_empty and mark == self._mark:
+            self._busy_since = batch.since
+        if batch.is_empty and mark == self._watermark:
             self._busy_since = None
             return
         try:
             self._check_space()
             with file.transaction():
-                for changes in self._resolved(taken):
+                for changes in self._iter_changes(batch):
                     file.write(changes)
-                    if time.monotonic() > self._give_up_at:
+                    if time.monotonic() > self._close_deadline:
                         raise _Stopped
-                self._commit_mark(file, mark)
+                self._commit_watermark(file, mark)
         except BaseException:
             with self._store.journal.lock:
-                taken.absorb(self._pending)
-                self._pending = taken
+                batch.absorb(self._pending)
+                self._pending = batch
             raise
-        self._mark = mark
+        self._watermark = mark
         self._busy_since = None
 
-    def _resolved(self, taken: Pending) -> Iterator[Changes]:
-        """What to write, in chunks; what is not at hand is read from the store."""
-        jobs = iter(taken.jobs.items())
-        while some := dict(islice(jobs, CHUNK * 4)):
-            again = [job_id for job_id, row in some.items() if row is REREAD]
-            for start in range(0, len(again), CHUNK):
+    def _iter_changes(self, batch: Pending) -> Iterator[Changes]:
+        """Yield pending changes in chunks, reading rows that were not buffered from the store."""
+        jobs = iter(batch.jobs.items())
+        while chunk := dict(islice(jobs, CHUNK * 4)):
+            reread_ids = [job_id for job_id, row in chunk.items() if row is REREAD]
+            for start in range(0, len(reread_ids), CHUNK):
                 with self._store.journal.lock:
-                    some |= {job_id: find_row(self._store, job_id) for job_id in again[start : start + CHUNK]}
-            yield Changes(some, {})
-        for table, rows in taken.tables.items():
+                    chunk |= {
+                        job_id: find_row(self._store, job_id) for job_id in reread_ids[start : start + CHUNK]
+                    }
+            yield Changes(chunk, {})
+        for table, rows in batch.tables.items():
             if REREAD in rows.values():
                 with self._store.journal.lock:
-                    found = self._store.memory.table(table)
-                    rows = {key: found.get(key) if row is REREAD else row for key, row in rows.items()}
+                    stored_rows = self._store.memory.table(table)
+                    rows = {key: stored_rows.get(key) if row is REREAD else row for key, row in rows.items()}
             yield Changes({}, {table: rows})
 
-    def _commit_mark(self, file: IndexFile, mark: Mark) -> None:
-        """Readers never see what a crash could take back, in the owner's memory alone so far."""
+    def _commit_watermark(self, file: IndexFile, mark: Mark) -> None:
+        """Write the watermark once the journal is durable, so readers never see data a crash could undo."""
         self._await_durable()
         file.put_mark(store=mark.store, generation=mark.generation, through=mark.through)
 
@@ -303,41 +297,39 @@ class Indexer:
         while journal.through < sequence and self._store.durable_sequence()[0] == generation:
             if journal.closed or journal.tail.poisoned:
                 raise _Stopped
-            time.sleep(_DURABLE_POLL_S)  # a batch is on its way to the disk; whoever waits for it writes it
+            time.sleep(_DURABLE_POLL_S)  # The threads waiting on the pending batch will write it.
 
     def _check_space(self) -> None:
-        found = os.statvfs(self._path.parent)
-        if found.f_bavail * found.f_frsize < self._options.reserve_bytes:
-            raise _NotNow("the file system is nearly full")
+        stats = os.statvfs(self._path.parent)
+        if stats.f_bavail * stats.f_frsize < self._options.reserve_bytes:
+            raise _RetryLater("the file system is nearly full")
 
-    # -- the -wal file ------------------------------------------------------
-
-    def _keep_small(self, file: IndexFile) -> None:
-        """Checkpoint; where a reader holds too much up, write nothing more until it is done."""
+    def _limit_wal_size(self, file: IndexFile) -> None:
+        """Checkpoint a large write-ahead log. Pause indexing if it is full and a reader blocks this."""
         size, now = file.wal_bytes, time.monotonic()
         if size < min(CHECKPOINT_BYTES, self._options.wal_bytes):
-            self._held_since = None
+            self._blocked_since = None
             return
         if size < self._options.wal_bytes and now < self._next_checkpoint_at:
             return
         if file.checkpoint():
-            self._held_since = None
+            self._blocked_since = None
             return
         self._next_checkpoint_at = now + self._options.retry_s
         if size >= self._options.wal_bytes:
             self._wait_for_reader(now)
 
     def _wait_for_reader(self, now: float) -> None:
-        if self._held_since is None:
-            self._held_since = now
-        if now - self._held_since >= self._options.reader_patience_s:
-            self._held_since = None
-            self._replace("a reader has held a transaction open for too long")
-        raise _NotNow("a reader holds a transaction open")
+        if self._blocked_since is None:
+            self._blocked_since = now
+        if now - self._blocked_since >= self._options.reader_timeout_s:
+            self._blocked_since = None
+            self._discard_file("a reader has held a transaction open for too long")
+        raise _RetryLater("a reader's open transaction is blocking the SQLite checkpoint")
 
 
 def start_index(store: JournalStore, path: Path, options: IndexOptions | None = None) -> Indexer:
-    """Keep the index of a store from now on, in a thread; close it before the store."""
+    """Start and return a background indexer for a store. Close the indexer before closing the store."""
     indexer = Indexer(store, path, options)
     indexer.start()
     return indexer

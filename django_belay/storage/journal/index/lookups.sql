@@ -1,4 +1,4 @@
--- What the admin and querysets look for, built once the rows are in. Every one ends in the job's id.
+-- Indexes for the admin and querysets, created after the rows are loaded. SQLite appends the job ID to each.
 
 CREATE INDEX belay_jobs_state_idx ON belay_jobs (state)
 

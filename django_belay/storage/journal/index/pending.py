@@ -1,4 +1,4 @@
-"""What has changed since the index was last written: the newest state of each row, none between."""
+"""Buffer changes until they are written to the inspection index, keeping each row's latest version."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from django_belay.storage.journal.store.row import Row
 
 from .rows import TABLES, TableRow
 
-#: Rows whose values are held; with more only their ids are, and they are read again.
+#: The maximum number of buffered rows. Beyond this, only keys are kept and the rows are read again later.
 MOST_VALUES: Final = 8192
 
 
 class _Reread:
-    """Stands for a row that has to be read from the store."""
+    """A placeholder for a changed row that must be read from the store."""
 
 
 REREAD: Final[Any] = _Reread()
 
 
 class Pending:
-    """Changes as they come, under the owner's lock."""
+    """Changes that have not been written to the index yet. Hold the journal lock when adding changes."""
 
-    def __init__(self, *, most_values: int = MOST_VALUES) -> None:
-        self._most_values = most_values
-        self._values = 0
+    def __init__(self, *, max_values: int = MOST_VALUES) -> None:
+        self._max_values = max_values
+        self._value_count = 0
         self.jobs: dict[int, Row | None] = {}
         self.tables: dict[str, dict[str, TableRow | None]] = {table: {} for table in TABLES}
-        #: When the oldest of them came, by the monotonic clock; ``None``: there are none.
+        #: The monotonic time of the oldest change, or ``None`` if there are no changes.
         self.since: float | None = None
 
     def note(
@@ -38,42 +38,41 @@ class Pending:
         rows: Mapping[int, Row | None],
         tables: Mapping[str, Mapping[str, dict[str, Any] | None]],
     ) -> None:
-        """An observer of the store."""
+        """Buffer the rows changed by a journal operation."""
         if self.since is None:
             self.since = time.monotonic()
         self.jobs.update(rows)
-        self._values += len(rows)
+        self._value_count += len(rows)
         for table, changed in tables.items():
             if table in TABLES:
                 self.tables[table].update(changed)
-                self._values += len(changed)
-        if self._values > self._most_values:
+                self._value_count += len(changed)
+        if self._value_count > self._max_values:
             self._drop_values()
 
     def note_ids(self, job_ids: Iterable[int]) -> None:
-        """Have these jobs read again."""
+        """Mark jobs to be read from the store at the next index update."""
         self.jobs.update(dict.fromkeys(job_ids, REREAD))
         if self.jobs and self.since is None:
             self.since = time.monotonic()
 
     def _drop_values(self) -> None:
-        """Fallen behind: hold no rows that the store holds anyway, or has on disk."""
-        self._values = 0
+        """Replace the buffered rows with placeholders, to limit memory use when indexing falls behind."""
+        self._value_count = 0
         self.jobs = dict.fromkeys(self.jobs, REREAD)
         self.tables = {table: dict.fromkeys(rows, REREAD) for table, rows in self.tables.items()}
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is nothing to write."""
         return not self.jobs and not any(self.tables.values())
 
     def absorb(self, later: Pending) -> None:
-        """What came since counts, where it says something."""
+        """Merge in a newer set of changes, which take precedence."""
         self.jobs.update(later.jobs)
         for table, rows in later.tables.items():
             self.tables[table].update(rows)
-        self._values += later._values
+        self._value_count += later._value_count
         if self.since is None:
             self.since = later.since
-        if self._values > self._most_values:
+        if self._value_count > self._max_values:
             self._drop_values()

@@ -1,4 +1,4 @@
-"""A journal's rows in the forms that Django's SQLite backend reads, in the columns of the statements."""
+"""Convert journal rows to SQL parameters, in the formats that Django's SQLite backend reads."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from django_belay.contract.json_value import JsonError, json_text
 from django_belay.storage.journal.store.row import Row, unpack
 from django_belay.storage.journal.store.timestamps import to_instant
 
-#: Milliseconds of the first and the last instant that the models show (``fields.EARLIEST``, ``LATEST``).
+#: The timestamp range of the models (``fields.EARLIEST`` to ``fields.LATEST``), in Unix milliseconds.
 EARLIEST_MS: Final = -62_135_424_000_000
 LATEST_MS: Final = 253_402_041_600_000
 
 
-def _shown(value: Any) -> str:
-    """The text of a stored value, which another program may have nested deeper than is read."""
+def _to_json(value: Any) -> str:
+    """Serialize a value as JSON, or as an ``$unreadable`` marker if it is nested too deeply or invalid."""
     try:
         return json_text(value)
     except JsonError as error:
@@ -24,28 +24,28 @@ def _shown(value: Any) -> str:
 
 
 def instant_text(ms: int | None) -> str | None:
-    """As Django writes an aware instant: in UTC, with six decimals or none."""
+    """Format Unix milliseconds as Django stores datetimes in SQLite: UTC, with microseconds if nonzero."""
     if ms is None:
         return None
-    seconds, rest = divmod(min(max(ms, EARLIEST_MS), LATEST_MS), 1000)
-    text = _second_text(seconds)
-    return f"{text}.{rest:03d}000" if rest else text
+    seconds, millis = divmod(min(max(ms, EARLIEST_MS), LATEST_MS), 1000)
+    text = _format_seconds(seconds)
+    return f"{text}.{millis:03d}000" if millis else text
 
 
 @lru_cache(maxsize=4096)
-def _second_text(seconds: int) -> str:
+def _format_seconds(seconds: int) -> str:
     return to_instant(seconds * 1000).replace(tzinfo=None).isoformat(" ")
 
 
 def job_columns(row: Row) -> tuple[Any, ...]:
-    """The parameters of ``put_jobs``."""
+    """Return a job's column values in the order that ``put_jobs.sql`` expects."""
     return (
         row["id"],
         row["kind"],
         row["queue"],
         row["state"],
-        _shown(row["input"]),
-        _shown(row["meta"]),
+        _to_json(row["input"]),
+        _to_json(row["meta"]),
         row["priority"],
         row["attempt"],
         row["max_attempts"],
@@ -57,8 +57,8 @@ def job_columns(row: Row) -> tuple[Any, ...]:
         row["await_name"],
         row["workflow_id"],
         row["wf_name"],
-        _shown(row["wf_deps"]),
-        _shown(row["wf_ignore"]),
+        _to_json(row["wf_deps"]),
+        _to_json(row["wf_ignore"]),
         row["cron_name"],
         instant_text(row["cron_slot"]),
         row["unique_key"],
@@ -69,15 +69,13 @@ def job_columns(row: Row) -> tuple[Any, ...]:
         row["spent_usd_micros"],
         row["spent_tokens"],
         unpack(row["result"]),
-        _shown(row["errors"]),
+        _to_json(row["errors"]),
         row["cancel_requested"],
         instant_text(row["inserted_at"]),
         instant_text(row["started_at"]),
         instant_text(row["finished_at"]),
     )
 
-
-# -- tables: a key and its row, None where the wire table has none ------------------------
 
 TableRow = dict[str, Any]
 
@@ -95,11 +93,11 @@ def _step(_: str, row: TableRow) -> tuple[Any, ...]:
 
 
 def _event(_: str, row: TableRow) -> tuple[Any, ...]:
-    return row["job_id"], row["seq"], _shown(row["payload"]), instant_text(row["inserted_at"])
+    return row["job_id"], row["seq"], _to_json(row["payload"]), instant_text(row["inserted_at"])
 
 
 def _signal(_: str, row: TableRow) -> tuple[Any, ...]:
-    return row["scope"], row["name"], _shown(row["payload"]), instant_text(row["inserted_at"])
+    return row["scope"], row["name"], _to_json(row["payload"]), instant_text(row["inserted_at"])
 
 
 def _rate(_: str, row: TableRow) -> tuple[Any, ...]:
@@ -107,8 +105,8 @@ def _rate(_: str, row: TableRow) -> tuple[Any, ...]:
 
 
 def _queue(name: str, row: TableRow) -> tuple[Any, ...] | None:
-    """A queue that is only paused has no row of ``belay_queues`` (rule 2)."""
-    return None if row["opts"] is None else (name, _shown(row["opts"]), instant_text(row["updated_at"]))
+    """Return a queue's column values, or ``None`` if it has only a pause flag and no stored options."""
+    return None if row["opts"] is None else (name, _to_json(row["opts"]), instant_text(row["updated_at"]))
 
 
 def _cron(name: str, row: TableRow) -> tuple[Any, ...]:
@@ -116,8 +114,8 @@ def _cron(name: str, row: TableRow) -> tuple[Any, ...]:
         name,
         row["expression"],
         row["kind"],
-        _shown(row["input"]),
-        _shown(row["opts"]),
+        _to_json(row["input"]),
+        _to_json(row["opts"]),
         row["paused"],
         instant_text(row["updated_at"]),
     )
@@ -129,7 +127,7 @@ TABLES: Final[dict[str, Callable[[str, TableRow], tuple[Any, ...] | None]]] = {
 
 
 def key_columns(table: str, key: str) -> tuple[Any, ...]:
-    """The parameters of ``drop_<table>``."""
+    """Split a journal table key into the parameters for ``drop_<table>.sql``."""
     if table in ("steps", "events"):
         job_id, _, seq = key.partition("/")
         return int(job_id), int(seq)

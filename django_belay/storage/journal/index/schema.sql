@@ -1,6 +1,5 @@
--- The inspection index (mapping page "Memory, index"): the wire tables' names and columns (§3) in the
--- types that Django's SQLite backend reads. Instants are text in UTC, JSON and text arrays are JSON
--- text with sorted keys. Statements are separated by empty lines.
+-- The contract's tables (§3), with column types that Django's SQLite backend reads. Timestamps are UTC text.
+-- JSON values and text arrays are JSON text with sorted keys. Separate statements with blank lines.
 
 CREATE TABLE belay_jobs (
   id integer NOT NULL PRIMARY KEY,
@@ -93,7 +92,7 @@ CREATE TABLE belay_meta (version integer NOT NULL PRIMARY KEY, contract_major in
 
 INSERT INTO belay_meta (version, contract_major) VALUES (1, 1), (2, 1), (3, 1)
 
--- What the index holds: everything of this store through this sequence of this generation.
+-- The watermark: the index includes all records of this store and generation up to sequence number "through".
 CREATE TABLE belay_index (
   id integer NOT NULL PRIMARY KEY CHECK (id = 1),
   format integer NOT NULL,

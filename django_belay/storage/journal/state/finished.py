@@ -1,7 +1,7 @@
-"""A finished core job in few bytes: what decisions need, and where its definition stands.
+"""A compact in-memory encoding for finished core jobs.
 
-A store keeps every finished job until compaction, so this is what a million of them
-cost in memory. The definition is read back from the segments when something asks.
+Finished jobs stay in memory until compaction, so each is packed into a short byte string. It holds the
+position of the job's definition, which is read from the segment files on demand.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from django_belay.storage.journal.format.definition import JobDefinition
 from django_belay.storage.journal.format.limits import MAX_U64
 from django_belay.storage.journal.format.snapshot import STATES, Job
 
-# state and diagnostic (0: none) in one, attempt, revision, cycle, inserted_at, attempted_at (NONE: none),
-# terminal_at, location of the record that holds the definition, location of the result (0: none), length of
-# the definition. One byte more, and each would take sixteen more of memory.
+# Fields: state and diagnostic (0 if none) in one byte, attempt, revision, cycle, inserted_at, attempted_at
+# (_NONE if none), terminal_at, definition position, result position (0 if none), definition size. Allocations
+# are rounded up, so one more byte here would cost 16 bytes per job.
 _PACKED: Final = struct.Struct(">BHQQQQQQQI")
 _STATE_BITS: Final = 3
 _STATE_MASK: Final = (1 << _STATE_BITS) - 1
@@ -27,24 +27,24 @@ Load: TypeAlias = Callable[[int], JobDefinition]
 
 
 def location(segment_id: int, offset: int) -> int:
-    """One number for a place in the segments; 0 is no place."""
+    """Pack a segment ID and offset into an integer record position. Return 0 (no position) on overflow."""
     packed = segment_id << _OFFSET_BITS | offset
     return packed if packed < MAX_U64 else 0
 
 
-def further(where: int, segments: int) -> int:
-    """The same place so many segments further on; none stays none."""
-    packed = where + (segments << _OFFSET_BITS)
-    return packed if where and packed < MAX_U64 else 0
+def further(position: int, segments: int) -> int:
+    """Add ``segments`` to a position's segment ID. Return 0 if the position is 0 or overflows."""
+    packed = position + (segments << _OFFSET_BITS)
+    return packed if position and packed < MAX_U64 else 0
 
 
 def place(packed: int) -> tuple[int, int]:
-    """Segment id and offset of a :func:`location`."""
+    """Return the segment ID and offset of a packed record position."""
     return packed >> _OFFSET_BITS, packed & ((1 << _OFFSET_BITS) - 1)
 
 
-def pack(job: Job, where: int) -> bytes:
-    """The job without its definition."""
+def pack(job: Job, position: int) -> bytes:
+    """Pack a finished job into bytes, replacing its definition with the definition's record position."""
     assert job.terminal_at is not None
     return _PACKED.pack(
         STATES.index(job.state) | (job.diagnostic or 0) << _STATE_BITS,
@@ -54,15 +54,15 @@ def pack(job: Job, where: int) -> bytes:
         job.inserted_at,
         _NONE if job.attempted_at is None else job.attempted_at,
         job.terminal_at,
-        where,
+        position,
         0,
         len(job.definition.encoded),
     )
 
 
 def unpack(job_id: bytes, packed: bytes, load: Load) -> Job:
-    """The whole job again; reads its definition."""
-    head, attempt, revision, cycle, inserted, attempted, terminal, where, _, _ = _PACKED.unpack(packed)
+    """Rebuild a job from its packed bytes, calling ``load`` to read its definition."""
+    head, attempt, revision, cycle, inserted, attempted, terminal, position, _, _ = _PACKED.unpack(packed)
     name = STATES[head & _STATE_MASK]
     return Job(
         job_id=job_id,
@@ -72,7 +72,7 @@ def unpack(job_id: bytes, packed: bytes, load: Load) -> Job:
         state=name,
         attempt=attempt,
         next_attempt=None,
-        definition=load(where),
+        definition=load(position),
         diagnostic=head >> _STATE_BITS or None,
         eligible_at=None,
         inserted_at=inserted,
@@ -84,40 +84,39 @@ def unpack(job_id: bytes, packed: bytes, load: Load) -> Job:
 
 
 def state_of(packed: bytes) -> str:
-    """Its state, without reading the definition."""
+    """Return a packed job's state without loading its definition."""
     return STATES[packed[0] & _STATE_MASK]
 
 
 def revision_of(packed: bytes) -> int:
-    """Its logical revision."""
     return int.from_bytes(packed[3:11])
 
 
 def terminal_at_of(packed: bytes) -> int:
-    """When it ended, milliseconds."""
+    """Return the time a packed job finished, in Unix milliseconds."""
     return int(_PACKED.unpack(packed)[6])
 
 
 def definition_bytes_of(packed: bytes) -> int:
-    """How long its definition is."""
+    """Return the size in bytes of a packed job's definition."""
     return int.from_bytes(packed[-4:])
 
 
-def moved(packed: bytes, where: int) -> bytes:
-    """The same job, its definition now at ``where``."""
-    return packed[:-20] + where.to_bytes(8) + packed[-12:]
+def moved(packed: bytes, position: int) -> bytes:
+    """Return a copy of a packed job with a new position for its definition record."""
+    return packed[:-20] + position.to_bytes(8) + packed[-12:]
 
 
 def where_of(packed: bytes) -> int:
-    """The location of its definition."""
+    """Return the position of the record that contains a packed job's definition."""
     return int.from_bytes(packed[-20:-12])
 
 
-def with_result(packed: bytes, where: int) -> bytes:
-    """The same job, its result at ``where``; 0: it has none."""
-    return packed[:-12] + where.to_bytes(8) + packed[-4:]
+def with_result(packed: bytes, position: int) -> bytes:
+    """Return a copy of a packed job with a new position for its result record, or 0 for no result."""
+    return packed[:-12] + position.to_bytes(8) + packed[-4:]
 
 
 def result_of(packed: bytes) -> int:
-    """The location of its result; 0 for none."""
+    """Return the position of a packed job's result record, or 0 if it has no result."""
     return int.from_bytes(packed[-12:-4])

@@ -1,4 +1,4 @@
-"""The results of core jobs: whole until they are on disk, then the place of their record."""
+"""Track the results of core jobs. Once a result is on disk, only its record position stays in memory."""
 
 from __future__ import annotations
 
@@ -14,54 +14,55 @@ Jobs: TypeAlias = dict[bytes, Job | bytes]
 
 
 class Results(MutableMapping[bytes, int | ResultRecorded]):
-    """By job id. The place stands in the packed job where there is one: an entry of its own would take as
-    much memory as the job.
+    """A mapping of job IDs to result records or their positions on disk.
 
-    Safe to read beside the thread that changes it: what moves into a packed job is there before it goes here.
+    If the job is packed, the position is stored in its bytes, because a separate dict entry would use as much
+    memory as the job itself. Reading is safe while another thread writes, because a position is added to the
+    packed job before its separate entry is removed.
     """
 
     def __init__(self, jobs: Jobs) -> None:
         self._jobs = jobs
-        self._others: dict[bytes, int | ResultRecorded] = {}
+        self._unpacked: dict[bytes, int | ResultRecorded] = {}
 
     def __getitem__(self, job_id: bytes) -> int | ResultRecorded:
-        found = self._others.get(job_id)
-        if found is None:
-            found = self._packed(job_id)
-            if not found:
+        result = self._unpacked.get(job_id)
+        if result is None:
+            result = self._packed_position(job_id)
+            if not result:
                 raise KeyError(job_id)
-        return found
+        return result
 
     def __setitem__(self, job_id: bytes, result: int | ResultRecorded) -> None:
         job = self._jobs.get(job_id)
         if isinstance(result, int) and isinstance(job, bytes):
             self._jobs[job_id] = finished.with_result(job, result)
-            self._others.pop(job_id, None)
+            self._unpacked.pop(job_id, None)
         else:
-            self._others[job_id] = result
+            self._unpacked[job_id] = result
 
     def __delitem__(self, job_id: bytes) -> None:
         job = self._jobs.get(job_id)
         if isinstance(job, bytes) and finished.result_of(job):
             self._jobs[job_id] = finished.with_result(job, 0)
         else:
-            del self._others[job_id]
+            del self._unpacked[job_id]
 
     def __iter__(self) -> Iterator[bytes]:
-        """Each once, unless it is packed meanwhile: then it may come twice."""
-        others = list(self._others)  # first: nothing moves from there and is missed here
-        yield from others
-        yield from (job_id for job_id in list(self._jobs) if self._packed(job_id))
+        """Yield the IDs of jobs with a result. A job that is packed during iteration may appear twice."""
+        unpacked_ids = list(self._unpacked)  # Copy these first so that a job being packed is not missed.
+        yield from unpacked_ids
+        yield from (job_id for job_id in list(self._jobs) if self._packed_position(job_id))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
     def pack(self, job_id: bytes) -> None:
-        """The job has just been packed."""
-        found = self._others.get(job_id)
-        if isinstance(found, int):
-            self[job_id] = found
+        """Move a result's position into the bytes of a job that has just been packed."""
+        result = self._unpacked.get(job_id)
+        if isinstance(result, int):
+            self[job_id] = result
 
-    def _packed(self, job_id: bytes) -> int:
+    def _packed_position(self, job_id: bytes) -> int:
         job = self._jobs.get(job_id)
         return finished.result_of(job) if isinstance(job, bytes) else 0

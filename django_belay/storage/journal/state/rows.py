@@ -1,12 +1,12 @@
-"""Extended jobs and the extension tables, changed by the effects of operations.
+"""Parse the extension records that store extended jobs and tables such as steps and signals.
 
-Effects are JSON objects::
+An operation record lists its effects as a JSON object::
 
     {"jobs":   {"<32 hex id>": {"revision": 3, "set": {"state": "ready", …}} or null},
      "tables": {"steps": {"<key>": {…} or null}, …}}
 
-``set`` holds the changed columns; for a job not seen before it is the whole row. A null
-is a tombstone. Nothing is recomputed here: a record says what changed, and that is done.
+``set`` contains the changed columns, or the whole row for a new job. A null deletes the job or row. Effects
+are applied exactly as recorded and never recomputed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from django_belay.storage.journal.format.errors import refuse
 from django_belay.storage.journal.format.extension import TABLES, Operation, Row, TableRows, decode_body
 
 TERMINAL: Final = frozenset({"succeeded", "failed", "cancelled"})
-# What decisions ask of a finished job: the rest of its row is read back when somebody looks at it.
+# The columns of a finished job that stay in memory. The others are read from disk on demand.
 COLUMNS: Final = (
     "id", "state", "finished_at", "workflow_id", "wf_name", "parent_id", "unique_key", "unique_mode",
     "cron_name", "cron_slot", "queue",
@@ -31,22 +31,22 @@ COLUMNS: Final = (
 MOST_PLACES: Final = 32
 
 _STATES: Final = ("succeeded", "failed", "cancelled")
-# revision, state, length of the trail, id, end
+# Fields: revision, state, trail length, id, finished_at.
 _HEAD: Final = struct.Struct(">QBBqq")
-_STATE_AT: Final = 8
+_STATE_OFFSET: Final = 8
 _NULL: Final = -(2**63)
-_NUMBERS: Final = ("id", "finished_at")
-_OTHERS: Final = tuple(name for name in COLUMNS if name not in ("state", *_NUMBERS))
-# Failed jobs are counted by queue, no others.
-_OTHERS_BUT_QUEUE: Final = tuple(name for name in _OTHERS if name != "queue")
+_HEADER_COLUMNS: Final = ("id", "finished_at")
+_JSON_COLUMNS: Final = tuple(name for name in COLUMNS if name not in ("state", *_HEADER_COLUMNS))
+# Only failed jobs are counted per queue, so other finished jobs do not need the queue in memory.
+_JSON_COLUMNS_WITHOUT_QUEUE: Final = tuple(name for name in _JSON_COLUMNS if name != "queue")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExtendedJob:
-    """A job whose row needs more than the contract's records. ``row`` holds its wire columns.
+    """A job stored as a row of ``belay_jobs`` columns because standard Store-v2 records cannot express it.
 
-    ``trail`` are the places of the records that the row adds up from, oldest first; it is
-    empty when one of them has no place.
+    ``trail`` lists the positions of the records needed to rebuild the row, oldest first. It is empty if any
+    of those positions is unknown.
     """
 
     job_id: bytes
@@ -56,88 +56,87 @@ class ExtendedJob:
 
     @property
     def order(self) -> int | None:
-        """Its availability order, when it has one."""
+        """The sequence number assigned when the job became available, if any."""
         value = self.row.get("order")
         return value if is_seq(value) else None
 
     def column(self, name: str) -> Any:
-        """One of :data:`COLUMNS`."""
+        """Return the value of a column listed in ``COLUMNS``."""
         return self.row.get(name)
 
 
 class FinishedRow(bytes):
-    """An extended job that has ended: what decisions need, and where its row stands.
+    """A finished extended job, packed into bytes to save memory.
 
-    Bytes, because a store keeps a million of them: revision, state and the length of the trail, id and
-    the end where they are integers of 64 bits, the trail, then as JSON the columns that are not null.
+    The bytes contain a fixed header, the positions of the job's records, and a JSON object with the remaining
+    non-null ``COLUMNS``.
     """
 
     __slots__ = ()
 
     @property
     def revision(self) -> int:
-        """The job's revision."""
         return int(_HEAD.unpack_from(self)[0])
 
     @property
     def trail(self) -> tuple[int, ...]:
-        """The places of the records that the row adds up from, oldest first."""
-        return struct.unpack_from(f">{self[_STATE_AT + 1]}Q", self, _HEAD.size)
+        """The positions of the records needed to rebuild the full row, oldest first."""
+        return struct.unpack_from(f">{self[_STATE_OFFSET + 1]}Q", self, _HEAD.size)
 
     def column(self, name: str) -> Any:
-        """One of :data:`COLUMNS`."""
+        """Return the value of a column listed in ``COLUMNS``."""
         if name == "state":
-            return _STATES[self[_STATE_AT]]
-        if name in _NUMBERS:
-            value = _HEAD.unpack_from(self)[3 + _NUMBERS.index(name)]
+            return _STATES[self[_STATE_OFFSET]]
+        if name in _HEADER_COLUMNS:
+            value = _HEAD.unpack_from(self)[3 + _HEADER_COLUMNS.index(name)]
             return None if value == _NULL else value
-        rest = self[_HEAD.size + 8 * self[_STATE_AT + 1] :]
+        rest = self[_HEAD.size + 8 * self[_STATE_OFFSET + 1] :]
         return orjson.loads(rest).get(name) if rest else None
 
     def columns(self) -> dict[str, Any]:
-        """All of :data:`COLUMNS`, read at once."""
-        _, state, places, number, finished_at = _HEAD.unpack_from(self)
-        rest = self[_HEAD.size + 8 * places :]
+        """Return all columns listed in ``COLUMNS``, unpacking the row only once."""
+        _, state, trail_length, row_id, finished_at = _HEAD.unpack_from(self)
+        rest = self[_HEAD.size + 8 * trail_length :]
         columns = dict.fromkeys(COLUMNS) if not rest else {**dict.fromkeys(COLUMNS), **orjson.loads(rest)}
         columns["state"] = _STATES[state]
-        columns["id"] = None if number == _NULL else number
+        columns["id"] = None if row_id == _NULL else row_id
         columns["finished_at"] = None if finished_at == _NULL else finished_at
         return columns
 
     def moved(self, trail: tuple[int, ...]) -> FinishedRow:
-        """The same job, its records now at these places."""
-        revision, state, places, number, finished_at = _HEAD.unpack_from(self)
-        head = _HEAD.pack(revision, state, len(trail), number, finished_at)
-        rest = self[_HEAD.size + 8 * places :]
+        """Return a copy of this row with new record positions."""
+        revision, state, trail_length, row_id, finished_at = _HEAD.unpack_from(self)
+        head = _HEAD.pack(revision, state, len(trail), row_id, finished_at)
+        rest = self[_HEAD.size + 8 * trail_length :]
         return FinishedRow(head + struct.pack(f">{len(trail)}Q", *trail) + rest)
 
 
 def can_shrink(job: ExtendedJob) -> bool:
-    """Whether the job has ended and its row can be put together again from its records."""
+    """Return whether the job is finished and its row can be rebuilt from a limited number of records."""
     return job.row.get("state") in TERMINAL and 0 < len(job.trail) <= MOST_PLACES
 
 
 def shrink(job: ExtendedJob) -> FinishedRow | ExtendedJob:
-    """The job without what nobody decides by; as it is when a column is none that can be packed."""
+    """Pack a finished job into a ``FinishedRow``, or return it unchanged if a column cannot be packed."""
     row = job.row
-    number, finished_at = (_NULL if row.get(name) is None else row[name] for name in _NUMBERS)
-    wanted = _OTHERS if row["state"] == "failed" else _OTHERS_BUT_QUEUE
-    rest = {name: row[name] for name in wanted if row.get(name) is not None}
+    row_id, finished_at = (_NULL if row.get(name) is None else row[name] for name in _HEADER_COLUMNS)
+    names = _JSON_COLUMNS if row["state"] == "failed" else _JSON_COLUMNS_WITHOUT_QUEUE
+    rest = {name: row[name] for name in names if row.get(name) is not None}
     try:
-        head = _HEAD.pack(job.revision, _STATES.index(row["state"]), len(job.trail), number, finished_at)
+        head = _HEAD.pack(job.revision, _STATES.index(row["state"]), len(job.trail), row_id, finished_at)
         text = orjson.dumps(rest) if rest else b""
     except (struct.error, orjson.JSONEncodeError):
         return job
     return FinishedRow(head + struct.pack(f">{len(job.trail)}Q", *job.trail) + text)
 
 
-def extend_trail(trail: tuple[int, ...], where: int, *, first: bool) -> tuple[int, ...]:
-    """The trail with one more record; one without a place leaves none to be put together."""
-    return (*trail, where) if where and (trail or first) else ()
+def extend_trail(trail: tuple[int, ...], position: int, *, first: bool) -> tuple[int, ...]:
+    """Append a record position to a job's trail. Return an empty trail if any position is unknown."""
+    return (*trail, position) if position and (trail or first) else ()
 
 
 def stated_columns(item: object) -> dict[bytes, dict[str, Any]]:
-    """The columns that the record at a place of a trail states, for each of its jobs."""
+    """Return the columns that a row or operation record sets, keyed by job ID."""
     if isinstance(item, Row):
         return {item.job_id: read_row(item).row}
     assert isinstance(item, Operation)
@@ -146,7 +145,7 @@ def stated_columns(item: object) -> dict[bytes, dict[str, Any]]:
 
 
 def columns_of(stated: Mapping[bytes, dict[str, Any]], job_id: bytes) -> dict[str, Any]:
-    """Those of one job, which is among them unless the trail is wrong."""
+    """Return the columns that a record sets for a job. Report corruption if the record omits the job."""
     columns = stated.get(job_id)
     if columns is None:
         raise refuse("physical_corruption", "trail_mismatch", job_id.hex())
@@ -155,7 +154,7 @@ def columns_of(stated: Mapping[bytes, dict[str, Any]], job_id: bytes) -> dict[st
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobEffect:
-    """What an operation did to one extended job; ``changes`` None removes it."""
+    """An operation's change to an extended job. If ``changes`` is ``None``, the job is deleted."""
 
     job_id: bytes
     revision: int
@@ -164,7 +163,7 @@ class JobEffect:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TableEffect:
-    """What an operation did to one row of an extension table; ``row`` None removes it."""
+    """An operation's change to a row in an extension table. If ``row`` is ``None``, the row is deleted."""
 
     table: str
     key: str
@@ -172,16 +171,16 @@ class TableEffect:
 
 
 def read_row(record: Row) -> ExtendedJob:
-    """The extended job a (129,1) record states."""
+    """Parse and validate the extended job in a row record (type 129)."""
     row = decode_body(record.row)
-    if not isinstance(row, dict) or not is_seq(row.get("revision")) or not _are_plain(row):
+    if not isinstance(row, dict) or not is_seq(row.get("revision")) or not _are_scalars(row):
         raise refuse("invalid_payload", "invalid_extension", 129)
     revision = row.pop("revision")
     return ExtendedJob(job_id=record.job_id, revision=revision, row=row)
 
 
 def read_table(record: TableRows) -> dict[str, dict[str, Any]]:
-    """The rows a (130,1) record states, ascending by key."""
+    """Parse and validate the rows in a table record (type 130). Their keys must be in ascending order."""
     rows = decode_body(record.rows)
     if not isinstance(rows, list) or not rows:
         raise refuse("invalid_payload", "invalid_extension", 130)
@@ -201,15 +200,15 @@ def read_table(record: TableRows) -> dict[str, dict[str, Any]]:
 
 
 def read_effects(record: Operation) -> Iterator[JobEffect | TableEffect]:
-    """What a (128,1) record changed, jobs first."""
+    """Yield the changes in an operation record (type 128), with job changes before table changes."""
     effects = decode_body(record.effects)
     if not isinstance(effects, dict) or not effects.keys() <= {"jobs", "tables"}:
         raise refuse("invalid_payload", "invalid_extension", 128)
-    yield from _job_effects(_object(effects.get("jobs", {})))
-    for table, rows in _object(effects.get("tables", {})).items():
+    yield from _job_effects(_require_object(effects.get("jobs", {})))
+    for table, rows in _require_object(effects.get("tables", {})).items():
         if table not in TABLES:
             raise refuse("invalid_payload", "invalid_extension", 128, table)
-        for key, row in _object(rows).items():
+        for key, row in _require_object(rows).items():
             if row is not None and not isinstance(row, dict):
                 raise refuse("invalid_payload", "invalid_extension", 128)
             yield TableEffect(table=table, key=key, row=row)
@@ -229,17 +228,17 @@ def _job_effects(jobs: dict[str, Any]) -> Iterator[JobEffect]:
         if not isinstance(effect, dict) or effect.keys() != {"revision", "set"}:
             raise refuse("invalid_payload", "invalid_extension", 128)
         columns = effect["set"]
-        if not (is_seq(effect["revision"]) and isinstance(columns, dict) and _are_plain(columns)):
+        if not (is_seq(effect["revision"]) and isinstance(columns, dict) and _are_scalars(columns)):
             raise refuse("invalid_payload", "invalid_extension", 128)
         yield JobEffect(job_id=job_id, revision=effect["revision"], changes=columns)
 
 
-def _are_plain(columns: dict[str, Any]) -> bool:
-    """Whether what decisions go by are numbers and texts: sets are made of them."""
+def _are_scalars(columns: dict[str, Any]) -> bool:
+    """Return whether all ``COLUMNS`` have scalar values. They are used in sets, so must be hashable."""
     return not any(isinstance(columns.get(name), list | dict) for name in COLUMNS)
 
 
-def _object(value: object) -> dict[str, Any]:
+def _require_object(value: object) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise refuse("invalid_payload", "invalid_extension", 128)
     return value

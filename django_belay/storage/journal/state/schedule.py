@@ -1,4 +1,4 @@
-"""Schedules as their records leave them (spec E.7)."""
+"""Apply Store-v2 schedule records to the in-memory state of a schedule."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ScheduleEvent: TypeAlias = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
-    """One schedule. ``revision`` is its compare-and-set identity; compaction keeps it."""
+    """The state of a schedule. ``revision`` is used for compare-and-set and is preserved by compaction."""
 
     schedule_id: str
     revision: int
@@ -43,7 +43,7 @@ class Schedule:
 
 
 def restore(event: ScheduleCheckpoint | ScheduleState) -> Schedule:
-    """The schedule a checkpoint in a base states."""
+    """Rebuild a schedule from a record that contains its full state."""
     return Schedule(
         schedule_id=event.schedule_id,
         revision=event.revision,
@@ -52,15 +52,15 @@ def restore(event: ScheduleCheckpoint | ScheduleState) -> Schedule:
         next_at=event.next_at,
         last_at=event.last_at,
         cancelled_at=event.cancelled_at,
-        active_job_ids=_members(event),
+        active_job_ids=_active_job_ids(event),
         membership_complete=isinstance(event, ScheduleState) and event.membership_complete,
     )
 
 
 def advance(schedule: Schedule | None, event: ScheduleEvent) -> Schedule:
-    """The schedule after a record of the tail."""
+    """Validate a schedule record and return the updated schedule."""
     if isinstance(event, ScheduleCheckpoint):
-        return _check_against(schedule, event)
+        return _verify_checkpoint(schedule, event)
     _check_revision(schedule, event)
     if isinstance(event, ScheduleState):
         return restore(event)
@@ -76,7 +76,7 @@ def advance(schedule: Schedule | None, event: ScheduleEvent) -> Schedule:
     if isinstance(event, OccurrenceDelivered):
         members = members if event.active_job_id is None else members | {event.active_job_id}
     else:
-        complete = False  # the historical form does not say which job it started
+        complete = False  # The legacy record type does not identify the job it enqueued.
     return replace(
         schedule,
         revision=schedule.revision + 1,
@@ -88,7 +88,7 @@ def advance(schedule: Schedule | None, event: ScheduleEvent) -> Schedule:
 
 
 def checkpoint(schedule: Schedule, *, at: int, active_job_ids: frozenset[bytes]) -> ScheduleState:
-    """The (13,2) record that states a schedule in a base; it changes nothing."""
+    """Return the record that saves a schedule's state during compaction, keeping its revision."""
     return ScheduleState(
         active_job_ids=tuple(sorted(active_job_ids)),
         at=at,
@@ -116,7 +116,7 @@ def _check_revision(schedule: Schedule | None, event: ScheduleEvent) -> None:
         )
 
 
-def _check_against(schedule: Schedule | None, event: ScheduleCheckpoint) -> Schedule:
+def _verify_checkpoint(schedule: Schedule | None, event: ScheduleCheckpoint) -> Schedule:
     if schedule is None:
         raise refuse("consumer_rejected", "missing_schedule", event.schedule_id)
     if event.revision != schedule.revision:
@@ -127,7 +127,7 @@ def _check_against(schedule: Schedule | None, event: ScheduleCheckpoint) -> Sche
 
 
 def _register(schedule: Schedule | None, event: ScheduleRegistered) -> Schedule:
-    """A new registration begins a new life of the schedule but keeps what it already delivered."""
+    """Return a newly registered schedule, keeping the last run time and active jobs of any earlier one."""
     return Schedule(
         schedule_id=event.schedule_id,
         revision=event.expected_revision + 1,
@@ -140,7 +140,7 @@ def _register(schedule: Schedule | None, event: ScheduleRegistered) -> Schedule:
     )
 
 
-def _members(event: ScheduleCheckpoint | ScheduleState) -> frozenset[bytes]:
+def _active_job_ids(event: ScheduleCheckpoint | ScheduleState) -> frozenset[bytes]:
     if isinstance(event, ScheduleState):
         return frozenset(event.active_job_ids)
     return frozenset() if event.active_job_id is None else frozenset({event.active_job_id})

@@ -1,4 +1,4 @@
-"""Everything a store holds, changed by one record at a time (spec E.5, E.7, F.8)."""
+"""The in-memory contents of a journal, updated one record at a time."""
 
 from __future__ import annotations
 
@@ -31,21 +31,20 @@ _MUTATIONS: Final = frozenset(event_v1.CLASSES.values())
 
 
 class Loader(Protocol):
-    """Reads back from the segments what the state does not keep in memory."""
+    """Reads job data that is no longer in memory from the segment files."""
 
-    def definition(self, where: int) -> JobDefinition:
-        """The definition in the snapshot or insertion at a place."""
+    def definition(self, position: int) -> JobDefinition:
+        """Return the job definition in the snapshot or insert record at a position."""
 
-    def columns(self, where: int, job_id: bytes) -> dict[str, Any]:
-        """The columns that the row or operation at a place states for a job."""
+    def columns(self, position: int, job_id: bytes) -> dict[str, Any]:
+        """Return the columns that the row or operation record at a position sets for a job."""
 
 
 class StoreState:
-    """The private candidate of a recovery, and afterwards the state of its owner.
+    """The jobs, results, schedules and tables of a journal, rebuilt by recovery and updated by its owner.
 
-    Not thread-safe: one owner applies every record. Without a ``loader`` (tests, tools) finished
-    jobs stay whole; with one their definitions and rows are dropped as soon as the records
-    that hold them have a place on disk.
+    This class is not thread-safe unless a method says otherwise. With a ``loader``, the definitions and rows
+    of finished jobs are dropped from memory once they are on disk. Without it, everything stays in memory.
     """
 
     def __init__(self, loader: Loader | None = None) -> None:
@@ -57,41 +56,39 @@ class StoreState:
         self.next_order = 1
         self.open_frame: str | None = None
         self._loader = loader
-        self._places: dict[bytes, int] = {}
+        self._positions: dict[bytes, int] = {}
         self._unwritten: list[tuple[str, bytes, int]] | None = None
-        self._held: list[tuple[Payload, int]] = []
-        self._logs: list[Change] = []
+        self._buffered: list[tuple[Payload, int]] = []
+        self._undo_logs: list[Change] = []
         self._orders: set[int] = set()
-        self._last: dict[str, Any] = {}
-
-    # -- reading ------------------------------------------------------------
+        self._last_keys: dict[str, Any] = {}
 
     def find_job(self, job_id: bytes) -> Job | None:
-        """The whole core job, its definition read back if it has to be."""
+        """Return a core job, loading its definition from disk if needed, or ``None`` if there is none."""
         entry = self.jobs.get(job_id)
         return entry if entry is None or isinstance(entry, Job) else self._unpack(job_id, entry)
 
     def find_row(self, job_id: bytes) -> rows.ExtendedJob | None:
-        """The whole extended job, its row put together from its records if it has to be."""
+        """Return an extended job, loading its row from disk if needed, or ``None`` if there is none."""
         entry = self.extended.get(job_id)
         return None if entry is None else self.whole_row(job_id, entry)
 
     def whole_row(self, job_id: bytes, entry: rows.ExtendedJob | rows.FinishedRow) -> rows.ExtendedJob:
-        """An entry of ``extended`` with its whole row."""
+        """Return an extended job with all its columns, rebuilding the row from disk if it is packed."""
         if isinstance(entry, rows.ExtendedJob):
             return entry
         assert self._loader is not None
         row: dict[str, Any] = {}
-        for where in entry.trail:
-            row.update(self._loader.columns(where, job_id))
+        for position in entry.trail:
+            row.update(self._loader.columns(position, job_id))
         return rows.ExtendedJob(job_id=job_id, revision=entry.revision, row=row, trail=entry.trail)
 
     def has_job(self, job_id: bytes) -> bool:
-        """Whether the id is taken by a core or an extended job."""
+        """Return whether a core or extended job has this ID."""
         return job_id in self.jobs or job_id in self.extended
 
     def count_states(self) -> dict[str, int]:
-        """Core jobs by state."""
+        """Return the number of core jobs in each state."""
         counts = Counter(
             finished.state_of(entry) if isinstance(entry, bytes) else entry.state
             for entry in self.jobs.values()
@@ -102,93 +99,88 @@ class StoreState:
         assert self._loader is not None
         return finished.unpack(job_id, entry, self._loader.definition)
 
-    # -- base ---------------------------------------------------------------
-
-    def apply_base(self, item: Payload, where: int = 0) -> None:
-        """Take in one record of a base segment."""
+    def apply_base(self, item: Payload, position: int = 0) -> None:
+        """Apply a record from the base, the snapshot written by the last compaction."""
         if isinstance(item, Job):
-            self._restore_job(item, where)
+            self._restore_job(item, position)
         elif isinstance(item, ResultRecorded):
-            self._ascend("results", item.job_id)
-            self._record_result(item, where)
+            self._check_ascending("results", item.job_id)
+            self._record_result(item, position)
         elif isinstance(item, ScheduleCheckpoint | ScheduleState):
-            self._ascend("schedules", item.schedule_id.encode())
+            self._check_ascending("schedules", item.schedule_id.encode())
             self.schedules[item.schedule_id] = restore(item)
         elif isinstance(item, Row):
-            self._restore_row(item, where)
+            self._restore_row(item, position)
         elif isinstance(item, TableRows):
             self._restore_table(item)
         else:
             raise refuse("unsupported_semantics", "record_profile", type(item).__name__)
 
     def finish_base(self, availability_frontier: int | None) -> None:
-        """Close the base: the next order follows all that were ever seen."""
+        """Finish loading the base snapshot, and advance ``next_order`` past every value used so far."""
         self.next_order = max([self.next_order, (availability_frontier or 0) + 1])
         self._orders.clear()
-        self._last.clear()
+        self._last_keys.clear()
 
-    def _restore_job(self, job: Job, where: int) -> None:
-        self._ascend("jobs", job.job_id)
+    def _restore_job(self, job: Job, position: int) -> None:
+        self._check_ascending("jobs", job.job_id)
         if job.job_id in self.extended:
             raise refuse("consumer_rejected", "duplicate_snapshot", job.job_id.hex())
         order = job.availability_order
         if order is not None:
-            self._take_order(order)
-        self._put_job(job, where)
+            self._reserve_order(order)
+        self._put_job(job, position)
 
-    def _restore_row(self, item: Row, where: int) -> None:
+    def _restore_row(self, item: Row, position: int) -> None:
         job = rows.read_row(item)
-        self._ascend("extended", job.job_id)
+        self._check_ascending("extended", job.job_id)
         if job.job_id in self.jobs:
             raise refuse("consumer_rejected", "duplicate_snapshot", job.job_id.hex())
-        self._put_row(job, rows.extend_trail((), where, first=True))
+        self._put_row(job, rows.extend_trail((), position, first=True))
 
     def _restore_table(self, item: TableRows) -> None:
         table = self.tables.setdefault(item.table, {})
         for key, row in rows.read_table(item).items():
-            self._ascend("tables", (item.table, key))
+            self._check_ascending("tables", (item.table, key))
             table[key] = row
 
-    def _take_order(self, order: int) -> None:
+    def _reserve_order(self, order: int) -> None:
         if order in self._orders:
             raise refuse("consumer_rejected", "duplicate_availability_order", order)
         self._orders.add(order)
         self.next_order = max(self.next_order, order + 1)
 
-    def _ascend(self, kind: str, key: Any) -> None:
-        previous = self._last.get(kind)
+    def _check_ascending(self, kind: str, key: Any) -> None:
+        previous = self._last_keys.get(kind)
         if previous is not None and key <= previous:
             reason = "duplicate_snapshot" if key == previous else "snapshot_order"
             raise refuse("consumer_rejected", reason, kind)
-        self._last[kind] = key
+        self._last_keys[kind] = key
 
-    # -- tail ---------------------------------------------------------------
+    def apply(self, item: Payload, position: int = 0) -> None:
+        """Apply a record appended after the base snapshot. A rejected record leaves the state unchanged.
 
-    def apply(self, item: Payload, where: int = 0) -> None:
-        """Take in one record of the tail.
-
-        A refusal leaves the state as it was, except inside an open frame, whose records
-        are held back and judged together when it commits.
+        Records inside an open frame (an atomic group) are buffered, then validated when the frame commits.
         """
         if isinstance(item, Frame):
-            self._frame(item)
+            self._apply_frame(item)
         elif self.open_frame is not None:
-            self._held.append((item, where))
+            self._buffered.append((item, position))
         else:
-            self._apply(item, where)
+            self._apply(item, position)
 
     def apply_together(self, items: list[tuple[Payload, int]]) -> None:
-        """Take in several records or, when one is refused, none."""
+        """Apply several records atomically, rolling all of them back if any is rejected."""
         log: Change = {}
-        frame, held, order = self.open_frame, list(self._held), self.next_order
+        frame, buffered, order = self.open_frame, list(self._buffered), self.next_order
         unwritten = len(self._unwritten or ())
-        self._logs.append(log)
+        self._undo_logs.append(log)
         try:
-            for item, where in items:
-                self.apply(item, where)
+            for item, position in items:
+                self.apply(item, position)
         except BaseException:
             self._undo(log)
-            self.open_frame, self._held, self.next_order = frame, held, order
+            self.open_frame, self._buffered, self.next_order = frame, buffered, order
             if self._unwritten is not None:
                 del self._unwritten[unwritten:]
             raise
@@ -196,11 +188,11 @@ class StoreState:
             self.unwatch(log)
 
     def drop_open_frame(self) -> None:
-        """Forget the records of a frame that never committed."""
+        """Discard the buffered records of an uncommitted frame."""
         self.open_frame = None
-        self._held.clear()
+        self._buffered.clear()
 
-    def _frame(self, item: Frame) -> None:
+    def _apply_frame(self, item: Frame) -> None:
         if item.mark == "begin":
             if self.open_frame is not None:
                 raise refuse("consumer_rejected", "invalid_transition", "frame already open")
@@ -208,39 +200,39 @@ class StoreState:
             return
         if self.open_frame != item.operation:
             raise refuse("consumer_rejected", "invalid_transition", "no such frame", item.operation)
-        held = list(self._held)
+        buffered = list(self._buffered)
         self.drop_open_frame()
         if item.mark == "commit":
             try:
-                self.apply_together(held)
-            except BaseException:  # refused, so not closed: on disk the frame is still open
-                self.open_frame, self._held = item.operation, held
+                self.apply_together(buffered)
+            except BaseException:  # A rejected commit is not written, so the frame is still open on disk.
+                self.open_frame, self._buffered = item.operation, buffered
                 raise
 
-    def _apply(self, item: Payload, where: int) -> None:
+    def _apply(self, item: Payload, position: int) -> None:
         kind = type(item)
         if kind is Inserted:
-            self._insert(item, where)  # type: ignore[arg-type]
+            self._insert(item, position)  # type: ignore[arg-type]
         elif kind in _MUTATIONS:
             self._mutate(item)  # type: ignore[arg-type]
         elif isinstance(item, ResultRecorded):
-            self._record_result(item, where)
+            self._record_result(item, position)
         elif isinstance(item, ScheduleEvent):
             self._put("schedules", item.schedule_id, advance(self.schedules.get(item.schedule_id), item))
         elif isinstance(item, Operation):
-            self._operate(item, where)
+            self._apply_operation(item, position)
         elif isinstance(item, Row):
-            self._promote(item, where)
+            self._promote(item, position)
         else:
             raise refuse("unsupported_semantics", "record_profile", kind.__name__)
 
-    def _insert(self, event: Inserted, where: int) -> None:
+    def _insert(self, event: Inserted, position: int) -> None:
         if self.has_job(event.job_id):
             raise refuse("consumer_rejected", "duplicate_insert", event.job_id.hex())
         order = event.availability_order
         if order is not None:
             self._check_order(order)
-        self._put_job(insert(event), where)
+        self._put_job(insert(event), position)
         if order is not None:
             self.next_order += 1
 
@@ -249,16 +241,16 @@ class StoreState:
         entry = self.jobs.get(job_id)
         if entry is None:
             raise refuse("consumer_rejected", "missing_job", job_id.hex())
-        where = self._places.get(job_id, 0)
+        position = self._positions.get(job_id, 0)
         if type(entry) is bytes:
-            where = finished.where_of(entry)
+            position = finished.where_of(entry)
             entry = self._unpack(job_id, entry)
         assert isinstance(entry, Job)
         check_revision(entry, event)
         order: int | None = getattr(event, "availability_order", None)
         if order is not None:
             self._check_order(order)
-        self._put_job(transition(entry, event), where)
+        self._put_job(transition(entry, event), position)
         if order is not None:
             self.next_order += 1
 
@@ -266,23 +258,23 @@ class StoreState:
         if order != self.next_order:
             raise refuse("consumer_rejected", "availability_order_conflict", self.next_order, order)
 
-    def _put_job(self, job: Job, where: int) -> None:
+    def _put_job(self, job: Job, position: int) -> None:
         entry: Job | bytes = job
-        if where and self._loader is not None:
+        if position and self._loader is not None:
             if job.state not in TERMINAL:
-                self._places[job.job_id] = where
+                self._positions[job.job_id] = position
             elif self._unwritten is None:
-                entry = finished.pack(job, where)
-                self._places.pop(job.job_id, None)
+                entry = finished.pack(job, position)
+                self._positions.pop(job.job_id, None)
             else:
-                self._places[job.job_id] = where
-                self._unwritten.append(("jobs", job.job_id, where))
-        if self._logs:
+                self._positions[job.job_id] = position
+                self._unwritten.append(("jobs", job.job_id, position))
+        if self._undo_logs:
             self._put("jobs", job.job_id, entry)
         else:
             self.jobs[job.job_id] = entry
 
-    def _record_result(self, item: ResultRecorded, where: int) -> None:
+    def _record_result(self, item: ResultRecorded, position: int) -> None:
         entry = self.jobs.get(item.job_id)
         if entry is None:
             raise refuse("consumer_rejected", "missing_job", item.job_id.hex())
@@ -294,17 +286,15 @@ class StoreState:
             )
         if state != "completed" or item.job_id in self.results:
             raise refuse("consumer_rejected", "invalid_transition", item.job_id.hex(), "result")
-        if not where or self._loader is None:
+        if not position or self._loader is None:
             self._put("results", item.job_id, item)
         elif self._unwritten is None:
-            self._put("results", item.job_id, where)
+            self._put("results", item.job_id, position)
         else:
             self._put("results", item.job_id, item)
-            self._unwritten.append(("results", item.job_id, where))
+            self._unwritten.append(("results", item.job_id, position))
 
-    # -- extension ----------------------------------------------------------
-
-    def _promote(self, item: Row, where: int) -> None:
+    def _promote(self, item: Row, position: int) -> None:
         job = rows.read_row(item)
         core = self.jobs.get(job.job_id)
         if core is None:
@@ -312,15 +302,15 @@ class StoreState:
         revision = finished.revision_of(core) if isinstance(core, bytes) else core.revision
         if job.revision != revision:
             raise refuse("consumer_rejected", "revision_conflict", job.job_id.hex(), job.revision, revision)
-        self._remove("results", job.job_id)  # before the job, which may hold it
+        self._remove("results", job.job_id)  # First, because the packed job may hold the result's position.
         self._remove("jobs", job.job_id)
-        self._remove("_places", job.job_id)
-        self._put_row(job, rows.extend_trail((), where, first=True))
+        self._remove("_positions", job.job_id)
+        self._put_row(job, rows.extend_trail((), position, first=True))
 
-    def _operate(self, item: Operation, where: int) -> None:
+    def _apply_operation(self, item: Operation, position: int) -> None:
         effects = list(rows.read_effects(item))
         before: dict[bytes, rows.ExtendedJob | None] = {}
-        # All are judged, and read back, before one is applied: keys do not repeat.
+        # Validate and load every job before changing any. A job appears at most once in an operation.
         for effect in effects:
             if isinstance(effect, rows.JobEffect):
                 self._check_row(effect)
@@ -332,7 +322,9 @@ class StoreState:
             elif effect.changes is None:
                 self._remove("extended", effect.job_id)
             else:
-                self._change_row(effect.job_id, effect.revision, effect.changes, before[effect.job_id], where)
+                self._change_row(
+                    effect.job_id, effect.revision, effect.changes, before[effect.job_id], position
+                )
 
     def _check_row(self, effect: rows.JobEffect) -> None:
         if effect.job_id in self.jobs:
@@ -350,16 +342,18 @@ class StoreState:
         revision: int,
         changes: dict[str, Any],
         before: rows.ExtendedJob | None,
-        where: int,
+        position: int,
     ) -> None:
         row = {**({} if before is None else before.row), **changes}
         job = rows.ExtendedJob(job_id=job_id, revision=revision, row=row)
         trail = () if before is None else before.trail
-        self._put_row(job, rows.extend_trail(trail, where, first=before is None))
+        self._put_row(job, rows.extend_trail(trail, position, first=before is None))
 
     def _put_row(self, job: rows.ExtendedJob, trail: tuple[int, ...]) -> None:
-        """Keep a row, however it came. Only the next order follows from its own: two rows may share one,
-        in a base as in the tail that it was written from."""
+        """Store an extended job, packing it if it is finished and on disk.
+
+        Unlike core jobs, extended jobs may share an availability order, so duplicates are not rejected.
+        """
         if job.order is not None:
             self.next_order = max(self.next_order, job.order + 1)
         entry: rows.ExtendedJob | rows.FinishedRow = job
@@ -380,23 +374,21 @@ class StoreState:
         else:
             self._put(name, effect.key, effect.row)
 
-    # -- changes ------------------------------------------------------------
-
     def watch(self) -> Change:
-        """Begin to note, for every entry that changes from now on, what it was before."""
+        """Start and return an undo log, which records the original value of every entry that changes."""
         log: Change = {}
-        self._logs.append(log)
+        self._undo_logs.append(log)
         return log
 
     def unwatch(self, log: Change) -> None:
-        """Stop noting into ``log``."""
-        self._logs[:] = [item for item in self._logs if item is not log]
+        """Stop recording changes in an undo log."""
+        self._undo_logs[:] = [item for item in self._undo_logs if item is not log]
 
     def keys_at(self, log: Change, name: str) -> list[Any]:
-        """The keys table ``name`` may have had when ``log`` began, ascending.
+        """Return sorted keys that include all those a table had when the undo log was started.
 
-        Safe beside the thread that applies records: listing the keys is one step of the
-        interpreter, and a key removed since stands in the log. A key may come twice.
+        The list may also contain newer keys and duplicates. This is safe while another thread applies
+        records, because copying a dict's keys is atomic and removed keys are in the log.
         """
         table = self._table(name)
         keys = list(table)
@@ -405,39 +397,41 @@ class StoreState:
         return keys
 
     def entry_at(self, log: Change, name: str, key: Any) -> Any:
-        """What ``key`` held when ``log`` began, or None. Safe beside the applying thread."""
-        # The table first: whoever changes an entry writes the log before the table.
-        now = self._table(name).get(key, _MISSING)
-        then = log.get((name, key), now)
-        return None if then is _MISSING else then
+        """Return an entry's value from when the undo log was started, or ``None``. This is thread-safe."""
+        # Read the table before the log, because writers update the log before the table.
+        current = self._table(name).get(key, _MISSING)
+        original = log.get((name, key), current)
+        return None if original is _MISSING else original
 
     def forget(self, name: str, key: Any) -> None:
         """Drop an entry that compaction did not keep."""
         self._remove(name, key)
 
-    def move_job(self, job_id: bytes, where: int) -> None:
-        """A compaction wrote the job's definition anew at ``where``."""
+    def move_job(self, job_id: bytes, position: int) -> None:
+        """Update the position of a job's definition after compaction has rewritten it."""
         entry = self.jobs.get(job_id)
         if isinstance(entry, bytes):
-            self.jobs[job_id] = finished.moved(entry, where)
+            self.jobs[job_id] = finished.moved(entry, position)
         elif entry is not None and self._loader is not None:
-            self._places[job_id] = where
+            self._positions[job_id] = position
 
     def go_live(self) -> None:
-        """From now on records are applied before they are written: nothing is dropped from memory
-        until :meth:`written` says that its bytes can be read back."""
+        """Switch from recovery to normal operation, in which records are applied before they are written.
+
+        From now on, data stays in memory until ``mark_written()`` confirms that it can be read from disk.
+        """
         self._unwritten = []
 
     def written(self, before: int) -> None:
-        """Everything that stands before the location ``before`` is on disk."""
-        waiting, self._unwritten = self._unwritten or [], []
-        for item in waiting:
-            table, job_id, where = item
-            if where >= before:
+        """Release the memory of finished jobs and results whose records are on disk before this position."""
+        pending, self._unwritten = self._unwritten or [], []
+        for item in pending:
+            table, job_id, position = item
+            if position >= before:
                 self._unwritten.append(item)
             elif table == "results":
                 if job_id in self.results:
-                    self.results[job_id] = where
+                    self.results[job_id] = position
             elif table == "extended":
                 row = self.extended.get(job_id)
                 if isinstance(row, rows.ExtendedJob) and rows.can_shrink(row) and row.trail[-1] < before:
@@ -446,14 +440,14 @@ class StoreState:
                 self._pack(job_id)
 
     def _pack(self, job_id: bytes) -> None:
-        job, where = self.jobs.get(job_id), self._places.get(job_id, 0)
-        if isinstance(job, Job) and job.state in TERMINAL and where:
-            self.jobs[job_id] = finished.pack(job, where)
+        job, position = self.jobs.get(job_id), self._positions.get(job_id, 0)
+        if isinstance(job, Job) and job.state in TERMINAL and position:
+            self.jobs[job_id] = finished.pack(job, position)
             self.results.pack(job_id)
-            del self._places[job_id]
+            del self._positions[job_id]
 
     def renumber(self, orders: dict[bytes, int]) -> None:
-        """A compaction at rest gave the waiting jobs new orders, 1..n."""
+        """Apply the new availability orders (1 to n) that an offline compaction assigned to queued jobs."""
         for job_id, order in orders.items():
             entry = self.jobs[job_id]
             assert isinstance(entry, Job)
@@ -461,31 +455,33 @@ class StoreState:
         self.next_order = len(orders) + 1
 
     def move_row(self, job_id: bytes, trail: tuple[int, ...], *, since: int) -> None:
-        """A compaction wrote the records of the job's row anew at these places; those from ``since`` on
-        were written after it, and follow."""
+        """Update the positions of an extended job's records after compaction has rewritten them.
+
+        Positions at or after ``since`` were written after the compaction, so they are kept.
+        """
         entry = self.extended.get(job_id)
         if self._loader is None or entry is None or not entry.trail:
             return
-        trail += tuple(where for where in entry.trail if where >= since)
+        trail += tuple(position for position in entry.trail if position >= since)
         if isinstance(entry, rows.FinishedRow):
             self.extended[job_id] = entry.moved(trail)
         else:
             self.extended[job_id] = replace(entry, trail=trail)
 
-    def move_result(self, job_id: bytes, where: int) -> None:
-        """A compaction wrote the job's result anew at ``where``."""
+    def move_result(self, job_id: bytes, position: int) -> None:
+        """Update the position of a job's result after compaction has rewritten it."""
         if isinstance(self.results.get(job_id), int):
-            self.results[job_id] = where
+            self.results[job_id] = position
 
     def _put(self, name: str, key: Any, value: Any) -> None:
         table = self._table(name)
-        for log in self._logs:
+        for log in self._undo_logs:
             log.setdefault((name, key), table.get(key, _MISSING))
         table[key] = value
 
     def _remove(self, name: str, key: Any) -> None:
         table = self._table(name)
-        for log in self._logs:
+        for log in self._undo_logs:
             log.setdefault((name, key), table.get(key, _MISSING))
         table.pop(key, None)
 

@@ -1,4 +1,4 @@
-"""How each event changes a core job (spec E.5). Pure: a job and an event in, a job out."""
+"""Pure functions that validate a Store-v2 event and apply it to a core job."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .retry import due_window
 
 
 def insert(event: Inserted) -> Job:
-    """The job an insertion begins."""
+    """Return the new job created by an insert event."""
     due = event.eligible_at <= event.at
     return Job(
         job_id=event.job_id,
@@ -48,7 +48,7 @@ def insert(event: Inserted) -> Job:
 
 
 def check_revision(job: Job, event: JobEvent) -> None:
-    """The gate every event but an insertion passes first."""
+    """Reject an event if it expects a different job revision or the revision counter is exhausted."""
     if job.revision >= MAX_U64:
         raise refuse("consumer_rejected", "logical_revision_exhausted", job.job_id.hex())
     if event.expected_revision != job.revision:
@@ -58,7 +58,7 @@ def check_revision(job: Job, event: JobEvent) -> None:
 
 
 def transition(job: Job, event: JobEvent) -> Job:
-    """The job after ``event``, whose revision and order were found right."""
+    """Return the job updated by an event. The caller must check the revision and availability order."""
     kind = type(event)
     if kind is Started:
         return _start(job, event)  # type: ignore[arg-type]
@@ -75,7 +75,7 @@ def transition(job: Job, event: JobEvent) -> Job:
 
 def _become_due(job: Job, event: Available) -> Job:
     if job.state not in ("scheduled", "retryable") or event.due_at != job.eligible_at:
-        _illegal(job, event)
+        _reject_transition(job, event)
     return Job(
         job_id=job.job_id,
         revision=job.revision + 1,
@@ -97,9 +97,9 @@ def _become_due(job: Job, event: Available) -> Job:
 
 def _start(job: Job, event: Started) -> Job:
     if job.state != "available" or event.attempt != job.next_attempt or event.cycle_token != job.cycle:
-        _illegal(job, event)
+        _reject_transition(job, event)
     if event.attempt > job.definition.max_attempts or job.eligible_at is None or event.at < job.eligible_at:
-        _illegal(job, event)
+        _reject_transition(job, event)
     revision = job.revision + 1
     return Job(
         job_id=job.job_id,
@@ -122,21 +122,21 @@ def _start(job: Job, event: Started) -> Job:
 
 def _finish(job: Job, event: Finished) -> Job:
     if job.state != "executing" or event.execution_token != job.execution:
-        _illegal(job, event)
-    if (event.disposition, event.next_attempt) != _expected_end(job, event.outcome):
-        _illegal(job, event)
+        _reject_transition(job, event)
+    if (event.disposition, event.next_attempt) != _expected_disposition(job, event.outcome):
+        _reject_transition(job, event)
     if event.next_due_at is not None:
         first, last = due_window(job.attempt, event.at)
         if not first <= event.next_due_at <= last:
-            _illegal(job, event)
-    done = event.disposition == COMPLETED
-    waits = event.disposition == RETRYABLE
+            _reject_transition(job, event)
+    completed = event.disposition == COMPLETED
+    will_retry = event.disposition == RETRYABLE
     return Job(
         job_id=job.job_id,
         revision=job.revision + 1,
         cycle=job.cycle,
         execution=None,
-        state="completed" if done else "retryable" if waits else "discarded",
+        state="completed" if completed else "retryable" if will_retry else "discarded",
         attempt=job.attempt,
         next_attempt=event.next_attempt,
         definition=job.definition,
@@ -144,13 +144,13 @@ def _finish(job: Job, event: Finished) -> Job:
         eligible_at=event.next_due_at,
         inserted_at=job.inserted_at,
         attempted_at=job.attempted_at,
-        completed_at=event.at if done else None,
-        terminal_at=None if waits else event.at,
+        completed_at=event.at if completed else None,
+        terminal_at=None if will_retry else event.at,
         availability_order=None,
     )
 
 
-def _expected_end(job: Job, outcome: int) -> tuple[int, int | None]:
+def _expected_disposition(job: Job, outcome: int) -> tuple[int, int | None]:
     if outcome == SUCCESS:
         return COMPLETED, None
     if outcome == INTERRUPTED:
@@ -162,9 +162,9 @@ def _expected_end(job: Job, outcome: int) -> tuple[int, int | None]:
 
 def _cancel(job: Job, event: Cancelled) -> Job:
     if job.state not in ("available", "scheduled", "retryable", "executing"):
-        _illegal(job, event)
+        _reject_transition(job, event)
     if event.execution_token != job.execution:
-        _illegal(job, event)
+        _reject_transition(job, event)
     return Job(
         job_id=job.job_id,
         revision=job.revision + 1,
@@ -186,7 +186,7 @@ def _cancel(job: Job, event: Cancelled) -> Job:
 
 def _retry(job: Job, event: Retried) -> Job:
     if job.state != ("retryable" if event.mode == 0 else "discarded"):
-        _illegal(job, event)
+        _reject_transition(job, event)
     revision = job.revision + 1
     reopened = event.mode == 1
     return Job(
@@ -208,6 +208,6 @@ def _retry(job: Job, event: Retried) -> Job:
     )
 
 
-def _illegal(job: Job, event: JobEvent) -> NoReturn:
+def _reject_transition(job: Job, event: JobEvent) -> NoReturn:
     name = type(event).__name__.lower()
     raise refuse("consumer_rejected", "invalid_transition", job.job_id.hex(), job.state, name)

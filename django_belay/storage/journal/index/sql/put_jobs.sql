@@ -1,4 +1,4 @@
--- What never changes of a job is not written again, so that its indexes are left alone.
+-- The update skips immutable columns so that SQLite does not rewrite their indexes.
 INSERT INTO belay_jobs (
   id, kind, queue, state, input, meta, priority, attempt, max_attempts, partition_key, ready_at,
   lease_until, leased_by, await_scope, await_name, workflow_id, wf_name, wf_deps, wf_ignore, cron_name,
