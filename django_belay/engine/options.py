@@ -52,7 +52,7 @@ class WorkerOptions:
     Attributes:
         serves_dynamic_queues: Whether to also serve queues that are defined only in ``belay_queues``.
         concurrency: The maximum number of running jobs per process, across all queues.
-        backoff: The backoff of jobs that do not set their own. ``None`` selects the built-in policy.
+        backoff: The backoff of jobs that do not set their own. ``None`` selects the default backoff.
     """
 
     queues: Mapping[str, QueueOptions] = field(default_factory=lambda: {"default": QueueOptions()})

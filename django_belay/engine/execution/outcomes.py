@@ -149,7 +149,7 @@ def backoff_delay(backoff: Backoff | None, job: Job) -> timedelta:
 
 
 def default_delay(attempt: int) -> timedelta:
-    """Return the built-in retry delay for an attempt, including jitter."""
+    """Return the default backoff delay for an attempt, including jitter."""
     return retry_delay(attempt, jitter=random.random())  # noqa: S311 - not used for security
 
 
