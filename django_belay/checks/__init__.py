@@ -1,7 +1,6 @@
-"""System checks of the ``BELAY`` setting, the database it names, and the registered jobs.
+"""System checks for the ``BELAY`` setting, the storage backend and the registered jobs.
 
-Every message says what was found and its hint how to mend it. Ids never change:
-``belay.E001`` to ``E005``, ``E008``, ``E010``, ``E012`` come from :mod:`django_belay.conf`.
+Check ids are stable. E001 to E005, E008, E010 and E012 are detected by ``django_belay.conf``.
 """
 
 from __future__ import annotations
@@ -31,30 +30,29 @@ from django_belay.inspection.connection import index_connection
 from django_belay.registry import JobDefinition, registry
 
 DATABASE_PATH = 'BELAY["STORAGE"]["OPTIONS"]["database"]'
-#: Of jobs that share a fault, so many are named.
-NAMED = 3
+MAX_KINDS_SHOWN = 3
 
 
 @checks.register("belay")
 def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> list[checks.CheckMessage]:
-    """Everything that can be known without asking a database."""
-    found, problems = conf.read(getattr(settings, "BELAY", {}))
+    """Run the checks that do not need a database connection."""
+    config, problems = conf.read(getattr(settings, "BELAY", {}))
     messages: list[checks.CheckMessage] = [_error(problem) for problem in problems]
-    if found.backend == conf.POSTGRES:
-        messages += _database(found.postgres.database)
-        messages += _references()
-    if found.journal is not None:
-        messages += _check_journal(found.journal, is_default=found.is_default_journal)
-    messages += _sqlite_transactions(found)
-    messages += _paths(found)
+    if config.backend == conf.POSTGRES:
+        messages += _check_database(config.postgres.database)
+        messages += _check_foreign_keys()
+    if config.journal is not None:
+        messages += _check_journal(config.journal, is_default=config.is_default_journal)
+    messages += _check_sqlite_transactions(config)
+    messages += _check_dotted_paths(config)
     for definition in registry:
-        messages += _job(definition, found)
-    messages += _job_queues(registry, found)
-    messages += _chunk_queues(registry)
-    messages += _resources(found)
-    messages += _crons(found)
+        messages += _check_job(definition, config)
+    messages += _check_job_queues(registry, config)
+    messages += _check_chunk_queues(registry)
+    messages += _check_rate_resources(config)
+    messages += _check_schedules(config)
     if not problems:
-        messages += _cron_jobs()
+        messages += _check_schedule_jobs()
     return messages
 
 
@@ -62,15 +60,15 @@ def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> lis
 def check_belay_deployment(
     app_configs: Sequence[AppConfig] | None = None, **_: Any
 ) -> list[checks.CheckMessage]:
-    """What to know before a deployment."""
-    found, _problems = conf.read(getattr(settings, "BELAY", {}))
-    if found.journal is None or not _default_journal.is_supported():
+    """Report the journal's durability risks for ``check --deploy``."""
+    config, _problems = conf.read(getattr(settings, "BELAY", {}))
+    if config.journal is None or not _default_journal.is_supported():
         return []
     from django_belay.checks._journal import check_default_durability, check_window
 
-    messages = list(check_window(found.journal))
-    if found.is_default_journal:
-        messages += check_default_durability(found.journal)
+    messages = list(check_window(config.journal))
+    if config.is_default_journal:
+        messages += check_default_durability(config.journal)
     return messages
 
 
@@ -79,7 +77,7 @@ def check_discovery(app_configs: Sequence[AppConfig] | None = None, **_: Any) ->
     """Report jobs that workers do not import. Not tagged "belay": workers must not load the URLconf."""
     if isinstance(urlconf := getattr(settings, "ROOT_URLCONF", None), str) and urlconf:
         import_module(urlconf)  # registers the jobs that views import; checks run in any order
-    return list(_undiscovered(conf.get_for_checks()))
+    return list(_check_undiscovered(conf.get_for_checks()))
 
 
 def _check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[checks.CheckMessage]:
@@ -93,25 +91,26 @@ def _check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterato
     from django_belay.checks._journal import check_journal  # cannot be imported on Windows
 
     yield from check_journal(journal, is_default=is_default)
-    yield from _journal_index(journal)
+    yield from _check_journal_index(journal)
 
 
-def _sqlite_transactions(found: conf.Settings) -> Iterator[checks.CheckMessage]:
-    """SQLite ignores its busy timeout when a deferred transaction that has read tries to write."""
-    aliases = {"default", found.journal.transaction_alias if found.journal else "default"}
+def _check_sqlite_transactions(config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    """Report deferred transactions, which ignore SQLite's busy timeout when they write after reading."""
+    aliases = {"default", config.journal.transaction_alias if config.journal else "default"}
     for alias in sorted(aliases.intersection(connections)):
         mode = str(connections[alias].settings_dict["OPTIONS"].get("transaction_mode")).upper()
         if _default_journal.sqlite_file(alias) and mode not in ("IMMEDIATE", "EXCLUSIVE"):
             yield checks.Warning(
                 f"The SQLite database {alias!r} uses deferred transactions. While a job writes to it, "
                 'requests and other jobs can fail with "database is locked".',
-                hint=f'Add "transaction_mode": "IMMEDIATE" and "timeout": 30 to DATABASES["{alias}"]["OPTIONS"].',
+                hint='Add "transaction_mode": "IMMEDIATE" and "timeout": 30 to '
+                f'DATABASES["{alias}"]["OPTIONS"].',
                 id="belay.W015",
             )
 
 
-def _undiscovered(found: conf.Settings) -> Iterator[checks.CheckMessage]:
-    loaded_by_worker = {path.rpartition(".")[0] for path in (*found.middleware, *found.meta)}
+def _check_undiscovered(config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    loaded_by_worker = {path.rpartition(".")[0] for path in (*config.middleware, *config.meta)}
     for module in discovery.find_undiscovered():
         if (error := discovery.import_errors.get(module)) is not None:
             reason = mask_secrets(f"importing it at startup raised {type(error).__name__}: {error}")
@@ -120,7 +119,7 @@ def _undiscovered(found: conf.Settings) -> Iterator[checks.CheckMessage]:
             continue
         else:
             reason = "it is not imported at startup"
-            hint = f"Import it from an installed app's {found.autodiscover}.py or from AppConfig.ready()."
+            hint = f"Import it from an installed app's {config.autodiscover}.py or from AppConfig.ready()."
         yield checks.Warning(
             f"Workers cannot run the jobs defined in {module}: {reason}.", hint=hint, id="belay.W017"
         )
@@ -130,36 +129,36 @@ def _error(problem: Problem) -> checks.Error:
     return checks.Error(f"{problem.path} {problem.message}.", hint=problem.hint, id=f"belay.{problem.code}")
 
 
-def _database(alias: str) -> Iterator[checks.CheckMessage]:
+def _check_database(alias: str) -> Iterator[checks.CheckMessage]:
     if alias not in connections:
         yield checks.Error(
-            mask_secrets(f"{DATABASE_PATH} is {alias!r}, which DATABASES does not have."),  # it may be a URL
-            hint=f"Name one of {', '.join(sorted(connections))}.",
+            mask_secrets(f"{DATABASE_PATH} is {alias!r}, which is not in DATABASES."),  # may be a URL
+            hint=f"Use one of these aliases: {', '.join(sorted(connections))}.",
             id="belay.E006",
         )
         return
     vendor = connections[alias].vendor
     if vendor != "postgresql":
         yield checks.Error(
-            f"{DATABASE_PATH} is {alias!r}, a database of {vendor}.",
-            hint="Name a PostgreSQL database, or set BACKEND to 'django_belay.storage.journal'.",
+            f"{DATABASE_PATH} must refer to a PostgreSQL database, but {alias!r} uses {vendor}.",
+            hint="Use a PostgreSQL database, or set BACKEND to 'django_belay.storage.journal'.",
             id="belay.E007",
         )
     if alias != "default":
-        yield from _second_database(alias)
+        yield from _check_non_default_database(alias)
 
 
-def _second_database(alias: str) -> Iterator[checks.CheckMessage]:
+def _check_non_default_database(alias: str) -> Iterator[checks.CheckMessage]:
     yield checks.Warning(
-        f"{DATABASE_PATH} is {alias!r}: enqueueing does not commit with the rows of other databases.",
-        hint="Use enqueue_on_commit() for jobs about them, or silence this check.",
+        f"{DATABASE_PATH} is {alias!r}, so enqueueing is not atomic with writes to other databases.",
+        hint="Use enqueue_on_commit() for jobs that depend on those writes, or silence this check.",
         id="belay.W001",
     )
     from django_belay.models import Job
 
     if router.db_for_read(Job) != alias:
         yield checks.Warning(
-            f"the models of belay are read from {router.db_for_read(Job)!r}, the jobs stand in {alias!r}.",
+            f"Belay's models are routed to {router.db_for_read(Job)!r}, but jobs are stored in {alias!r}.",
             hint=_router_hint(),
             id="belay.W002",
         )
@@ -167,33 +166,33 @@ def _second_database(alias: str) -> Iterator[checks.CheckMessage]:
 
 def _router_hint() -> str:
     if ROUTER in settings.DATABASE_ROUTERS:
-        return f"Move {ROUTER!r} to the front of DATABASE_ROUTERS: one before it has taken these models."
+        return f"Move {ROUTER!r} to the front of DATABASE_ROUTERS. An earlier router overrides it."
     return f"Add {ROUTER!r} to the front of DATABASE_ROUTERS."
 
 
-def _references() -> Iterator[checks.CheckMessage]:
-    """Foreign keys that would keep jobs past their retention: the sweeper deletes rows, not objects."""
+def _check_foreign_keys() -> Iterator[checks.CheckMessage]:
+    """Report foreign key constraints that block pruning. The sweeper's SQL bypasses ``on_delete``."""
     from django_belay.models import Job
 
     for relation in Job._meta.get_fields(include_hidden=True):
         field = relation.field if isinstance(relation, ForeignObjectRel) else None
         if getattr(field, "db_constraint", False):
             yield checks.Warning(
-                f"{field} refers to a job with a constraint: the job cannot be deleted when its retention is over.",
-                hint="Give the field db_constraint=False; its job may be gone one day.",
+                f"{field} has a foreign key constraint on Job, which prevents old jobs from being pruned.",
+                hint="Set db_constraint=False on the field, and allow for the job having been deleted.",
                 id="belay.W013",
             )
 
 
-def _journal_index(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
-    """What the models and the admin need: jobs run without it."""
+def _check_journal_index(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
+    """Check access to the inspection index. Only the models and the admin need it; workers do not."""
     alias = journal.index_database
     settings_dict = index_connection(journal).settings_dict
     file = os.path.join(journal.directory, INDEX)
     if settings_dict["ENGINE"] != ENGINE or os.path.realpath(settings_dict["NAME"]) != os.path.realpath(file):
         yield checks.Warning(
-            f"DATABASES[{alias!r}] is {settings_dict['NAME']} by {settings_dict['ENGINE']}; the journal's "
-            f"index is {file}.",
+            f"DATABASES[{alias!r}] must use {ENGINE} with the journal's index {file}, "
+            f"but it uses {settings_dict['ENGINE']} with {settings_dict['NAME']}.",
             hint='Remove that entry, or set the journal option "index_database" to an unused alias.',
             id="belay.W011",
         )
@@ -201,147 +200,146 @@ def _journal_index(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage
 
     if router.db_for_read(Job) != alias:
         yield checks.Warning(
-            f"the models of belay are read from {router.db_for_read(Job)!r}, the journal's index is {alias!r}.",
+            f"Belay's models are routed to {router.db_for_read(Job)!r}, not to the journal index {alias!r}.",
             hint=_router_hint(),
             id="belay.W012",
         )
 
 
-def _paths(found: conf.Settings) -> Iterator[checks.CheckMessage]:
-    """Dotted paths that lead nowhere."""
-    named = [("MIDDLEWARE", path) for path in found.middleware] + [("META", path) for path in found.meta]
-    if found.clock is not None:
-        named.append(("CLOCK", found.clock))
-    for key, path in named:
+def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    paths = [("MIDDLEWARE", path) for path in config.middleware] + [("META", path) for path in config.meta]
+    if config.clock is not None:
+        paths.append(("CLOCK", config.clock))
+    for key, path in paths:
         try:
             conf.load(key, path)
         except ConfigurationError as error:
             yield checks.Error(str(error), hint="Correct the dotted path, or remove it.", id="belay.E013")
 
 
-def _job(definition: JobDefinition, found: conf.Settings) -> Iterator[checks.CheckMessage]:
+def _check_job(definition: JobDefinition, config: conf.Settings) -> Iterator[checks.CheckMessage]:
     kind, options = definition.kind, definition.options
     try:
         definition.codec.compile()
     except ConfigurationError as error:
-        yield checks.Error(str(error), hint="Annotate with types that an input can hold.", id="belay.E014")
-    if options.encrypted and not found.encryption_keys:
+        yield checks.Error(str(error), hint="Annotate the parameters with supported types.", id="belay.E014")
+    if options.encrypted and not config.encryption_keys:
         yield checks.Error(
-            f'job {kind!r} has encrypted=True, and BELAY["ENCRYPTION_KEYS"] is empty.',
-            hint="Give a list of 32-byte keys, newest first; secrets.token_bytes(32) makes one.",
+            f'Job {kind!r} has encrypted=True, but BELAY["ENCRYPTION_KEYS"] is empty.',
+            hint="Set it to a list of keys, newest first. Generate a key with secrets.token_bytes(32).",
             id="belay.E015",
         )
     if options.on_failure is not None and options.on_failure not in registry:
         yield checks.Error(
-            f"job {kind!r} has on_failure={options.on_failure!r}, and no job is registered under it.",
-            hint="Give a registered job or its kind.",
+            f"Job {kind!r} has on_failure={options.on_failure!r}, which is not a registered job.",
+            hint="Set on_failure to a registered job or its kind.",
             id="belay.E016",
         )
     if definition.is_async and options.is_isolated:
         yield checks.Error(
-            f'job {kind!r} is async and has isolation="process".',
-            hint="Make it an ordinary function, or leave isolation out.",
+            f'Async job {kind!r} cannot use isolation="process".',
+            hint="Make the function synchronous, or remove the isolation option.",
             id="belay.E017",
         )
 
 
-def _job_queues(definitions: Iterable[JobDefinition], found: conf.Settings) -> Iterator[checks.CheckMessage]:
-    for queue, sharing in sorted(_by_queue(definitions).items()):
-        kinds = sorted(definition.kind for definition in sharing)
+def _check_job_queues(
+    definitions: Iterable[JobDefinition], config: conf.Settings
+) -> Iterator[checks.CheckMessage]:
+    for queue, queue_jobs in sorted(_group_by_queue(definitions).items()):
+        kinds = sorted(definition.kind for definition in queue_jobs)
         if len(kinds) == 1:
-            yield from _queue(f"job {kinds[0]!r} is", queue, found)
+            yield from _check_queue_exists(f"job {kinds[0]!r}", queue, config)
             continue
-        more = f" and {len(kinds) - NAMED} more" if len(kinds) > NAMED else ""
-        yield from _queue(f"jobs {', '.join(map(repr, kinds[:NAMED]))}{more} are", queue, found)
+        more = f" and {len(kinds) - MAX_KINDS_SHOWN} more" if len(kinds) > MAX_KINDS_SHOWN else ""
+        yield from _check_queue_exists(
+            f"jobs {', '.join(map(repr, kinds[:MAX_KINDS_SHOWN]))}{more}", queue, config
+        )
 
 
-def _by_queue(definitions: Iterable[JobDefinition]) -> dict[str, list[JobDefinition]]:
+def _group_by_queue(definitions: Iterable[JobDefinition]) -> dict[str, list[JobDefinition]]:
     by_queue: dict[str, list[JobDefinition]] = {}
     for definition in definitions:
         by_queue.setdefault(definition.options.queue, []).append(definition)
     return by_queue
 
 
-def _queue(subject: str, queue: str, found: conf.Settings) -> Iterator[checks.CheckMessage]:
-    """``subject`` ends in its verb."""
-    if queue not in found.queues:
+def _check_queue_exists(used_by: str, queue: str, config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    if queue not in config.queues:
         yield checks.Warning(
-            f'{subject} for queue {queue!r}, which BELAY["QUEUES"] does not have.',
-            hint=f'Add it to BELAY["QUEUES"], or see that a worker runs with --queue {queue}.',
+            f'Queue {queue!r} is used by {used_by}, but is not in BELAY["QUEUES"].',
+            hint=f'Add it to BELAY["QUEUES"], or run belay_worker with --queue {queue}.',
             id="belay.W003",
         )
 
 
-def _chunk_queues(definitions: Iterable[JobDefinition]) -> Iterator[checks.CheckMessage]:
-    """A chunk kind has its queue alone: rows of others would wait for its gathering (rule 12)."""
-    for queue, sharing in _by_queue(definitions).items():
-        chunked = [definition for definition in sharing if definition.options.chunk is not None]
-        if chunked and len(sharing) > 1:
-            kinds = ", ".join(sorted(definition.kind for definition in sharing))
+def _check_chunk_queues(definitions: Iterable[JobDefinition]) -> Iterator[checks.CheckMessage]:
+    """Report chunk jobs that share a queue. Other jobs would be delayed while a chunk fills."""
+    for queue, queue_jobs in _group_by_queue(definitions).items():
+        chunked = [definition for definition in queue_jobs if definition.options.chunk is not None]
+        if chunked and len(queue_jobs) > 1:
+            kinds = ", ".join(sorted(definition.kind for definition in queue_jobs))
             yield checks.Error(
-                f"queue {queue!r} is shared by {kinds}, and {chunked[0].kind!r} takes its jobs in chunks.",
-                hint="Give a chunk job a queue of its own.",
+                f"Chunk job {chunked[0].kind!r} cannot share a queue, but {queue!r} is used by {kinds}.",
+                hint="Move the chunk job to a dedicated queue.",
                 id="belay.E018",
             )
 
 
-def _resources(found: conf.Settings) -> Iterator[checks.CheckMessage]:
-    """Rates over one resource that count in other windows: none sees what the others take."""
-    first: dict[str, tuple[str, int]] = {}
-    for queue in found.queues.values():
+def _check_rate_resources(config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    """Report rate limits that share a resource but not a period, because they are counted separately."""
+    first_by_resource: dict[str, tuple[str, int]] = {}
+    for queue in config.queues.values():
         rate = queue.limits.rate
         if rate is None or rate.resource is None:
             continue
-        name, period_s = first.setdefault(rate.resource, (queue.name, rate.period_s))
+        name, period_s = first_by_resource.setdefault(rate.resource, (queue.name, rate.period_s))
         if rate.period_s != period_s:
             yield checks.Warning(
-                f"queues {name!r} and {queue.name!r} share the resource {rate.resource!r} over {period_s} s and "
-                f"{rate.period_s} s: neither rate counts what the other queue takes.",
-                hint="Give every rate over a resource the same period.",
+                f"Queues {name!r} and {queue.name!r} limit the resource {rate.resource!r} over different "
+                f"periods ({period_s} s and {rate.period_s} s), so their usage is counted separately.",
+                hint="Use the same period for all rate limits that share a resource.",
                 id="belay.W014",
             )
 
 
-def _crons(found: conf.Settings) -> Iterator[checks.CheckMessage]:
-    for cron in found.crons.values():
-        yield from _cron_fault(cron.name, "expression", partial(parse_schedule, cron.expression))
-        yield from _cron_fault(cron.name, "timezone", partial(find_zone, cron.timezone))
+def _check_schedules(config: conf.Settings) -> Iterator[checks.CheckMessage]:
+    for cron in config.crons.values():
+        yield from _check_schedule_value(cron.name, "expression", partial(parse_schedule, cron.expression))
+        yield from _check_schedule_value(cron.name, "timezone", partial(find_zone, cron.timezone))
         if cron.kind not in registry:
             yield checks.Warning(
-                f'BELAY["CRONS"]["{cron.name}"]["kind"] is {cron.kind!r}, which no job is registered under.',
-                hint="Correct it, unless it is another SDK's.",
+                f'BELAY["CRONS"]["{cron.name}"]["kind"] is {cron.kind!r}, which is not a registered job.',
+                hint="Correct the kind, or silence this check if another Belay SDK runs the job.",
                 id="belay.W004",
             )
         elif isinstance(queue := cron.options.get("queue"), str):
-            yield from _queue(f"schedule {cron.name!r} is", queue, found)
+            yield from _check_queue_exists(f"schedule {cron.name!r}", queue, config)
 
 
-def _cron_jobs() -> Iterator[checks.CheckMessage]:
-    """Entries whose job could not be made, every time its slot comes."""
+def _check_schedule_jobs() -> Iterator[checks.CheckMessage]:
+    """Report schedules whose job cannot be built from their input and options."""
     for entry in settings_entries().values():
-        yield from _cron_fault(entry.name, "options", partial(build_job, entry, conf.clock().now()))
+        yield from _check_schedule_value(entry.name, "options", partial(build_job, entry, conf.clock().now()))
 
 
-def _cron_fault(name: str, key: str, look: Callable[[], object]) -> Iterator[checks.CheckMessage]:
+def _check_schedule_value(
+    name: str, key: str, validate: Callable[[], object]
+) -> Iterator[checks.CheckMessage]:
     try:
-        look()
+        validate()
     except (InvalidInput, PayloadTooLarge) as error:
-        yield _cron_error(name, "input", error, "Give the arguments that the job's function takes, by name.")
+        yield _schedule_error(
+            name, "input", error, "Set input to a dictionary of the job's keyword arguments."
+        )
     except InvalidCron as error:
-        yield _cron_error(name, key, error, "Correct it, or remove the entry.")
+        yield _schedule_error(name, key, error, "Correct the value, or remove the schedule.")
     except BelayError:
-        pass  # a missing key, for one: said of the job itself
-    except Exception as error:  # a callable of the job, as unique= may be
-        yield _cron_error(name, "input", error, "Its job cannot be made of this input; correct one of them.")
+        pass  # Reported by the job's own checks, for example a missing encryption key.
+    except Exception as error:  # Raised by a callable job option, such as unique=.
+        yield _schedule_error(name, "input", error, "Correct the input or the job's callable options.")
 
 
-def _cron_error(name: str, key: str, error: Exception, hint: str) -> checks.Error:
-    found, _, mend = str(error).partition("; ")
-    said = found if isinstance(error, BelayError) else f"{type(error).__name__}: {error}"
-    if mend and not isinstance(error, InvalidInput):  # that begins with the function's name
-        mend = mend[:1].upper() + mend[1:]
-    return checks.Error(
-        f'BELAY["CRONS"]["{name}"]["{key}"]: {said}{"" if said.endswith((".", "?")) else "."}',
-        hint=mend or hint,
-        id="belay.E011",
-    )
+def _schedule_error(name: str, key: str, error: Exception, hint: str) -> checks.Error:
+    message = str(error) if isinstance(error, BelayError) else f"{type(error).__name__}: {error}"
+    return checks.Error(f'BELAY["CRONS"]["{name}"]["{key}"]: {message}', hint=hint, id="belay.E011")

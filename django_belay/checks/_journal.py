@@ -1,4 +1,4 @@
-"""What can be said of a journal's options without opening the store."""
+"""System checks for the journal backend. None of them opens the store."""
 
 from __future__ import annotations
 
@@ -23,40 +23,40 @@ PATH = 'BELAY["STORAGE"]["OPTIONS"]'
 
 
 def check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator[checks.CheckMessage]:
-    """The directory, what it lies on, who serves it, and the caller's transactions."""
+    """Check the journal's directory, transaction alias, durability and ``auto_serve`` option."""
     # An in-memory database normally means a test run, which uses a temporary journal.
     if not is_default or _default_journal.sqlite_file():
-        yield from _directory(journal)
+        yield from _check_directory(journal)
     if journal.transaction_alias not in connections:
         yield checks.Error(
             mask_secrets(
-                f'{PATH}["transaction_alias"] is {journal.transaction_alias!r}, which DATABASES does not have.'
+                f'{PATH}["transaction_alias"] is {journal.transaction_alias!r}, which is not in DATABASES.'
             ),
-            hint=f"Name the database whose commits enqueueing waits for: {', '.join(sorted(connections))}.",
+            hint=f"Use the database whose commits enqueueing waits for: {', '.join(sorted(connections))}.",
             id="belay.E022",
         )
     if journal.durability == "write" and not settings.DEBUG and not is_default:
         yield checks.Warning(
-            f'{PATH}["durability"] is "write": what was acknowledged is lost when the machine loses power.',
-            hint='Leave it out, or set it to "sync".',
+            f'{PATH}["durability"] is "write", so enqueued jobs can be lost if the machine loses power.',
+            hint='Remove the option, or set it to "sync".',
             id="belay.W006",
         )
     reason = why_not_started(journal)
     if journal.auto_serve and reason is not None:
         yield checks.Warning(
-            f"{reason}, so no owner of the journal can be started from here: without a worker, each "
-            "operation opens the store for itself.",
-            hint="Run 'manage.py belay_journal serve' or 'manage.py belay_worker' beside this process.",
+            f"This process cannot start a journal owner because {reason}. Unless a worker is running, "
+            "every operation has to reopen the journal.",
+            hint="Run 'manage.py belay_journal serve' or 'manage.py belay_worker' on the same machine.",
             id="belay.W007",
         )
 
 
 def check_window(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
-    """For ``check --deploy``: what the journal cannot promise."""
+    """Warn that enqueueing on the journal is not atomic with the caller's transaction."""
     yield checks.Warning(
-        f"jobs enqueued inside atomic() on {journal.transaction_alias!r} are written to the journal after the "
-        "commit: a process that dies between the two has committed its rows and enqueued nothing.",
-        hint="Let a cron job look for rows whose job is missing, or keep jobs in PostgreSQL, or silence this.",
+        f"Jobs enqueued inside atomic() on {journal.transaction_alias!r} are written to the journal after "
+        "the commit. If the process crashes in between, the data is committed but the jobs are lost.",
+        hint="Schedule a job that enqueues missing jobs, use the PostgreSQL backend, or silence this check.",
         id="belay.W008",
     )
 
@@ -81,55 +81,55 @@ def check_default_durability(journal: conf.JournalOptions) -> Iterator[checks.Ch
     )
 
 
-def _directory(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
+def _check_directory(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
     if not journal.directory:
-        return  # said of the setting itself
+        return  # Reported as belay.E005.
     directory = Path(journal.directory).absolute()
-    fault = _unusable(directory)
-    if fault is not None:
+    problem = _find_directory_problem(directory)
+    if problem is not None:
         yield checks.Error(
-            f'{PATH}["directory"]: {fault}.',
-            hint="Name a directory that the user who runs Django and the workers can write to.",
+            f'{PATH}["directory"]: {problem}.',
+            hint="Use a directory that is writable by the user who runs Django and the workers.",
             id="belay.E020",
         )
         return
     if directory.exists():
-        yield from _others(directory)
+        yield from _check_permissions(directory)
     try:
         store = os.path.realpath(directory / "store")
         check_place(store, journal.durability, validated=journal.validated_filesystem)
     except JournalError as error:
         yield checks.Error(
             f'{PATH}["directory"]: {error}.',
-            hint='For development add "durability": "write" to its OPTIONS. Otherwise keep the journal on ext4, XFS or '
-            'Btrfs, outside /tmp; "validated_filesystem": True vouches for another place.',
+            hint="Keep the journal on ext4, XFS or Btrfs, outside /tmp. If another location is durable, add "
+            '"validated_filesystem": True to OPTIONS. For development, add "durability": "write".',
             id="belay.E021",
         )
 
 
-def _others(directory: Path) -> Iterator[checks.CheckMessage]:
-    """Who else may put a journal of theirs in the place of this one."""
-    found, user = directory.stat(), os.geteuid()
-    if found.st_mode & stat.S_IWOTH:
-        who, hint = "every user of this machine can write to", f"chmod o-w {directory}"
-    elif user != ROOT and not is_trusted(found.st_uid):  # root looks after a service's journal
-        who, hint = f"user {found.st_uid} owns", f"chown {user} {directory}"
+def _check_permissions(directory: Path) -> Iterator[checks.CheckMessage]:
+    """Warn if another user could replace the journal."""
+    status, user = directory.stat(), os.geteuid()
+    if status.st_mode & stat.S_IWOTH:
+        problem, hint = "is world-writable", f"chmod o-w {directory}"
+    elif user != ROOT and not is_trusted(status.st_uid):  # root may administer another user's journal
+        problem, hint = f"is owned by user {status.st_uid}", f"chown {user} {directory}"
     else:
         return
     yield checks.Warning(
-        f'{PATH}["directory"]: {who} {directory}, and so may put another journal in the place of this one.',
+        f'{PATH}["directory"]: {directory} {problem}, so another user could replace the journal.',
         hint=hint,
         id="belay.W009",
     )
 
 
-def _unusable(directory: Path) -> str | None:
-    """Why no journal can be kept there; a directory that is yet to be made is judged by what it would lie in."""
-    above = directory
-    while not above.exists():
-        above = above.parent
-    if not above.is_dir():
-        return f"{above} is no directory"
-    if not os.access(above, os.W_OK | os.X_OK):
-        return f"{above} cannot be written by this user ({os.geteuid()})"
+def _find_directory_problem(directory: Path) -> str | None:
+    """Return why the directory, or its nearest existing parent, cannot hold a journal, or ``None``."""
+    existing = directory
+    while not existing.exists():
+        existing = existing.parent
+    if not existing.is_dir():
+        return f"{existing} is not a directory"
+    if not os.access(existing, os.W_OK | os.X_OK):
+        return f"{existing} is not writable by the current user (uid {os.geteuid()})"
     return None

@@ -1,7 +1,7 @@
-"""The ``BELAY`` setting as one frozen record.
+"""Parsing and validation of the ``BELAY`` setting.
 
-:func:`get` is cached and cleared by ``setting_changed``, so ``override_settings`` works.
-:func:`read` never raises: system checks report all that it finds at once.
+``get()`` is cached until ``setting_changed`` is sent, so ``override_settings()`` works. ``read()`` collects
+problems instead of raising, so that the system checks can report them all at once.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from django_belay.contract.json_value import MAX_DEPTH
 from django_belay.contract.notification import NotifyMode, PokePolicy
 from django_belay.contract.state import State
 from django_belay.engine.clock import Clock, SystemClock
-from django_belay.engine.options import DEFAULT_RETENTION, MetaSource, Middleware, QueueOptions, WorkerOptions
+from django_belay.engine.options import DEFAULT_RETENTION, MetaSource, QueueOptions, WorkerOptions
 from django_belay.exceptions import ConfigurationError
 from django_belay.registry import BackoffOption
 
@@ -35,7 +35,7 @@ POSTGRES = "django_belay.storage.postgres"
 JOURNAL = "django_belay.storage.journal"
 BACKENDS = (POSTGRES, JOURNAL)
 
-#: What a worker does that was told nothing: the one place where these defaults stand.
+#: The defaults of the worker settings are defined by WorkerOptions.
 _WORKER = WorkerOptions()
 
 NOTIFY_MODES = ("auto", "always", "off")
@@ -46,7 +46,7 @@ DAY_S = 86_400.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PostgresOptions:
-    """``STORAGE["OPTIONS"]`` of the PostgreSQL storage; durations in seconds."""
+    """``STORAGE["OPTIONS"]`` for the PostgreSQL backend. Durations are in seconds."""
 
     database: str = "default"
     listen_dsn: str | None = field(default=None, repr=False)
@@ -58,7 +58,7 @@ class PostgresOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JournalOptions:
-    """``STORAGE["OPTIONS"]`` of the journal."""
+    """``STORAGE["OPTIONS"]`` for the journal backend."""
 
     directory: str = ""
     profile: Literal["belay", "strict"] = "belay"
@@ -72,9 +72,9 @@ class JournalOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueSettings:
-    """One entry of ``QUEUES``; rows of ``belay_queues`` are merged over it by name.
+    """An entry of ``QUEUES``. A ``belay_queues`` row with the same name overrides it.
 
-    ``limit`` is the concurrency of one process: the least and the most of it.
+    ``limit`` is the minimum and maximum concurrency per process.
     """
 
     name: str
@@ -86,7 +86,7 @@ class QueueSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CronSettings:
-    """One entry of ``CRONS``; rows of ``belay_crons`` are merged over it by name."""
+    """An entry of ``CRONS``. A ``belay_crons`` row with the same name overrides it."""
 
     name: str
     expression: str
@@ -100,7 +100,7 @@ class CronSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Everything that ``BELAY`` says, defaults filled in; durations in seconds."""
+    """The parsed ``BELAY`` setting, with defaults applied. Durations are in seconds."""
 
     backend: str = POSTGRES
     postgres: PostgresOptions = field(default_factory=PostgresOptions)
@@ -145,41 +145,37 @@ KEYS = (
     "STORAGE", "QUEUES", "CRONS", "CONCURRENCY", "PROCESSES", "LEASE_TTL", "BUSY_POLL", "IDLE_POLL",
     "SWEEP_INTERVAL", "CRON_INTERVAL", "SYNC_INTERVAL", "SHUTDOWN_GRACE", "ACK_RETRY", "NOTIFY",
     "RETENTION", "SIGNAL_TTL", "MAX_INPUT_BYTES", "MAX_STEP_BYTES", "MAX_SIGNAL_BYTES", "MAX_DEPTH",
-    "STRICT_STEPS", "MAX_ATTEMPTS", "BACKOFF", "ENCRYPTION_KEYS", "MIDDLEWARE", "META", "AUTODISCOVER", "CLOCK", "NODE_NAME",
-    "ADMIN_REPLAY", "JOB_CONNECTIONS",
+    "STRICT_STEPS", "MAX_ATTEMPTS", "BACKOFF", "ENCRYPTION_KEYS", "MIDDLEWARE", "META", "AUTODISCOVER",
+    "CLOCK", "NODE_NAME", "ADMIN_REPLAY", "JOB_CONNECTIONS",
 )  # fmt: skip
 
 
 def get() -> Settings:
-    """The settings in force.
-
-    Raises:
-        ConfigurationError: Names every key that does not fit, and the mend.
-    """
+    """Return the current settings, or raise a ``ConfigurationError`` that lists every invalid value."""
     return _cached()
 
 
 @lru_cache(maxsize=1)
 def _cached() -> Settings:
-    found, problems = read(getattr(settings, "BELAY", {}))
+    config, problems = read(getattr(settings, "BELAY", {}))
     if problems:
         raise ConfigurationError("\n".join(str(problem) for problem in problems))
-    return found
+    return config
 
 
 def get_for_checks() -> Settings:
-    """The settings in force, with a default for each value that does not fit.
+    """Return the current settings, with invalid values replaced by their defaults.
 
-    For what the system checks ask on their way: they, and not it, say what does not fit.
+    Use this in code that runs during the system checks, so that the checks get to report those values.
     """
     try:
         return get()
     except ConfigurationError:
-        found, _problems = read(getattr(settings, "BELAY", {}))
-        return found
+        config, _problems = read(getattr(settings, "BELAY", {}))
+        return config
 
 
-def _forget(*, setting: str, **_: Any) -> None:
+def _clear_caches(*, setting: str, **_: Any) -> None:
     if setting in ("BELAY", "DATABASES"):
         _cached.cache_clear()
         poke_policy.cache_clear()
@@ -187,117 +183,107 @@ def _forget(*, setting: str, **_: Any) -> None:
         clock.cache_clear()
 
 
-setting_changed.connect(_forget, dispatch_uid="django_belay.conf")
+setting_changed.connect(_clear_caches, dispatch_uid="django_belay.conf")
 
 
 @lru_cache(maxsize=1)
 def poke_policy() -> PokePolicy:
-    """This process's policy of pokes: one, so that it can hold them apart (rule 11)."""
-    found = get()
-    by_queue = {name: queue.notify for name, queue in found.queues.items() if queue.notify is not None}
-    return PokePolicy(mode=found.notify, by_queue=by_queue, interval=timedelta(seconds=found.busy_poll))
+    """Return the policy for waking workers. The process shares one instance, which throttles the pokes."""
+    config = get()
+    by_queue = {name: queue.notify for name, queue in config.queues.items() if queue.notify is not None}
+    return PokePolicy(mode=config.notify, by_queue=by_queue, interval=timedelta(seconds=config.busy_poll))
 
 
 @lru_cache(maxsize=1)
 def clock() -> Clock:
-    """The clock of client and worker in this process."""
+    """Return the clock configured by the ``CLOCK`` setting."""
     path = get().clock
     return SystemClock() if path is None else load("CLOCK", path)()
 
 
 @lru_cache(maxsize=1)
 def meta_sources() -> tuple[MetaSource, ...]:
-    """The functions whose dictionaries each new job's ``meta`` gets."""
+    """Return the ``META`` callables, whose results are merged into each new job's ``meta``."""
     return tuple(load("META", path) for path in get().meta)
 
 
 def worker_options() -> WorkerOptions:
-    """The engine's options, middleware imported.
+    """Build the engine's options from the settings, importing the middleware.
 
     Raises:
-        ConfigurationError: ``BELAY`` does not fit, or a dotted path leads nowhere.
+        ConfigurationError: ``BELAY`` is invalid, or a dotted path cannot be imported.
     """
-    found = get()
+    config = get()
     return WorkerOptions(
-        queues={name: _queue_options(queue) for name, queue in found.queues.items()},
-        concurrency=found.concurrency,
-        processes=found.processes,
-        lease_ttl=timedelta(seconds=found.lease_ttl),
-        busy_poll_s=found.busy_poll,
-        idle_poll_s=found.idle_poll,
-        sweep_interval_s=found.sweep_interval,
-        cron_interval_s=found.cron_interval,
-        sync_interval_s=found.sync_interval,
-        shutdown_grace_s=found.shutdown_grace,
-        ack_retry_s=found.ack_retry,
-        retention=found.retention,
-        signal_ttl=timedelta(seconds=found.signal_ttl),
-        max_input_bytes=found.max_input_bytes,
-        max_depth=found.max_depth,
-        max_step_bytes=found.max_step_bytes,
-        max_signal_bytes=found.max_signal_bytes,
-        strict_steps=found.strict_steps,
-        max_attempts=found.max_attempts,
-        backoff=found.backoff,
-        middleware=tuple(_middleware(path) for path in found.middleware),
+        queues={name: _queue_options(queue) for name, queue in config.queues.items()},
+        concurrency=config.concurrency,
+        processes=config.processes,
+        lease_ttl=timedelta(seconds=config.lease_ttl),
+        busy_poll_s=config.busy_poll,
+        idle_poll_s=config.idle_poll,
+        sweep_interval_s=config.sweep_interval,
+        cron_interval_s=config.cron_interval,
+        sync_interval_s=config.sync_interval,
+        shutdown_grace_s=config.shutdown_grace,
+        ack_retry_s=config.ack_retry,
+        retention=config.retention,
+        signal_ttl=timedelta(seconds=config.signal_ttl),
+        max_input_bytes=config.max_input_bytes,
+        max_depth=config.max_depth,
+        max_step_bytes=config.max_step_bytes,
+        max_signal_bytes=config.max_signal_bytes,
+        strict_steps=config.strict_steps,
+        max_attempts=config.max_attempts,
+        backoff=config.backoff,
+        middleware=tuple(load("MIDDLEWARE", path) for path in config.middleware),
         meta_sources=meta_sources(),
-        node_name=found.node_name,
-        encryption_keys=found.encryption_keys,
+        node_name=config.node_name,
+        encryption_keys=config.encryption_keys,
     )
 
 
 def partitions() -> dict[str, Partition]:
-    """The queues that are claimed by key, for the index each of them gets when migrating."""
-    found = {name: queue.limits.partition for name, queue in get().queues.items()}
-    return {name: partition for name, partition in found.items() if partition is not None}
+    """Return the partition of each partitioned queue, so that migrating can create an index for it."""
+    by_queue = {name: queue.limits.partition for name, queue in get().queues.items()}
+    return {name: partition for name, partition in by_queue.items() if partition is not None}
 
 
 def load(key: str, path: str) -> Any:
-    """What the dotted path under a key names.
-
-    Raises:
-        ConfigurationError: It leads nowhere, or cannot be called.
-    """
+    """Import the callable at ``path``, or raise a ``ConfigurationError`` that names the setting ``key``."""
     try:
-        found = import_string(path)
+        imported = import_string(path)
     except ImportError as error:
         raise ConfigurationError(f'BELAY["{key}"]: cannot import {path!r}: {error}') from error
-    if not callable(found):
-        raise ConfigurationError(
-            f'BELAY["{key}"]: {path!r} is a {type(found).__name__}, which cannot be called'
-        )
-    return found
-
-
-def _middleware(path: str) -> Middleware:
-    return load("MIDDLEWARE", path)  # type: ignore[no-any-return]
+    if not callable(imported):
+        raise ConfigurationError(f'BELAY["{key}"]: {path!r} must be callable, got {type(imported).__name__}.')
+    return imported
 
 
 def _queue_options(queue: QueueSettings) -> QueueOptions:
-    least, most = queue.limit
+    minimum, maximum = queue.limit
     return QueueOptions(
-        limit=most, min_limit=least if least < most else None, limits=queue.limits, paused=queue.paused
+        limit=maximum,
+        min_limit=minimum if minimum < maximum else None,
+        limits=queue.limits,
+        paused=queue.paused,
     )
 
 
-# -- reading ---------------------------------------------------------------------
-
-
 def read(raw: object) -> tuple[Settings, list[Problem]]:
-    """The record of a ``BELAY`` value and all that is wrong with it."""
+    """Parse a ``BELAY`` value. Return the settings and a list of all problems found."""
     root = Section.root(raw)
     root.only(KEYS)
     storage = root.section("STORAGE")
     storage.only(("BACKEND", "OPTIONS"))
     is_default_journal = not storage.values and _default_journal.is_applicable()
-    backend = JOURNAL if is_default_journal else _backend(storage)
-    found = Settings(
+    backend = JOURNAL if is_default_journal else _read_backend(storage)
+    config = Settings(
         backend=backend,
-        postgres=_postgres(storage) if backend == POSTGRES else PostgresOptions(),
-        journal=_journal(storage) if backend == JOURNAL else None,
+        postgres=_read_postgres(storage) if backend == POSTGRES else PostgresOptions(),
+        journal=_read_journal(storage) if backend == JOURNAL else None,
         is_default_journal=is_default_journal,
-        queues=_queues(root),
-        crons=_crons(root),
+        queues=_read_queues(root),
+        crons=_read_crons(root),
         concurrency=root.integer("CONCURRENCY", DEFAULTS.concurrency, most=10_000),
         processes=root.integer("PROCESSES", DEFAULTS.processes, most=1_000),
         job_connections=root.optional_integer("JOB_CONNECTIONS", most=10_000),
@@ -310,44 +296,44 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         shutdown_grace=root.seconds("SHUTDOWN_GRACE", DEFAULTS.shutdown_grace),
         ack_retry=root.seconds("ACK_RETRY", DEFAULTS.ack_retry),
         notify=root.choice("NOTIFY", DEFAULTS.notify, NOTIFY_MODES),
-        retention=_retention(root),
+        retention=_read_retention(root),
         signal_ttl=root.seconds("SIGNAL_TTL", DEFAULTS.signal_ttl, least=1.0),
         max_input_bytes=root.integer("MAX_INPUT_BYTES", DEFAULTS.max_input_bytes),
         max_step_bytes=root.integer("MAX_STEP_BYTES", DEFAULTS.max_step_bytes, most=MAX_STEP_BYTES),
-        # Below the step ceiling (rule 28): a wait journals the payload as a step.
+        # Waiting for a signal records its payload as a step, so the step size limit applies.
         max_signal_bytes=root.integer("MAX_SIGNAL_BYTES", DEFAULTS.max_signal_bytes, most=MAX_STEP_BYTES),
         max_depth=root.integer("MAX_DEPTH", DEFAULTS.max_depth, most=MAX_DEPTH),
         strict_steps=root.flag("STRICT_STEPS", DEFAULTS.strict_steps),
         max_attempts=root.integer("MAX_ATTEMPTS", DEFAULTS.max_attempts),
-        backoff=_backoff(root),
-        encryption_keys=_encryption_keys(root),
-        middleware=_texts(root, "MIDDLEWARE"),
-        meta=_texts(root, "META"),
+        backoff=_read_backoff(root),
+        encryption_keys=_read_encryption_keys(root),
+        middleware=_read_dotted_paths(root, "MIDDLEWARE"),
+        meta=_read_dotted_paths(root, "META"),
         autodiscover=root.text("AUTODISCOVER", DEFAULTS.autodiscover),
         autodiscover_tasks="AUTODISCOVER" not in root.values,
         clock=root.optional_text("CLOCK"),
         node_name=root.text("NODE_NAME", platform.node() or "node"),
         admin_replay=root.flag("ADMIN_REPLAY", DEFAULTS.admin_replay),
     )
-    _check_times(root, found)
-    return found, root.problems
+    _check_intervals(root, config)
+    return config, root.problems
 
 
-def _backend(storage: Section) -> str:
+def _read_backend(storage: Section) -> str:
     value = storage.values.get("BACKEND", POSTGRES)
     if value in BACKENDS:
         return str(value)
-    storage.refuse("BACKEND", f"is {value!r}", f"Give {POSTGRES!r} or {JOURNAL!r}.", code="E004")
+    storage.reject_value("BACKEND", value, f"Use {POSTGRES!r} or {JOURNAL!r}.", code="E004")
     return POSTGRES
 
 
-def _postgres(storage: Section) -> PostgresOptions:
+def _read_postgres(storage: Section) -> PostgresOptions:
     options = storage.section("OPTIONS")
     options.only(PostgresOptions.__slots__, code="E005")
     default = PostgresOptions()
     return PostgresOptions(
         database=options.text("database", default.database),
-        listen_dsn=_listen_dsn(options),
+        listen_dsn=_read_listen_dsn(options),
         pool_size=options.optional_integer("pool_size", most=1_000),
         prepare=options.flag_or("prepare", True, "always"),
         statement_timeout=options.seconds("statement_timeout", default.statement_timeout, least=0.1),
@@ -355,12 +341,12 @@ def _postgres(storage: Section) -> PostgresOptions:
     )
 
 
-def _listen_dsn(options: Section) -> str | None:
-    """Read here, since the driver's own errors quote the part that they fail at: often the password."""
+def _read_listen_dsn(options: Section) -> str | None:
+    """Validate ``listen_dsn`` early, because psycopg's parse errors can quote the password."""
     text = options.optional_text("listen_dsn")
     if text is None:
         return None
-    from psycopg import ProgrammingError  # a journal needs no driver
+    from psycopg import ProgrammingError  # The journal backend must work without psycopg.
     from psycopg.conninfo import conninfo_to_dict
 
     try:
@@ -369,14 +355,14 @@ def _listen_dsn(options: Section) -> str | None:
         ports = ["?"]
     if not all(port == "" or port.isdecimal() for port in ports):
         options.refuse(
-            "listen_dsn", "is no connection string",
-            'Give "host=db port=5432 dbname=shop", or a URL whose user and password are percent-encoded.',
+            "listen_dsn", "is not a valid connection string",
+            'Use the form "host=db port=5432 dbname=shop", or a URL with percent-encoded credentials.',
         )  # fmt: skip
         return None
     return text
 
 
-def _journal(storage: Section) -> JournalOptions:
+def _read_journal(storage: Section) -> JournalOptions:
     if not storage.values:
         # The default journal accepts any file system; check --deploy reports those that are not durable.
         path = _default_journal.directory()
@@ -387,10 +373,7 @@ def _journal(storage: Section) -> JournalOptions:
     options.only(JournalOptions.__slots__, code="E005")
     directory = options.values.get("directory")
     if not directory or not (isinstance(directory, str) or hasattr(directory, "__fspath__")):
-        options.refuse(
-            "directory", "is missing", 'Name the directory to keep the journal in: BASE_DIR / "var/belay".',
-            code="E005",
-        )  # fmt: skip
+        options.refuse("directory", "is missing", 'Use a path such as BASE_DIR / "var/belay".', code="E005")
     default = JournalOptions()
     return JournalOptions(
         directory=str(directory or ""),
@@ -408,31 +391,31 @@ QUEUE_KEYS = (*queue_opts.KEYS, "notify", "paused")
 DEFAULT_LIMIT = (10, 10)
 
 
-def _queues(root: Section) -> dict[str, QueueSettings]:
+def _read_queues(root: Section) -> dict[str, QueueSettings]:
     entries = root.section("QUEUES") if "QUEUES" in root.values else root.below("QUEUES", {"default": 10})
-    found = {}
+    queues = {}
     for name, value in entries.values.items():
         if not isinstance(name, str) or not name or "\0" in name:
-            entries.refuse(name, "is no queue name", "Name queues with a text that is not empty.")
+            entries.refuse(name, "is not a valid queue name", "Use a non-empty string.")
             continue
         if not isinstance(value, int | Mapping):
-            hint = "Give how many jobs run at once, or a dictionary of options."
-            entries.refuse(name, f"is {value!r:.60}", hint)
+            hint = "Use an integer (the concurrency per process) or a dictionary of options."
+            entries.refuse(name, f"has the invalid value {value!r:.60}", hint)
             value = {}
-        found[name] = _queue(entries, name, {"limit": value} if isinstance(value, int) else value)
-    return found
+        queues[name] = _read_queue(entries, name, {"limit": value} if isinstance(value, int) else value)
+    return queues
 
 
-def _queue(entries: Section, name: str, value: object) -> QueueSettings:
+def _read_queue(entries: Section, name: str, value: object) -> QueueSettings:
     options = entries.below(name, value)
     options.only(QUEUE_KEYS)
     opts, findings = queue_opts.parse(
         {key: options.values[key] for key in queue_opts.KEYS if key in options.values}
     )
     for finding in findings:
-        *above, key = finding.path
+        *parents, key = finding.path
         section = options
-        for part in above:
+        for part in parents:
             section = section.section(part)
         section.refuse(key, finding.message, finding.hint)
     return QueueSettings(
@@ -447,16 +430,16 @@ def _queue(entries: Section, name: str, value: object) -> QueueSettings:
 CRON_KEYS = ("expression", "kind", "input", "options", "timezone", "catch_up", "paused")
 
 
-def _crons(root: Section) -> dict[str, CronSettings]:
+def _read_crons(root: Section) -> dict[str, CronSettings]:
     entries = root.section("CRONS")
-    found = {}
+    crons = {}
     for name in entries.values:
         entry = entries.section(name)
         entry.only(CRON_KEYS)
         for key in ("expression", "kind"):
             if key not in entry.values:
-                entry.refuse(key, "is missing", "An entry needs an expression and a kind.", code="E010")
-        found[str(name)] = CronSettings(
+                entry.refuse(key, "is missing", "A schedule needs an expression and a kind.", code="E010")
+        crons[str(name)] = CronSettings(
             name=str(name),
             expression=entry.text("expression", "@daily"),
             kind=entry.text("kind", "?"),
@@ -466,21 +449,21 @@ def _crons(root: Section) -> dict[str, CronSettings]:
             catch_up=entry.choice("catch_up", "latest", CATCH_UP),
             paused=entry.flag("paused", False),
         )
-    return found
+    return crons
 
 
-def _retention(root: Section) -> dict[State, timedelta | None]:
-    given = root.section("RETENTION")
-    given.only(tuple(DEFAULT_RETENTION))
-    found: dict[State, timedelta | None] = {}
+def _read_retention(root: Section) -> dict[State, timedelta | None]:
+    section = root.section("RETENTION")
+    section.only(tuple(DEFAULT_RETENTION))
+    retention: dict[State, timedelta | None] = {}
     for state, default in DEFAULT_RETENTION.items():
-        keeps = state in given.values and given.values[state] is None
+        keep_forever = state in section.values and section.values[state] is None
         default_s = default.total_seconds() if default else DAY_S
-        found[state] = None if keeps else timedelta(seconds=given.seconds(state, default_s))
-    return found
+        retention[state] = None if keep_forever else timedelta(seconds=section.seconds(state, default_s))
+    return retention
 
 
-def _backoff(root: Section) -> BackoffOption | None:
+def _read_backoff(root: Section) -> BackoffOption | None:
     value = root.values.get("BACKOFF")
     if value is None or callable(value):
         return value
@@ -488,57 +471,53 @@ def _backoff(root: Section) -> BackoffOption | None:
         delays = [as_seconds(item) for item in value]
         if all(delay is not None and delay >= 0 for delay in delays):
             return tuple(delay for delay in delays if delay is not None)
-    root.refuse(
-        "BACKOFF",
-        f"is {value!r}",
-        "Give a function of the attempt or a list of seconds; None is the default.",
-    )
+    root.reject_value("BACKOFF", value, "Use a list of delays in seconds, a callable, or None.")
     return None
 
 
-def _encryption_keys(root: Section) -> tuple[bytes | Callable[[], bytes], ...]:
+def _read_encryption_keys(root: Section) -> tuple[bytes | Callable[[], bytes], ...]:
     value = root.values.get("ENCRYPTION_KEYS", ())
     if not isinstance(value, list | tuple):
-        root.refuse("ENCRYPTION_KEYS", "is no list", "Give a list, the newest key first.", code="E012")
+        root.refuse("ENCRYPTION_KEYS", "must be a list", "List the keys, newest first.", code="E012")
         return ()
     for index, key in enumerate(value):
-        # The key itself is never shown.
+        # Never include the key in the message.
         if not callable(key) and not (isinstance(key, bytes) and len(key) == 32):
             root.refuse(
-                "ENCRYPTION_KEYS", f"has at index {index} neither 32 bytes nor a callable",
-                "Make keys with secrets.token_bytes(32); keep them outside the settings file.", code="E012",
+                "ENCRYPTION_KEYS", f"has a key at index {index} that is neither 32 bytes nor a callable",
+                "Generate keys with secrets.token_bytes(32). Keep them out of source code.", code="E012",
             )  # fmt: skip
             return ()
     return tuple(value)
 
 
-def _texts(root: Section, key: str) -> tuple[str, ...]:
+def _read_dotted_paths(root: Section, key: str) -> tuple[str, ...]:
     value = root.values.get(key, ())
     if isinstance(value, list | tuple) and all(isinstance(item, str) and item for item in value):
         return tuple(value)
-    root.refuse(key, f"is {value!r}", "Give a list of dotted paths.")
+    root.reject_value(key, value, "Use a list of dotted paths.")
     return ()
 
 
-def _check_times(root: Section, found: Settings) -> None:
-    """Combinations that would lose leases or never poll."""
-    if found.busy_poll > found.idle_poll:
+def _check_intervals(root: Section, config: Settings) -> None:
+    """Report polling intervals and timeouts that are valid individually but cannot work together."""
+    if config.busy_poll > config.idle_poll:
         root.refuse(
-            "BUSY_POLL", f"is {found.busy_poll:g} s, slower than IDLE_POLL {found.idle_poll:g} s",
-            "Poll at least as often while there is work.", code="E008",
+            "BUSY_POLL", f"({config.busy_poll:g} s) must not exceed IDLE_POLL ({config.idle_poll:g} s)",
+            "Decrease BUSY_POLL or increase IDLE_POLL.", code="E008",
         )  # fmt: skip
-    if found.lease_ttl / 3 < found.busy_poll * 2:
+    if config.lease_ttl / 3 < config.busy_poll * 2:
         root.refuse(
-            "LEASE_TTL", f"is {found.lease_ttl:g} s: renewing every third of it leaves no room for a poll",
-            f"Give at least {found.busy_poll * 6:g} s, or lower BUSY_POLL.", code="E008",
+            "LEASE_TTL", f"({config.lease_ttl:g} s) is too short to poll between lease renewals",
+            f"Set it to at least {config.busy_poll * 6:g} s, or decrease BUSY_POLL.", code="E008",
         )  # fmt: skip
-    if found.idle_poll > found.lease_ttl:
+    if config.idle_poll > config.lease_ttl:
         root.refuse(
-            "IDLE_POLL", f"is {found.idle_poll:g} s, longer than LEASE_TTL {found.lease_ttl:g} s",
-            "Reclaimed jobs would wait longer than their lease; lower IDLE_POLL.", code="E008",
+            "IDLE_POLL", f"({config.idle_poll:g} s) must not exceed LEASE_TTL ({config.lease_ttl:g} s)",
+            "Decrease IDLE_POLL, so that reclaimed jobs restart promptly.", code="E008",
         )  # fmt: skip
-    if found.backend == POSTGRES and found.postgres.statement_timeout < 1.0:
+    if config.backend == POSTGRES and config.postgres.statement_timeout < 1.0:
         root.refuse(
-            "STORAGE", f"has a statement_timeout of {found.postgres.statement_timeout:g} s",
-            "Give OPTIONS a statement_timeout of at least 1 s.", code="E008",
+            "STORAGE", f"has a statement_timeout that is too short ({config.postgres.statement_timeout:g} s)",
+            "Set statement_timeout in OPTIONS to at least 1 second.", code="E008",
         )  # fmt: skip

@@ -32,7 +32,7 @@ def sqlite_file(alias: str = DEFAULT_DB_ALIAS) -> str | None:
 
 
 def directory() -> str:
-    """Return a directory next to the database file, so that a volume that keeps one keeps both."""
+    """Return a directory next to the database file, so that both are on the same volume."""
     file = sqlite_file() or os.path.realpath(os.path.join(getattr(settings, "BASE_DIR", ""), "memory"))
     return f"{file}.belay"
 

@@ -1,7 +1,6 @@
-"""Reading nested settings: every value is checked, every finding knows its path and the mend.
+"""Typed access to nested settings.
 
-Used by :mod:`django_belay.conf`; nothing here raises for a bad value: the default
-stands in for it and a :class:`Problem` is noted, so that one check run reports all.
+An invalid value is recorded as a ``Problem`` and replaced by its default, so one pass finds every problem.
 """
 
 from __future__ import annotations
@@ -15,13 +14,13 @@ from typing import Any
 
 from django_belay.contract.masking import mask_secrets
 
-#: A year; longer cadences and leases are surely a mistake in the unit.
+#: One year. A longer duration is probably in the wrong unit.
 MAX_SECONDS = 366 * 86_400.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Problem:
-    """One finding: ``path`` is the key's, such as ``BELAY["QUEUES"]["mail"]["limit"]``."""
+    """An invalid setting. ``message`` continues a sentence that starts with the setting's ``path``."""
 
     code: str
     path: str
@@ -29,22 +28,22 @@ class Problem:
     hint: str
 
     def __str__(self) -> str:
-        return f"{self.path}: {self.message}. {self.hint}"
+        return f"{self.path} {self.message}. {self.hint}"
 
 
 def nearest(name: object, known: Collection[str]) -> str:
-    """The known names to offer for a misspelt one, as the start of a hint."""
-    near = difflib.get_close_matches(str(name), known, n=1, cutoff=0.5)
-    if not near and isinstance(name, str):
-        near = difflib.get_close_matches(name.upper(), known, n=1, cutoff=0.5)
-    if near:
-        return f"Did you mean {near[0]!r}?"
-    return f"Known here: {', '.join(sorted(known))}."
+    """Return a hint that suggests the closest valid key, or lists all valid keys."""
+    matches = difflib.get_close_matches(str(name), known, n=1, cutoff=0.5)
+    if not matches and isinstance(name, str):
+        matches = difflib.get_close_matches(name.upper(), known, n=1, cutoff=0.5)
+    if matches:
+        return f"Did you mean {matches[0]!r}?"
+    return f"Valid names are: {', '.join(sorted(known))}."
 
 
 @dataclass(slots=True)
 class Section:
-    """One mapping of the settings while it is read."""
+    """A dictionary within the settings. Nested sections share one list of problems."""
 
     path: str
     values: Mapping[str, Any]
@@ -52,122 +51,105 @@ class Section:
 
     @classmethod
     def root(cls, values: object) -> Section:
-        """The ``BELAY`` setting itself."""
+        """Return the section for the whole ``BELAY`` setting."""
         section = cls("BELAY", {})
         section.values = section._mapping("BELAY", values, code="E001")
         return section
 
     def at(self, key: object) -> str:
-        """The path of a key in here."""
+        """Return the full path of a key, such as ``BELAY["QUEUES"]["mail"]``."""
         return f"{self.path}[{key!r}]" if not isinstance(key, str) else f'{self.path}["{key}"]'
 
     def section(self, key: str) -> Section:
-        """The mapping under ``key``, empty where there is none."""
-        path = self.at(key)
-        return Section(path, self._mapping(path, self.values.get(key, {})), self.problems)
+        """Return the section under ``key``, which is empty if the key is missing."""
+        return self.below(key, self.values.get(key, {}))
 
     def below(self, key: str, value: object) -> Section:
-        """A mapping that stands under ``key``."""
+        """Return a section for ``value`` whose problems are reported under ``key``."""
         path = self.at(key)
         return Section(path, self._mapping(path, value), self.problems)
 
     def refuse(self, key: object, message: str, hint: str, *, code: str = "E003") -> None:
-        """Note a finding about the value under ``key``; a password in it is not shown."""
+        """Record a problem with ``key``, masking any passwords in the message."""
         self.problems.append(Problem(code=code, path=self.at(key), message=mask_secrets(message), hint=hint))
 
+    def reject_value(self, key: str, value: object, hint: str, *, code: str = "E003") -> None:
+        self.refuse(key, f"has the invalid value {value!r}", hint, code=code)
+
     def only(self, known: Collection[str], *, code: str = "E002") -> None:
-        """Refuse every key but the known ones."""
         for key in self.values:
             if key not in known:
-                self.refuse(key, "is no known key", f"{nearest(key, known)} Remove it otherwise.", code=code)
+                self.refuse(key, "is not a recognized setting", nearest(key, known), code=code)
 
     def _mapping(self, path: str, value: object, code: str = "E003") -> Mapping[str, Any]:
         if isinstance(value, Mapping):
             return value
-        self.problems.append(
-            Problem(
-                code=code,
-                path=path,
-                message=f"is a {type(value).__name__}",
-                hint="Make it a dictionary, or remove it.",
-            )
-        )
+        message = f"must be a dictionary, got {type(value).__name__}"
+        self.problems.append(Problem(code=code, path=path, message=message, hint="Correct or remove it."))
         return {}
 
-    # -- values ------------------------------------------------------------------
-
     def integer(self, key: str, default: int, *, least: int = 1, most: int = 2**31 - 1) -> int:
-        """A whole number in a range."""
-        found = self.optional_integer(key, least=least, most=most, default=default)
-        return default if found is None else found
+        value = self.optional_integer(key, least=least, most=most, default=default)
+        return default if value is None else value
 
     def optional_integer(
         self, key: str, *, least: int = 1, most: int = 2**31 - 1, default: int | None = None
     ) -> int | None:
-        """A whole number in a range, or ``None``."""
         value = self.values.get(key, default)
         if value is None and default is None:
             return None
         if type(value) is int and least <= value <= most:
             return value
-        self.refuse(key, f"is {value!r}", f"Give a whole number from {least} to {most:,}.")
+        self.reject_value(key, value, f"Use an integer from {least:,} to {most:,}.")
         return default
 
     def seconds(self, key: str, default: float, *, least: float = 0.0) -> float:
-        """A duration in seconds; a ``timedelta`` is taken too."""
+        """Read a number of seconds or a ``timedelta``, and return it in seconds."""
         value = self.values.get(key, default)
-        found = as_seconds(value)
-        if found is not None and least <= found <= MAX_SECONDS:
-            return found
-        self.refuse(
-            key,
-            f"is {value!r}",
-            f"Give seconds (a number of at least {least:g}) or a timedelta, at most a year.",
-        )
+        seconds = as_seconds(value)
+        if seconds is not None and least <= seconds <= MAX_SECONDS:
+            return seconds
+        self.reject_value(key, value, f"Use a timedelta or seconds, from {least:g} s to one year.")
         return default
 
     def flag(self, key: str, default: bool) -> bool:
-        """``True`` or ``False``."""
         value = self.values.get(key, default)
         if isinstance(value, bool):
             return value
-        self.refuse(key, f"is {value!r}", "Give True or False.")
+        self.reject_value(key, value, "Use True or False.")
         return default
 
     def flag_or(self, key: str, default: bool, word: str) -> Any:
-        """``True``, ``False`` or a word."""
+        """Read a value that is either a boolean or the string ``literal``."""
         value = self.values.get(key, default)
         if isinstance(value, bool) or value == word:
             return value
-        self.refuse(key, f"is {value!r}", f"Give True, False or {word!r}.")
+        self.reject_value(key, value, f"Use True, False or {word!r}.")
         return default
 
     def choice(self, key: str, default: str, allowed: Collection[str]) -> Any:
-        """One of some texts."""
         value = self.values.get(key, default)
         if isinstance(value, str) and value in allowed:
             return value
-        self.refuse(key, f"is {value!r}", f"Give one of {', '.join(map(repr, allowed))}.")
+        self.reject_value(key, value, f"Use one of {', '.join(map(repr, allowed))}.")
         return default
 
     def text(self, key: str, default: str) -> str:
-        """A text that is not empty."""
-        found = self.optional_text(key, default)
-        return default if found is None else found
+        value = self.optional_text(key, default)
+        return default if value is None else value
 
     def optional_text(self, key: str, default: str | None = None) -> str | None:
-        """A text that is not empty, or ``None``."""
         value = self.values.get(key, default)
         if value is None and default is None:
             return None
         if isinstance(value, str) and value and "\0" not in value:
             return value
-        self.refuse(key, f"is {value!r}", "Give a text that is not empty.")
+        self.reject_value(key, value, "Use a non-empty string.")
         return default
 
 
 def as_seconds(value: object) -> float | None:
-    """Seconds of a number or ``timedelta``; ``None`` for anything else."""
+    """Convert a finite number or a ``timedelta`` to seconds. Return ``None`` for any other value."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, int | float):
