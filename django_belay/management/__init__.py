@@ -1,0 +1,1 @@
+"""The ``belay_*`` management commands and their supporting code."""

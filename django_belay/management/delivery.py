@@ -1,4 +1,4 @@
-"""What the commands that send signals share: their payload, their target, their answer."""
+"""Argument parsing and output shared by ``belay_signal`` and ``belay_steer``."""
 
 from __future__ import annotations
 
@@ -14,39 +14,34 @@ from django_belay.management import output
 
 
 def add_payload(parser: CommandParser) -> None:
-    """``PAYLOAD``."""
     parser.add_argument(
         "payload",
         nargs="?",
         default="null",
         metavar="JSON",
-        help="'-' reads standard input; null if left out.",
+        help="The payload as JSON. Use - to read standard input. Defaults to null.",
     )
 
 
 def target_of(text: str) -> int | str:
-    """A job's id where the text is a number, else a scope."""
+    """Return a numeric target as a job id, and any other target as a scope name."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= 19 else text
 
 
 def deliver(
     out: OutputWrapper, options: dict[str, Any], send: Callable[[Any], list[int] | Deferred[list[int]]]
 ) -> None:
-    """Send the payload and say whom it woke.
-
-    Raises:
-        CommandError: The payload is no JSON.
-    """
+    """Parse the payload argument, pass it to ``send``, and print the ids of the jobs that were woken."""
     text = sys.stdin.read() if options["payload"] == "-" else options["payload"]
     try:
         payload = loads(text.encode("utf-8", "surrogatepass"))
     except JsonError as error:
-        raise CommandError(f"payload: {error}; give JSON, a text in quotes: '\"yes\"'") from None
-    answer = send(payload)
-    woken = [] if isinstance(answer, Deferred) else answer
+        raise CommandError(f"Cannot parse the payload (quote JSON strings as '\"yes\"'): {error}") from None
+    result = send(payload)
+    woken = [] if isinstance(result, Deferred) else result
     if options["format"] != "text":
         out.write(output.dump({"woken": woken}))
     elif woken:
-        out.write(f"woke {', '.join(map(str, woken))}")
+        out.write(f"Signal sent. Jobs woken: {', '.join(map(str, woken))}")
     else:
-        out.write("stored; nobody waits for it now")
+        out.write("Signal stored. No job is currently waiting for it.")

@@ -1,4 +1,4 @@
-"""``belay_journal serve``: a process that owns a journal for others, and runs no jobs."""
+"""The implementation of ``belay_journal serve``, a journal owner that runs no jobs."""
 
 from __future__ import annotations
 
@@ -15,61 +15,57 @@ from django_belay.engine.launcher import begin_service
 from django_belay.exceptions import ConfigurationError, JournalLocked
 from django_belay.storage.journal.rpc.directory import Place
 
-#: How long an owner that is dead, or handing over, is waited for.
+#: How long to wait for a killed or exiting owner to release the journal's lock.
 WAIT_S = 2.0
-#: Objects made before young ones are looked at, how often that is before older ones are, and before all are: never.
-_YOUNG = 10_000, 5, 2**31 - 1
+#: The last threshold is so high that a full collection never runs.
+_GC_THRESHOLDS = 10_000, 5, 2**31 - 1
 
 
 def serve(directory: str | None, *, idle_exit_s: float | None, say: Callable[[str], object]) -> bool:
-    """Own the directory until a signal, or until nobody has asked for ``idle_exit_s``.
+    """Serve the journal until SIGTERM, SIGINT, or ``idle_exit_s`` seconds without clients.
 
-    Args:
-        directory: Another one than the settings name; the other options come from them.
-
-    Returns:
-        Whether it was owned: ``False`` where another process serves it already.
+    ``directory`` overrides the configured directory. Return ``False`` if another process is the owner.
 
     Raises:
-        ConfigurationError: The settings name no journal.
-        JournalError: The store is refused, or could not be written any more.
+        ConfigurationError: The journal backend is not configured.
+        JournalError: The store is invalid or can no longer be written.
     """
     begin_service()
     options = conf.get().journal
     if options is None:
         raise ConfigurationError(
-            f'BELAY["STORAGE"]["BACKEND"] is {conf.get().backend!r}: there is no journal to serve; '
-            f"name {conf.JOURNAL!r} with a directory"
+            f'There is no journal to serve, because BELAY["STORAGE"]["BACKEND"] is {conf.get().backend!r}. '
+            f'Set it to {conf.JOURNAL!r} and add a "directory" option.'
         )
-    place = Place(Path(directory)) if directory else journal_connection.place_of(options)
-    stop = _stopped_by_signals()
+    journal = Place(Path(directory)) if directory else journal_connection.place_of(options)
+    stop = _install_stop_handlers()
     try:
-        owner = journal_connection.open_owner(place, options, wait_s=WAIT_S, idle_exit_s=idle_exit_s)
+        owner = journal_connection.open_owner(journal, options, wait_s=WAIT_S, idle_exit_s=idle_exit_s)
     except JournalLocked:
-        say(f"the journal {place.directory} is served already")
+        say(f"Another process is already serving the journal {journal.directory}")
         return False
-    _leave_jobs_to_counts()
+    _disable_full_collections()
     with owner:
         owner.start()
-        say(f"process {os.getpid()} serves the journal {place.directory}")
+        say(f"Process {os.getpid()} is serving the journal {journal.directory}")
         owner.join_until_idle(stop)
-        say(f"process {os.getpid()} gives the journal {place.directory} up")
+        say(f"Process {os.getpid()} is releasing the journal {journal.directory}")
     return True
 
 
-def _leave_jobs_to_counts() -> None:
-    """Let the garbage collector look at young objects only.
+def _disable_full_collections() -> None:
+    """Limit garbage collection to the young generations.
 
-    An open job is half a dozen objects that live long and are in no cycle: to look through a million jobs
-    stops every client for more than a second, again and again while a backlog grows. Requests leave no cycles.
+    Each unfinished job is about six long-lived objects, so a full collection over a million jobs blocks all
+    clients for more than a second. Neither jobs nor requests create cycles, so reference counting frees them.
     """
     gc.freeze()
-    gc.set_threshold(*_YOUNG)
+    gc.set_threshold(*_GC_THRESHOLDS)
 
 
-def _stopped_by_signals() -> threading.Event:
+def _install_stop_handlers() -> threading.Event:
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        # A handler may interrupt the main thread under the event's own lock.
+        # Set the event in another thread, because the interrupted main thread may hold the event's lock.
         signal.signal(number, lambda _number, _frame: threading.Thread(target=stop.set).start())
     return stop

@@ -1,4 +1,4 @@
-"""What the reporting commands share: filters, formats, rows as text."""
+"""The base class, common arguments and output formatting of the management commands."""
 
 from __future__ import annotations
 
@@ -28,17 +28,33 @@ from django_belay.contract.printable import printable as one_line
 from django_belay.contract.state import STATES
 from django_belay.exceptions import BelayError
 
-AnswerT = TypeVar("AnswerT")
+ResultT = TypeVar("ResultT")
 
-FORMATS = ("text", "json", "jsonl")
+#: The exit status that a shell reports for a process killed by SIGPIPE.
+EXIT_BROKEN_PIPE: Final = 141
 
-_AGO = re.compile(r"(\d{1,6})(s|m|h|d|w)")
+_DURATION = re.compile(r"(\d{1,6})(s|m|h|d|w)")
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
+
+
+class PrintingCommand(BaseCommand):
+    """A command that exits quietly when its output pipe is closed, as in ``belay_jobs list | head``."""
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        try:
+            try:
+                return super().execute(*args, **options)
+            finally:
+                self.stdout.flush()
+        except BrokenPipeError:
+            # Prevent a second BrokenPipeError when Python flushes the buffer at exit.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), self.stdout.fileno())
+            sys.exit(EXIT_BROKEN_PIPE)
 
 
 @contextmanager
 def command_errors() -> Iterator[None]:
-    """This package's errors as a command's."""
+    """Re-raise any ``BelayError`` as a ``CommandError``."""
     try:
         yield
     except BelayError as error:
@@ -46,87 +62,95 @@ def command_errors() -> Iterator[None]:
 
 
 def refusal(error: Exception, *, returncode: int = 1) -> CommandError:
-    """What a command ends with, line by line; none can steer the terminal."""
+    """Convert an exception to a ``CommandError``, escaping terminal control characters in each line."""
     return CommandError("\n".join(map(one_line, str(error).split("\n"))), returncode=returncode)
 
 
-# -- arguments -------------------------------------------------------------------
+def add_format(parser: CommandParser, *, jsonl: bool = True) -> None:
+    formats = ("text", "json", "jsonl") if jsonl else ("text", "json")
+    text = "The output format. Defaults to text." + (" jsonl prints one object per line." if jsonl else "")
+    parser.add_argument("--format", choices=formats, default="text", help=text)
 
 
-def add_format(parser: CommandParser) -> None:
-    """``--format``."""
-    parser.add_argument("--format", choices=FORMATS, default="text", help="jsonl is one JSON line an item.")
+def add_dry_run(parser: CommandParser) -> None:
+    parser.add_argument("--dry-run", action="store_true", help="Show the changes without making them.")
+
+
+def add_job_options(parser: CommandParser) -> None:
+    """Add the flags that override a job's options when it is enqueued."""
+    parser.add_argument("--queue", help="The queue to use instead of the job's default queue.")
+    parser.add_argument("--priority", type=int, help="The job's priority. Lower values run first.")
+    parser.add_argument("--max-attempts", type=int, help="The number of attempts before the job fails.")
+    parser.add_argument("--meta", metavar="JSON", help="Metadata to store with the job, as a JSON object.")
 
 
 def add_filters(parser: CommandParser) -> None:
-    """The filters that listing and changing commands take alike."""
-    parser.add_argument("--state", action="append", choices=STATES, help="Repeat for several.")
-    parser.add_argument("--queue")
-    parser.add_argument("--kind")
-    parser.add_argument("--workflow", metavar="ID")
     parser.add_argument(
-        "--since", metavar="WHEN", help="Inserted since: 2026-05-01, an ISO instant, 90m, 2h, 7d."
+        "--state",
+        action="append",
+        choices=STATES,
+        help="Only jobs in this state. Can be used multiple times.",
+    )
+    parser.add_argument("--queue", help="Only jobs in this queue.")
+    parser.add_argument("--kind", help="Only jobs of this kind.")
+    parser.add_argument("--workflow", metavar="ID", help="Only jobs in this workflow.")
+    parser.add_argument(
+        "--since",
+        metavar="WHEN",
+        help="Only jobs enqueued since a date or ISO 8601 timestamp, or within a duration (90m, 2h, 7d).",
     )
 
 
 def filters(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The given filters as :func:`django_belay.client.list_jobs` takes them."""
-    given = {
+    """Convert the filter flags to keyword arguments for ``client.list_jobs()``."""
+    values = {
         "states": options["state"],
         "queue": options["queue"],
         "kind": options["kind"],
         "workflow_id": options["workflow"],
         "since": parse_since(options["since"]),
     }
-    return {name: value for name, value in given.items() if value is not None}
+    return {name: value for name, value in values.items() if value is not None}
 
 
 def parse_since(text: str | None) -> datetime | None:
-    """An instant from a date, an ISO instant, or how long ago.
-
-    Raises:
-        CommandError: It is none of them.
-    """
+    """Parse ``--since``, which is a date, an ISO 8601 timestamp or a duration before now."""
     if text is None:
         return None
-    if (found := _AGO.fullmatch(text)) is not None:
+    if (match := _DURATION.fullmatch(text)) is not None:
         with suppress(OverflowError):
-            return conf.clock().now() - _span(found)
-    elif (instant := _instant(text)) is not None:
-        return instant
+            return conf.clock().now() - _to_timedelta(match)
+    elif (timestamp := _parse_iso(text)) is not None:
+        return timestamp
     raise CommandError(
-        f"--since {text!r}: give a date, an ISO instant such as 2026-05-01T12:00Z, or 90m, 2h, 7d"
+        f"Invalid --since {text!r}. Use a duration (90m, 2h, 7d), a date or a timestamp (2026-05-01T12:00Z)."
     )
 
 
 def parse_instant(option: str, text: str) -> datetime:
-    """An instant from ``now``, how long from now (``+2h``), a date, or an ISO instant.
-
-    Raises:
-        CommandError: It is none of them.
-    """
+    """Parse ``now``, a delay such as ``+2h``, a date or an ISO 8601 timestamp."""
     if text == "now":
         return conf.clock().now()
-    if text.startswith("+") and (found := _AGO.fullmatch(text[1:])) is not None:
+    if text.startswith("+") and (match := _DURATION.fullmatch(text[1:])) is not None:
         with suppress(OverflowError):
-            return conf.clock().now() + _span(found)
-    elif (instant := _instant(text)) is not None:
-        return instant
+            return conf.clock().now() + _to_timedelta(match)
+    elif (timestamp := _parse_iso(text)) is not None:
+        return timestamp
     raise CommandError(
-        f"{option} {text!r}: give now, +90m, +2h, +7d, a date, or an ISO instant such as 2026-05-01T12:00Z"
+        f"Invalid {option} {text!r}. Use now, a delay (+90m, +2h), a date or a timestamp (2026-05-01T12:00Z)."
     )
 
 
-def _span(found: re.Match[str]) -> timedelta:
-    return timedelta(**{_UNITS[found[2]]: int(found[1])})
+def _to_timedelta(match: re.Match[str]) -> timedelta:
+    return timedelta(**{_UNITS[match[2]]: int(match[1])})
 
 
-def _instant(text: str) -> datetime | None:
+def _parse_iso(text: str) -> datetime | None:
     try:
-        instant = parse_datetime(text) or _midnight(parse_date(text))
-        if instant is not None:
-            return make_aware(instant) if is_naive(instant) else instant.astimezone(UTC)
-    except (ValueError, OverflowError):  # no such day, or beyond the calendar
+        timestamp = parse_datetime(text) or _midnight(parse_date(text))
+        if timestamp is not None:
+            return make_aware(timestamp) if is_naive(timestamp) else timestamp.astimezone(UTC)
+    except (ValueError, OverflowError):  # The date does not exist or is out of range.
         pass
     return None
 
@@ -136,56 +160,48 @@ def _midnight(day: date | None) -> datetime | None:
 
 
 def parse_object(option: str, text: str) -> dict[str, Any]:
-    """The JSON object that an option gives.
-
-    Raises:
-        CommandError: It is something else; the message starts with the option.
-    """
+    """Parse the value of a command-line option as a JSON object, or raise ``CommandError``."""
     try:
         value = loads(text.encode("utf-8", "surrogatepass"))
     except JsonError as error:
-        raise CommandError(f"{option}: no JSON: {error}") from None
+        raise CommandError(f"Cannot parse {option}: {error}") from None
     if not isinstance(value, dict):
         raise CommandError(
-            f'{option}: give a JSON object such as {{"order_id": 42}}, not {type(value).__name__}'
+            f'{option} must be a JSON object such as {{"order_id": 42}}, got {type(value).__name__}.'
         )
     return value
 
 
 def at_least_one(text: str) -> int:
-    """The type of ``--limit``."""
     number = int(text)
     if number < 1:
         raise ValueError(text)
     return number
 
 
-at_least_one.__name__ = "number from 1 on"
-
-
-# -- values ----------------------------------------------------------------------
+at_least_one.__name__ = "positive integer"  # argparse uses this name in its error message
 
 
 def job_facts(job: Job) -> dict[str, Any]:
-    """Every wire column by its name, the result decoded."""
-    facts = {field.name: getattr(job, field.name) for field in dataclasses.fields(job)}
-    facts["result"] = envelope.decode_or_opaque(job.result)
-    return facts
+    """Return all fields of a job, with the result decoded."""
+    fields = {field.name: getattr(job, field.name) for field in dataclasses.fields(job)}
+    fields["result"] = envelope.decode_or_opaque(job.result)
+    return fields
 
 
 def dump(value: Any, *, indent: int | None = None) -> str:
-    """JSON, in one line unless it is to be indented; what could steer a terminal is escaped."""
-    text = json.dumps(value, ensure_ascii=False, default=_plain, indent=indent)
-    return "\n".join(map(_escaped, text.split("\n")))
+    """Serialize a value as JSON, escaping terminal control characters."""
+    text = json.dumps(value, ensure_ascii=False, default=_json_default, indent=indent)
+    return "\n".join(map(_escape, text.split("\n")))
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in text)
 
 
-def _plain(value: Any) -> Any:
+def _json_default(value: Any) -> Any:
     if isinstance(value, datetime):
         return value.isoformat().replace("+00:00", "Z")
     if isinstance(value, Opaque):
@@ -200,13 +216,13 @@ def _plain(value: Any) -> Any:
 
 
 def printable(value: Any) -> str:
-    """A value as :func:`~django_belay.contract.printable.printable` text."""
+    """Format any value as a single line that is safe to print to a terminal."""
     if value is None:
         return "-"
     if isinstance(value, Decimal):
         text = format(value, "f")
     elif isinstance(value, datetime):
-        text = _plain(value)
+        text = _json_default(value)
     else:
         text = value if isinstance(value, str) else dump(value)
     return one_line(text)
@@ -223,7 +239,7 @@ def write_items(
     row: Callable[[Any], Sequence[Any]],
     **more: Any,
 ) -> None:
-    """A listing in the form asked for: a table, one object with ``more`` beside, or a line an item."""
+    """Write items as a table, as JSON Lines, or as one JSON object that also has the ``extra`` keys."""
     if form == "json":
         out.write(dump({name: [facts(item) for item in items], **more}))
     elif form == "jsonl":
@@ -237,61 +253,42 @@ def write_answers(
     out: OutputWrapper,
     form: str,
     name: str,
-    answers: Iterator[AnswerT],
+    answers: Iterator[ResultT],
     *,
-    facts: Callable[[AnswerT], dict[str, Any]],
-    line: Callable[[AnswerT], str],
-) -> list[AnswerT]:
-    """What became of each item, written as it comes, and the counts; ``what`` in the facts says "skipped".
+    facts: Callable[[ResultT], dict[str, Any]],
+    line: Callable[[ResultT], str],
+) -> list[ResultT]:
+    """Write the result of an action for each item as it arrives, followed by the totals.
 
-    What was done before an interruption is seen to be done.
+    Results obtained before an interruption are still written. The JSON key ``what`` holds a result's status.
     """
-    written: list[AnswerT] = []
+    written: list[ResultT] = []
     try:
-        for answer in answers:
-            written.append(answer)
+        for result in answers:
+            written.append(result)
             if form == "jsonl":
-                out.write(dump(facts(answer)))
+                out.write(dump(facts(result)))
             elif form == "text":
-                out.write(line(answer))
+                out.write(line(result))
     except BrokenPipeError:
         if facts(written[-1])["what"] != "would be done":
-            deque(answers, maxlen=0)  # what was asked for is done, whoever reads of it
+            deque(answers, maxlen=0)  # Finish the changes even though the output is closed.
         raise
     finally:
-        told = [facts(answer) for answer in written]
-        skipped = sum(one["what"] == "skipped" for one in told)
+        entries = [facts(result) for result in written]
+        skipped = sum(entry["what"] == "skipped" for entry in entries)
         if form == "json":
-            out.write(dump({name: told, "done": len(told) - skipped, "skipped": skipped}))
+            out.write(dump({name: entries, "done": len(entries) - skipped, "skipped": skipped}))
         elif form == "text":
-            word = "would be done" if any(one["what"] == "would be done" for one in told) else "done"
-            out.write(f"{len(told) - skipped} {word}, {skipped} skipped")
+            status = "would be done" if any(entry["what"] == "would be done" for entry in entries) else "done"
+            out.write(f"{len(entries) - skipped} {status}, {skipped} skipped")
     return written
 
 
 def write_table(out: OutputWrapper, columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-    """Rows under aligned headings."""
-    shown = [list(columns), *([printable(cell) for cell in row] for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*shown, strict=True)]
-    for row in shown:
+    """Write a table with a header and aligned columns."""
+    table = [list(columns), *([printable(cell) for cell in row] for row in rows)]
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+    for row in table:
         line = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
         out.write(line.rstrip())
-
-
-#: What a shell reports of a tool that SIGPIPE ended.
-CUT_OFF: Final = 141
-
-
-class PrintingCommand(BaseCommand):
-    """Ends quietly, as Unix tools do, once nobody reads what it prints: ``belay_jobs list | head``."""
-
-    def execute(self, *args: Any, **options: Any) -> str | None:
-        try:
-            try:
-                return super().execute(*args, **options)
-            finally:
-                self.stdout.flush()
-        except BrokenPipeError:
-            # What is left in the buffer must go somewhere when the interpreter ends.
-            os.dup2(os.open(os.devnull, os.O_WRONLY), self.stdout.fileno())
-            sys.exit(CUT_OFF)

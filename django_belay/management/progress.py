@@ -1,4 +1,4 @@
-"""A progress bar on one line of a terminal; nothing where the output goes elsewhere."""
+"""A single-line progress bar for terminals."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ _INTERVAL_S: Final = 0.1
 
 
 class Bar:
-    """Drawn ten times a second at most, and always when a step ends or another begins."""
+    """A progress bar that redraws at most ten times per second, and whenever a step starts or finishes."""
 
     def __init__(self, out: OutputWrapper) -> None:
         self._out = out
         self._drawn_at = 0.0
-        self._length = 0  # of the line that stands there, 0 for none
+        self._length = 0  # The length of the current line, or 0 if none is drawn.
         self._step = ""
 
     def show(self, done: int, total: int, text: str, *, step: str = "") -> None:
-        """Draw how much of a step is done."""
+        """Update the bar to show that ``done`` of ``total`` units are complete."""
         now = time.monotonic()
         if now - self._drawn_at < _INTERVAL_S and done < total and step == self._step:
             return
         self._drawn_at, self._step = now, step
-        share = min(1.0, done / total) if total > 0 else 1.0
-        filled = "#" * int(share * _WIDTH)
-        self._draw(f"[{filled:<{_WIDTH}}] {int(share * 100):>3}% {text}")
+        fraction = min(1.0, done / total) if total > 0 else 1.0
+        filled = "#" * int(fraction * _WIDTH)
+        self._draw(f"[{filled:<{_WIDTH}}] {int(fraction * 100):>3}% {text}")
 
     def end(self) -> None:
-        """Leave the line, so that what is printed next has one of its own."""
+        """Finish the bar's line, so that further output starts on a new line."""
         if self._length:
             self._out.write("", str, ending="\n")
             self._length = 0
 
     def _draw(self, line: str) -> None:
-        # A line that wraps could not be drawn over.
+        # Truncate the line, because a carriage return cannot overwrite a wrapped line.
         line = line[: max(1, shutil.get_terminal_size().columns - 1)]
         self._out.write(f"\r{line:<{self._length}}", str, ending="")
         self._out.flush()

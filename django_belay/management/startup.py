@@ -11,7 +11,7 @@ from django_belay.engine.launcher import GEVENT_VARIABLE
 
 
 def setup_django() -> None:
-    """Call ``django.setup()``, with the settings importer of django-configurations if the project uses it."""
+    """Call ``django.setup()``, first installing django-configurations' importer if the project uses it."""
     if os.environ.get("DJANGO_CONFIGURATION") and find_spec("configurations"):
         from configurations import importer
 
@@ -25,8 +25,8 @@ def _prevent_monkey_patching() -> None:
     """Keep real threads: timeouts interrupt them, and the event loop needs one to itself."""
     from gevent import events
 
-    def refuse(event: object) -> None:
+    def veto_patch(event: object) -> None:
         if isinstance(event, events.GeventWillPatchAllEvent | events.GeventWillPatchModuleEvent):
             raise events.DoNotPatch
 
-    events.subscribers.append(refuse)
+    events.subscribers.append(veto_patch)

@@ -1,4 +1,4 @@
-"""Moving an installation between storages: its rows to a file, and from a file into an empty storage."""
+"""The implementation of ``belay_journal export`` and ``import``, which move data between backends."""
 
 from __future__ import annotations
 
@@ -14,42 +14,39 @@ from django_belay.storage import transfer_file
 from django_belay.storage.transfer import Row, Transferable
 from django_belay.storage.transfer_file import Progress, TransferError
 
-#: A worker that has not been heard of for so long is no more.
-ALIVE: Final = timedelta(seconds=60)
-#: Rows that are loaded at once.
-BATCH: Final = 500
+#: A worker is considered stopped after this long without a heartbeat.
+WORKER_TIMEOUT: Final = timedelta(seconds=60)
+BATCH_SIZE: Final = 500
 
 
-def export(path: Path, *, is_dry: bool, progress: Progress) -> dict[str, int]:
-    """Write the storage of the settings to a file; how many rows of each table.
+def export(path: Path, *, dry_run: bool, progress: Progress) -> dict[str, int]:
+    """Export the configured storage to a file, and return the number of rows per table.
 
     Raises:
-        TransferError: Jobs run, or workers live, or the file is there already.
-        JournalLocked: Another process serves the journal.
+        TransferError: Jobs, workers or a journal owner are running, or the file already exists.
     """
-    with _rows_of_settings(is_importing=False) as source:
-        _check_quiet(source)
-        if is_dry:
+    with _open_storage(is_importing=False) as source:
+        _check_not_in_use(source)
+        if dry_run:
             return source.count()
         return transfer_file.write(path, source, storage=conf.get().backend, progress=progress)
 
 
-def load(path: Path, *, is_dry: bool, progress: Progress) -> dict[str, int]:
-    """Read a file into the storage of the settings, which has to be empty; how many rows of each table.
+def load(path: Path, *, dry_run: bool, progress: Progress) -> dict[str, int]:
+    """Import a file into the configured storage, and return the number of rows per table.
 
-    The file is checked whole before anything is written. On PostgreSQL all of it is one transaction; a
-    journal whose import was interrupted is not opened any more.
+    The whole file is verified before anything is written. On PostgreSQL, the import is one transaction. A
+    journal cannot be opened after an interrupted import.
 
     Raises:
-        TransferError: The file is damaged, the storage is not empty, or workers live.
-        JournalLocked: Another process serves the journal.
+        TransferError: The file is damaged, or the storage is in use or not empty.
     """
     counts = transfer_file.check(path)
     total, done = sum(counts.values()), 0
-    with _rows_of_settings(is_importing=not is_dry) as target:
-        _check_quiet(target)
+    with _open_storage(is_importing=not dry_run) as target:
+        _check_not_in_use(target)
         _check_empty(target)
-        if is_dry:
+        if dry_run:
             return counts
         now = conf.clock().now()
         for table, rows in _batches(path):
@@ -57,9 +54,11 @@ def load(path: Path, *, is_dry: bool, progress: Progress) -> dict[str, int]:
             done += len(rows)
             progress(table, done, total)
         target.finish(now=now)
-        found = target.count()
-        if found != counts:
-            raise TransferError(f"{counts} rows are in the file, {found} are in the storage now")
+        imported = target.count()
+        if imported != counts:
+            raise TransferError(
+                f"The imported row counts {imported} do not match those in the file: {counts}"
+            )
     return counts
 
 
@@ -68,15 +67,15 @@ def _load(target: Transferable, table: str, rows: list[Row], now: datetime) -> N
         target.load(table, rows, now=now)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise TransferError(
-            f"a row of {table} does not fit ({type(error).__name__}): the file was not written by an export"
+            f"The file is not a valid export: a row of {table} is invalid ({type(error).__name__})."
         ) from error
 
 
 def _batches(path: Path) -> Iterator[tuple[str, list[Row]]]:
-    """Rows of one table at a time."""
+    """Yield the file's rows in batches, each from a single table."""
     table, batch = "", list[Row]()
     for name, row in transfer_file.rows(path):
-        if batch and (name != table or len(batch) == BATCH):
+        if batch and (name != table or len(batch) == BATCH_SIZE):
             yield table, batch
             batch = []
         table = name
@@ -85,28 +84,29 @@ def _batches(path: Path) -> Iterator[tuple[str, list[Row]]]:
         yield table, batch
 
 
-def _check_quiet(storage: Transferable) -> None:
+def _check_not_in_use(storage: Transferable) -> None:
     if running := storage.running():
         raise TransferError(
-            f"{running:,} jobs are running: stop the workers, and wait until 'manage.py belay_sweeper --once' has "
-            "taken back what was left"
+            f"Jobs are still running ({running:,}). Stop the workers, wait for any remaining leases to "
+            "expire, and run 'manage.py belay_sweeper' to reclaim those jobs."
         )
-    if alive := storage.alive(since=conf.clock().now() - ALIVE):
+    if alive := storage.alive(since=conf.clock().now() - WORKER_TIMEOUT):
         raise TransferError(
-            f"workers live: {', '.join(sorted(alive))}; stop them, and try again in {ALIVE.seconds} seconds"
+            f"Workers are still running: {', '.join(sorted(alive))}. "
+            f"Stop them and try again in {WORKER_TIMEOUT.seconds} seconds."
         )
 
 
 def _check_empty(target: Transferable) -> None:
-    there = {table: count for table, count in target.count().items() if count}
-    if there:
-        found = ", ".join(f"{count:,} {table}" for table, count in there.items())
-        raise TransferError(f"the storage is not empty ({found}): import into a new one")
+    counts = {table: count for table, count in target.count().items() if count}
+    if counts:
+        summary = ", ".join(f"{table}: {count:,}" for table, count in counts.items())
+        raise TransferError(f"The storage is not empty ({summary}). Import into a new database or journal.")
 
 
 @contextmanager
-def _rows_of_settings(*, is_importing: bool) -> Iterator[Transferable]:
-    """The storage of the settings, for this process alone meanwhile."""
+def _open_storage(*, is_importing: bool) -> Iterator[Transferable]:
+    """Open the configured storage for exclusive use by this process."""
     options = conf.get().journal
     if options is None:
         with _postgres_rows() as rows:
@@ -116,17 +116,15 @@ def _rows_of_settings(*, is_importing: bool) -> Iterator[Transferable]:
     from django_belay.storage.journal.store.transfer import JournalRows
 
     if options.profile == "strict" and is_importing:
-        raise TransferError(
-            "a strict journal cannot take rows as they are: import into one of profile 'belay'"
-        )
-    place = journal_connection.place_of(options)
+        raise TransferError("Cannot import into a journal with the 'strict' profile. Use 'belay' instead.")
+    journal = journal_connection.place_of(options)
     try:
-        owner = journal_connection.open_owner(place, options, wait_s=journal_connection.WAIT_S)
+        owner = journal_connection.open_owner(journal, options, wait_s=journal_connection.WAIT_S)
     except JournalLocked as error:
         raise TransferError(
-            f"the journal {place.directory} is served by another process: stop workers and "
-            "'belay_journal serve' first; one that was started in the background ends after a minute without "
-            "clients"
+            f"Another process is serving the journal {journal.directory}. Stop all workers and "
+            "'belay_journal serve' first. An automatically started journal owner exits after a minute "
+            "without clients."
         ) from error
     with closing(owner):
         rows = JournalRows(owner.storage)
@@ -134,7 +132,7 @@ def _rows_of_settings(*, is_importing: bool) -> Iterator[Transferable]:
             yield rows
             return
         _check_empty(rows)
-        with place.importing():
+        with journal.importing():
             yield rows
 
 

@@ -38,4 +38,4 @@ def configure_logging(verbosity: int) -> None:
 
 def _has_handlers(name: str) -> bool:
     children = [child for child in list(logging.root.manager.loggerDict) if child.startswith(f"{name}.")]
-    return any(logging.getLogger(one).hasHandlers() for one in (name, *children))
+    return any(logging.getLogger(logger_name).hasHandlers() for logger_name in (name, *children))

@@ -1,0 +1,1 @@
+"""One module per command. The command reference is generated from their help texts."""

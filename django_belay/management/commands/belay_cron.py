@@ -1,5 +1,3 @@
-"""``manage.py belay_cron``: look at schedules and change them."""
-
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -17,41 +15,43 @@ from django_belay.management.output import PrintingCommand
 from django_belay.schedules import Schedule
 
 Change: TypeAlias = Callable[[str], object]
-#: Why an entry is left alone.
+#: Returns the reason to skip a schedule, or None to change it.
 Skip: TypeAlias = Callable[[Schedule], str | None]
 
-COLUMNS = ("name", "expression", "zone", "kind", "catch up", "from", "last", "next", "problem")
+COLUMNS = ("name", "expression", "time zone", "kind", "catch up", "source", "last run", "next run", "problem")
 ROW_OPTIONS = ("queue", "priority", "max_attempts", "partition_key")
+
+# A stable value of the JSON output. The text output explains it instead.
+_SETTINGS_ONLY = 'stands in BELAY["CRONS"] alone; remove it there, or pause it'
 
 
 class Command(PrintingCommand):
-    """Lists schedules, sets them up, pauses, resumes, deletes and runs them."""
-
-    help = "List schedules and change them: put, pause, resume, delete, run; next shows coming slots."
+    help = "Lists, creates, updates, pauses, resumes, deletes and runs cron schedules."
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
-        output.add_format(actions.add_parser("list", help="Every schedule of settings and rows."))
-        _add_put(actions.add_parser("put", help="Set a schedule up, or change it."))
+        output.add_format(actions.add_parser("list", help="List all schedules."))
+        _add_put_arguments(actions.add_parser("put", help="Create or update a schedule."))
         for name, text in (
-            ("pause", "Fire no more slots."),
-            ("resume", "Fire slots again from now on."),
-            ("delete", "Delete what was set at run time; an entry of the settings counts again."),
-            ("run", "Enqueue its job now; no slot is used up."),
+            ("pause", "Stop schedules from enqueueing jobs."),
+            ("resume", "Resume paused schedules. Runs missed during the pause are skipped."),
+            ("delete", 'Delete stored schedules. An entry of the same name in BELAY["CRONS"] applies again.'),
+            ("run", "Enqueue each schedule's job now, without affecting its regular runs."),
         ):
-            changing = actions.add_parser(name, help=text)
-            changing.add_argument("names", nargs="+", metavar="NAME")
-            _add_change(changing)
-        coming = actions.add_parser("next", help="The next slots.")
-        coming.add_argument("name", metavar="NAME")
-        coming.add_argument("--limit", type=output.at_least_one, default=5, help="How many slots.")
-        output.add_format(coming)
+            subparser = actions.add_parser(name, help=text)
+            subparser.add_argument("names", nargs="+", metavar="NAME", help="The names of the schedules.")
+            output.add_dry_run(subparser)
+            output.add_format(subparser)
+        next_parser = actions.add_parser("next", help="Show a schedule's upcoming run times.")
+        next_parser.add_argument("name", metavar="NAME", help="The name of the schedule.")
+        next_parser.add_argument(
+            "--limit", type=output.at_least_one, default=5, help="The number of runs to show. Defaults to 5."
+        )
+        output.add_format(next_parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
         with output.command_errors():
             getattr(self, f"_{options['action']}")(options)
-
-    # -- reporting -----------------------------------------------------------------
 
     def _list(self, options: dict[str, Any]) -> None:
         output.write_items(
@@ -59,7 +59,7 @@ class Command(PrintingCommand):
             options["format"],
             "schedules",
             schedules.list(),
-            facts=_facts,
+            facts=_as_json,
             columns=COLUMNS,
             row=_row,
         )
@@ -68,16 +68,14 @@ class Command(PrintingCommand):
         schedule = schedules.get(options["name"])
         slots = schedules.next_runs(schedule.name, count=options["limit"])
         if options["format"] == "json":
-            facts = {"name": schedule.name, "paused": schedule.paused, "next": slots}
-            self.stdout.write(output.dump(facts))
+            data = {"name": schedule.name, "paused": schedule.paused, "next": slots}
+            self.stdout.write(output.dump(data))
             return
         if schedule.paused and options["format"] == "text":
-            self.stdout.write(f"{output.printable(schedule.name)} is paused; resumed, it runs at")
+            self.stdout.write(f"Schedule {schedule.name!r} is paused. If resumed, it will run at:")
         for slot in slots:
             text = options["format"] == "text"
             self.stdout.write(output.printable(slot) if text else output.dump({"next": slot}))
-
-    # -- changing ------------------------------------------------------------------
 
     def _put(self, options: dict[str, Any]) -> None:
         row = {name: options[name] for name in ROW_OPTIONS if options[name] is not None}
@@ -95,118 +93,113 @@ class Command(PrintingCommand):
             **row,
         )
         if options["format"] == "text":
-            what = "would be put" if options["dry_run"] else "put"
-            self.stdout.write(f"{output.printable(schedule.name)} {what}, next {_next(schedule)}")
+            status = "would be saved" if options["dry_run"] else "saved"
+            self.stdout.write(f"Schedule {schedule.name!r} {status}. Next run: {_format_next_run(schedule)}")
         else:
-            self.stdout.write(output.dump({"dry_run": options["dry_run"], "schedule": _facts(schedule)}))
+            self.stdout.write(output.dump({"dry_run": options["dry_run"], "schedule": _as_json(schedule)}))
 
     def _pause(self, options: dict[str, Any]) -> None:
-        self._change(options, schedules.pause, skip=lambda one: "paused already" if one.paused else None)
+        self._change(options, schedules.pause, skip=lambda cron: "paused already" if cron.paused else None)
 
     def _resume(self, options: dict[str, Any]) -> None:
-        self._change(options, schedules.resume, skip=lambda one: None if one.paused else "not paused")
+        self._change(options, schedules.resume, skip=lambda cron: None if cron.paused else "not paused")
 
     def _delete(self, options: dict[str, Any]) -> None:
-        self._change(options, schedules.delete, skip=_of_settings_alone)
+        self._change(options, schedules.delete, skip=_skip_if_settings_only)
 
     def _run(self, options: dict[str, Any]) -> None:
         self._change(options, schedules.run_now, skip=lambda _: None)
 
     def _change(self, options: dict[str, Any], change: Change, *, skip: Skip) -> None:
         names = dict.fromkeys(options["names"])
-        answers = output.write_answers(
+        results = output.write_answers(
             self.stdout,
             options["format"],
             "schedules",
-            (_answer(name, change, skip, is_dry=options["dry_run"]) for name in names),
-            facts=_Answer.facts,
-            line=_Answer.line,
+            (_apply_change(name, change, skip, dry_run=options["dry_run"]) for name in names),
+            facts=_Result.as_json,
+            line=_Result.as_text,
         )
-        failed = [answer for answer in answers if answer.has_failed]
+        failed = [result for result in results if result.has_failed]
         if failed:
             raise CommandError(
-                output.printable("; ".join(f"{answer.name}: {answer.reason}" for answer in failed))
+                output.printable("; ".join(f"{result.name}: {result.reason}" for result in failed))
             )
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class _Answer:
-    """What became of one schedule."""
+class _Result:
+    """The result of an action on one schedule."""
 
     name: str
-    what: str
+    status: str
     reason: str | None = None
     job_id: int | None = None
     has_failed: bool = False
 
-    def facts(self) -> dict[str, Any]:
+    def as_json(self) -> dict[str, Any]:
         job = {} if self.job_id is None else {"job_id": self.job_id}
-        return {"name": self.name, "what": self.what, "reason": self.reason, **job}
+        return {"name": self.name, "what": self.status, "reason": self.reason, **job}
 
-    def line(self) -> str:
-        more = f": {self.reason}" if self.reason else f": job {self.job_id}" if self.job_id else ""
-        return output.printable(f"{self.name} {self.what}{more}")
+    def as_text(self) -> str:
+        detail = f": {self.reason}" if self.reason else f": job {self.job_id}" if self.job_id else ""
+        if self.reason == _SETTINGS_ONLY:
+            detail = ': defined only in BELAY["CRONS"]. Remove it from the settings, or pause it.'
+        return output.printable(f"{self.name} {self.status}{detail}")
 
 
-def _answer(name: str, change: Change, skip: Skip, *, is_dry: bool) -> _Answer:
+def _apply_change(name: str, change: Change, skip: Skip, *, dry_run: bool) -> _Result:
     try:
         reason = skip(schedules.get(name))
         if reason is not None:
-            return _Answer(name=name, what="skipped", reason=reason)
-        if is_dry:
-            return _Answer(name=name, what="would be done")
+            return _Result(name=name, status="skipped", reason=reason)
+        if dry_run:
+            return _Result(name=name, status="would be done")
         result = change(name)
     except BelayError as error:
-        return _Answer(name=name, what="skipped", reason=str(error), has_failed=True)
-    return _Answer(name=name, what="done", job_id=result.id if isinstance(result, JobHandle) else None)
+        return _Result(name=name, status="skipped", reason=str(error), has_failed=True)
+    return _Result(name=name, status="done", job_id=result.id if isinstance(result, JobHandle) else None)
 
 
-def _of_settings_alone(schedule: Schedule) -> str | None:
-    if schedule.origin != "settings":
-        return None
-    return 'stands in BELAY["CRONS"] alone; remove it there, or pause it'
+def _skip_if_settings_only(schedule: Schedule) -> str | None:
+    return _SETTINGS_ONLY if schedule.origin == "settings" else None
 
 
-def _add_put(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME")
-    parser.add_argument("expression", metavar="EXPRESSION", help="Five fields, or @hourly, @daily, …")
-    parser.add_argument("kind", metavar="KIND", help="The kind of a registered job.")
-    parser.add_argument("--input", default="{}", metavar="JSON", help="The job's arguments, an object.")
+def _add_put_arguments(parser: CommandParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="The name of the schedule.")
+    parser.add_argument(
+        "expression", metavar="EXPRESSION", help="A five-field cron expression, or an alias such as @daily."
+    )
+    parser.add_argument("kind", metavar="KIND", help="The kind of the job to enqueue.")
+    parser.add_argument("--input", default="{}", metavar="JSON", help="The job's arguments as a JSON object.")
     parser.add_argument(
         "--timezone",
         metavar="ZONE",
-        help="Such as Europe/Berlin; by default that of the settings' entry, else UTC.",
+        help='A time zone such as Europe/Berlin. Defaults to the schedule\'s zone in BELAY["CRONS"], or UTC.',
     )
-    parser.add_argument("--catch-up", choices=CATCH_UP, help="Which missed slots are fired.")
+    parser.add_argument("--catch-up", choices=CATCH_UP, help="Which missed runs to enqueue after downtime.")
     state = parser.add_mutually_exclusive_group()
-    state.add_argument("--paused", action="store_const", const=True, help="Put it, and do not fire it yet.")
+    state.add_argument("--paused", action="store_const", const=True, help="Also pause the schedule.")
     state.add_argument(
-        "--active", dest="paused", action="store_const", const=False, help="Put it, and take back a pause."
+        "--active", dest="paused", action="store_const", const=False, help="Also resume the schedule."
     )
-    parser.add_argument("--queue")
-    parser.add_argument("--priority", type=int, help="Lower runs first.")
-    parser.add_argument("--max-attempts", type=int)
-    parser.add_argument("--partition-key")
-    parser.add_argument("--meta", metavar="JSON", help="An object.")
-    _add_change(parser)
-
-
-def _add_change(parser: CommandParser) -> None:
-    parser.add_argument("--dry-run", action="store_true", help="Only say what would be done.")
+    output.add_job_options(parser)
+    parser.add_argument("--partition-key", help="The partition key to store with the job.")
+    output.add_dry_run(parser)
     output.add_format(parser)
 
 
-def _facts(schedule: Schedule) -> dict[str, Any]:
-    """All but the input: who may see a schedule may not see what its jobs hold."""
+def _as_json(schedule: Schedule) -> dict[str, Any]:
+    """Return the schedule's fields, except its input, which may be sensitive."""
     return {name: value for name, value in asdict(schedule).items() if name != "input"}
 
 
 def _row(schedule: Schedule) -> tuple[object, ...]:
     return (
         schedule.name, schedule.expression, schedule.timezone, schedule.kind, schedule.catch_up,
-        schedule.origin, schedule.last_slot, _next(schedule), schedule.problem,
+        schedule.origin, schedule.last_slot, _format_next_run(schedule), schedule.problem,
     )  # fmt: skip
 
 
-def _next(schedule: Schedule) -> str:
+def _format_next_run(schedule: Schedule) -> str:
     return "paused" if schedule.paused else output.printable(schedule.next_run)

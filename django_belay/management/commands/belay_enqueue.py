@@ -1,5 +1,3 @@
-"""``manage.py belay_enqueue``: enqueue one job by its kind."""
-
 from __future__ import annotations
 
 import sys
@@ -14,28 +12,26 @@ from django_belay.management.output import PrintingCommand
 
 
 class Command(PrintingCommand):
-    """Enqueues a job; its input is checked as in a call."""
-
-    help = "Enqueue one job by its kind and print its id."
+    help = "Enqueues a job and prints its id and state."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("kind")
+        parser.add_argument("kind", help="The kind of the job, such as shop.send_receipt.")
         parser.add_argument(
-            "--input", default="{}", metavar="JSON", help="A JSON object; '-' reads standard input."
+            "--input",
+            default="{}",
+            metavar="JSON",
+            help="The job's arguments as a JSON object. Use - to read standard input.",
         )
-        parser.add_argument("--queue")
-        parser.add_argument("--priority", type=int, help="Lower runs first.")
-        parser.add_argument("--max-attempts", type=int)
+        output.add_job_options(parser)
         parser.add_argument(
-            "--unique", metavar="KEY", help="Enqueue nothing while a job with this key has not ended."
+            "--unique", metavar="KEY", help="Do not enqueue the job if an unfinished job has this unique key."
         )
         parser.add_argument(
             "--run-after",
             metavar="WHEN",
-            help="Seconds from now, +90m, +2h, +7d, 2026-05-01 or an ISO instant.",
+            help="When the job is due: a delay (seconds, +90m, +2h, +7d), a date or an ISO 8601 timestamp.",
         )
-        parser.add_argument("--meta", metavar="JSON")
-        parser.add_argument("--foreign", action="store_true", help="Take a kind that no app here registers.")
+        parser.add_argument("--foreign", action="store_true", help="Allow an unregistered job kind.")
         output.add_format(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -45,7 +41,7 @@ class Command(PrintingCommand):
                 options["kind"],
                 output.parse_object("--input", text),
                 foreign=options["foreign"],
-                **_chosen(options),
+                **_job_options(options),
             )
         if options["format"] == "text":
             self.stdout.write(f"{job.id} {job.state}{' duplicate' if job.duplicate else ''}")
@@ -53,17 +49,17 @@ class Command(PrintingCommand):
             self.stdout.write(output.dump({"id": job.id, "state": job.state, "duplicate": job.duplicate}))
 
 
-def _chosen(options: dict[str, Any]) -> dict[str, Any]:
+def _job_options(options: dict[str, Any]) -> dict[str, Any]:
     names = ("queue", "priority", "max_attempts", "unique")
-    chosen = {name: options[name] for name in names if options[name] is not None}
+    job_options = {name: options[name] for name in names if options[name] is not None}
     if options["meta"] is not None:
-        chosen["meta"] = output.parse_object("--meta", options["meta"])
+        job_options["meta"] = output.parse_object("--meta", options["meta"])
     if options["run_after"] is not None:
-        chosen["run_after"] = _instant(options["run_after"])
-    return chosen
+        job_options["run_after"] = _parse_run_after(options["run_after"])
+    return job_options
 
 
-def _instant(text: str) -> Any:
+def _parse_run_after(text: str) -> Any:
     if text.isascii() and text.isdigit() and len(text) <= 9:
         return timedelta(seconds=int(text))
     return output.parse_instant("--run-after", text)

@@ -1,5 +1,3 @@
-"""``manage.py belay_jobs``: list and show jobs, and change them by id or by filter."""
-
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
@@ -20,38 +18,48 @@ from django_belay.storage.base import Controlled, JobFilter
 
 COLUMNS = ("id", "state", "kind", "queue", "priority", "attempt", "inserted", "ready", "last error")
 PAGE = 500
-MOST_EVENTS = 10_000
+MAX_EVENTS = 10_000
 
 
 class Command(PrintingCommand):
-    """Lists jobs, shows one with its journal, and changes some."""
-
-    help = (
-        "List and show jobs; retry, cancel, reschedule, move, freeze, unfreeze and erase them. "
-        "--format json gives every column, values decoded."
-    )
+    help = "Lists, shows, retries, cancels, reschedules, moves, freezes, unfreezes and erases jobs."
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
-        listing = actions.add_parser("list", help="Jobs, newest first.")
-        output.add_filters(listing)
-        listing.add_argument("--limit", type=output.at_least_one, default=50)
-        listing.add_argument(
-            "--before", type=int, metavar="ID", help="Go on below this id ('next' of a listing)."
+        list_parser = actions.add_parser(
+            "list", help="List jobs, newest first. JSON output includes all fields."
         )
-        output.add_format(listing)
-        showing = actions.add_parser("show", help="One job with its steps and events.")
-        showing.add_argument("id", type=int)
-        output.add_format(showing)
+        output.add_filters(list_parser)
+        list_parser.add_argument(
+            "--limit",
+            type=output.at_least_one,
+            default=50,
+            help="The number of jobs per page. Defaults to 50.",
+        )
+        list_parser.add_argument(
+            "--before", type=int, metavar="ID", help="Only jobs with a lower id. Use it to get the next page."
+        )
+        output.add_format(list_parser)
+        show_parser = actions.add_parser("show", help="Show a job with its steps and events.")
+        show_parser.add_argument("id", type=int, help="The id of the job.")
+        output.add_format(show_parser)
         for name, action in ACTIONS.items():
-            changing = actions.add_parser(name, help=f"{action.help} Give ids, or filters.")
-            changing.add_argument("ids", type=int, nargs="*", metavar="ID")
-            output.add_filters(changing)
-            changing.add_argument("--limit", type=output.at_least_one, help="At most so many jobs.")
-            changing.add_argument("--dry-run", action="store_true", help="Only say which jobs are meant.")
-            output.add_format(changing)
+            subparser = actions.add_parser(name, help=action.help)
+            subparser.add_argument(
+                "ids",
+                type=int,
+                nargs="*",
+                metavar="ID",
+                help="The ids of the jobs. Omit them to use filters.",
+            )
+            output.add_filters(subparser)
+            subparser.add_argument(
+                "--limit", type=output.at_least_one, help="The maximum number of jobs that filters select."
+            )
+            output.add_dry_run(subparser)
+            output.add_format(subparser)
             for flag, settings in action.flags.items():
-                changing.add_argument(flag, **settings)
+                subparser.add_argument(flag, **settings)
 
     def handle(self, *args: Any, **options: Any) -> None:
         with output.command_errors():
@@ -60,136 +68,135 @@ class Command(PrintingCommand):
             else:
                 getattr(self, f"_{options['action']}")(options)
 
-    # -- reporting -----------------------------------------------------------------
-
     def _list(self, options: dict[str, Any]) -> None:
-        given = output.filters(options)
+        filters = output.filters(options)
         limit = min(options["limit"], client.MAX_LISTED)
-        jobs = [handle.job for handle in client.list_jobs(**given, before_id=options["before"], limit=limit)]
+        jobs = [
+            handle.job for handle in client.list_jobs(**filters, before_id=options["before"], limit=limit)
+        ]
         cursor = jobs[-1].id if len(jobs) == limit else None
         output.write_items(
             self.stdout, options["format"], "jobs", jobs,
             facts=output.job_facts, columns=COLUMNS, row=_row, next=cursor,
         )  # fmt: skip
         if cursor is not None and options["format"] == "text":
-            self.stdout.write(f"more: --before {cursor}")
+            self.stdout.write(f"For the next page, use --before {cursor}")
 
     def _show(self, options: dict[str, Any]) -> None:
         handle = client.get(options["id"])
-        facts = output.job_facts(handle.job)
-        steps, events = handle.steps(), handle.events(limit=MOST_EVENTS)
+        fields = output.job_facts(handle.job)
+        steps, events = handle.steps(), handle.events(limit=MAX_EVENTS)
         if options["format"] != "text":
-            self.stdout.write(output.dump({"job": facts, "steps": steps, "events": events}))
+            self.stdout.write(output.dump({"job": fields, "steps": steps, "events": events}))
             return
-        for name, value in facts.items():
+        for name, value in fields.items():
             self.stdout.write(f"{name:<18} {output.printable(value)}")
         if steps:
-            self.stdout.write("\nsteps")
+            self.stdout.write("\nSteps:")
             rows = [(step.seq, step.name, step.usd, step.tokens, step.value) for step in steps]
             output.write_table(self.stdout, ("seq", "name", "usd", "tokens", "value"), rows)
         if events:
-            self.stdout.write("\nevents")
+            self.stdout.write("\nEvents:")
             stream = [(event.seq, event.inserted_at, event.payload) for event in events]
             output.write_table(self.stdout, ("seq", "at", "payload"), stream)
 
-    # -- changing ------------------------------------------------------------------
-
     def _change(self, options: dict[str, Any], action: Action) -> None:
-        given = output.filters(options)
-        if options["ids"] and given:
-            raise CommandError("give ids or filters, not both")
-        if not options["ids"] and not given:
-            raise CommandError("give ids, or filters such as --state failed --kind shop.send_receipt")
+        filters = output.filters(options)
+        if options["ids"] and filters:
+            raise CommandError("Specify either job ids or filters, not both.")
+        if not options["ids"] and not filters:
+            raise CommandError("Specify job ids, or filters such as --state failed --kind shop.send_receipt.")
         if options["ids"]:
-            answers = self._by_id(options, action)
+            results = self._by_id(options, action)
         elif options["dry_run"]:
-            answers = self._meant(options, action, given)
+            results = self._preview_matches(options, action, filters)
         else:
-            answers = self._by_filter(options, action, given)
+            results = self._by_filter(options, action, filters)
         written = output.write_answers(
-            self.stdout, options["format"], "jobs", answers, facts=_Answer.facts, line=_Answer.line
+            self.stdout, options["format"], "jobs", results, facts=_Result.as_json, line=_Result.as_text
         )
-        missing = [answer.id for answer in written if answer.state is None]
+        missing = [result.id for result in written if result.state is None]
         if missing:
-            raise CommandError(f"no such job: {', '.join(map(str, missing))}")
+            raise CommandError(f"No such job: {', '.join(map(str, missing))}")
 
-    def _by_id(self, options: dict[str, Any], action: Action) -> Iterator[_Answer]:
+    def _by_id(self, options: dict[str, Any], action: Action) -> Iterator[_Result]:
         for job_id in dict.fromkeys(options["ids"]):
             try:
                 handle = client.get(job_id)
             except JobNotFound:
-                yield _Answer(job_id, "skipped", "no such job", None)
+                yield _Result(job_id, "skipped", "no such job", None)
                 continue
             if options["dry_run"]:
-                yield _foreseen(handle, action)
+                yield _preview(handle, action)
             else:
-                yield _answer_of(handle, lambda handle: action.one(handle, options))
+                yield _apply_change(handle, lambda handle: action.one(handle, options))
 
-    def _meant(self, options: dict[str, Any], action: Action, given: dict[str, Any]) -> Iterator[_Answer]:
-        given.setdefault("states", sorted(action.states))
-        left, before = options["limit"], None
-        while left is None or left > 0:
-            size = PAGE if left is None else min(PAGE, left)
-            page = client.list_jobs(**given, before_id=before, limit=size)
-            yield from (_foreseen(handle, action) for handle in page)
+    def _preview_matches(
+        self, options: dict[str, Any], action: Action, filters: dict[str, Any]
+    ) -> Iterator[_Result]:
+        filters.setdefault("states", sorted(action.states))
+        remaining, before = options["limit"], None
+        while remaining is None or remaining > 0:
+            size = PAGE if remaining is None else min(PAGE, remaining)
+            page = client.list_jobs(**filters, before_id=before, limit=size)
+            yield from (_preview(handle, action) for handle in page)
             if len(page) < size:
                 return
-            left, before = None if left is None else left - len(page), page[-1].id
+            remaining, before = None if remaining is None else remaining - len(page), page[-1].id
 
-    def _by_filter(self, options: dict[str, Any], action: Action, given: dict[str, Any]) -> Iterator[_Answer]:
-        for answer in action.many(bulk.where(**given), options):
-            yield _answered(answer)
-
-
-class _Answer:
-    """What became of one job."""
-
-    def __init__(self, job_id: int, what: str, reason: str | None, state: str | None) -> None:
-        self.id, self.what, self.reason, self.state = job_id, what, reason, state
-
-    def facts(self) -> dict[str, Any]:
-        return {"id": self.id, "what": self.what, "reason": self.reason, "state": self.state}
-
-    def line(self) -> str:
-        return f"{self.id} {self.what}{f': {self.reason}' if self.reason else ''}"
+    def _by_filter(
+        self, options: dict[str, Any], action: Action, filters: dict[str, Any]
+    ) -> Iterator[_Result]:
+        for result in action.many(bulk.where(**filters), options):
+            yield _to_result(result)
 
 
-def _foreseen(handle: JobHandle, action: Action) -> _Answer:
+class _Result:
+    """The result of an action on one job. ``state`` is ``None`` if the job does not exist."""
+
+    def __init__(self, job_id: int, status: str, reason: str | None, state: str | None) -> None:
+        self.id, self.status, self.reason, self.state = job_id, status, reason, state
+
+    def as_json(self) -> dict[str, Any]:
+        return {"id": self.id, "what": self.status, "reason": self.reason, "state": self.state}
+
+    def as_text(self) -> str:
+        return f"{self.id} {self.status}{f': {self.reason}' if self.reason else ''}"
+
+
+def _preview(handle: JobHandle, action: Action) -> _Result:
     if handle.state not in action.states:
-        return _Answer(handle.id, "skipped", f"state is {handle.state}", handle.state)
-    return _Answer(handle.id, "would be done", None, handle.state)
+        return _Result(handle.id, "skipped", f"state is {handle.state}", handle.state)
+    return _Result(handle.id, "would be done", None, handle.state)
 
 
-def _answer_of(
+def _apply_change(
     handle: JobHandle, change: Callable[[JobHandle], Controlled | Deferred[Controlled]]
-) -> _Answer:
+) -> _Result:
     try:
-        answer = change(handle)
+        result = change(handle)
     except JobNotFound:
-        return _Answer(handle.id, "skipped", "no such job", None)
-    if isinstance(answer, Deferred):  # the command runs inside a caller's transaction
-        return _Answer(handle.id, "done after commit", None, handle.state)
-    return _answered(answer)
+        return _Result(handle.id, "skipped", "no such job", None)
+    if isinstance(result, Deferred):  # the command runs inside a caller's transaction
+        return _Result(handle.id, "done after commit", None, handle.state)
+    return _to_result(result)
 
 
-def _answered(answer: Controlled) -> _Answer:
-    if not answer.done:
-        return _Answer(answer.job_id, "skipped", answer.reason, answer.state)
-    return _Answer(answer.job_id, "requested" if answer.requested else "done", None, answer.state)
-
-
-# -- actions ---------------------------------------------------------------------------
+def _to_result(result: Controlled) -> _Result:
+    if not result.done:
+        return _Result(result.job_id, "skipped", result.reason, result.state)
+    return _Result(result.job_id, "requested" if result.requested else "done", None, result.state)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Action:
-    """What can be done to jobs from a shell.
+    """A subcommand that changes jobs.
 
     Attributes:
-        states: Of the jobs that a filter without ``--state`` means.
-        one: Do it to one job.
-        many: Do it to all that fit.
-        flags: Arguments of this action alone.
+        states: The job states that the action applies to, and the default for ``--state``.
+        apply: Applies the action to one job.
+        apply_bulk: Applies the action to all jobs that match a filter.
+        flags: Additional arguments, as keyword arguments for ``add_argument()`` by flag.
     """
 
     help: str
@@ -199,7 +206,7 @@ class Action:
     flags: dict[str, dict[str, Any]] = field(default_factory=dict)
 
 
-def _at(options: dict[str, Any]) -> datetime:
+def _parse_at(options: dict[str, Any]) -> datetime:
     return output.parse_instant("--at", options["at"])
 
 
@@ -211,38 +218,41 @@ ACTIONS = {
         many=lambda jobs, options: bulk.retry(jobs, limit=options["limit"]),
     ),
     "cancel": Action(
-        help="Cancel jobs.",
+        help="Cancel unfinished jobs.",
         states=INCOMPLETE,
         one=lambda handle, options: handle.cancel(options["reason"], tree=options["tree"]),
         many=lambda jobs, options: bulk.cancel(
             jobs, reason=options["reason"], tree=options["tree"], limit=options["limit"]
         ),
         flags={
-            "--reason": {"default": ""},
-            "--tree": {"action": "store_true", "help": "Their descendants, too."},
+            "--reason": {"default": "", "help": "The reason to record with the cancellation."},
+            "--tree": {"action": "store_true", "help": "Also cancel child jobs and their descendants."},
         },
     ),
     "reschedule": Action(
-        help="Let ready jobs run, or waiting ones time out, at another time.",
+        help="Change when ready jobs run or when waiting jobs time out.",
         states=RESCHEDULABLE,
-        one=lambda handle, options: handle.reschedule(_at(options)),
-        many=lambda jobs, options: bulk.reschedule(jobs, _at(options), limit=options["limit"]),
+        one=lambda handle, options: handle.reschedule(_parse_at(options)),
+        many=lambda jobs, options: bulk.reschedule(jobs, _parse_at(options), limit=options["limit"]),
         flags={
             "--at": {
                 "required": True,
                 "metavar": "WHEN",
-                "help": "now, +90m, +2h, +7d, 2026-05-01 or an ISO instant.",
+                "help": "The new time: now, a delay (+90m, +2h, +7d), a date or an ISO 8601 timestamp.",
             }
         },
     ),
     "move": Action(
-        help="Give jobs that do not run another queue or priority.",
+        help="Change the queue or priority of jobs that are not running.",
         states=MOVABLE,
         one=lambda handle, options: handle.move(queue=options["to_queue"], priority=options["to_priority"]),
         many=lambda jobs, options: bulk.move(
             jobs, queue=options["to_queue"], priority=options["to_priority"], limit=options["limit"]
         ),
-        flags={"--to-queue": {"metavar": "QUEUE"}, "--to-priority": {"type": int, "metavar": "N"}},
+        flags={
+            "--to-queue": {"metavar": "QUEUE", "help": "The new queue."},
+            "--to-priority": {"type": int, "metavar": "N", "help": "The new priority. Lower runs first."},
+        },
     ),
     "freeze": Action(
         help="Keep ready and waiting jobs from running until they are unfrozen.",
@@ -251,13 +261,13 @@ ACTIONS = {
         many=lambda jobs, options: bulk.freeze(jobs, limit=options["limit"]),
     ),
     "unfreeze": Action(
-        help="Let frozen jobs go on.",
+        help="Allow frozen jobs to run again.",
         states=sources("unfreeze"),
         one=lambda handle, options: handle.unfreeze(),
         many=lambda jobs, options: bulk.unfreeze(jobs, limit=options["limit"]),
     ),
     "erase": Action(
-        help="Overwrite input, result, step values, events and error texts of ended jobs.",
+        help="Erase the input, result, step values, events and error messages of finished jobs.",
         states=TERMINAL,
         one=lambda handle, options: handle.erase_payload(),
         many=lambda jobs, options: bulk.erase_payload(jobs, limit=options["limit"]),

@@ -1,5 +1,3 @@
-"""``belay_journal``: make, look at, compact, copy and salvage Store-v2 journals."""
-
 from __future__ import annotations
 
 import argparse
@@ -17,7 +15,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
-from django_belay.management.output import PrintingCommand, printable, refusal
+from django_belay.management.output import PrintingCommand, add_format, printable, refusal
 from django_belay.management.progress import Bar
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
@@ -34,11 +32,11 @@ from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, MAX_HOURS, Retention
 from django_belay.storage.journal.store.retention import prune_at_rest
 
-REFUSED = 1
-USAGE = 2
+EXIT_FAILURE = 1
+EXIT_USAGE = 2
 
-# Refusals of a path where no store could be taken: what lies there says more than their names.
-_MISPLACED = frozenset(
+# Error codes that suggest a wrong path. Their messages are extended with a description of the path.
+_WRONG_PATH_CODES = frozenset(
     {
         "already_initialized",
         "eloop",
@@ -50,44 +48,46 @@ _MISPLACED = frozenset(
         "store_v1_unsupported",
     }
 )
-# There is no directory to preserve where a few bytes were given.
-_NO_STORE = (
-    "the first rule that these bytes break; the reference page of the format lists them in their order"
-)
-_METHODS = {"import": "load"}  # the one is a word of Python
-_DENIED = frozenset({"eacces", "eperm"})
+# Replaces the usual advice to preserve the directory, which does not apply to "decode".
+_DECODE_ADVICE = "see docs/reference/store-v2.md for the expected format"
+_METHODS = {"import": "load"}
+_PERMISSION_CODES = frozenset({"eacces", "eperm"})
 _STDIN_CHUNK = 1 << 20
 
 
 class Command(PrintingCommand):
     help = (
-        "Makes, inspects, verifies, decodes, compacts, copies, salvages and serves Store-v2 journals. "
-        "Exit status: 0 done; 1 refused, with nothing changed in the source; 2 called wrongly. "
-        '--format json prints one object, whose "refusal" is the name of the first rule that was broken.'
+        "Creates, inspects, maintains and serves journals, and moves jobs between storage backends. "
+        "Exits with status 1 if the operation is rejected, leaving the source unchanged, or 2 on a usage "
+        'error. With --format json, the "refusal" key contains the error code.'
     )
-    requires_system_checks: list[str] = []  # forensics must work where nothing is configured
+    requires_system_checks: list[str] = []  # Recovery must work without valid settings.
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-        self._store(actions, "init", "make a new store", "--retention", "--use-empty", "--durability")
-        self._store(actions, "inspect", "print what a store holds, in numbers")
-        self._store(actions, "verify", "read and check every byte; exit 1 when the store is refused")
-        self._store(
-            actions,
-            "compact",
-            "write a new generation without what has expired",
-            "--retention",
-            "--durability",
+        self._add_store_parser(
+            actions, "init", "Create a new store.", "--retention", "--use-empty", "--durability"
         )
-        self._decode(actions)
-        self._copy(actions, "backup", "copy a stopped store to a new directory")
-        self._copy(actions, "restore", "copy a backup to a new directory once it matches its catalog")
-        self._salvage(actions)
-        self._serve(actions)
-        self._transfer(
-            actions, "export", "write the jobs of the settings' storage, whichever it is, to a file"
+        self._add_store_parser(actions, "inspect", "Print statistics about a store.")
+        self._add_store_parser(
+            actions, "verify", "Check a store's integrity. Exit with status 1 if it is invalid."
         )
-        self._transfer(actions, "import", "read an exported file into the settings' storage, which is empty")
+        self._add_store_parser(
+            actions, "compact", "Rewrite a store without its expired jobs.", "--retention", "--durability"
+        )
+        self._add_decode_parser(actions)
+        self._add_copy_parser(actions, "backup", "Copy a store that is not in use to a new directory.")
+        self._add_copy_parser(
+            actions, "restore", "Verify a backup against its catalog and copy it to a new directory."
+        )
+        self._add_salvage_parser(actions)
+        self._add_serve_parser(actions)
+        self._add_transfer_parser(
+            actions, "export", "Export all jobs from the configured storage backend to a file."
+        )
+        self._add_transfer_parser(
+            actions, "import", "Import a file into the configured backend, which must be empty."
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         action = options["action"]
@@ -96,18 +96,16 @@ class Command(PrintingCommand):
             report = getattr(self, f"do_{_METHODS.get(action, action)}")(options)
         except JournalError as error:
             self._end_bar()
-            self._refuse(error, options)
+            self._fail(error, options)
         except OSError as error:
             self._end_bar()
-            self._refuse(
+            self._fail(
                 io_error(error, str(options.get("path") or options.get("source") or error.filename or "")),
                 options,
             )
         else:
             self._end_bar()
             self._print({"ok": True, **report}, options)
-
-    # -- actions --------------------------------------------------------------
 
     def do_init(self, options: dict[str, Any]) -> dict[str, Any]:
         path = self._path(options)
@@ -122,7 +120,7 @@ class Command(PrintingCommand):
         return {"path": path, "store_id": store_id.hex()}
 
     def do_inspect(self, options: dict[str, Any]) -> dict[str, Any]:
-        return asdict(inspect(self._path(options), progress=self._read()))
+        return asdict(inspect(self._path(options), progress=self._read_progress()))
 
     do_verify = do_inspect
 
@@ -130,28 +128,29 @@ class Command(PrintingCommand):
         kind = options["kind"]
         if not is_kind(kind):
             raise CommandError(
-                f"there is no KIND {printable(kind)}: it is one of {', '.join(KINDS)}, as in event:8:1\n"
+                f"Unknown KIND {kind!r}. Use one of {', '.join(KINDS)}, for example event:8:1.\n"
                 "usage: belay_journal decode KIND [HEX | -]",
-                returncode=USAGE,
+                returncode=EXIT_USAGE,
             )
         chunks = iter([options["hex"]]) if options["hex"] != "-" else _standard_input()
         try:
             data = _unhex(chunks)
         except ValueError as error:
             raise CommandError(
-                f"HEX is not hexadecimal: {error}\nraw bytes go through `xxd -p`", returncode=USAGE
+                f"Invalid HEX: {error}\nConvert raw bytes to hexadecimal with 'xxd -p'.",
+                returncode=EXIT_USAGE,
             ) from error
         try:
             return {"kind": kind, "value": describe(kind, data)}
         except JournalError as error:
-            raise advised(error, _NO_STORE) from None
+            raise advised(error, _DECODE_ADVICE) from None
 
     def do_compact(self, options: dict[str, Any]) -> dict[str, Any]:
-        owning = JournalOptions(
+        journal_options = JournalOptions(
             durability=options["durability"], validated_filesystem=options["validated_filesystem"]
         )
-        progress = self._read()
-        with open_journal(self._path(options), owning, progress=progress) as journal:
+        progress = self._read_progress()
+        with open_journal(self._path(options), journal_options, progress=progress) as journal:
             retention = options["retention"] or journal.recovered.manifest.terminal_retention
             now_ms = _now_ms()
             report = compact(
@@ -160,20 +159,20 @@ class Command(PrintingCommand):
                 retention=retention,
                 at_rest=True,
                 keeper=prune_at_rest(journal, retention, now_ms=now_ms),
-                pace=self._rewritten(journal),
+                pace=self._compaction_progress(journal),
             )
         return {**asdict(report), "epoch_id": report.epoch_id.hex()}
 
     def do_backup(self, options: dict[str, Any]) -> dict[str, Any]:
         source, destination, catalog = _paths(options)
-        copying = self._copying(options)
-        return asdict(backup(source, destination, catalog, copying, progress=self._copied()))
+        copy_options = self._copy_options(options)
+        return asdict(backup(source, destination, catalog, copy_options, progress=self._copy_progress()))
 
     def do_restore(self, options: dict[str, Any]) -> dict[str, Any]:
         source, destination, catalog = _paths(options)
         verify = None if options["verify"] is None else _absolute(options["verify"], "--verify")
-        copying, progress = self._copying(options), self._copied()
-        return asdict(restore(source, destination, catalog, verify, copying, progress=progress))
+        copy_options, progress = self._copy_options(options), self._copy_progress()
+        return asdict(restore(source, destination, catalog, verify, copy_options, progress=progress))
 
     def do_salvage(self, options: dict[str, Any]) -> dict[str, Any]:
         report = salvage(
@@ -181,9 +180,9 @@ class Command(PrintingCommand):
             _absolute(options["destination"], "DESTINATION"),
             durability=options["durability"],
             validated_filesystem=options["validated_filesystem"],
-            progress=self._read(),
-            written=self._counted("written"),
-            checked=self._counted("checked"),
+            progress=self._read_progress(),
+            written=self._record_progress("written"),
+            checked=self._record_progress("checked"),
         )
         return {
             "fault": None if report.fault is None else refusal_as_json(report.fault),
@@ -195,130 +194,123 @@ class Command(PrintingCommand):
         }
 
     def do_serve(self, options: dict[str, Any]) -> dict[str, Any]:
-        from django_belay.management.journal_server import serve  # forensics needs none of it
+        from django_belay.management.journal_server import serve  # The other actions do not need it.
 
-        def say(text: str) -> None:
-            with suppress(OSError):  # the terminal may be gone; the owner goes on
+        def log(text: str) -> None:
+            with suppress(OSError):  # Keep serving if the terminal has been closed.
                 self.stderr.write(text, str)
 
         try:
-            owned = serve(options["path"], idle_exit_s=options["idle_exit"], say=say)
+            served = serve(options["path"], idle_exit_s=options["idle_exit"], say=log)
         except (ConfigurationError, Unavailable) as error:
-            raise refusal(error, returncode=USAGE) from error
-        return {"served": owned}
+            raise refusal(error, returncode=EXIT_USAGE) from error
+        return {"served": served}
 
     def do_export(self, options: dict[str, Any]) -> dict[str, Any]:
         from django_belay.management import transfer
 
-        return self._move(transfer.export, options)
+        return self._run_transfer(transfer.export, options)
 
     def do_load(self, options: dict[str, Any]) -> dict[str, Any]:
         from django_belay.management import transfer
 
-        return self._move(transfer.load, options)
+        return self._run_transfer(transfer.load, options)
 
-    def _move(self, move: Callable[..., dict[str, int]], options: dict[str, Any]) -> dict[str, Any]:
+    def _run_transfer(
+        self, transfer: Callable[..., dict[str, int]], options: dict[str, Any]
+    ) -> dict[str, Any]:
         path = Path(_absolute(options["file"], "FILE"))
         try:
-            counts = move(path, is_dry=options["dry_run"], progress=self._moved(options["action"]))
+            counts = transfer(path, dry_run=options["dry_run"], progress=self._show_transfer_progress)
         except JournalError:
             raise
         except BelayError as error:
             self._end_bar()
             if options["format"] == "json":
                 self.stdout.write(json.dumps({"ok": False, "message": str(error)}))
-                sys.exit(REFUSED)
+                sys.exit(EXIT_FAILURE)
             raise CommandError(
-                printable(f"{options['action']} refused: {error}"), returncode=REFUSED
+                printable(f"{options['action'].capitalize()} failed: {error}"), returncode=EXIT_FAILURE
             ) from error
         return {"file": str(path), "dry_run": options["dry_run"], "storage": conf.get().backend, **counts}
 
-    def _moved(self, action: str) -> Callable[[str, int, int], None]:
-        def show(table: str, done: int, total: int) -> None:
-            if self.bar is not None:
-                self.bar.show(done, total, f"{done:,} of {total:,} rows: {table}")
+    def _show_transfer_progress(self, table: str, done: int, total: int) -> None:
+        if self.bar is not None:
+            self.bar.show(done, total, f"{done:,} of {total:,} rows: {table}")
 
-        return show
-
-    # -- arguments --------------------------------------------------------------
-
-    def _store(self, actions: Any, name: str, text: str, *extras: str) -> None:
+    def _add_store_parser(self, actions: Any, name: str, text: str, *extras: str) -> None:
         parser = actions.add_parser(name, help=text, description=text)
-        parser.add_argument("path", nargs="?", help="the store's root; default: that of the settings")
-        _common(parser)
+        parser.add_argument(
+            "path", nargs="?", help="The store's directory. Defaults to store/ in the configured journal."
+        )
+        add_format(parser, jsonl=False)
         if "--retention" in extras:
             parser.add_argument(
-                "--retention", type=_retention, help="hours that finished jobs are kept, or infinity"
+                "--retention",
+                type=_parse_retention,
+                help="The number of hours to keep finished jobs, or infinity.",
             )
         if "--use-empty" in extras:
-            parser.add_argument("--use-empty", action="store_true", help="accept an existing empty directory")
+            parser.add_argument("--use-empty", action="store_true", help="Allow an existing empty directory.")
         if "--durability" in extras:
-            _durability(parser)
+            _add_durability(parser)
 
-    def _decode(self, actions: Any) -> None:
-        text = "decode one piece of bytes; exit 1 when it is refused"
+    def _add_decode_parser(self, actions: Any) -> None:
+        text = "Decode a single journal structure, such as a record. Exit with status 1 if it is invalid."
         parser = actions.add_parser("decode", help=text, description=text)
-        parser.add_argument("kind", metavar="KIND", help=", ".join(KINDS))
+        parser.add_argument("kind", metavar="KIND", help=f"The type of structure: {', '.join(KINDS)}.")
         parser.add_argument(
-            "hex", metavar="HEX", nargs="?", default="-", help="hexadecimal, or - for standard input"
+            "hex", metavar="HEX", nargs="?", default="-", help="Hexadecimal data. Defaults to standard input."
         )
-        _common(parser)
+        add_format(parser, jsonl=False)
 
-    def _copy(self, actions: Any, name: str, text: str) -> None:
+    def _add_copy_parser(self, actions: Any, name: str, text: str) -> None:
         parser = actions.add_parser(name, help=text, description=text)
-        parser.add_argument("source", help="the root of the stopped store, or of its copy")
-        parser.add_argument("destination", help="the directory to make; it must not exist")
-        parser.add_argument("catalog", help="the catalog to write, outside source and destination")
+        parser.add_argument("source", help="The directory of the store or backup to copy.")
+        parser.add_argument("destination", help="The directory to create. It must not exist.")
+        parser.add_argument("catalog", help="The checksum file to write, outside source and destination.")
         if name == "restore":
-            parser.add_argument("--verify", help="the catalog the backup was written with (required)")
-        most = CopyOptions()
+            parser.add_argument("--verify", help="The catalog that was written with the backup. Required.")
+        defaults = CopyOptions()
         parser.add_argument(
             "--max-files",
             type=int,
-            default=most.max_files,
-            help=f"refuse more files than this ({most.max_files:,})",
+            default=defaults.max_files,
+            help=f"Fail if the source has more files than this. Defaults to {defaults.max_files:,}.",
         )
         parser.add_argument(
             "--max-bytes",
             type=int,
-            default=most.max_bytes,
-            help=f"refuse more bytes than this ({most.max_bytes:,})",
+            default=defaults.max_bytes,
+            help=f"Fail if the source has more bytes than this. Defaults to {defaults.max_bytes:,}.",
         )
-        _common(parser)
-        _durability(parser)
+        add_format(parser, jsonl=False)
+        _add_durability(parser)
 
-    def _salvage(self, actions: Any) -> None:
-        text = "write a new store from what is whole in a damaged one, which is only read"
+    def _add_salvage_parser(self, actions: Any) -> None:
+        text = "Create a new store from the records of a damaged store, up to the first damaged record."
         parser = actions.add_parser("salvage", help=text, description=text)
-        parser.add_argument("source", help="the damaged store's root; it is only read")
-        parser.add_argument("destination", help="the new store's root; it must not exist")
-        _common(parser)
-        _durability(parser)
+        parser.add_argument("source", help="The directory of the damaged store. It is not modified.")
+        parser.add_argument("destination", help="The directory to create. It must not exist.")
+        add_format(parser, jsonl=False)
+        _add_durability(parser)
 
-    def _transfer(self, actions: Any, name: str, text: str) -> None:
+    def _add_transfer_parser(self, actions: Any, name: str, text: str) -> None:
         parser = actions.add_parser(name, help=text, description=text)
-        parser.add_argument("file", metavar="FILE", help="one JSON object a line")
-        parser.add_argument(
-            "--dry-run", action="store_true", help="check everything, count, and write nothing"
-        )
-        _common(parser)
+        parser.add_argument("file", metavar="FILE", help="The path of the export file, in JSON Lines format.")
+        parser.add_argument("--dry-run", action="store_true", help="Check and count rows without writing.")
+        add_format(parser, jsonl=False)
 
-    def _serve(self, actions: Any) -> None:
-        text = "own the journal for web processes and other commands, without running jobs"
+    def _add_serve_parser(self, actions: Any) -> None:
+        text = "Serve the journal to web processes and other commands, without running jobs."
         parser = actions.add_parser("serve", help=text, description=text)
         parser.add_argument(
-            "path",
-            nargs="?",
-            metavar="DIRECTORY",
-            help="the journal's directory; default: that of the settings",
+            "path", nargs="?", metavar="DIRECTORY", help="The journal to serve, if not the configured one."
         )
         parser.add_argument(
-            "--idle-exit",
-            type=float,
-            metavar="S",
-            help="end when nobody has been connected for so many seconds",
+            "--idle-exit", type=float, metavar="S", help="Exit after this many seconds without clients."
         )
-        _common(parser)
+        add_format(parser, jsonl=False)
 
     def _path(self, options: dict[str, Any]) -> str:
         if options["path"] is not None:
@@ -326,22 +318,18 @@ class Command(PrintingCommand):
         try:
             journal = conf.get().journal
         except ConfigurationError as error:
-            raise refusal(error, returncode=USAGE) from error
+            raise refusal(error, returncode=EXIT_USAGE) from error
         if journal is None or not journal.directory:
-            raise CommandError(
-                "name the store's root: the settings name no journal directory", returncode=USAGE
-            )
+            raise CommandError("No journal is configured. Specify the store's path.", returncode=EXIT_USAGE)
         return os.path.join(os.path.abspath(journal.directory), "store")
 
-    def _copying(self, options: dict[str, Any]) -> CopyOptions:
+    def _copy_options(self, options: dict[str, Any]) -> CopyOptions:
         return CopyOptions(
             durability=options["durability"],
             validated_filesystem=options["validated_filesystem"],
             max_files=options["max_files"],
             max_bytes=options["max_bytes"],
         )
-
-    # -- output --------------------------------------------------------------
 
     def _print(self, report: dict[str, Any], options: dict[str, Any]) -> None:
         if options["format"] == "json":
@@ -350,62 +338,62 @@ class Command(PrintingCommand):
         self.stdout.write(self.style.SUCCESS(f"{options['action']}: ok"))
         self._print_fields({name: value for name, value in report.items() if name != "ok"}, "  ")
 
-    def _print_fields(self, fields: dict[str, Any], margin: str) -> None:
+    def _print_fields(self, fields: dict[str, Any], indent: str) -> None:
         for name, value in fields.items():
-            head = f"{margin}{name.replace('_', ' ')}:"
+            head = f"{indent}{name.replace('_', ' ')}:"
             if name == "fault" and value is not None:
                 value = value["message"]
             if name == "store":
                 self.stdout.write(head)
-                self._print_fields(value, margin + "  ")
+                self._print_fields(value, indent + "  ")
                 continue
             text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-            self.stdout.write(f"{head} {self._as_printed(text)}")
+            self.stdout.write(f"{head} {self._escape(text)}")
 
-    def _as_printed(self, text: str) -> str:
-        """One line that this terminal, or file, can take."""
+    def _escape(self, text: str) -> str:
+        """Escape control characters and any characters that standard output cannot encode."""
         encoding = getattr(self.stdout, "encoding", None) or "utf-8"
         return printable(text).encode(encoding, "backslashreplace").decode(encoding)
 
-    def _refuse(self, error: JournalError, options: dict[str, Any]) -> None:
-        error = _explained(error, options)
-        message = str(error) + _left_behind(error, options)
+    def _fail(self, error: JournalError, options: dict[str, Any]) -> None:
+        error = _add_diagnosis(error, options)
+        message = str(error) + _describe_leftovers(error, options)
         if options["format"] == "json":
             self.stdout.write(json.dumps({**refusal_as_json(error), "message": message}))
-            sys.exit(REFUSED)
-        text = printable(f"{options['action']} refused: {message}")
-        raise CommandError(text, returncode=REFUSED) from error
+            sys.exit(EXIT_FAILURE)
+        text = printable(f"{options['action'].capitalize()} failed: {message}")
+        raise CommandError(text, returncode=EXIT_FAILURE) from error
 
     def _end_bar(self) -> None:
         if self.bar is not None:
             self.bar.end()
 
-    def _read(self) -> Progress | None:
-        return self._counted("read")
+    def _read_progress(self) -> Progress | None:
+        return self._record_progress("read")
 
-    def _counted(self, what: str) -> Progress | None:
+    def _record_progress(self, phase: str) -> Progress | None:
         bar = self.bar
         if bar is None:
             return None
-        return lambda records, done, total: bar.show(done, total, f"{records:,} records {what}", step=what)
+        return lambda records, done, total: bar.show(done, total, f"{records:,} records {phase}", step=phase)
 
-    def _rewritten(self, journal: Journal) -> Callable[[int], None] | None:
-        """A compaction counts anew whenever it reads back what it wrote."""
-        bar, last, what = self.bar, 0, "written"
+    def _compaction_progress(self, journal: Journal) -> Callable[[int], None] | None:
+        """Return a progress callback for compaction, whose count restarts when verification begins."""
+        bar, last, phase = self.bar, 0, "written"
         if bar is None:
             return None
         total = len(journal.state.jobs) + len(journal.state.extended)
 
         def pace(done: int) -> None:
-            nonlocal last, what
+            nonlocal last, phase
             if done < last:
-                what = "checked"
+                phase = "checked"
             last = done
-            bar.show(done, total, f"{done:,} records {what}", step=what)
+            bar.show(done, total, f"{done:,} records {phase}", step=phase)
 
         return pace
 
-    def _copied(self) -> Callable[[int, int], None] | None:
+    def _copy_progress(self) -> Callable[[int, int], None] | None:
         bar = self.bar
         if bar is None:
             return None
@@ -422,42 +410,42 @@ def _paths(options: dict[str, Any]) -> tuple[str, str, str]:
 
 
 def _absolute(path: str, name: str) -> str:
-    """An empty name would be the working directory: a variable of a script that was never set."""
+    """Return an absolute path. Reject an empty one, which usually comes from an unset shell variable."""
     if not path or "\x00" in path:
-        raise CommandError(f"{name} is empty or no path: name a directory", returncode=USAGE)
+        raise CommandError(f"{name} must be a valid, non-empty path.", returncode=EXIT_USAGE)
     return os.path.abspath(path)
 
 
-def _explained(error: JournalError, options: dict[str, Any]) -> JournalError:
-    """The refusal with what lies at the path that was asked for."""
-    asked = options.get("path") or options.get("source")
-    if error.refusal in _DENIED and error.path is not None:
-        found = look_at_denied(error.path)
-    elif error.refusal in _MISPLACED and asked:
-        found = look_at(os.path.abspath(asked))
+def _add_diagnosis(error: JournalError, options: dict[str, Any]) -> JournalError:
+    """Add a description of the path to an error caused by a wrong path or missing permissions."""
+    path = options.get("path") or options.get("source")
+    if error.refusal in _PERMISSION_CODES and error.path is not None:
+        diagnosis = look_at_denied(error.path)
+    elif error.refusal in _WRONG_PATH_CODES and path:
+        diagnosis = look_at(os.path.abspath(path))
         if error.refusal == "already_initialized":
-            return explained(error, "a store" if found is None else found.what)
+            return explained(error, "a store" if diagnosis is None else diagnosis.what)
     else:
         return error
-    return error if found is None else explained(error, found.what, found.advice)
+    return error if diagnosis is None else explained(error, diagnosis.what, diagnosis.advice)
 
 
-def _left_behind(error: JournalError, options: dict[str, Any]) -> str:
-    """What a copy or a salvage that was broken off has made; it has no authority, and is never taken up."""
+def _describe_leftovers(error: JournalError, options: dict[str, Any]) -> str:
+    """Return a sentence that lists the files left by a failed copy or salvage. They are never reused."""
     destination = options.get("destination")
     if not destination or error.kind == "argument":
         return ""
     parent, name = os.path.split(os.path.abspath(destination))
-    made = [name] if os.path.lexists(destination) else []
+    leftovers = [name] if os.path.lexists(destination) else []
     with suppress(OSError):
-        made += sorted(entry for entry in os.listdir(parent) if entry.startswith(f".{name}.tay-copy-"))
-    if not made:
+        leftovers += sorted(entry for entry in os.listdir(parent) if entry.startswith(f".{name}.tay-copy-"))
+    if not leftovers:
         return ""
     catalog = options.get("catalog")
-    made = [os.path.join(parent, entry) for entry in made]
-    made += [os.path.abspath(catalog)] if catalog and os.path.lexists(catalog) else []
-    paths = " and ".join(made)
-    return f". What was made so far stays: remove {paths} before you try again"
+    leftovers = [os.path.join(parent, entry) for entry in leftovers]
+    leftovers += [os.path.abspath(catalog)] if catalog and os.path.lexists(catalog) else []
+    paths = " and ".join(leftovers)
+    return f". Remove the incomplete output before trying again: {paths}"
 
 
 def _standard_input() -> Iterator[str]:
@@ -466,38 +454,39 @@ def _standard_input() -> Iterator[str]:
 
 
 def _unhex(chunks: Iterator[str]) -> bytes:
-    """The bytes that hexadecimal text says; no kind is larger than a sealed segment."""
+    """Decode hexadecimal text, up to the size of a sealed segment, which is the largest structure."""
     data, odd = bytearray(), ""
     for chunk in chunks:
         digits = odd + "".join(chunk.split())
         odd = digits[-1] if len(digits) % 2 else ""
         data += bytes.fromhex(digits[: len(digits) - len(odd)])
         if len(data) > MAX_SEALED_BYTES:
-            raise ValueError(f"it says more than {MAX_SEALED_BYTES:,} bytes, the largest segment there is")
+            raise ValueError(f"the data exceeds the maximum segment size of {MAX_SEALED_BYTES:,} bytes.")
     data += bytes.fromhex(odd)
     return bytes(data)
 
 
-def _common(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--format", choices=["text", "json"], default="text")
-
-
-def _durability(parser: argparse.ArgumentParser) -> None:
+def _add_durability(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--durability", choices=["sync", "write"], default="sync", help="write does not sync: for development"
+        "--durability",
+        choices=["sync", "write"],
+        default="sync",
+        help="Whether to flush writes to disk (sync, the default) or not (write, for development only).",
     )
     parser.add_argument(
         "--validated-filesystem",
         action="store_true",
-        help="vouch that a file system other than ext4, XFS and Btrfs keeps what it syncs",
+        help="Allow a file system other than ext4, XFS or Btrfs. Use it only if fsync is reliable there.",
     )
 
 
-def _retention(text: str) -> Retention:
+def _parse_retention(text: str) -> Retention:
     if text == "infinity":
         return INFINITY
     if not text.isdecimal() or not 1 <= int(text) <= MAX_HOURS:
-        raise argparse.ArgumentTypeError("a whole number of hours from 1, or infinity")
+        raise argparse.ArgumentTypeError(
+            f"must be a whole number of hours from 1 to {MAX_HOURS}, or infinity"
+        )
     return Retention(unit="hours", amount=int(text))
 
 

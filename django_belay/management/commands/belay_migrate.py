@@ -1,58 +1,55 @@
-"""``manage.py belay_migrate``: make or update the belay_* tables."""
-
 from __future__ import annotations
 
 import json
-from argparse import ArgumentParser
 from typing import Any
 
-from django.core.management.base import CommandError
+from django.core.management.base import CommandError, CommandParser
 from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 
 from django_belay import conf
 from django_belay.contract.masking import mask_secrets
 from django_belay.exceptions import BelayError
-from django_belay.management.output import PrintingCommand, command_errors, refusal
+from django_belay.management.output import PrintingCommand, add_format, command_errors, refusal
 
 
 class Command(PrintingCommand):
     help = (
-        "Makes or updates the belay_* tables and indexes. Safe to run again, while workers run, and on a "
-        "database that another SDK migrated. 'manage.py migrate' runs the same."
+        "Creates or updates the belay_* tables and indexes in PostgreSQL, as 'manage.py migrate' does. It is "
+        "safe to run repeatedly, while workers are running, and on a database migrated by another Belay SDK."
     )
     requires_system_checks = []
     requires_migrations_checks = False
 
-    def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("--plan", action="store_true", help="only say what would run")
-        parser.add_argument("--database", help="the database alias; by default the one of the storage")
-        parser.add_argument("--format", choices=("text", "json"), default="text")
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("--plan", action="store_true", help="List pending steps without applying them.")
+        parser.add_argument("--database", help="The database to migrate. Defaults to the storage's database.")
+        add_format(parser, jsonl=False)
 
     def handle(self, *args: Any, **options: Any) -> None:
         with command_errors():
             alias = options["database"] or _storage_alias()
         if alias not in connections:
             raise CommandError(
-                mask_secrets(f"no database {alias!r} in DATABASES; there are: {', '.join(connections)}")
+                mask_secrets(f"Unknown database {alias!r}. Use one of: {', '.join(connections)}.")
             )
         steps = self._migrate(alias, plan=options["plan"])
         if options["format"] == "json":
             self.stdout.write(json.dumps({"database": alias, "plan": options["plan"], "steps": steps}))
             return
-        verb = "would apply" if options["plan"] else "applied"
+        verb = "Would apply" if options["plan"] else "Applied"
         for step in steps or ():
             self.stdout.write(f"{verb} {step}")
         if steps is not None and not steps:
-            self.stdout.write("nothing to do: the belay_* tables are up to date")
+            self.stdout.write("The belay_* tables are up to date.")
 
     def _migrate(self, alias: str, *, plan: bool) -> list[str] | None:
         connection: Any = connections[alias]
         if connection.vendor != "postgresql":
             self.stderr.write(
-                f"database {alias!r} is {connection.display_name}, not PostgreSQL: nothing to do"
+                f"Nothing to migrate: database {alias!r} is {connection.display_name}, not PostgreSQL."
             )
             return None
-        from django_belay.db.postgres import migrate_schema  # the driver, which other databases do without
+        from django_belay.db.postgres import migrate_schema  # Imports psycopg, which may be missing.
 
         try:
             return migrate_schema(connection, plan=plan)
@@ -61,6 +58,6 @@ class Command(PrintingCommand):
 
 
 def _storage_alias() -> str:
-    """The alias of the PostgreSQL storage; the default one in journal mode."""
-    found = conf.get()
-    return found.postgres.database if found.backend == conf.POSTGRES else DEFAULT_DB_ALIAS
+    """Return the PostgreSQL backend's database alias, or the default alias on the journal backend."""
+    config = conf.get()
+    return config.postgres.database if config.backend == conf.POSTGRES else DEFAULT_DB_ALIAS

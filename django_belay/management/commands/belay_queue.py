@@ -1,5 +1,3 @@
-"""``manage.py belay_queue``: list queues, set and forget their options, pause and resume them."""
-
 from __future__ import annotations
 
 import dataclasses
@@ -13,42 +11,54 @@ from django_belay.management import output
 from django_belay.management.output import PrintingCommand
 from django_belay.queues import QueueInfo
 
-COLUMNS = ("queue", "paused", "limit", "global limit", "rate", "partition", "set by", "problems")
+COLUMNS = (
+    "queue",
+    "paused",
+    "concurrency",
+    "global concurrency",
+    "rate limit",
+    "partition",
+    "source",
+    "problems",
+)
 
 
 class Command(PrintingCommand):
-    """Sets queues at run time; every worker takes it up at its next sync."""
-
-    help = "List queues, set their options at run time, pause and resume them."
+    help = "Lists, configures, pauses and resumes queues. Workers apply changes without a restart."
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
-        listing = actions.add_parser("list", help="Queues of the settings and of the table.")
-        output.add_format(listing)
-        putting = self._changing(
-            actions, "put", "Set a queue's options; what is not given goes back to the settings."
+        output.add_format(actions.add_parser("list", help="List queues and their effective options."))
+        put = self._add_subcommand(
+            actions, "put", "Override a queue's options. Omitted options revert to the settings."
         )
-        putting.add_argument(
-            "--limit", metavar="N|MIN-MAX", help="Jobs at a time in one process; a range adapts."
+        put.add_argument(
+            "--limit",
+            metavar="N|MIN-MAX",
+            help="Concurrency per process. A range enables adaptive concurrency.",
         )
-        putting.add_argument("--global-limit", type=int, metavar="N", help="Jobs at a time in all processes.")
-        putting.add_argument("--rate", metavar="ALLOWED/SECONDS", help="Units in a sliding window: 100/60.")
-        putting.add_argument("--resource", help="Name of a rate that several queues share.")
-        putting.add_argument("--estimate", type=int, metavar="UNITS", help="Units a job takes of the rate.")
-        putting.add_argument(
-            "--partition", metavar="input:KEY|meta:KEY", help="Count the limit by this field."
+        put.add_argument("--global-limit", type=int, metavar="N", help="Concurrency across all workers.")
+        put.add_argument(
+            "--rate", metavar="ALLOWED/SECONDS", help="The rate limit, such as 100/60 for 100 units a minute."
         )
-        putting.add_argument("--opts", metavar="JSON", help="All options as one JSON object instead.")
-        self._changing(actions, "delete", "Forget what was set at run time, a pause included.")
-        for name, text in (("pause", "Stop claims; running jobs go on."), ("resume", "Let claims go on.")):
-            self._changing(actions, name, text).add_argument(
-                "--node", metavar="NODE", help="Only on workers with this NODE_NAME; by default on all."
+        put.add_argument("--resource", help="A name under which several queues share the rate limit.")
+        put.add_argument("--estimate", type=int, metavar="UNITS", help="The rate limit units each job uses.")
+        put.add_argument(
+            "--partition", metavar="input:KEY|meta:KEY", help="Limit concurrency per value of this field."
+        )
+        put.add_argument("--opts", metavar="JSON", help="All options as a JSON object, instead of flags.")
+        self._add_subcommand(
+            actions, "delete", "Remove a queue's overrides, including any pause. Jobs are kept."
+        )
+        for name, text in (("pause", "Pause a queue. Running jobs continue."), ("resume", "Resume a queue.")):
+            self._add_subcommand(actions, name, text).add_argument(
+                "--node", metavar="NODE", help="Affect only workers with this NODE_NAME. Defaults to all."
             )
 
-    def _changing(self, actions: Any, name: str, text: str) -> CommandParser:
+    def _add_subcommand(self, actions: Any, name: str, text: str) -> CommandParser:
         parser: CommandParser = actions.add_parser(name, help=text)
-        parser.add_argument("name", metavar="QUEUE")
-        parser.add_argument("--dry-run", action="store_true", help="Only check and say what would be done.")
+        parser.add_argument("name", metavar="QUEUE", help="The name of the queue.")
+        output.add_dry_run(parser)
         output.add_format(parser)
         return parser
 
@@ -56,131 +66,122 @@ class Command(PrintingCommand):
         with output.command_errors():
             getattr(self, f"_{options['action']}")(options)
 
-    # -- actions -----------------------------------------------------------------------
-
     def _list(self, options: dict[str, Any]) -> None:
         output.write_items(
-            self.stdout, options["format"], "queues", queues.list(), facts=_facts, columns=COLUMNS, row=_row
+            self.stdout, options["format"], "queues", queues.list(), facts=_as_json, columns=COLUMNS, row=_row
         )
 
     def _put(self, options: dict[str, Any]) -> None:
-        stored = queues.check(options["name"], _opts(options))
+        stored = queues.check(options["name"], _parse_options(options))
         if not options["dry_run"]:
             queues.put(options["name"], **stored)
-        self._say(options, "set", opts=stored)
+        self._report(options, "set", opts=stored)
 
     def _delete(self, options: dict[str, Any]) -> None:
         before = queues.get(options["name"])
         if before.opts is None:
-            raise CommandError(f"nothing was set at run time for queue {options['name']!r}")
+            raise CommandError(f"Queue {options['name']!r} has no overrides to delete.")
         if not options["dry_run"]:
             queues.delete(options["name"])
-        self._say(options, "deleted", opts=before.opts)
+        self._report(options, "deleted", opts=before.opts)
 
     def _pause(self, options: dict[str, Any]) -> None:
         name, node = options["name"], options["node"]
         info = queues.get(name)
         if not info.in_settings and info.opts is None:
-            # Workers with --queue may serve it; else it is a slip, and the queue that was meant goes on.
-            self.stderr.write(f"neither settings nor a row name queue {output.printable(name)}")
+            # Probably a typo, but not an error, because a worker may serve the queue with --queue.
+            self.stderr.write(f"Warning: unknown queue {name!r}. Check the spelling.")
         if not options["dry_run"]:
             queues.pause(name, node=node)
-        self._say(options, "paused" if node is None else f"paused on node {node}")
+        self._report(options, "paused" if node is None else f"paused on node {node}")
 
     def _resume(self, options: dict[str, Any]) -> None:
         name, node = options["name"], options["node"]
         info = queues.get(name) if options["dry_run"] else queues.resume(name, node=node)
         if info.is_paused and not options["dry_run"]:
-            where = "in the settings, too: BELAY['QUEUES']" if node is None else "for every node"
-            raise CommandError(f"queue {info.name!r} is still paused {where}")
+            where = 'in BELAY["QUEUES"]' if node is None else "on all nodes"
+            raise CommandError(f"Queue {info.name!r} is still paused {where}.")
         if info.paused_nodes and node is None and not options["dry_run"]:
-            self.stderr.write(f"still paused on {', '.join(info.paused_nodes)}: resume it there with --node")
-        self._say(options, "resumed" if node is None else f"resumed on node {node}")
+            nodes = ", ".join(info.paused_nodes)
+            self.stderr.write(f"The queue is still paused on {nodes}. Use --node to resume it there.")
+        self._report(options, "resumed" if node is None else f"resumed on node {node}")
 
-    def _say(self, options: dict[str, Any], what: str, **facts: Any) -> None:
+    def _report(self, options: dict[str, Any], status: str, **extra: Any) -> None:
         name = options["name"]
-        what = f"would be {what}" if options["dry_run"] else what
+        status = f"would be {status}" if options["dry_run"] else status
         if options["format"] != "text":
-            self.stdout.write(output.dump({"queue": name, "what": what, **facts}))
-            return
-        told = f": {output.dump(facts['opts'])}" if "opts" in facts else ""
-        self.stdout.write(f"queue {output.printable(name)} {what}{told}")
+            self.stdout.write(output.dump({"queue": name, "what": status, **extra}))
+        elif "opts" in extra:
+            self.stdout.write(f"Overrides for queue {name!r} {status}: {output.dump(extra['opts'])}")
+        else:
+            self.stdout.write(f"Queue {name!r} {status}.")
 
 
-# -- arguments -------------------------------------------------------------------------
-
-
-def _opts(options: dict[str, Any]) -> dict[str, Any]:
-    """The options that the flags give, as :func:`django_belay.queues.put` takes them."""
+def _parse_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Convert the command-line flags to keyword arguments for ``queues.put()``."""
     flags = {
-        "limit": _limit(options["limit"]),
+        "limit": _parse_limit(options["limit"]),
         "global_limit": options["global_limit"],
-        "rate": _rate(options),
-        "partition": _partition(options["partition"]),
+        "rate": _parse_rate(options),
+        "partition": _parse_partition(options["partition"]),
     }
-    given = {key: value for key, value in flags.items() if value is not None}
+    opts = {key: value for key, value in flags.items() if value is not None}
     if options["opts"] is None:
-        return given
-    if given:
-        raise CommandError("give --opts or the single flags, not both")
+        return opts
+    if opts:
+        raise CommandError("Specify either --opts or individual option flags, not both.")
     return output.parse_object("--opts", options["opts"])
 
 
-def _number(flag: str, text: str) -> int:
+def _parse_int(flag: str, text: str) -> int:
     try:
         return int(text)
     except ValueError:
-        raise CommandError(f"{flag}: {text!r} is no whole number") from None
+        raise CommandError(f"{flag} expects an integer, got {text!r}.") from None
 
 
-def _limit(text: str | None) -> object:
+def _parse_limit(text: str | None) -> object:
     if text is None:
         return None
-    least, dash, most = text.partition("-")
-    if not dash or not least:
-        return _number("--limit", text)
-    return {"min": _number("--limit", least), "max": _number("--limit", most)}
+    minimum, dash, maximum = text.partition("-")
+    if not dash or not minimum:
+        return _parse_int("--limit", text)
+    return {"min": _parse_int("--limit", minimum), "max": _parse_int("--limit", maximum)}
 
 
-def _rate(options: dict[str, Any]) -> object:
+def _parse_rate(options: dict[str, Any]) -> object:
     if options["rate"] is None:
         if options["resource"] is not None or options["estimate"] is not None:
-            raise CommandError("--resource and --estimate belong to --rate ALLOWED/SECONDS")
+            raise CommandError("--resource and --estimate require --rate.")
         return None
     allowed, slash, period = options["rate"].partition("/")
     if not slash:
-        raise CommandError(f"--rate: give ALLOWED/SECONDS such as 100/60, not {allowed!r}")
-    rate = {"allowed": _number("--rate", allowed), "period": _number("--rate", period)}
+        raise CommandError(f"--rate must be ALLOWED/SECONDS, such as 100/60, got {allowed!r}.")
+    rate = {"allowed": _parse_int("--rate", allowed), "period": _parse_int("--rate", period)}
     extra = {key: options[key] for key in ("resource", "estimate") if options[key] is not None}
     return {**rate, **extra}
 
 
-def _partition(text: str | None) -> object:
+def _parse_partition(text: str | None) -> object:
     if text is None:
         return None
     column, colon, key = text.partition(":")
     if not colon:
-        raise CommandError(f"--partition: give input:KEY or meta:KEY, not {text!r}")
+        raise CommandError(f"--partition must be input:KEY or meta:KEY, got {text!r}.")
     return [column, key]
 
 
-# -- reporting -------------------------------------------------------------------------
-
-
-def _facts(info: QueueInfo) -> dict[str, Any]:
-    facts = dataclasses.asdict(info)
-    return {**facts, "effective": queue_opts.to_json(info.effective)}
+def _as_json(info: QueueInfo) -> dict[str, Any]:
+    return {**dataclasses.asdict(info), "effective": queue_opts.to_json(info.effective)}
 
 
 def _row(info: QueueInfo) -> tuple[Any, ...]:
-    told = queue_opts.to_json(info.effective)
-    sources = [
-        name for name, is_so in (("settings", info.in_settings), ("row", info.opts is not None)) if is_so
-    ]
+    effective = queue_opts.to_json(info.effective)
+    sources = {"settings": info.in_settings, "override": info.opts is not None}
     return (
         info.name,
         "yes" if info.is_paused else ", ".join(info.paused_nodes) or "no",
-        *(told.get(key) for key in queue_opts.KEYS),
-        " + ".join(sources),
+        *(effective.get(key) for key in queue_opts.KEYS),
+        " + ".join(name for name, applies in sources.items() if applies),
         "; ".join(info.problems) or None,
     )

@@ -1,5 +1,3 @@
-"""``manage.py belay_roles``: groups for who watches the desk in the admin, and for who acts there."""
-
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -20,59 +18,59 @@ OPERATORS: Final = (
 
 
 class Command(PrintingCommand):
-    """Adds what is missing and takes nothing away: a group may have been given more."""
-
     help = (
-        "Make or complete two groups: viewers see jobs, queues and schedules, without payloads; operators "
-        "also see payloads and may do everything but erase payloads and replay jobs."
+        "Creates two groups for the admin, or adds their missing permissions. Viewers can see jobs, queues "
+        "and schedules, but not payloads. Operators can also see payloads and use every action except "
+        "erasing payloads and replaying jobs. Existing permissions are never removed."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--viewers", default="belay viewers", metavar="GROUP")
-        parser.add_argument("--operators", default="belay operators", metavar="GROUP")
-        parser.add_argument("--dry-run", action="store_true", help="Only say what would be done.")
+        for role in ("viewers", "operators"):
+            text = f'The name of the group for {role}. Defaults to "belay {role}".'
+            parser.add_argument(f"--{role}", default=f"belay {role}", metavar="GROUP", help=text)
+        output.add_dry_run(parser)
         output.add_format(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
         if options["viewers"] == options["operators"]:
-            raise CommandError("give the two groups different names")
+            raise CommandError("--viewers and --operators must name different groups.")
         try:
             with transaction.atomic():
                 for name, codenames in ((options["viewers"], VIEWERS), (options["operators"], OPERATORS)):
-                    self._complete(name, codenames, options)
-        except (OperationalError, ProgrammingError) as error:  # SQLite and PostgreSQL, of a missing table
-            found = str(error).partition("\n")[0]
-            raise CommandError(f"{found}; where tables are missing, run migrate first") from error
+                    self._update_group(name, codenames, options)
+        except (OperationalError, ProgrammingError) as error:  # A missing table on SQLite or PostgreSQL.
+            reason = str(error).partition("\n")[0]
+            raise CommandError(f"Database error: {reason}. Have you run 'manage.py migrate'?") from error
 
-    def _complete(self, name: str, codenames: Sequence[str], options: dict[str, Any]) -> None:
-        wanted = _permissions(codenames)
+    def _update_group(self, name: str, codenames: Sequence[str], options: dict[str, Any]) -> None:
+        required = _get_permissions(codenames)
         group = Group.objects.filter(name=name).first()
-        has = set() if group is None else set(group.permissions.values_list("pk", flat=True))
-        missing = [permission for permission in wanted if permission.pk not in has]
+        granted = set() if group is None else set(group.permissions.values_list("pk", flat=True))
+        missing = [permission for permission in required if permission.pk not in granted]
         if not options["dry_run"]:
             if group is None:
                 group = Group.objects.create(name=name)
             group.permissions.add(*missing)
-        self._say(name, [f"belay.{one.codename}" for one in missing], options)
+        self._report(name, [f"belay.{perm.codename}" for perm in missing], options)
 
-    def _say(self, name: str, added: list[str], options: dict[str, Any]) -> None:
+    def _report(self, name: str, added: list[str], options: dict[str, Any]) -> None:
         if options["format"] != "text":
-            facts = {"group": name, "added": added, "dry_run": options["dry_run"]}
-            self.stdout.write(output.dump(facts))
+            data = {"group": name, "added": added, "dry_run": options["dry_run"]}
+            self.stdout.write(output.dump(data))
         elif added:
-            verb = "would get" if options["dry_run"] else "got"
-            self.stdout.write(f"{output.printable(name)} {verb} {', '.join(added)}")
+            verb = "Would add" if options["dry_run"] else "Added"
+            self.stdout.write(f"{verb} permissions to group {name!r}: {', '.join(added)}")
         else:
-            self.stdout.write(f"{output.printable(name)} has all that it needs")
+            self.stdout.write(f"Group {name!r} is up to date.")
 
 
-def _permissions(codenames: Sequence[str]) -> list[Permission]:
-    """In the order asked for."""
-    found = {
+def _get_permissions(codenames: Sequence[str]) -> list[Permission]:
+    """Return the permissions with these codenames, in the same order."""
+    by_codename = {
         permission.codename: permission
         for permission in Permission.objects.filter(content_type__app_label="belay", codename__in=codenames)
     }
-    missing = [codename for codename in codenames if codename not in found]
+    missing = [codename for codename in codenames if codename not in by_codename]
     if missing:
-        raise CommandError(f"there is no permission {', '.join(missing)} yet: run migrate first")
-    return [found[codename] for codename in codenames]
+        raise CommandError(f"Missing permissions: {', '.join(missing)}. Run 'manage.py migrate' first.")
+    return [by_codename[codename] for codename in codenames]

@@ -1,5 +1,3 @@
-"""``manage.py belay_signal``: put a signal into an inbox, list an inbox, clear a signal."""
-
 from __future__ import annotations
 
 from typing import Any
@@ -16,27 +14,25 @@ COLUMNS = ("name", "sent", "payload")
 
 
 class Command(PrintingCommand):
-    """Sends, lists and clears signals of a job, a workflow or any scope."""
-
-    help = "Send a signal to a job (its id), a workflow (wf:ID) or any scope; list and clear signals."
+    help = "Sends, lists and clears the signals of a job, a workflow or a custom scope."
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
-        sending = actions.add_parser("send", help="Put a signal into an inbox and wake who waits for it.")
-        self._add_target(sending)
-        sending.add_argument("name")
-        add_payload(sending)
-        listing = actions.add_parser("list", help="What is in an inbox.")
-        self._add_target(listing)
-        clearing = actions.add_parser("clear", help="Remove a signal from an inbox.")
-        self._add_target(clearing)
-        clearing.add_argument("name")
-        clearing.add_argument("--dry-run", action="store_true", help="Only say whether it is there.")
-        for action in (sending, listing, clearing):
+        send_parser = actions.add_parser("send", help="Send a signal and wake the jobs waiting for it.")
+        self._add_target(send_parser)
+        send_parser.add_argument("name", help="The name of the signal.")
+        add_payload(send_parser)
+        list_parser = actions.add_parser("list", help="List the signals stored for a target.")
+        self._add_target(list_parser)
+        clear_parser = actions.add_parser("clear", help="Delete a stored signal.")
+        self._add_target(clear_parser)
+        clear_parser.add_argument("name", help="The name of the signal.")
+        output.add_dry_run(clear_parser)
+        for action in (send_parser, list_parser, clear_parser):
             output.add_format(action)
 
     def _add_target(self, parser: CommandParser) -> None:
-        parser.add_argument("target", metavar="TARGET", help="A job's id, or a scope such as wf:ID.")
+        parser.add_argument("target", metavar="TARGET", help="A job id, wf:ID for a workflow, or any scope.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         with output.command_errors():
@@ -51,7 +47,7 @@ class Command(PrintingCommand):
             options["format"],
             "signals",
             client.signals(target),
-            facts=_facts,
+            facts=_as_json,
             columns=COLUMNS,
             row=lambda signal: (signal.name, signal.inserted_at, output.dump(signal.payload)),
         )
@@ -59,19 +55,19 @@ class Command(PrintingCommand):
     def _clear(self, target: int | str, options: dict[str, Any]) -> None:
         name = options["name"]
         if options["dry_run"]:
-            is_there = name in [signal.name for signal in client.signals(target)]
+            exists = name in [signal.name for signal in client.signals(target)]
         else:
-            is_there = bool(client.clear_signal(target, name))
-        if not is_there:
-            raise CommandError(f"there is no signal {name!r} in the inbox of {target}")
-        what = "would be cleared" if options["dry_run"] else "cleared"
+            exists = bool(client.clear_signal(target, name))
+        if not exists:
+            raise CommandError(f"No signal {name!r} is stored for target {target}.")
+        status = "would be cleared" if options["dry_run"] else "cleared"
         if options["format"] == "text":
-            self.stdout.write(f"signal {output.printable(name)} of {output.printable(target)} {what}")
+            self.stdout.write(f"Signal {name!r} for target {output.printable(target)} {status}.")
         else:
-            self.stdout.write(output.dump({"target": target, "name": name, "what": what}))
+            self.stdout.write(output.dump({"target": target, "name": name, "what": status}))
 
 
-def _facts(signal: Signal) -> dict[str, Any]:
+def _as_json(signal: Signal) -> dict[str, Any]:
     return {
         "scope": signal.scope,
         "name": signal.name,

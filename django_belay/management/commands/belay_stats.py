@@ -1,5 +1,3 @@
-"""``manage.py belay_stats``: the queues in numbers, who works, and how the storage stands."""
-
 from __future__ import annotations
 
 import dataclasses
@@ -28,16 +26,13 @@ COLUMNS = (
 
 
 class Command(PrintingCommand):
-    """Counts jobs by queue and state, lists the worker processes, and says how the storage stands."""
-
     help = (
-        "Count jobs by queue and state, and list the worker processes that were seen lately: one that lives but "
-        "claims nothing is stuck. On PostgreSQL also: what vacuum has left to do, and the oldest open transaction. "
-        "On a journal: its generation, bytes and records, the last write, and how far the inspection index is behind."
+        "Shows job counts by queue and state, recently seen worker processes, and storage statistics. A "
+        "worker process is reported as stuck if it is alive but has stopped polling for jobs."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--queue", help="Only this queue.")
+        parser.add_argument("--queue", help="Show job counts for this queue only.")
         output.add_format(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -45,62 +40,62 @@ class Command(PrintingCommand):
             queues = [queue for queue in client.stats() if options["queue"] in (None, queue.queue)]
             storage, now = storage_for_client().storage, conf.clock().now()
             nodes = [(node, standing_of(node, now=now)) for node in storage.list_nodes()]
-            facts = storage.facts()
+            stats = storage.facts()
         is_journal = conf.get().journal is not None
         if options["format"] == "json":
-            found = {
+            data = {
                 "queues": queues,
-                "nodes": [{**dataclasses.asdict(node), "standing": standing} for node, standing in nodes],
-                "journal": facts if is_journal else None,
-                "postgres": None if is_journal else facts,
+                "nodes": [{**dataclasses.asdict(node), "standing": status} for node, status in nodes],
+                "journal": stats if is_journal else None,
+                "postgres": None if is_journal else stats,
             }
-            self.stdout.write(output.dump(found))
+            self.stdout.write(output.dump(data))
         elif options["format"] == "jsonl":
             for queue in queues:
                 self.stdout.write(output.dump(dataclasses.asdict(queue)))
         else:
-            rows = [[_shown(queue, getattr(queue, name)) for name in COLUMNS] for queue in queues]
+            rows = [[_mark_if_capped(queue, getattr(queue, name)) for name in COLUMNS] for queue in queues]
             if rows:
                 output.write_table(self.stdout, [name.replace("_", " ") for name in COLUMNS], rows)
             else:
+                self.stdout.write("No unfinished or failed jobs. Use 'belay_jobs list' to see all jobs.")
+            self.stdout.write(f"\nWorker processes seen recently: {len(nodes)}")
+            for node, status in nodes:
                 self.stdout.write(
-                    "no jobs that wait, run or have failed; belay_jobs list shows those that ended"
-                )
-            processes = "process was" if len(nodes) == 1 else "processes were"
-            self.stdout.write(f"\n{len(nodes)} worker {processes} seen lately")
-            for node, standing in nodes:
-                self.stdout.write(
-                    f"{output.printable(node.incarnation)}  {standing}  claimed {output.printable(node.claimed_at)}  "
-                    f"seen {output.printable(node.beat_at)}"
+                    f"{output.printable(node.incarnation)}  {status}  "
+                    f"last poll {output.printable(node.claimed_at)}  "
+                    f"last seen {output.printable(node.beat_at)}"
                 )
             if is_journal:
-                self._write_journal(facts)
+                self._write_journal_stats(stats)
             else:
-                self._write_table(facts)
+                self._write_postgres_stats(stats)
 
-    def _write_table(self, facts: dict[str, Any]) -> None:
-        vacuumed, oldest = facts["vacuumed_s"], facts["transaction_s"]
-        whose = f"{facts['transaction_application'] or 'a client'}, process {facts['transaction_pid']}"
+    def _write_postgres_stats(self, stats: dict[str, Any]) -> None:
+        vacuumed, oldest = stats["vacuumed_s"], stats["transaction_s"]
+        holder = f"{stats['transaction_application'] or 'unnamed client'}, process {stats['transaction_pid']}"
+        transaction = "none" if oldest is None else f"{oldest:.1f} s, {output.printable(holder)}"
         self.stdout.write(
-            f"\nbelay_jobs: about {facts['rows']:,} rows and {facts['dead_rows']:,} dead ones\n"
-            f"  last vacuum: {'none yet' if vacuumed is None else f'{vacuumed:.0f} s ago'}\n"
-            f"  oldest open transaction: {'none' if oldest is None else f'{oldest:.1f} s, {output.printable(whose)}'}"
+            "\nTable belay_jobs\n"
+            f"  estimated rows: {stats['rows']:,} live, {stats['dead_rows']:,} dead\n"
+            f"  last vacuum: {'never' if vacuumed is None else f'{vacuumed:.0f} s ago'}\n"
+            f"  oldest open transaction: {transaction}"
         )
 
-    def _write_journal(self, facts: dict[str, Any]) -> None:
-        last, lag = facts["last_write_s"], facts["index_lag_s"]
+    def _write_journal_stats(self, stats: dict[str, Any]) -> None:
+        last, lag = stats["last_write_s"], stats["index_lag_s"]
         self.stdout.write(
-            f"\njournal {facts['store_id']}, durability {facts['durability']}\n"
-            f"  generation {facts['generation']}: {_mib(facts['base_bytes'])} of base, "
-            f"{facts['segments']} segments of {_mib(facts['bytes'])}, {facts['last_sequence']:,} records\n"
-            f"  jobs: {facts['jobs_open']:,} open, {facts['jobs_finished']:,} finished\n"
-            f"  last write: {'none yet' if last is None else f'{1000 * last:.1f} ms, fsync included'}\n"
-            f"  inspection index: {'nobody writes one' if lag is None else f'{lag:.2f} s behind'}"
+            f"\nJournal {stats['store_id']}, durability {stats['durability']}\n"
+            f"  generation: {stats['generation']}, base snapshot: {_mib(stats['base_bytes'])}\n"
+            f"  segments: {stats['segments']} ({_mib(stats['bytes'])}), records: {stats['last_sequence']:,}\n"
+            f"  jobs: {stats['jobs_open']:,} unfinished, {stats['jobs_finished']:,} finished\n"
+            f"  last write: {'none yet' if last is None else f'took {1000 * last:.1f} ms, including fsync'}\n"
+            f"  inspection index: {'not being updated' if lag is None else f'{lag:.2f} s behind'}"
         )
 
 
-def _shown(queue: QueueStats, value: Any) -> Any:
-    """A count that stopped says that there may be more."""
+def _mark_if_capped(queue: QueueStats, value: Any) -> Any:
+    """Append "+" to a count that reached the counting limit."""
     return f"{value}+" if value == queue.stopped_at and value is not None else value
 
 

@@ -1,5 +1,3 @@
-"""``manage.py belay_steer``: give a job guidance that its ``ctx.steering()`` reads."""
-
 from __future__ import annotations
 
 from typing import Any
@@ -13,12 +11,13 @@ from django_belay.management.output import PrintingCommand
 
 
 class Command(PrintingCommand):
-    """Gives a job guidance; the latest stays until it is replaced or cleared."""
-
-    help = "Give a job guidance. 'belay_signal clear ID $steer' takes it back."
+    help = (
+        "Sends a job a value that it can read with ctx.steering(). The value is kept until it is replaced, "
+        "or removed with \"belay_signal clear ID '$steer'\"."
+    )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("id", type=int)
+        parser.add_argument("id", type=int, help="The id of the job.")
         add_payload(parser)
         output.add_format(parser)
 

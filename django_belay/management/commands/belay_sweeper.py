@@ -1,5 +1,3 @@
-"""``manage.py belay_sweeper``: the sweeper alone, for deployments that run it apart."""
-
 from __future__ import annotations
 
 import signal
@@ -23,30 +21,32 @@ from django_belay.registry import registry
 
 class Command(BaseCommand):
     help = (
-        "Takes back expired leases, mends lost wake-ups and prunes old rows: one pass, or a loop. "
-        "Every worker does this as well; any number may run."
+        "Reclaims jobs with expired leases, repairs missed wake-ups and prunes old jobs. Runs once unless "
+        "--loop is given. Every worker also does this, and it is safe to run several sweepers at once."
     )
     requires_system_checks = ["belay"]
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--loop", action="store_true", help="go on until SIGTERM")
-        parser.add_argument("--interval", type=float, metavar="S", help="seconds between passes of the loop")
+        parser.add_argument("--loop", action="store_true", help="Keep sweeping until SIGTERM or Ctrl-C.")
+        parser.add_argument(
+            "--interval", type=float, metavar="S", help="Seconds between sweeps. Defaults to SWEEP_INTERVAL."
+        )
         output.add_format(parser)
 
-    def handle(self, *args: Any, **given: Any) -> None:
+    def handle(self, *args: Any, **flags: Any) -> None:
         options = conf.worker_options()
-        interval_s = options.sweep_interval_s if given["interval"] is None else given["interval"]
+        interval_s = options.sweep_interval_s if flags["interval"] is None else flags["interval"]
         if interval_s <= 0:
-            raise CommandError(f"--interval: {interval_s} is not above 0")
+            raise CommandError(f"--interval must be a positive number, got {interval_s}.")
         options = replace(options, sweep_interval_s=interval_s)
         storage = db.storage_for_worker(pool_size=1, application_name="belay-sweeper")
         report_worker_errors()
-        hooks = replace(signal_hooks(), thread_ended=connections.close_all if given["loop"] else None)
+        hooks = replace(signal_hooks(), thread_ended=connections.close_all if flags["loop"] else None)
         sweeper = Sweeper(
             Services(storage=storage, clock=conf.clock(), registry=registry, options=options, hooks=hooks)
         )
         try:
-            if given["loop"]:
+            if flags["loop"]:
                 self._loop(sweeper, interval_s)
                 return
             storage.check_schema()
@@ -55,20 +55,20 @@ class Command(BaseCommand):
             raise output.refusal(error) from error
         finally:
             storage.close()
-        is_text = given["format"] == "text"
+        is_text = flags["format"] == "text"
         self.stdout.write(
-            f"one pass: {changed} rows changed" if is_text else output.dump({"changed": changed})
+            f"Sweep finished. Rows changed: {changed}" if is_text else output.dump({"changed": changed})
         )
 
     def _loop(self, sweeper: Sweeper, interval_s: float) -> None:
         signals: list[int] = []
         for number in (signal.SIGTERM, signal.SIGINT):
-            # Only an append: a handler may interrupt the main thread under any lock.
+            # The handler must not take a lock, because the interrupted main thread may hold it.
             signal.signal(number, lambda received, _frame: signals.append(received))
         loop = Loop("sweep", sweeper.turn, interval_s=interval_s, log=sweeper_log)
         loop.start()
         while not signals:
             if loop.join(0.5):
-                raise CommandError("the sweep loop has died")
+                raise CommandError("The sweeper thread stopped unexpectedly.")
         loop.stop()
         loop.join(5.0)

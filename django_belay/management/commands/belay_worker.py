@@ -1,5 +1,3 @@
-"""``manage.py belay_worker``: runs jobs until it is told to stop."""
-
 from __future__ import annotations
 
 import os
@@ -26,15 +24,16 @@ from django_belay.management.worker_logging import configure_logging
 from django_belay.registry import registry
 
 MIB = 1024 * 1024
-#: Queues that a worker names when it starts.
+#: The maximum numbers of queues and job kinds to list in the startup message.
 NAMED = 10
 KINDS_SHOWN = 50
 
 
 class Command(BaseCommand):
     help = (
-        "Runs jobs. SIGTERM or Ctrl-C stops claiming, lets running jobs finish within SHUTDOWN_GRACE and "
-        "hands the rest back; a second signal ends at once. SIGUSR1 stops claims in this worker, SIGUSR2 lets them go on."
+        "Starts a worker that runs jobs. On SIGTERM or Ctrl-C, it stops claiming jobs, waits up to "
+        "SHUTDOWN_GRACE for running jobs and releases the rest. A second signal stops it immediately. "
+        "SIGUSR1 pauses claiming in this worker, and SIGUSR2 resumes it."
     )
     requires_system_checks = ["belay"]
 
@@ -44,83 +43,84 @@ class Command(BaseCommand):
             action="append",
             default=[],
             metavar="NAME[=LIMIT]",
-            help="serve this queue only (repeatable), with so many jobs at once in a process; "
-            "by default all queues of the settings",
+            help="Run jobs from this queue only, optionally with its concurrency per process. "
+            "Can be used multiple times. Defaults to all configured queues.",
         )
-        parser.add_argument("--processes", type=int, metavar="N", help="processes that run jobs")
-        parser.add_argument("--concurrency", type=int, metavar="N", help="threads of a process")
-        parser.add_argument(
-            "--max-jobs", type=int, metavar="N", help="replace a process that has run so many jobs"
-        )
-        parser.add_argument(
-            "--max-rss", type=int, metavar="MB", help="replace a process that holds so much memory"
-        )
+        for flag, metavar, text in (
+            ("--processes", "N", "The number of worker processes. Defaults to the PROCESSES setting."),
+            ("--concurrency", "N", "Job threads per worker process. Defaults to the CONCURRENCY setting."),
+            ("--max-jobs", "N", "Restart a worker process after it has run this many jobs."),
+            ("--max-rss", "MB", "Restart a worker process when its resident memory exceeds this many MiB."),
+        ):
+            parser.add_argument(flag, type=int, metavar=metavar, help=text)
         parser.add_argument(
             "--alive-file",
             type=Path,
             metavar="FILE",
-            help="keep the file's time at the last turn of the slowest process that claims, for a probe",
+            help="A file for liveness probes. Its modification time is the last time that the slowest "
+            "worker process polled for jobs.",
         )
-        parser.add_argument("--reload", action="store_true", help="restart processes when code changes")
+        parser.add_argument("--reload", action="store_true", help="Restart worker processes on code changes.")
         parser.add_argument(
             "--until-empty",
             action="store_true",
-            help="end when no job of the queues is due, running or to be tried again; "
-            "scheduled and waiting jobs stay, and those of paused queues",
+            help="Exit when no jobs are due, running or awaiting a retry. Scheduled jobs, waiting jobs and "
+            "paused queues do not keep the worker running.",
         )
-        parser.add_argument("--once", action="store_true", help="claim one round, run it, end")
+        parser.add_argument("--once", action="store_true", help="Claim one batch of jobs, run it and exit.")
 
-    def handle(self, *args: Any, **given: Any) -> None:
+    def handle(self, *args: Any, **flags: Any) -> None:
         if not hasattr(os, "fork"):
             raise CommandError(
                 "belay_worker needs a POSIX system such as Linux or macOS. "
                 "On Windows, run it in WSL or a Linux container."
             )
         for name in ("processes", "concurrency", "max_jobs", "max_rss"):
-            if given[name] is not None and given[name] < 1:
-                raise CommandError(f"--{name.replace('_', '-')}: {given[name]} is not at least 1")
-        if given["alive_file"] is not None:
-            make_file(given["alive_file"])
+            if flags[name] is not None and flags[name] < 1:
+                raise CommandError(f"--{name.replace('_', '-')} must be at least 1, got {flags[name]}.")
+        if flags["alive_file"] is not None:
+            make_file(flags["alive_file"])
         overrides = Overrides(
-            queues=dict(parse_queue(text) for text in given["queue"]),
-            concurrency=given["concurrency"],
-            processes=given["processes"],
-            once=given["once"],
-            verbosity=given["verbosity"],
+            queues=dict(parse_queue(text) for text in flags["queue"]),
+            concurrency=flags["concurrency"],
+            processes=flags["processes"],
+            once=flags["once"],
+            verbosity=flags["verbosity"],
         )
         plan = WorkPlan(
-            max_jobs=given["max_jobs"],
-            max_rss_bytes=given["max_rss"] * MIB if given["max_rss"] else None,
-            until_empty=given["until_empty"],
-            once=given["once"],
-            reload=given["reload"],
-            alive_file=given["alive_file"],
+            max_jobs=flags["max_jobs"],
+            max_rss_bytes=flags["max_rss"] * MIB if flags["max_rss"] else None,
+            until_empty=flags["until_empty"],
+            once=flags["once"],
+            reload=flags["reload"],
+            alive_file=flags["alive_file"],
         )
         try:
-            serves = announcement(overrides.apply(conf.worker_options()))
-            say = self._say if given["verbosity"] > 0 else lambda _text: None
-            say(serves)
-            say(describe_kinds(limit=None if given["verbosity"] > 1 else KINDS_SHOWN))
-            code = supervise(overrides, plan, say=say)
+            banner = announcement(overrides.apply(conf.worker_options()))
+            log = self._log if flags["verbosity"] > 0 else lambda _text: None
+            log(banner)
+            log(describe_kinds(limit=None if flags["verbosity"] > 1 else KINDS_SHOWN))
+            code = supervise(overrides, plan, say=log)
         except BelayError as error:
             raise refusal(error) from error
         if code:
             sys.exit(code)
 
-    def _say(self, text: str) -> None:
-        with suppress(OSError):  # the terminal may be gone; the worker goes on
-            self.stderr.write(text, str)  # it is no error: not in red
+    def _log(self, text: str) -> None:
+        with suppress(OSError):  # Keep running if the terminal has been closed.
+            self.stderr.write(text, str)  # str replaces the red error style.
 
 
 def announcement(options: WorkerOptions) -> str:
-    """What a worker says when it starts: what it serves, and how to stop it."""
-    served = [f"{name} ({queue.limit} at a time)" for name, queue in sorted(options.queues.items())]
-    queues = ", ".join(served[:NAMED]) + (f", {len(served) - NAMED} more" if len(served) > NAMED else "")
-    rows = " and queues that belay_queue adds," if options.serves_rows else ""
+    """Return the startup message, which lists the worker's queues and explains how to stop it."""
+    served = [f"{name} (concurrency {queue.limit})" for name, queue in sorted(options.queues.items())]
+    queues = ", ".join(served[:NAMED]) + (f" and {len(served) - NAMED} more" if len(served) > NAMED else "")
+    added = ", plus any added with belay_queue" if options.serves_rows else ""
     processes = "1 process" if options.processes == 1 else f"{options.processes} processes"
     return (
-        f"belay_worker serves {queues}{rows} in {processes}. Ctrl-C stops it: running jobs have "
-        f"{options.shutdown_grace_s:g} s to finish; Ctrl-C again ends it at once."
+        f"Starting worker with {processes}. Queues: {queues}{added}.\n"
+        f"Press Ctrl-C to stop (running jobs get {options.shutdown_grace_s:g} s to finish), "
+        "or twice to stop immediately."
     )
 
 
@@ -129,15 +129,15 @@ def describe_kinds(*, limit: int | None) -> str:
     kinds = sorted(definition.kind for definition in registry)
     if not kinds:
         return "No jobs are registered. Define them in the jobs.py or tasks.py of an installed app."
-    shown = kinds[:limit]
-    rest = f" and {len(kinds) - len(shown)} more (-v 2 lists all)" if shown != kinds else ""
-    return f"Job kinds: {', '.join(shown)}{rest}"
+    listed = kinds[:limit]
+    rest = f" and {len(kinds) - len(listed)} more (-v 2 lists all)" if listed != kinds else ""
+    return f"Job kinds: {', '.join(listed)}{rest}"
 
 
 def supervise(
     overrides: Overrides, plan: WorkPlan, *, say: Callable[[str], object] = lambda _text: None
 ) -> int:
-    """Run a supervisor to its end; the exit code."""
+    """Run the supervisor until it stops, and return the exit code."""
     begin_service()
     configure_logging(overrides.verbosity)
     sentry.report_worker_errors()
@@ -157,22 +157,20 @@ def supervise(
 
 
 def make_file(path: Path) -> None:
-    """Make the file for a probe; a worker whose file cannot be made would be ended as dead."""
+    """Create the liveness file at startup, so that a bad path fails now rather than in a probe."""
     try:
         path.touch()
     except OSError as error:
-        raise CommandError(
-            f"--alive-file {path}: {error.strerror}; name a file that may be written"
-        ) from error
+        raise CommandError(f"Cannot write to --alive-file {path}: {error.strerror}.") from error
 
 
 def parse_queue(text: str) -> tuple[str, int | None]:
-    """``NAME`` or ``NAME=LIMIT``."""
+    """Parse a ``--queue`` value of the form ``NAME`` or ``NAME=LIMIT``."""
     name, has_limit, limit = text.partition("=")
     if not name:
-        raise CommandError(f"--queue {text!r}: give NAME or NAME=LIMIT")
+        raise CommandError(f"--queue must be NAME or NAME=LIMIT, got {text!r}.")
     if not has_limit:
         return name, None
     if not (limit.isascii() and limit.isdigit() and int(limit) >= 1):
-        raise CommandError(f"--queue {text!r}: the limit is a whole number of at least 1")
+        raise CommandError(f"The limit in --queue {text!r} must be a positive integer.")
     return name, int(limit)

@@ -1,0 +1,1 @@
+"""Entry points of the subprocesses that workers and the admin start with ``python -m``."""

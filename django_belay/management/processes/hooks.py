@@ -1,4 +1,4 @@
-"""Django's side of a job's run: connection hygiene and signals."""
+"""Engine hooks that manage Django's database connections and send Django signals around each job."""
 
 from __future__ import annotations
 

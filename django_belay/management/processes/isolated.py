@@ -1,6 +1,6 @@
-"""``python -m django_belay.management.processes.isolated OVERRIDES SOCKET``: forks a process for each isolated job.
+"""The entry point of the fork server, which forks a process for each isolated job.
 
-Started by a worker's child as a fresh interpreter.
+A worker process runs this module with ``python -m`` and the arguments ``OVERRIDES SOCKET``.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from django_belay.engine.launcher import ignore_signal
 from django_belay.engine.worker.forkserver import serve
 from django_belay.management.processes.worker import Overrides, load_project
 
-# A job's own thread, and the one that obeys interrupts.
+# One connection for the job's thread and one for the thread that handles interrupts.
 POOL_SIZE = 2
 
 
 def main(arguments: list[str]) -> int:
-    """Serve until the child is gone."""
+    """Fork job processes until the worker process exits. In each fork, run the job."""
     overrides = Overrides.loads(arguments[0])
     # The worker process decides when jobs stop.
     ignore_signal(signal.SIGINT)

@@ -1,7 +1,6 @@
-"""A replay in a process of its own: ``python -m django_belay.management.processes.replay JOB FILE``.
+"""Replays a job in a subprocess, which runs this module with the arguments ``JOB_ID RESULT_FD``.
 
-For whoever must not run a job's code itself, such as a web server: it may take long, end the process, or
-change what its neighbours see.
+The admin uses this because job code could block, terminate or change the state of the web server's process.
 """
 
 from __future__ import annotations
@@ -22,24 +21,22 @@ from django_belay.management.startup import setup_django
 
 TIMEOUT_S: Final = 30.0
 
-#: In the answer, why there was no replay.
+#: The key of the report that holds the reason if the job could not be replayed.
 REFUSED: Final = "refused"
 
 
 def replay_apart(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mapping[str, JSON]:
-    """What came of a replay, as :func:`django_belay.engine.replay.as_facts` says it.
+    """Replay a job in a subprocess and return the JSON report, or ``{"refused": reason}`` on failure.
 
-    Returns:
-        Those facts, or ``refused`` alone with the reason. A process that takes longer is killed with all
-        that it started.
+    After ``timeout_s``, the subprocess and its process group are killed.
     """
     if not hasattr(os, "killpg"):
         return {REFUSED: "replaying from the admin needs a POSIX system; use manage.py belay_replay"}
     open_standard_files()
-    with tempfile.TemporaryFile() as answer:
+    with tempfile.TemporaryFile() as report_file:
         process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-            [python(), "-P", "-m", __name__, str(job_id), str(answer.fileno())],
-            pass_fds=[answer.fileno()],
+            [python(), "-P", "-m", __name__, str(job_id), str(report_file.fileno())],
+            pass_fds=[report_file.fileno()],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             start_new_session=True,
@@ -51,16 +48,16 @@ def replay_apart(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mapping[str, J
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
             return {REFUSED: f"it was not done within {timeout_s:g} s"}
-        answer.seek(0)
-        found = answer.read()
-    if not found:
+        report_file.seek(0)
+        data = report_file.read()
+    if not data:
         return {REFUSED: f"its process ended with status {status}"}
-    facts: Mapping[str, JSON] = json.loads(found)
-    return facts
+    report: Mapping[str, JSON] = json.loads(data)
+    return report
 
 
 def main(arguments: list[str]) -> int:
-    """Replay one job and write what came of it."""
+    """Replay the job and write the JSON report to the given file descriptor."""
     setup_django()
 
     from django_belay import client
@@ -68,13 +65,13 @@ def main(arguments: list[str]) -> int:
     from django_belay.exceptions import BelayError
     from django_belay.management import output
 
-    facts: Mapping[str, Any]
+    report: Mapping[str, Any]
     try:
-        facts = as_facts(client.replay(int(arguments[0])))
+        report = as_facts(client.replay(int(arguments[0])))
     except BelayError as error:
-        facts = {REFUSED: str(error)}
-    with open(int(arguments[1]), "w", encoding="utf-8") as answer:
-        answer.write(output.dump(facts))
+        report = {REFUSED: str(error)}
+    with open(int(arguments[1]), "w", encoding="utf-8") as report_file:
+        report_file.write(output.dump(report))
     return 0
 
 

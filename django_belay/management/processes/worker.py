@@ -1,6 +1,6 @@
-"""``python -m django_belay.management.processes.worker OVERRIDES SOCKET``: a worker's process that runs jobs.
+"""The entry point of a worker process, which sets up Django and runs jobs.
 
-Started by the supervisor as a fresh interpreter; sets Django up and runs the engine's child.
+The supervisor runs this module with ``python -m`` and the arguments ``OVERRIDES SOCKET``.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from django_belay.management.worker_logging import configure_logging, logs_every
 
 logger = get_logger("django_belay.worker")
 
-# Besides claims and acks, steps of many threads share the pool; each waits its turn.
+# The maximum size of the connection pool that claims, acks and the steps of all job threads share.
 MAX_POOL = 12
 
-# What an interpreter may take to end once its work is done; what jobs left may hold it up for ever.
+# How long to wait for a normal exit. Threads that jobs left running could block it forever.
 EXIT_S = 5.0
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Overrides:
-    """What the command line changes of the settings, as it travels to a child."""
+    """Command-line options that override the settings. They are passed to worker processes as JSON."""
 
     queues: dict[str, int | None] = field(default_factory=dict)
     concurrency: int | None = None
@@ -50,7 +50,7 @@ class Overrides:
     verbosity: int = 1
 
     def apply(self, options: WorkerOptions) -> WorkerOptions:
-        """The options with the overrides over them."""
+        """Return a copy of ``options`` with the overrides applied."""
         options = options.with_queues(self.queues)
         changes: dict[str, Any] = {"logs_every_job": logs_every_job(self.verbosity)}
         if self.concurrency is not None:
@@ -68,10 +68,10 @@ class Overrides:
 
 
 def main(arguments: list[str]) -> int:
-    """Run one child to its end; the exit code."""
+    """Run the worker process until it stops, and return the exit code."""
     open_standard_files()
     overrides = Overrides.loads(arguments[0])
-    # Ctrl-C reaches the whole process group; the supervisor decides what it means.
+    # Ctrl-C reaches the whole process group, but only the supervisor handles it.
     ignore_signal(signal.SIGINT)
 
     from django.core.exceptions import ImproperlyConfigured
@@ -82,7 +82,7 @@ def main(arguments: list[str]) -> int:
         load_project(overrides)
         return _run(Channel(socket.socket(fileno=int(arguments[1]))), overrides)
     except (ConfigurationError, ImproperlyConfigured):
-        logger.exception("this process cannot start")
+        logger.exception("The worker process cannot start because of a configuration error.")
         return EXIT_CONFIG
 
 
@@ -117,7 +117,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         hooks=worker_hooks(job_connections),
     )
     isolated = ("-m", "django_belay.management.processes.isolated", overrides.dumps())
-    child = Child(
+    process = Child(
         services,
         channel,
         incarnation=new_incarnation(options.node_name),
@@ -125,36 +125,38 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         spawn_isolated=lambda: spawn(isolated),
     )
 
-    def leave(_number: int, _frame: FrameType | None) -> None:
-        # A handler interrupts the main thread wherever it is, perhaps under a lock that this needs.
-        _thread.start_new_thread(child.leave, (options.shutdown_grace_s,))
+    def on_sigterm(_number: int, _frame: FrameType | None) -> None:
+        # Use another thread, because the interrupted main thread may hold a lock that shutdown needs.
+        _thread.start_new_thread(process.leave, (options.shutdown_grace_s,))
 
-    signal.signal(signal.SIGTERM, leave)
+    signal.signal(signal.SIGTERM, on_sigterm)
     reset_signals_in_forks()
     code = 1
     try:
-        ended_in_order = child.run()
+        stopped_cleanly = process.run()
         code = 0
     finally:
-        threading.Thread(target=_end_late, args=(code,), name="belay-exit", daemon=True).start()
-    if not ended_in_order:
-        # A thread still runs a job; an orderly exit would wait for it, or crash in it.
+        threading.Thread(target=_exit_after_timeout, args=(code,), name="belay-exit", daemon=True).start()
+    if not stopped_cleanly:
+        # A thread is still running a job. A normal exit would wait for that thread or crash it.
         kill_programs(os.environ[MARKER_VARIABLE])
         atexit._run_exitfuncs()
-        _end_now(code)
+        _exit_now(code)
     services.storage.close()
     return code
 
 
-def _end_late(code: int) -> None:
-    """End the process if the interpreter does not: it waits for threads that jobs left."""
+def _exit_after_timeout(code: int) -> None:
+    """Force the process to exit if threads that jobs left running delay its shutdown."""
     time.sleep(EXIT_S)
-    left = [t.name for t in threading.enumerate() if not t.daemon and t is not threading.main_thread()]
-    logger.warning("this process is ended although jobs left threads in it: %s", ", ".join(left) or "none")
-    _end_now(code)
+    names = [t.name for t in threading.enumerate() if not t.daemon and t is not threading.main_thread()]
+    logger.warning(
+        "Forcing the worker process to exit. Threads still running: %s", ", ".join(names) or "none"
+    )
+    _exit_now(code)
 
 
-def _end_now(code: int) -> None:
+def _exit_now(code: int) -> None:
     with contextlib.suppress(Exception):
         logging.shutdown()
     for stream in (sys.stdout, sys.stderr):
