@@ -1,0 +1,1 @@
+"""Optional integrations: health checks, Prometheus, OpenTelemetry, Sentry and server-sent events."""

@@ -39,7 +39,7 @@ def remove_dead_gauges() -> None:
 
 
 class _ProcessName:
-    """The name of this process's files. ``prometheus_client`` serializes its calls of :meth:`get`."""
+    """The name of this process's metric files. ``prometheus_client`` serializes its calls to ``get()``."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -1,8 +1,8 @@
-"""A view that tells a monitor whether jobs are worked on.
+"""A health check view for uptime monitors.
 
-::
-
-    path("health/jobs/", health, {"token": os.environ["MONITOR_TOKEN"]})
+```python
+path("health/jobs/", health, {"token": os.environ["MONITOR_TOKEN"]})
+```
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ from django_belay.storage.base import NodeRow
 @require_safe
 @never_cache
 def health(request: HttpRequest, *, token: str | None = None) -> JsonResponse:
-    """``200`` while jobs are worked on, ``503`` and the ``problems`` when somebody should look.
-
-    A problem is a storage that does not answer, due jobs that no worker is there for, and a worker that lives
-    but claims nothing.
+    """Report whether jobs are being processed.
 
     Args:
-        token: Who sends it as ``Authorization: Bearer …`` may read, and who has ``belay.view_job``.
+        request: A GET or HEAD request.
+        token: A secret that grants access when sent as `Authorization: Bearer <token>`. Users with the
+            `belay.view_job` permission do not need it.
+
+    Returns:
+        A JSON response with a list of `problems`. The status is 503 if the storage backend is unavailable,
+            jobs are due but no worker is running, or a worker process is stuck. Otherwise it is 200.
     """
     require_watcher(request, token)
     try:
@@ -53,9 +56,9 @@ def health(request: HttpRequest, *, token: str | None = None) -> JsonResponse:
 
 
 def require_watcher(request: HttpRequest, token: str | None) -> None:
-    """Raises ``PermissionDenied`` for who has neither the token nor ``belay.view_job``."""
-    said = request.headers.get("Authorization", "")
-    if token and constant_time_compare(said, f"Bearer {token}"):
+    """Raise `PermissionDenied` unless the request has the token or the `belay.view_job` permission."""
+    authorization = request.headers.get("Authorization", "")
+    if token and constant_time_compare(authorization, f"Bearer {token}"):
         return
     user = getattr(request, "user", None)
     if user is None or not user.has_perm("belay.view_job"):
@@ -63,5 +66,5 @@ def require_watcher(request: HttpRequest, token: str | None) -> None:
 
 
 def count_workers(nodes: Iterable[NodeRow], *, now: datetime) -> Counter[Standing]:
-    """How many worker processes stand how; those that were stopped are ``gone`` for a while."""
+    """Count worker processes by status. Those that stopped recently are counted as `gone`."""
     return Counter(standing_of(node, now=now) for node in nodes)

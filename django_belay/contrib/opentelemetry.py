@@ -1,11 +1,13 @@
 """Producer and consumer spans that follow OpenTelemetry's messaging conventions.
 
-Requires the ``opentelemetry`` extra::
+Requires the `opentelemetry` extra.
 
-    BELAY = {
-        "META": ["django_belay.contrib.opentelemetry.carry"],
-        "MIDDLEWARE": ["django_belay.contrib.opentelemetry.trace"],
-    }
+```python
+BELAY = {
+    "META": ["django_belay.contrib.opentelemetry.carry"],
+    "MIDDLEWARE": ["django_belay.contrib.opentelemetry.trace"],
+}
+```
 """
 
 from __future__ import annotations
@@ -36,7 +38,10 @@ _tracer = get_tracer("django_belay", __version__)
 
 
 def carry() -> dict[str, str]:
-    """Return the current trace context for a new job's ``meta``. In ``META``, it also enables producer spans."""
+    """Return the current trace context, to be stored in a new job's `meta`.
+
+    Add this function to `BELAY["META"]`. Doing so also creates a producer span when jobs are enqueued.
+    """
     carrier: dict[str, str] = {}
     inject(carrier)
     return carrier
@@ -72,7 +77,7 @@ carry.around_insert = _send  # type: ignore[attr-defined]
 
 
 def trace(context: JobContext, call_next: CallNext) -> Any:
-    """Wrap an attempt, or one call of a chunk job, in a consumer span."""
+    """Wrap an attempt, or one call of a chunk job, in a consumer span. Use it in `BELAY["MIDDLEWARE"]`."""
     job = context.job
     attributes: dict[str, str | int] = {"belay.job_id": job.id, "belay.attempt": job.attempt}
     jobs: Sequence[Job]
@@ -92,7 +97,7 @@ def trace(context: JobContext, call_next: CallNext) -> Any:
         with _activate(span, jobs):
             value = call_next(context)
         if isawaitable(value):
-            return _awaited(span, context, value, stack.pop_all())
+            return _await_in_span(span, context, value, stack.pop_all())
         if isinstance(context, ChunkContext):
             _record_failed_items(span, context, value)
         return value
@@ -101,7 +106,7 @@ def trace(context: JobContext, call_next: CallNext) -> Any:
 trace.async_capable = True  # type: ignore[attr-defined]
 
 
-async def _awaited(span: Span, context: JobContext, value: Awaitable[Any], end_span: ExitStack) -> Any:
+async def _await_in_span(span: Span, context: JobContext, value: Awaitable[Any], end_span: ExitStack) -> Any:
     with end_span, use_span(span, record_exception=False, set_status_on_exception=False):
         try:
             return await value
@@ -111,7 +116,7 @@ async def _awaited(span: Span, context: JobContext, value: Awaitable[Any], end_s
 
 
 def _cause(error: BaseException, context: JobContext) -> BaseException:
-    """Return the reason for which the worker cancelled the job's task, such as a timeout, or else the error."""
+    """Return the interruption, such as a timeout, that cancelled the job's task, or else ``error``."""
     if isinstance(error, CancelledError):
         try:
             context._run.check()

@@ -1,10 +1,10 @@
-"""Figures of queues, workers and the storage for Prometheus; needs the extra ``prometheus``.
+"""Prometheus metrics for queues, workers and the storage backend. Requires the `prometheus` extra.
 
-::
+```python
+path("metrics/jobs/", metrics, {"token": os.environ["MONITOR_TOKEN"]})
+```
 
-    path("metrics/jobs/", metrics, {"token": os.environ["MONITOR_TOKEN"]})
-
-A project that has a page of metrics already registers :class:`BelayCollector` there instead.
+If the project already has a metrics endpoint, add `BelayCollector` to its registry instead.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from django_belay.engine.liveness import Standing, standing_of
 from django_belay.exceptions import BelayError
 from django_belay.storage.base import NodeRow, QueueStats
 
-#: Counts of a queue, as ``belay_stats`` names them.
+#: The values of the ``state`` label, which match the columns of ``belay_stats``.
 STATES: Final = ("ready", "scheduled", "running", "awaiting", "held", "paused", "failed")
 
 
@@ -39,8 +39,10 @@ def metrics(request: HttpRequest, *, token: str | None = None, multiprocess: boo
     """Return the metrics in the format that the scraper requests.
 
     Args:
-        token: Who sends it as ``Authorization: Bearer …`` may read, and who has ``belay.view_job``.
-        multiprocess: Also export the metrics that processes record in ``PROMETHEUS_MULTIPROC_DIR``.
+        request: A GET or HEAD request.
+        token: A secret that grants access when sent as `Authorization: Bearer <token>`. Users with the
+            `belay.view_job` permission do not need it.
+        multiprocess: Also export the metrics that processes record in `PROMETHEUS_MULTIPROC_DIR`.
     """
     require_watcher(request, token)
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))
@@ -53,72 +55,73 @@ def metrics(request: HttpRequest, *, token: str | None = None, multiprocess: boo
 
 
 class BelayCollector(Collector):
-    """Reads the storage at each scrape. All processes see the same rows: scrape one of them."""
+    """A collector that queries the storage backend on each scrape.
+
+    Every process reports the same values, so scrape only one.
+    """
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing: to be registered asks no database."""
+        """Return no metrics, so that registering the collector does not query the database."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        """All figures; ``belay_up`` alone, as 0, where the storage does not answer."""
+        """Yield all metrics, or only `belay_up` with the value 0 if the storage backend is unavailable."""
         now = conf.clock().now()
         try:
             storage = storage_for_client().storage
-            found = [
-                *_queues(client.stats(), now),
-                *_workers(storage.list_nodes(), now),
-                *_storage(storage.facts()),
+            families = [
+                *_queue_metrics(client.stats(), now),
+                *_worker_metrics(storage.list_nodes(), now),
+                *_storage_metrics(storage.facts()),
             ]
         except BelayError:
-            found = []
-        yield GaugeMetricFamily("belay_up", "Whether the storage answers.", value=float(bool(found)))
-        yield from found
+            families = []
+        yield GaugeMetricFamily("belay_up", "Whether the storage is available.", value=float(bool(families)))
+        yield from families
 
 
-def _queues(queues: Iterable[QueueStats], now: datetime) -> Iterator[Metric]:
+def _queue_metrics(queues: Iterable[QueueStats], now: datetime) -> Iterator[Metric]:
     jobs = GaugeMetricFamily(
-        "belay_jobs",
-        "Jobs by queue and state; a long backlog is not counted to its end.",
-        labels=("queue", "state"),
+        "belay_jobs", "Number of jobs by queue and state. Large counts are capped.", labels=("queue", "state")
     )
-    waits = GaugeMetricFamily(
-        "belay_oldest_due_seconds", "How long the job that is due for longest waits.", labels=("queue",)
+    oldest_due = GaugeMetricFamily(
+        "belay_oldest_due_seconds", "Time that the oldest due job has been waiting.", labels=("queue",)
     )
     for queue in queues:
         for state in STATES:
             jobs.add_metric((queue.queue, state), getattr(queue, state))
         waited = now - queue.oldest_ready_at if queue.oldest_ready_at else None
-        waits.add_metric((queue.queue,), max(waited.total_seconds(), 0.0) if waited else 0.0)
+        oldest_due.add_metric((queue.queue,), max(waited.total_seconds(), 0.0) if waited else 0.0)
     yield jobs
-    yield waits
+    yield oldest_due
 
 
-def _workers(nodes: Sequence[NodeRow], now: datetime) -> Iterator[Metric]:
-    standings = GaugeMetricFamily(
-        "belay_workers", "Worker processes by how they stand.", labels=("standing",)
-    )
+def _worker_metrics(nodes: Sequence[NodeRow], now: datetime) -> Iterator[Metric]:
+    workers = GaugeMetricFamily("belay_workers", "Worker processes by status.", labels=("standing",))
     counts = count_workers(nodes, now=now)
-    for standing in get_args(Standing):
-        standings.add_metric((standing,), counts[standing])
+    for status in get_args(Standing):
+        workers.add_metric((status,), counts[status])
     slots = GaugeMetricFamily("belay_worker_slots", "Slots of a worker process.", labels=("worker", "use"))
-    ran = CounterMetricFamily("belay_worker_jobs", "Jobs that a worker process has run.", labels=("worker",))
+    jobs_run = CounterMetricFamily(
+        "belay_worker_jobs", "Jobs that a worker process has run.", labels=("worker",)
+    )
     for node in nodes:
         if standing_of(node, now=now) != "gone":
             for use in ("running", "free", "stuck"):
-                slots.add_metric((node.incarnation, use), _count(node.facts, use))
-        ran.add_metric((node.incarnation,), _count(node.facts, "ran"))
-    yield from (standings, slots, ran)
+                slots.add_metric((node.incarnation, use), _get_counter(node.facts, use))
+        jobs_run.add_metric((node.incarnation,), _get_counter(node.facts, "ran"))
+    yield from (workers, slots, jobs_run)
 
 
-def _count(facts: Any, name: str) -> float:
-    """A count of a worker's row, 0 where it has none: other SDKs write what they like."""
-    value = facts.get(name) if isinstance(facts, Mapping) else None
+def _get_counter(stats: Any, name: str) -> float:
+    """Return a counter from a worker's stats, or 0 if it is invalid. Other SDKs may store any JSON."""
+    value = stats.get(name) if isinstance(stats, Mapping) else None
     return float(value) if type(value) is int and abs(value) < 2**63 else 0.0
 
 
-def _storage(facts: Mapping[str, Any]) -> Iterator[Metric]:
-    """The numbers of ``belay_stats`` under their names."""
-    for name, value in facts.items():
+def _storage_metrics(stats: Mapping[str, Any]) -> Iterator[Metric]:
+    """Yield a gauge for each numeric storage statistic that ``belay_stats`` reports."""
+    for name, value in stats.items():
         if type(value) in (int, float) and not name.endswith("_pid"):
             unit = "_seconds" if name.endswith("_s") else ""
             yield GaugeMetricFamily(

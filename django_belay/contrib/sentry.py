@@ -100,7 +100,7 @@ def _describe(scope: Scope, job: Job) -> None:
 
 
 def _label_failure(kind: str, event: Event, hint: Hint) -> Event:
-    """Mark the exception as unhandled, and keep kinds apart whose failures have no frame of job code."""
+    """Mark the exception as unhandled. Group by job kind if the traceback contains no job code."""
     for exception in _values(event, "exception")[-1:]:
         exception["mechanism"] = {**(exception.get("mechanism") or {}), "type": "belay", "handled": False}
     if all(map(_is_engine_frame, _frames(event))):

@@ -1,8 +1,8 @@
-"""A view that streams a job's events to a browser's ``EventSource`` (server-sent events).
+"""A view that streams a job's events to the browser as server-sent events.
 
-::
-
-    path("jobs/<int:job_id>/events/", event_stream, {"permission": "shop.follow_job"})
+```python
+path("jobs/<int:job_id>/events/", event_stream, {"permission": "shop.follow_job"})
+```
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from django_belay.exceptions import InvalidInput, JobNotFound
 from django_belay.handles import JobHandle
 from django_belay.streams import LAST_POLL_S, Page, apages, pages
 
-#: A permission's name, or a function of the request and the job that says yes or no.
+#: A permission name, or a callable that returns whether the request may read the job's events.
 Permission: TypeAlias = str | Callable[[HttpRequest, JobHandle], bool]
 
 HEADERS = {
@@ -43,8 +43,8 @@ HEADERS = {
 }
 RETRY = b"retry: 2000\n\n"
 HEARTBEAT = b": \n\n"
-#: To an error a browser would not come back.
-COME_AGAIN = b"retry: 10000\n\n"
+#: Sent with status 200 when max_streams is reached, because EventSource does not retry after an HTTP error.
+RETRY_LATER = b"retry: 10000\n\n"
 
 
 @transaction.non_atomic_requests
@@ -59,74 +59,76 @@ def event_stream(
     poll: float = LAST_POLL_S,
     max_streams: int = 100,
 ) -> HttpResponseBase:
-    """The events of a job, each with its ``seq`` as id, and ``event: end`` when the job has ended.
+    """Stream a job's events, followed by an `end` event when the job finishes.
 
-    A browser that reconnects goes on after the ``Last-Event-ID`` that it sends; ``?after=``
-    says the same. Under ASGI a stream holds no worker; under WSGI it holds its thread for
-    ``max_duration`` at most.
+    Each event's id is its `seq`. The stream resumes after the id in the `Last-Event-ID` header or the
+    `after` query parameter. Under WSGI, each open stream occupies one of the server's request threads.
 
     Args:
-        permission: Who may read: a permission's name, or a callable of request and handle.
-        heartbeat: Seconds of silence after which a comment is sent, so that proxies keep
-            the connection and a closed one is noticed.
-        max_duration: Seconds after which the response ends; ``EventSource`` connects again.
-        poll: The longest wait between two looks at the table.
-        max_streams: How many this process sends at once; who comes then is asked to come again. Under
-            WSGI choose fewer than there are threads: a few browsers would take them all.
+        request: A GET request.
+        job_id: The id of the job.
+        permission: The name of the required permission, or a callable that takes the request and the
+            `JobHandle` and returns whether access is allowed.
+        heartbeat: Seconds without events after which a comment is sent. This keeps proxies from closing
+            the connection and detects disconnected clients.
+        max_duration: Seconds after which the response is closed. `EventSource` then reconnects.
+        poll: The maximum number of seconds between checks for new events.
+        max_streams: The maximum number of open streams per process. Further clients retry after 10
+            seconds. Under WSGI, keep this below the number of threads, or streams can occupy them all.
     """
     after = _resume_after(request)
     if after is None:
-        return HttpResponseBadRequest("Last-Event-ID is no number of an event", content_type="text/plain")
-    handle = _permitted(request, job_id, permission)
-    clock = _Pulse(heartbeat, max_duration)
+        return HttpResponseBadRequest("Invalid Last-Event-ID or 'after' value.", content_type="text/plain")
+    handle = _get_permitted_job(request, job_id, permission)
+    timer = _StreamTimer(heartbeat, max_duration)
     is_async = isinstance(request, ASGIRequest)
-    found: Any = (apages if is_async else pages)(handle, after=after, poll=poll)
-    seat = _Seat.take(max_streams)
-    if seat is None:
-        return HttpResponse(COME_AGAIN, content_type="text/event-stream", headers=HEADERS)
-    frames: Any = (_aframes if is_async else _frames)(found, clock, seat)
-    return _Stream(frames, seat, content_type="text/event-stream", headers=HEADERS)
+    event_pages: Any = (apages if is_async else pages)(handle, after=after, poll=poll)
+    slot = _Seat.acquire(max_streams)
+    if slot is None:
+        return HttpResponse(RETRY_LATER, content_type="text/event-stream", headers=HEADERS)
+    frames: Any = (_aframes if is_async else _frames)(event_pages, timer, slot)
+    return _Stream(frames, slot, content_type="text/event-stream", headers=HEADERS)
 
 
 class _Seat:
-    """One of the streams that this process sends; taken for as long as somebody holds it."""
+    """A reservation that counts toward ``max_streams`` until it is released or garbage collected."""
 
     _lock = Lock()
     _taken: ClassVar[WeakSet[_Seat]] = WeakSet()
 
     @classmethod
-    def take(cls, most: int) -> _Seat | None:
+    def acquire(cls, limit: int) -> _Seat | None:
         with cls._lock:
-            if len(cls._taken) >= most:
+            if len(cls._taken) >= limit:
                 return None
-            seat = cls()
-            cls._taken.add(seat)
-            return seat
+            slot = cls()
+            cls._taken.add(slot)
+            return slot
 
-    def leave(self) -> None:
-        """Safe to call twice: a stream ends by itself, or its response is closed before it began."""
+    def release(self) -> None:
+        """Free the slot. This is idempotent, because both the generator and the response call it."""
         with self._lock:
             self._taken.discard(self)
 
 
 class _Stream(StreamingHttpResponse):
-    def __init__(self, frames: Any, seat: _Seat, **options: Any) -> None:
+    def __init__(self, frames: Any, slot: _Seat, **options: Any) -> None:
         super().__init__(frames, **options)
-        self._seat = seat
+        self._slot = slot
 
     def close(self) -> None:
         super().close()
-        self._seat.leave()
+        self._slot.release()
 
 
 def _resume_after(request: HttpRequest) -> int | None:
-    """The last event that the browser has, 0 for none, ``None`` for nonsense."""
+    """Return the id of the client's last event, 0 if it sent no id, or ``None`` if the id is invalid."""
     text = request.headers.get("Last-Event-ID") or request.GET.get("after") or "0"
     return int(text) if text.isascii() and text.isdigit() and len(text) <= 18 else None
 
 
-def _permitted(request: HttpRequest, job_id: int, permission: Permission) -> JobHandle:
-    """The job, for who may see it; who may see none does not learn which ids there are."""
+def _get_permitted_job(request: HttpRequest, job_id: int, permission: Permission) -> JobHandle:
+    """Return the job if access is allowed. A named permission is checked first, to hide which ids exist."""
     if isinstance(permission, str):
         user = getattr(request, "user", None)
         if user is None or not user.has_perm(permission):
@@ -140,90 +142,88 @@ def _permitted(request: HttpRequest, job_id: int, permission: Permission) -> Job
     return handle
 
 
-def _is_allowed(answer: Any) -> bool:
-    """What a permission says; one of async code is awaited: a coroutine alone is true, and says nothing."""
-    if not inspect.isawaitable(answer):
-        return bool(answer)
+def _is_allowed(result: Any) -> bool:
+    """Return a permission callable's result, awaiting it if needed. An unawaited coroutine is truthy."""
+    if not inspect.isawaitable(result):
+        return bool(result)
 
     async def awaited() -> Any:
-        return await answer
+        return await result
 
     return bool(async_to_sync(awaited)())
 
 
-# -- frames ------------------------------------------------------------------------------
-
-
-class _Pulse:
-    """When a heartbeat is due, and when the response has lasted long enough."""
+class _StreamTimer:
+    """Tracks when a stream needs a heartbeat and when it reaches its maximum duration."""
 
     def __init__(self, heartbeat: float, max_duration: float) -> None:
         self._heartbeat = heartbeat
-        self._ends_at = time.monotonic() + max_duration
-        self._silent_since = time.monotonic()
+        self._deadline = time.monotonic() + max_duration
+        self._last_sent_at = time.monotonic()
 
-    def frames_of(self, page: Page) -> bytes:
-        """What to send for a read: its events, or a heartbeat where one is due."""
-        sent = b"".join(frame_of(event) for event in page.events)
+    def encode_page(self, page: Page) -> bytes:
+        """Encode a page of events. For an empty page, return a heartbeat if one is due."""
+        data = b"".join(frame_of(event) for event in page.events)
         if page.is_last:
-            sent += end_frame(page.state)
-        elif not sent and time.monotonic() - self._silent_since >= self._heartbeat:
-            sent = HEARTBEAT
-        if sent:
-            self._silent_since = time.monotonic()
-        return sent
+            data += end_frame(page.state)
+        elif not data and time.monotonic() - self._last_sent_at >= self._heartbeat:
+            data = HEARTBEAT
+        if data:
+            self._last_sent_at = time.monotonic()
+        return data
 
     @property
-    def is_over(self) -> bool:
-        return time.monotonic() >= self._ends_at
+    def is_expired(self) -> bool:
+        return time.monotonic() >= self._deadline
 
 
-def _frames(found: Generator[Page, None, None], clock: _Pulse, seat: _Seat) -> Iterator[bytes]:
+def _frames(event_pages: Generator[Page, None, None], timer: _StreamTimer, slot: _Seat) -> Iterator[bytes]:
     try:
         release_connections()  # the view and the middleware have finished with them
         yield RETRY
-        with closing(found):
-            for page in found:
-                if sent := clock.frames_of(page):
-                    yield sent
-                if clock.is_over:
+        with closing(event_pages):
+            for page in event_pages:
+                if data := timer.encode_page(page):
+                    yield data
+                if timer.is_expired:
                     return
     except JobNotFound:  # pruned meanwhile
         yield end_frame(None)
     finally:
-        seat.leave()
+        slot.release()
 
 
-async def _aframes(found: AsyncGenerator[Page, None], clock: _Pulse, seat: _Seat) -> AsyncIterator[bytes]:
+async def _aframes(
+    event_pages: AsyncGenerator[Page, None], timer: _StreamTimer, slot: _Seat
+) -> AsyncIterator[bytes]:
     try:
         await sync_to_async(release_connections)()
         yield RETRY
-        async with aclosing(found):
-            async for page in found:
-                if sent := clock.frames_of(page):
-                    yield sent
-                if clock.is_over:
+        async with aclosing(event_pages):
+            async for page in event_pages:
+                if data := timer.encode_page(page):
+                    yield data
+                if timer.is_expired:
                     return
     except JobNotFound:
         yield end_frame(None)
     finally:
-        seat.leave()
+        slot.release()
 
 
 def frame_of(event: Event) -> bytes:
-    """An event as a frame of the stream."""
     return b"id: %d\ndata: %s\n\n" % (event.seq, _json(event.payload))
 
 
 def end_frame(state: str | None) -> bytes:
-    """The last frame: the state in which the job ended, ``null`` where it is gone."""
+    """Encode the ``end`` event with the job's final state, which is ``None`` if the job was pruned."""
     return b"event: end\ndata: %s\n\n" % _json({"state": state})
 
 
 def _json(value: JSON) -> bytes:
-    # ASCII escapes leave no line end, which alone could break a frame, and no lone surrogate.
-    return json.dumps(value, ensure_ascii=True, separators=(",", ":"), default=_plain).encode("ascii")
+    # ASCII output has no line separators, which would break the frame, and no lone surrogates.
+    return json.dumps(value, ensure_ascii=True, separators=(",", ":"), default=_json_default).encode("ascii")
 
 
-def _plain(value: object) -> JSON:
+def _json_default(value: object) -> JSON:
     return value.as_json() if isinstance(value, Opaque) else str(value)

@@ -1,7 +1,6 @@
-"""The storage that ``BELAY["STORAGE"]`` names: for clients, workers and their supervisor.
+"""Opens the configured storage backend for clients, worker processes and supervisors.
 
-What belongs to one backend stands in a module of its own, imported when that backend is used: a
-project on the journal imports no PostgreSQL driver.
+Each backend's module is imported on first use, so the journal backend works without a PostgreSQL driver.
 """
 
 from __future__ import annotations
@@ -26,31 +25,31 @@ __all__ = [
 
 
 def storage_for_client() -> ClientStorage:
-    """The storage as this thread's caller uses it.
+    """Return the storage for application code, which follows the calling thread's transaction.
 
     Raises:
-        ConfigurationError: ``BELAY`` does not fit.
-        SchemaError: The database is not one that this version can work with.
+        ConfigurationError: ``BELAY`` is invalid.
+        SchemaError: The database schema is missing or incompatible.
         Unavailable: The journal has no owner, and none could be started.
     """
-    found: ClientStorage = _backend().storage_for_client()
-    return found
+    storage: ClientStorage = _backend().storage_for_client()
+    return storage
 
 
 def storage_for_worker(*, pool_size: int = 4, application_name: str = "belay") -> Storage:
-    """A storage with at most so many connections of its own, for the caller to close."""
-    found: Storage = _backend().storage_for_worker(pool_size=pool_size, application_name=application_name)
-    return found
+    """Open a storage with up to ``pool_size`` dedicated connections. The caller must close it."""
+    storage: Storage = _backend().storage_for_worker(pool_size=pool_size, application_name=application_name)
+    return storage
 
 
 def storage_for_supervisor(
     *, pool_size: int = 6, application_name: str = "belay-supervisor"
 ) -> AbstractContextManager[Storage]:
-    """A worker's supervisor's storage. On the journal it owns the store meanwhile, or joins who does."""
-    found: AbstractContextManager[Storage] = _backend().storage_for_supervisor(
+    """Open a supervisor's storage. On the journal backend, become the journal owner if there is none."""
+    storage: AbstractContextManager[Storage] = _backend().storage_for_supervisor(
         pool_size=pool_size, application_name=application_name
     )
-    return found
+    return storage
 
 
 _MODULES = {conf.POSTGRES: "django_belay.db.postgres", conf.JOURNAL: "django_belay.db.journal"}

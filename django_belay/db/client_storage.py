@@ -1,4 +1,4 @@
-"""What a client needs of a storage beyond the protocol: how its writes go with the caller's transaction."""
+"""The interface through which the client ties its writes to the caller's transaction."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import Deferred
 from django_belay.storage.base import Inserted, Storage
 
-#: Called with the final answers: at once, or after the commit that the insert waits for.
+#: Receives the final results of an insert, either immediately or after the caller's commit.
 Then: TypeAlias = Callable[[Sequence[Inserted]], object]
 
 
 @dataclass(frozen=True, slots=True)
 class Insertion:
-    """What an insert answered, by index.
+    """The results of an insert, in the same order as the jobs.
 
-    ``deferred`` is set where the insert waits for the caller's commit: until then the answers hold
-    reserved ids and ``duplicate`` is ``None``; after it the same list holds the final ones.
+    ``deferred`` is set if the insert waits for the caller's commit. Until then, the results have reserved
+    ids and ``duplicate=None``. The list is updated in place after the commit.
     """
 
     answers: list[Inserted]
@@ -29,12 +29,10 @@ class Insertion:
 
 
 class ClientStorage(Protocol):
-    """The storage as the client uses it, and what the caller has open beside it."""
+    """A storage backend combined with the caller's transaction."""
 
     @property
-    def storage(self) -> Storage:
-        """The operations themselves."""
-        ...
+    def storage(self) -> Storage: ...
 
     @property
     def session(self) -> CallersTransaction:
@@ -42,24 +40,24 @@ class ClientStorage(Protocol):
         ...
 
     def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: Then) -> Insertion:
-        """Insert all rows or none, with the caller's transaction."""
+        """Insert the jobs atomically. If the caller's transaction rolls back, none is inserted."""
         ...
 
     def insert_workflow(
         self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: Then
     ) -> Insertion:
-        """Insert all members of a new workflow, or none.
+        """Insert the members of a new workflow atomically.
 
         Raises:
-            InvalidWorkflow: The id is taken, or another job holds a member's key. Where the insert
-                waits for the commit, that may come as the error of ``deferred``.
+            InvalidWorkflow: The workflow id or a member's unique key is in use. An insert that waits for
+                the commit may report this through ``deferred`` instead.
         """
         ...
 
     def is_uncommitted(self, job_id: int) -> bool:
-        """Whether the caller's open transaction enqueued or changed the job: nobody else sees that yet."""
+        """Return whether the caller's open transaction enqueued or changed the job."""
         ...
 
     def is_tests_own(self, job_id: int) -> bool:
-        """Whether a ``TestCase`` enqueued the job where no worker ever sees it."""
+        """Return whether the job was enqueued inside a ``TestCase``, where workers cannot see it."""
         ...

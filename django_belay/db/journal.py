@@ -1,8 +1,8 @@
-"""The journal: what a client writes inside ``atomic()`` waits for the commit.
+"""Connects the journal backend to Django's transactions.
 
-The journal is not the caller's database, so nothing can be part of the caller's transaction. Ids are
-reserved at once; the rows are inserted by a callback of the commit. A process that dies between the
-commit and the journal's write inserts nothing.
+The journal cannot take part in a database transaction. Inside ``atomic()``, job ids are reserved immediately
+and the jobs are inserted after the commit. If the process crashes between the commit and the insert, the jobs
+are lost.
 """
 
 from __future__ import annotations
@@ -28,72 +28,71 @@ from django_belay.storage.journal.rpc.client import check_members
 
 
 class JournalStorage(Storage, Protocol):
-    """The protocol, and inserting under ids that were reserved before."""
+    """The ``Storage`` protocol, extended with inserts that use reserved ids."""
 
     def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
-        """Ids that no other job gets."""
+        """Reserve ``count`` job ids for a later insert."""
         ...
 
     def insert_reserved(self, jobs: Sequence[NewJob], ids: Sequence[int], *, now: datetime) -> list[Inserted]:
-        """Insert rows, all or none; sent again, it finds them there."""
+        """Insert jobs atomically under reserved ids. Repeating the call creates no duplicates."""
         ...
 
     def insert_members(
         self, jobs: Sequence[NewJob], ids: Sequence[int], *, workflow_id: str, now: datetime
     ) -> list[Inserted]:
-        """Insert a new workflow, or refuse it with ``InvalidWorkflow``."""
+        """Insert a new workflow under reserved ids, or raise ``InvalidWorkflow``."""
         ...
 
 
 class _DeferredInsert(JoiningDeferred[list[Inserted]]):
-    """Rows that are inserted after the commit, under the ids reserved for them."""
+    """An insert that runs after the commit, and the job ids reserved for it."""
 
     job_ids: frozenset[int] = frozenset()
 
 
 class JournalClient:
-    """The journal as the client uses it."""
+    """The ``ClientStorage`` implementation for the journal backend."""
 
     def __init__(self, find: Callable[[], JournalStorage], session: CallersTransaction) -> None:
-        self._find = find
+        self._get_storage = find
         self.session = session
 
     @property
     def storage(self) -> JournalStorage:
-        """The operations themselves."""
-        return self._find()
+        return self._get_storage()
 
     def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: Then) -> Insertion:
-        """At once, or after the caller's commit."""
+        """Insert the jobs now, or after the commit if the caller has a transaction open."""
         if not self.session.is_in_callers_transaction():
-            answers = self.storage.insert_jobs(jobs, now=now)
-            then(answers)
-            return Insertion(answers)
+            results = self.storage.insert_jobs(jobs, now=now)
+            then(results)
+            return Insertion(results)
         return self._insert_on_commit(
             jobs,
             lambda ids: self.storage.insert_reserved(jobs, ids, now=now),
             now=now,
             then=then,
-            what=f"enqueueing {_summary(jobs)}",
+            description=f"enqueueing {_describe_jobs(jobs)}",
         )
 
     def insert_workflow(
         self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: Then
     ) -> Insertion:
-        """At once, or after the caller's commit; whether the id is taken is looked at now as well."""
+        """Insert a workflow like ``insert()``. A deferred workflow is also validated now, to fail early."""
 
         def insert(ids: Sequence[int]) -> list[Inserted]:
             return self.storage.insert_members(jobs, ids, workflow_id=workflow_id, now=now)
 
         if not self.session.is_in_callers_transaction():
-            answers = insert(self.storage.reserve_ids(len(jobs), now=now))
-            then(answers)
-            return Insertion(answers)
+            results = insert(self.storage.reserve_ids(len(jobs), now=now))
+            then(results)
+            return Insertion(results)
         check_members(jobs, workflow_id=workflow_id, now=now)
         if self.storage.workflow_states(workflow_id):
             raise id_taken(workflow_id)
         return self._insert_on_commit(
-            jobs, insert, now=now, then=then, what=f"enqueueing workflow {workflow_id!r}"
+            jobs, insert, now=now, then=then, description=f"enqueueing workflow {workflow_id!r}"
         )
 
     def _insert_on_commit(
@@ -103,71 +102,67 @@ class JournalClient:
         *,
         now: datetime,
         then: Then,
-        what: str,
+        description: str,
     ) -> Insertion:
         ids = self.storage.reserve_ids(len(jobs), now=now)
-        provisional = [
+        results = [
             Inserted(job_id=job_id, state=job.state, duplicate=None)
             for job_id, job in zip(ids, jobs, strict=True)
         ]
 
         def work() -> list[Inserted]:
-            answers[:] = insert(ids)
-            then(answers)
-            return answers
+            results[:] = insert(ids)
+            then(results)
+            return results
 
-        answers = provisional
-        deferred = _DeferredInsert.until_commit(work, using=self.session.alias, what=what)
+        deferred = _DeferredInsert.until_commit(work, using=self.session.alias, what=description)
         deferred.job_ids = frozenset(ids)
-        return Insertion(answers, deferred)
+        return Insertion(results, deferred)
 
     def is_uncommitted(self, job_id: int) -> bool:
-        """Whether its insert waits for the caller's commit."""
-        waiting = _waiting(self.session)
-        return any(isinstance(one, _DeferredInsert) and job_id in one.job_ids for one in waiting)
+        """Return whether the job's insert is waiting for the caller's commit."""
+        pending = _pending_writes(self.session)
+        return any(isinstance(write, _DeferredInsert) and job_id in write.job_ids for write in pending)
 
     def is_tests_own(self, job_id: int) -> bool:
-        """All jobs of a test are in a journal of its process."""
+        """Return whether a ``TestCase`` is using the temporary journal, which workers cannot see."""
         return temporary_journal.is_wanted() and self.session.is_in_tests_transaction()
 
     def catch_up(self) -> None:
-        """In a ``TestCase``, whose transaction never commits: do what the code under test has committed.
+        """Apply the deferred writes of ``atomic()`` blocks that have exited inside a ``TestCase``.
 
-        On PostgreSQL those rows would be there, in the test's own transaction.
+        The test's transaction never commits, but on PostgreSQL the test would see these writes.
         """
         connection = self.session.connection
         if connection.run_on_commit and not self.session.is_in_callers_transaction():
-            for deferred in _waiting(self.session):
-                self._find()  # lets a test's journal apply and save the writes of setUpTestData() first
+            for deferred in _pending_writes(self.session):
+                self._get_storage()  # The temporary journal first saves the writes of setUpTestData().
                 deferred.run()
 
 
-def _waiting(session: CallersTransaction) -> list[JoiningDeferred[Any]]:
-    """What waits for this thread's commit, in its order; what a savepoint took back is gone."""
+def _pending_writes(session: CallersTransaction) -> list[JoiningDeferred[Any]]:
+    """Return the writes that are waiting for this thread's commit, in order, except those rolled back."""
     callbacks: list[Any] = session.connection.run_on_commit
     owners = [getattr(callback[1], "__self__", None) for callback in callbacks]
     return [owner for owner in owners if isinstance(owner, JoiningDeferred) and not owner.is_done]
 
 
-def _summary(jobs: Sequence[NewJob]) -> str:
+def _describe_jobs(jobs: Sequence[NewJob]) -> str:
     return jobs[0].kind if len(jobs) == 1 else f"{len(jobs):,} jobs"
 
 
-# -- storages --------------------------------------------------------------------
-
-
 def storage_for_client() -> JournalClient:
-    """The journal of the settings; in tests one of their own (see :mod:`django_belay.db.temporary_journal`)."""
-    found = _client_storage()
-    found.catch_up()
-    return found
+    """Return the client for the configured journal, or for the temporary journal during tests."""
+    client = _client_storage()
+    client.catch_up()
+    return client
 
 
 def storage_for_worker(*, pool_size: int, application_name: str) -> Storage:
-    """A storage that talks to the store's owner, for the caller to close."""
+    """Return a storage that connects to the journal owner. The caller must close it."""
     if temporary_journal.is_wanted():
-        found: Storage = temporary_journal.unclosed()
-        return found
+        storage: Storage = temporary_journal.unclosed()
+        return storage
     from django_belay.db import journal_connection
 
     remote: Storage = journal_connection.remote_store(
@@ -178,11 +173,11 @@ def storage_for_worker(*, pool_size: int, application_name: str) -> Storage:
 
 @contextmanager
 def storage_for_supervisor(*, pool_size: int, application_name: str) -> Iterator[Storage]:
-    """The store itself while the supervisor lives, or its owner's where there is one."""
+    """Yield a storage that owns the journal, or that connects to the current owner if there is one."""
     if temporary_journal.is_wanted():
         raise ConfigurationError(
-            "a worker's processes do not see the journal that a test has to itself: run its jobs with "
-            "django_belay.testing.drain()"
+            "Cannot start a worker in this test, because other processes cannot access the test's temporary "
+            "journal. Run the jobs with django_belay.testing.drain() instead."
         )
     from django_belay.db import journal_connection
 
@@ -199,19 +194,19 @@ def _client_storage() -> JournalClient:
 
 
 def _find_storage() -> JournalStorage:
-    return temporary_journal.store() if temporary_journal.is_wanted() else _store_of_this_process()
+    return temporary_journal.store() if temporary_journal.is_wanted() else _shared_store()
 
 
 @lru_cache(maxsize=1)
-def _store_of_this_process() -> JournalStorage:
-    """What all threads share; how the owner is reached is decided once."""
+def _shared_store() -> JournalStorage:
+    """Return the store that all threads of this process share."""
     from django_belay.db import journal_connection
 
     options = _options()
-    is_startable = journal_connection.why_not_started(options) is None
+    can_start_owner = journal_connection.why_not_started(options) is None
     store: JournalStorage = (
         journal_connection.remote_store(options)
-        if is_startable
+        if can_start_owner
         else cast(Any, journal_connection.MomentaryOwner(options))
     )
     return store
@@ -223,13 +218,13 @@ def _options() -> conf.JournalOptions:
     return options
 
 
-def _forget(*, setting: str, **_: Any) -> None:
+def _clear_caches(*, setting: str, **_: Any) -> None:
     if setting not in ("BELAY", "DATABASES"):
         return
     _client_storage.cache_clear()
-    if _store_of_this_process.cache_info().currsize:
-        _store_of_this_process().close()
-        _store_of_this_process.cache_clear()
+    if _shared_store.cache_info().currsize:
+        _shared_store().close()
+        _shared_store.cache_clear()
 
 
-setting_changed.connect(_forget, dispatch_uid="django_belay.db.journal")
+setting_changed.connect(_clear_caches, dispatch_uid="django_belay.db.journal")

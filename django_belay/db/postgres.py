@@ -1,8 +1,7 @@
-"""PostgreSQL: the client's statements run on the caller's own Django connection, a worker's in a pool.
+"""Connects the PostgreSQL backend to Django's database connections.
 
-:class:`DjangoSession` is a storage session over ``connections[alias]``. Statements go
-through Django's cursor, so that ``assertNumQueries`` and the debug log see them, and an
-insert joins the transaction that the caller has open (rule 10).
+The client runs its statements through the caller's Django connection, so they join the caller's transaction
+and appear in ``assertNumQueries()`` and the query log. Workers use a separate connection pool.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ from django_belay.storage.postgres.session import (
 from django_belay.storage.postgres.statements import is_unprepared, statement
 from django_belay.storage.postgres.store import PostgresStore
 
-#: A statement is prepared when it comes for the third time on a connection.
+#: A statement is prepared the third time it runs on a connection.
 PREPARE_AFTER = 2
 
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
@@ -59,12 +58,10 @@ _PLACEHOLDER = re.compile(r"%\((\w+)\)s")
 
 
 class DjangoSession(CallersTransaction):
-    """A :class:`~django_belay.storage.postgres.session.Session` over a Django connection.
-
-    Safe to share between threads: each has a connection of its own in ``connections``.
+    """A storage ``Session`` that uses the calling thread's Django connection, and so is thread-safe.
 
     Args:
-        prepare: Prepare statements that come again on a connection; ``"always"`` also behind a pooler.
+        prepare: Whether to prepare repeated statements. ``"always"`` does so even behind a pooler.
     """
 
     def __init__(self, alias: str, *, prepare: bool | Literal["always"] = False) -> None:
@@ -73,7 +70,7 @@ class DjangoSession(CallersTransaction):
         self._pooled: WeakKeyDictionary[psycopg.Connection[Any], bool] = WeakKeyDictionary()
 
     def is_joined(self) -> bool:
-        with translated(), _driver_errors():  # Django connects to answer that
+        with translated(), _driver_errors():  # Django may have to connect first.
             return super().is_joined()
 
     def is_in_callers_transaction(self) -> bool:
@@ -99,10 +96,12 @@ class DjangoSession(CallersTransaction):
 
     @contextmanager
     def _cursor(self, is_unprepared: bool = False) -> Iterator[Any]:
-        """Django's cursor, or one in its wrappers that binds on the server: planning costs more than most
-        statements, and only a bound one can be prepared."""
+        """Yield a Django cursor, with server-side binding if statements can be prepared.
+
+        Most statements take longer to plan than to run, and preparing them requires server-side binding.
+        """
         connection = self.connection
-        if not self._prepares():
+        if not self._can_prepare():
             with connection.cursor() as cursor:
                 register_loaders(cursor.cursor)
                 yield cursor
@@ -110,18 +109,18 @@ class DjangoSession(CallersTransaction):
         raw = driver_connection(connection)
         bound = psycopg.Cursor(raw)
         register_loaders(bound)
-        before, raw.prepare_threshold = raw.prepare_threshold, None if is_unprepared else PREPARE_AFTER
+        threshold, raw.prepare_threshold = raw.prepare_threshold, None if is_unprepared else PREPARE_AFTER
         try:
             with connection._prepare_cursor(bound) as cursor:  # type: ignore[attr-defined]
                 yield cursor
         finally:
-            raw.prepare_threshold = before
+            raw.prepare_threshold = threshold
 
-    def _prepares(self) -> bool:
-        """Whether statements may be prepared on this thread's connection, which is open then.
+    def _can_prepare(self) -> bool:
+        """Return whether statements can be prepared on this thread's connection, opening it if so.
 
-        A pooler may give each transaction another connection. Where Django logs its queries, they are to be
-        read with their values. An execute wrapper may prepend a statement, which server-side binding rejects.
+        They cannot if a pooler may switch connections between transactions, if Django logs queries with their
+        values, or if an execute wrapper may prepend a statement, which server-side binding rejects.
         """
         connection = self.connection
         if not self._prepare or connection.queries_logged:
@@ -135,29 +134,27 @@ class DjangoSession(CallersTransaction):
         return self._prepare == "always" or not self._is_pooled(connection.connection)
 
     def _is_pooled(self, raw: psycopg.Connection[Any]) -> bool:
-        """Asked once a connection."""
-        found = self._pooled.get(raw)
-        if found is None:
-            found = self._pooled[raw] = is_pooled(raw)
-        return found
+        """Return whether the connection goes through a pooler. The result is cached per connection."""
+        pooled = self._pooled.get(raw)
+        if pooled is None:
+            pooled = self._pooled[raw] = is_pooled(raw)
+        return pooled
 
     def run_together(self, names: Sequence[str], params: Params) -> list[Rows]:
-        if self.is_joined() or not self._pipelines():
+        if self.is_joined() or not self._can_pipeline():
             return atomically(self, lambda transaction: [transaction.run(name, params) for name in names])
-        return retried(self, lambda: self._run_as_one(names, params))
+        return retried(self, lambda: self._run_pipeline(names, params))
 
-    def _pipelines(self) -> bool:
-        with translated(), _driver_errors():  # it may have to connect first
-            return self._prepares() and psycopg.capabilities.has_pipeline()
+    def _can_pipeline(self) -> bool:
+        with translated(), _driver_errors():  # Django may have to connect first.
+            return self._can_prepare() and psycopg.capabilities.has_pipeline()
 
-    def _run_as_one(self, names: Sequence[str], params: Params) -> list[Rows]:
-        """A whole transaction in one round trip; PostgreSQL gives each of its statements its own snapshot."""
+    def _run_pipeline(self, names: Sequence[str], params: Params) -> list[Rows]:
+        """Run a whole transaction in one round trip. Each statement still gets its own snapshot."""
         try:
             with translated(), _driver_errors(), ExitStack() as stack:
-                is_planned_anew = any(map(is_unprepared, names))
-                begin, *cursors = [
-                    stack.enter_context(self._cursor(is_planned_anew)) for _ in ("BEGIN", *names)
-                ]
+                skip_prepare = any(map(is_unprepared, names))
+                begin, *cursors = [stack.enter_context(self._cursor(skip_prepare)) for _ in ("BEGIN", *names)]
                 with self.connection.connection.pipeline():
                     begin.execute(_BEGIN)
                     for cursor, name in zip(cursors, names, strict=True):
@@ -166,24 +163,24 @@ class DjangoSession(CallersTransaction):
                 # Within the pipeline this would take a round trip of its own.
                 return [cursor.fetchall() for cursor in cursors]
         except BaseException:
-            self._abandon()
+            self._roll_back()
             raise
 
-    def _abandon(self) -> None:
-        """Roll back what a failed statement left open; a connection that is gone rolled back by itself."""
+    def _roll_back(self) -> None:
+        """Roll back a failed pipeline. Errors are ignored, because a lost connection rolls back anyway."""
         with suppress(psycopg.Error):
             self.connection.connection.rollback()
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
-        joins = self.is_joined()
+        in_transaction = self.is_joined()
         with translated(), _driver_errors(), transaction.atomic(using=self.alias, savepoint=False):
-            if not joins:
+            if not in_transaction:
                 self._set_read_committed()
             yield self
 
     def _set_read_committed(self) -> None:
-        """Set the isolation level. No query may precede it, so skip execute wrappers and pooler detection."""
+        """Set the isolation level. This must be the first query, so skip wrappers and pooler detection."""
         connection = self.connection
         wrappers, connection.execute_wrappers = connection.execute_wrappers, []
         try:
@@ -196,30 +193,26 @@ class DjangoSession(CallersTransaction):
         time.sleep(seconds)
 
     def close(self) -> None:
-        """Leave the connection alone: it is the caller's."""
+        """Do nothing, because the connection belongs to the caller."""
 
     @contextmanager
     def durable(self) -> Iterator[None]:
-        """The outermost transaction of this thread's connection, READ COMMITTED (rule 31).
-
-        Raises:
-            ConfigurationError: A transaction is open already.
-        """
+        """Open an outermost READ COMMITTED transaction, or raise ``ConfigurationError`` if nested."""
         if self.is_in_callers_transaction():
             raise ConfigurationError(
-                f"an atomic step opens the outermost transaction on the database {self.alias!r}, but one is "
-                "open already: the job's row would stay locked and block its lease's renewal. "
-                "Leave the atomic() block before ctx.step(…, atomic=True)"
+                f"An atomic step cannot run inside an open transaction on database {self.alias!r}, because "
+                "the job's row would stay locked and its lease could not be renewed. "
+                "Call ctx.step(..., atomic=True) outside the atomic() block."
             )
-        joins = self.is_joined()
+        in_transaction = self.is_joined()
         with transaction.atomic(using=self.alias, durable=True):
-            if not joins:
+            if not in_transaction:
                 self._set_read_committed()
             yield
 
 
 class _UncountedSession(DjangoSession):
-    """Beneath Django's cursor: the schema's check must not disturb a caller's query counts."""
+    """A session that bypasses Django's cursor, so the schema check does not affect query counts."""
 
     def _run(self, name: str, params: Params | None) -> Rows:
         connection = self.connection
@@ -238,7 +231,7 @@ def _positional(name: str) -> tuple[str, list[str]]:
 
 @contextmanager
 def _driver_errors() -> Iterator[None]:
-    """Give the adapter the driver's error back that Django wrapped."""
+    """Re-raise Django's database errors as the psycopg errors that they wrap."""
     try:
         yield
     except DjangoDatabaseError as error:
@@ -248,7 +241,7 @@ def _driver_errors() -> Iterator[None]:
 
 
 class DjangoStore(PostgresStore):
-    """The PostgreSQL storage where a Django connection to the same database is at hand."""
+    """A PostgreSQL store that runs atomic steps on the Django connection to the same database."""
 
     def __init__(self, session: Session, *, alias: str, **options: Any) -> None:
         super().__init__(session, **options)
@@ -256,53 +249,50 @@ class DjangoStore(PostgresStore):
 
     @contextmanager
     def atomic_step(self) -> Iterator[Storage]:
-        """The storage on this thread's Django connection, in its outermost transaction (rule 31)."""
+        """Yield a store that writes in a new outermost transaction on this thread's Django connection."""
         with self._django.durable():
             yield PostgresStore(self._django, poke=self.poke)
 
 
-# -- storages --------------------------------------------------------------------
-
-
-#: Rows of one insert; more gain nothing and hold more memory.
+#: The maximum number of rows per INSERT. Larger statements use more memory and are no faster.
 CHUNK = 5_000
 
 
 class PostgresClient:
-    """The storage over the caller's own connection: what it writes is part of the caller's transaction."""
+    """The ``ClientStorage`` implementation for PostgreSQL. Its writes join the caller's transaction."""
 
     def __init__(self, storage: Storage, session: DjangoSession) -> None:
         self.storage = storage
         self.session = session
 
     def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: Then) -> Insertion:
-        """Chunk by chunk in one transaction.
+        """Insert the jobs in chunks, within one transaction.
 
-        Rows go in the order of their unique keys, so that two callers with the same keys do
-        not deadlock (rule 9); a transaction of our own is tried again as a whole.
+        Rows are sorted by unique key, so that concurrent callers with the same keys do not deadlock. If this
+        method opened the transaction, a retry repeats all chunks.
         """
         order = _key_order(jobs)
-        answers = (
+        results = (
             self._insert_chunks(jobs, order, now)
             if len(jobs) <= CHUNK
             else atomically(self.session, lambda _: self._insert_chunks(jobs, order, now))
         )
-        inserted = dict(zip(order, answers, strict=True))
+        inserted = dict(zip(order, results, strict=True))
         by_index = [inserted[index] for index in range(len(jobs))]
         then(by_index)
         return Insertion(by_index)
 
     def _insert_chunks(self, jobs: Sequence[NewJob], order: Sequence[int], now: datetime) -> list[Inserted]:
-        answers: list[Inserted] = []
+        results: list[Inserted] = []
         for start in range(0, len(order), CHUNK):
             chunk = [jobs[index] for index in order[start : start + CHUNK]]
-            answers.extend(self.storage.insert_jobs(chunk, now=now))
-        return answers
+            results.extend(self.storage.insert_jobs(chunk, now=now))
+        return results
 
     def insert_workflow(
         self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: Then
     ) -> Insertion:
-        """In one statement; whoever catches the refusal goes on in a transaction without our rows."""
+        """Insert a workflow atomically. If it is rejected, the caller's transaction remains usable."""
 
         def work(_: object = None) -> list[Inserted]:
             return self._insert_members(jobs, workflow_id, now)
@@ -317,22 +307,22 @@ class PostgresClient:
 
     def _insert_members(self, jobs: Sequence[NewJob], workflow_id: str, now: datetime) -> list[Inserted]:
         with self.session.transaction() as opened:
-            # Two that are given the same id: the second waits here, and then sees the first.
+            # Serialize inserts with the same workflow id, so that the second one sees the first.
             lock(opened, workflows=[workflow_id])
             if self.storage.workflow_states(workflow_id):
                 raise id_taken(workflow_id)
             inserted = self.storage.insert_jobs(jobs, now=now)
-        for job, answer in zip(jobs, inserted, strict=True):
-            if answer.duplicate:
-                raise duplicate_member(job, answer.job_id, answer.state)
+        for job, result in zip(jobs, inserted, strict=True):
+            if result.duplicate:
+                raise duplicate_member(job, result.job_id, result.state)
         return inserted
 
     def is_uncommitted(self, job_id: int) -> bool:
-        """Asked of the row's own transaction id."""
+        """Return whether the job's row was written by the current transaction."""
         return self.session.run("is_uncommitted", {"id": job_id}) == [(True,)]
 
     def is_tests_own(self, job_id: int) -> bool:
-        """It stands in the test's transaction, which never commits."""
+        """Return whether the job's row was written in a ``TestCase`` transaction, which never commits."""
         return self.session.is_in_tests_transaction() and self.is_uncommitted(job_id)
 
 
@@ -343,27 +333,19 @@ def _key_order(jobs: Sequence[NewJob]) -> Sequence[int]:
     return sorted(indexes, key=lambda index: jobs[index].unique_key or "")
 
 
-_checked: set[tuple[str, str, str]] = set()
-_checking = Lock()
+_checked_databases: set[tuple[str, str, str]] = set()
+_schema_check_lock = Lock()
 
 
 def storage_for_client() -> PostgresClient:
-    """The storage over the caller's own connection; its schema was checked once (§1).
-
-    Raises:
-        ConfigurationError: ``BELAY`` does not fit.
-        SchemaError: The database is not one that this version can work with.
-    """
-    found = _client_storage()
-    _check_schema_once(found.session.alias)
-    return found
+    """Return the client storage, checking the database schema on first use (§1)."""
+    client = _client_storage()
+    _check_schema_once(client.session.alias)
+    return client
 
 
 def storage_for_worker(*, pool_size: int = 4, application_name: str = "belay") -> Storage:
-    """A storage over a pool of its own, for the caller to close.
-
-    ``pool_size`` gives way to the option of that name.
-    """
+    """Open a pooled storage that the caller must close. The ``pool_size`` setting takes precedence."""
     options = conf.get().postgres
     session = worker_session(pool_size=pool_size, application_name=application_name)
     return _postgres_store(session, options, combines=True)
@@ -371,7 +353,7 @@ def storage_for_worker(*, pool_size: int = 4, application_name: str = "belay") -
 
 @contextmanager
 def storage_for_supervisor(*, pool_size: int, application_name: str) -> Iterator[Storage]:
-    """Like :func:`storage_for_worker`, but keep one connection open, to renew leases on a full server."""
+    """Yield a pooled storage that keeps one connection open, to renew leases on a full server."""
     session = worker_session(pool_size=pool_size, min_size=1, application_name=application_name)
     storage = _postgres_store(session, conf.get().postgres, combines=True)
     try:
@@ -397,11 +379,7 @@ def worker_session(*, pool_size: int = 4, min_size: int = 0, application_name: s
 
 
 def connection_source(alias: str) -> ConnectionSource:
-    """Return a function that opens connections as the database ``alias`` does.
-
-    Raises:
-        ConfigurationError: No such database, or not PostgreSQL.
-    """
+    """Return a function that opens connections with the settings of the PostgreSQL database ``alias``."""
     postgres_connection(alias)
     return partial(open_connection, alias)
 
@@ -417,56 +395,49 @@ def migrate_schema(connection: BaseDatabaseWrapper, *, plan: bool = False) -> li
 
 
 def postgres_connection(alias: str) -> Any:
-    """This thread's connection of an alias.
-
-    Raises:
-        ConfigurationError: No such database, or not PostgreSQL.
-    """
+    """Return this thread's connection to ``alias``. Raise ``ConfigurationError`` unless it is PostgreSQL."""
     path = 'BELAY["STORAGE"]["OPTIONS"]["database"]'
     if alias not in connections:
-        raise ConfigurationError(
-            mask_secrets(
-                f"{path}: there is no database {alias!r}; DATABASES has {', '.join(sorted(connections))}"
-            )
-        )
+        aliases = ", ".join(sorted(connections))
+        raise ConfigurationError(mask_secrets(f"{path} is {alias!r}, which is not in DATABASES ({aliases})."))
     connection = connections[alias]
     if connection.vendor != "postgresql":
         raise ConfigurationError(
-            f"{path}: the database {alias!r} is {connection.vendor}; name a PostgreSQL one, "
-            'or use the journal: {"BACKEND": "django_belay.storage.journal"}'
+            f"{path} must refer to a PostgreSQL database, but {alias!r} uses {connection.vendor}. "
+            "Use a PostgreSQL database, or set BACKEND to 'django_belay.storage.journal'."
         )
     return connection
 
 
 @lru_cache(maxsize=1)
 def _client_storage() -> PostgresClient:
-    found = conf.get()
-    postgres_connection(found.postgres.database)
-    session = DjangoSession(found.postgres.database, prepare=found.postgres.prepare)
-    return PostgresClient(_postgres_store(session, found.postgres), session)
+    config = conf.get()
+    postgres_connection(config.postgres.database)
+    session = DjangoSession(config.postgres.database, prepare=config.postgres.prepare)
+    return PostgresClient(_postgres_store(session, config.postgres), session)
 
 
-def _forget(*, setting: str, **_: Any) -> None:
+def _clear_caches(*, setting: str, **_: Any) -> None:
     if setting in ("BELAY", "DATABASES"):
         _client_storage.cache_clear()
 
 
-setting_changed.connect(_forget, dispatch_uid="django_belay.db.postgres")
+setting_changed.connect(_clear_caches, dispatch_uid="django_belay.db.postgres")
 
 
 def _check_schema_once(alias: str) -> None:
     settings: Mapping[str, Any] = connections[alias].settings_dict
     database = (alias, str(settings.get("HOST")), str(settings.get("NAME")))
-    if database in _checked:
+    if database in _checked_databases:
         return
-    with _checking:
+    with _schema_check_lock:
         try:
             _postgres_store(_UncountedSession(alias), conf.get().postgres).check_schema()
         except SchemaMissing as error:
             if apps.is_installed("django_belay"):
                 raise
-            raise SchemaMissing(f"{error}. Before that, add 'django_belay' to INSTALLED_APPS") from None
-        _checked.add(database)
+            raise SchemaMissing(f"{error} Add 'django_belay' to INSTALLED_APPS first.") from None
+        _checked_databases.add(database)
 
 
 def _postgres_store(
@@ -483,7 +454,7 @@ def _postgres_store(
 
 
 def listen_source(options: conf.PostgresOptions) -> ConnectionSource | None:
-    """Return how to open a direct connection to LISTEN on; ``None`` with ``NOTIFY`` off (§9.2)."""
+    """Return a function that opens a connection for LISTEN, or ``None`` if ``NOTIFY`` is off (§9.2)."""
     if conf.get().notify == "off":
         return None
     if options.listen_dsn is not None:

@@ -1,8 +1,7 @@
-"""A journal in a temporary directory, for the tests of this process alone.
+"""The journal equivalent of Django's test database: a temporary journal for each test process.
 
-Django's test runners give tests a database of their own; this is the same for a journal. The first use
-makes it, :func:`forget` drops it with all that is in it. The store of the settings is never opened.
-Like the test database, it is rolled back with the transactions of a ``TestCase`` and emptied by ``flush``.
+It is created on first use, rolled back with the transactions of a ``TestCase``, and emptied by ``flush``.
+The configured journal is never opened.
 """
 
 from __future__ import annotations
@@ -34,52 +33,50 @@ from django_belay.storage.journal.index.direct import DirectIndex
 from django_belay.storage.journal.store.store import JournalStore
 
 
-class _AsServed(JournalStore):
-    """What comes in is what the owner's socket would make of it: JSON, shared with no caller."""
+class _CopyingStore(JournalStore):
+    """A store that copies payloads through JSON, as sending them to a journal owner would."""
 
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
-        return super().insert_jobs([_served(job) for job in jobs], now=now)
+        return super().insert_jobs([_copy_job(job) for job in jobs], now=now)
 
     def insert_reserved(self, jobs: Sequence[NewJob], ids: Sequence[int], *, now: datetime) -> list[Inserted]:
-        return super().insert_reserved([_served(job) for job in jobs], ids, now=now)
+        return super().insert_reserved([_copy_job(job) for job in jobs], ids, now=now)
 
     def insert_members(
         self, jobs: Sequence[NewJob], ids: Sequence[int], *, workflow_id: str, now: datetime
     ) -> list[Inserted]:
-        members = [_served(job) for job in jobs]
+        members = [_copy_job(job) for job in jobs]
         return super().insert_members(members, ids, workflow_id=workflow_id, now=now)
 
     def put_signal(
         self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
     ) -> list[int]:
-        return super().put_signal(scope, name, _copied(payload), to_job=to_job, now=now)
+        return super().put_signal(scope, name, _copy_json(payload), to_job=to_job, now=now)
 
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
-        return super().append_event(job_id, _copied(payload), now=now)
+        return super().append_event(job_id, _copy_json(payload), now=now)
 
 
-def _served(job: NewJob) -> NewJob:
-    return replace(job, input=_copied(job.input), meta=_copied(job.meta))
+def _copy_job(job: NewJob) -> NewJob:
+    return replace(job, input=_copy_json(job.input), meta=_copy_json(job.meta))
 
 
-def _copied(value: Any) -> Any:
+def _copy_json(value: Any) -> Any:
     return loads(dump_jsonb(value, path="value"))
 
 
 @dataclass(frozen=True, slots=True)
 class _Savepoint:
-    """An atomic block of a ``TestCase``, and a copy of the journal to restore after it (``None`` if empty)."""
+    """A ``TestCase`` atomic block and the copy of the journal to restore after it (``None`` if empty)."""
 
     connection: Any
     block: object
     copy: Path | None
 
 
-class _Scratch:
-    """The one of this process."""
-
+class _TemporaryJournal:
     def __init__(self) -> None:
-        self.is_off = False
+        self.is_disabled = False
         self.detach()
 
     def detach(self) -> None:
@@ -92,7 +89,7 @@ class _Scratch:
         self._is_saving = False
 
     def store(self) -> JournalStore:
-        """Opened by the first call."""
+        """Return the store, creating it on first use."""
         with self._lock:
             self._roll_back_exited_blocks()
             if not self._is_saving:
@@ -133,7 +130,7 @@ class _Scratch:
         return copy
 
     def index(self) -> Path:
-        """Its inspection index, which from now on every operation brings up to date before it answers."""
+        """Return the path of the inspection index, which every later write updates synchronously."""
         store = self.store()
         with self._lock:
             assert self._directory is not None
@@ -150,7 +147,7 @@ class _Scratch:
                 self._replace(None)
 
     def forget(self) -> None:
-        """Drop it; the next use begins with an empty one."""
+        """Delete the journal and its savepoints. The next use creates an empty journal."""
         with self._lock:
             while self._savepoints:
                 self._replace(self._savepoints.pop().copy)
@@ -166,48 +163,48 @@ class _Scratch:
         self._index, self._store, self._directory = None, None, directory
 
 
-class _Unclosed:
-    """The scratch store for who closes what it was given."""
+class _BorrowedStore:
+    """A proxy for the temporary store that ignores ``close()``."""
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(_scratch.store(), name)
+        return getattr(_journal.store(), name)
 
     def close(self) -> None:
-        """Leave it to the test."""
+        """Keep the store open for the rest of the test."""
 
 
 def unclosed() -> Any:
-    """The storage for a command that the test calls."""
-    return _Unclosed()
+    """Return the temporary store for callers, such as commands, that close their storage afterward."""
+    return _BorrowedStore()
 
 
-_scratch = _Scratch()
-store = _scratch.store
-index = _scratch.index
-forget = _scratch.forget
-finish_test = _scratch.finish_test
+_journal = _TemporaryJournal()
+store = _journal.store
+index = _journal.index
+forget = _journal.forget
+finish_test = _journal.finish_test
 
 
-def _forget_on_flush(**arguments: Any) -> None:
+def _reset_on_flush(**arguments: Any) -> None:
     if "plan" not in arguments:  # migrate sends the same signal, with a plan
         forget()
 
 
-post_migrate.connect(_forget_on_flush, dispatch_uid=__name__)
+post_migrate.connect(_reset_on_flush, dispatch_uid=__name__)
 atexit.register(forget)
-os.register_at_fork(after_in_child=_scratch.detach)
+os.register_at_fork(after_in_child=_journal.detach)
 
 
 def use(is_on: bool) -> None:
-    """Whether tests get it; off, they reach the directory of the settings, as real workers beside them do."""
-    _scratch.is_off = not is_on
+    """Enable or disable the temporary journal. Disable it to share the configured one with real workers."""
+    _journal.is_disabled = not is_on
 
 
 def is_wanted() -> bool:
-    """Whether this process runs tests, by Django's own sign of it."""
+    """Return whether Django's test environment is set up and the temporary journal is enabled."""
     utils = sys.modules.get("django.test.utils")
     is_testing = utils is not None and hasattr(getattr(utils, "_TestState", None), "saved_data")
-    return is_testing and not _scratch.is_off
+    return is_testing and not _journal.is_disabled
 
 
 def _temporary_directory() -> Path:
@@ -219,4 +216,4 @@ def _open(root: Path) -> JournalStore:
     if not root.exists():
         initialise(path, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
     options = JournalOptions(durability="write", validated_filesystem=True, writer="inline")
-    return _AsServed(open_journal(path, options), now=conf.clock().now())
+    return _CopyingStore(open_journal(path, options), now=conf.clock().now())

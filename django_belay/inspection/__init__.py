@@ -1,1 +1,1 @@
-"""Reading the journal's inspection index: Django's SQLite backend, read-only (``base``)."""
+"""Read access to the inspection index, a SQLite copy of the journal for the models and the admin."""

@@ -1,7 +1,7 @@
-"""Django's SQLite backend on the journal's inspection index: read-only, for this app's models alone.
+"""A read-only Django database backend for the journal's inspection index.
 
-Where no owner has made the index yet, an empty one is read. ``atomic()`` opens no transaction: there is
-nothing to write, and a reader that held an old state would hold up the index's file.
+Until the journal owner creates the index, queries see empty tables. ``atomic()`` opens no transaction,
+because nothing is written and a long-lived snapshot would block checkpoints of the index.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from django_belay.inspection.features import DatabaseFeatures
 from django_belay.inspection.operations import DatabaseOperations
 from django_belay.storage.journal.index import statements
 
-# Before what Python's sqlite3 gives up with "database is locked"; nobody writes but the owner.
-BUSY_S = 5.0
+# How long a query waits for the journal owner before it fails with "database is locked".
+BUSY_TIMEOUT_S = 5.0
 
 
 class ReadOnlySchemaEditor:
-    """Refuses: the owner of the journal makes the tables."""
+    """A schema editor that always raises, because the journal owner manages the index's tables."""
 
     def __init__(self, connection: Any, *_: Any, **__: Any) -> None:
         self.connection = connection
 
     def __enter__(self) -> NoReturn:
         raise NotSupportedError(
-            f"the database {self.connection.alias!r} is the journal's inspection index, which the owner of "
-            "the journal writes: migrate the other databases"
+            f"Cannot migrate database {self.connection.alias!r}, because it is the journal's read-only "
+            "inspection index. Migrate only the other databases."
         )
 
     def __exit__(self, *_: object) -> None: ...
 
 
 class DatabaseWrapper(base.DatabaseWrapper):
-    """A connection to the index, or to an empty stand-in where there is none."""
+    """A connection to the index, or to an empty in-memory database if the index does not exist yet."""
 
     creation_class = DatabaseCreation
     features_class = DatabaseFeatures
@@ -54,11 +54,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._former: list[sqlite3.Connection] = []
+        self._stale_connections: list[sqlite3.Connection] = []
 
     @property
     def path(self) -> Path:
-        """The index's file; in tests that of the tests' own journal."""
+        """The path of the index file. During tests, this is the temporary journal's index."""
         from django_belay.db import storage_for_client, temporary_journal
 
         if not temporary_journal.is_wanted():
@@ -69,20 +69,20 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def get_connection_params(self) -> dict[str, Any]:
         params: dict[str, Any] = super().get_connection_params()
-        return {"timeout": BUSY_S, **params, "database": self.path}
+        return {"timeout": BUSY_TIMEOUT_S, **params, "database": self.path}
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         path: Path = conn_params["database"]
-        self._inode = _inode_of(path)
+        self._inode = _get_inode(path)
         if self._inode is not None:
-            address = f"file:{quote(str(path))}?mode=ro"
-            connection = super().get_new_connection({**conn_params, "database": address})
-            with ExitStack() as unless_it_is_used:
-                unless_it_is_used.callback(connection.close)
+            uri = f"file:{quote(str(path))}?mode=ro"
+            connection = super().get_new_connection({**conn_params, "database": uri})
+            with ExitStack() as cleanup:
+                cleanup.callback(connection.close)
                 if _has_tables(connection):
-                    unless_it_is_used.pop_all()
+                    cleanup.pop_all()
                     return self._set_up(connection)
-            # Its owner is about to make them.
+            # The journal owner has not created the tables yet.
             self._inode = None
         connection = super().get_new_connection({**conn_params, "database": ":memory:"})
         for text in statements.schema():
@@ -97,28 +97,28 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return connection
 
     def ensure_connection(self) -> None:
-        """Turn to another file where the index was made, or replaced, since."""
-        if self.connection is not None and _inode_of(self.path) != self._inode:
+        """Connect, or reconnect if the index file has been created or replaced since the last query."""
+        if self.connection is not None and _get_inode(self.path) != self._inode:
             with self.wrap_database_errors:
-                self._former.append(self.connection)  # a cursor may still be read
+                self._stale_connections.append(self.connection)  # a cursor may still be read
                 self.connection = self.get_new_connection(self.get_connection_params())
         super().ensure_connection()
 
     def _close(self) -> None:
         super()._close()  # type: ignore[misc]
-        while self._former:
-            self._former.pop().close()
+        while self._stale_connections:
+            self._stale_connections.pop().close()
 
     def _start_transaction_under_autocommit(self) -> None:
-        """Each query sees what is there by then."""
+        """Skip BEGIN, so that each query sees the latest data."""
 
     def _savepoint(self, sid: str) -> None:
-        """Nothing is written that could be taken back."""
+        """Skip savepoints, because the connection is read-only."""
 
     _savepoint_rollback = _savepoint_commit = _savepoint
 
 
-def _inode_of(path: Path) -> int | None:
+def _get_inode(path: Path) -> int | None:
     try:
         return os.stat(path).st_ino
     except FileNotFoundError:

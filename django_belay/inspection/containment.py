@@ -1,4 +1,4 @@
-"""``jsonb @>`` for SQLite: what ``contains`` and ``contained_by`` mean on PostgreSQL."""
+"""PostgreSQL's ``jsonb @>`` operator for SQLite, used by the ``contains`` and ``contained_by`` lookups."""
 
 from __future__ import annotations
 
@@ -8,65 +8,64 @@ from django_belay.contract.json_value import JsonError, loads
 
 
 def json_contains(document: str | None, path: str, other: str | None) -> bool | None:
-    """Whether the value at a path of a document contains another; ``None`` where there is none.
+    """Return whether the value at ``path`` contains ``other``, or ``None`` if the path does not exist.
 
-    Args:
-        path: A JSON array of keys; a number, as text, is a position where the value is an array.
+    ``path`` is a JSON array of keys. A numeric string is used as an index into an array.
     """
-    return _compare(document, path, other, turned=False)
+    return _compare(document, path, other, reverse=False)
 
 
 def json_contained(document: str | None, path: str, other: str | None) -> bool | None:
-    """Whether the value at a path of a document is contained in another."""
-    return _compare(document, path, other, turned=True)
+    """Return whether ``other`` contains the value at ``path``."""
+    return _compare(document, path, other, reverse=True)
 
 
-def _compare(document: str | None, path: str, other: str | None, *, turned: bool) -> bool | None:
+def _compare(document: str | None, path: str, other: str | None, *, reverse: bool) -> bool | None:
     if document is None or other is None:
         return None
     try:
-        there, value = _find(loads(document.encode()), loads(path.encode()))
-        asked = loads(other.encode())
+        exists, value = _find(loads(document.encode()), loads(path.encode()))
+        operand = loads(other.encode())
     except JsonError:
         return None
-    if not there:
+    if not exists:
         return None
-    return _top_contains(asked, value) if turned else _top_contains(value, asked)
+    return _top_contains(operand, value) if reverse else _top_contains(value, operand)
 
 
 def _find(value: Any, path: list[str]) -> tuple[bool, Any]:
     for key in path:
         if isinstance(value, dict) and key in value:
             value = value[key]
-        elif isinstance(value, list) and _is_position(key) and -len(value) <= int(key) < len(value):
+        elif isinstance(value, list) and _is_array_index(key) and -len(value) <= int(key) < len(value):
             value = value[int(key)]
         else:
             return False, None
     return True, value
 
 
-def _is_position(key: str) -> bool:
+def _is_array_index(key: str) -> bool:
     digits = key.removeprefix("-")
     return digits.isascii() and digits.isdigit() and len(digits) < 10
 
 
 def _top_contains(value: Any, other: Any) -> bool:
-    """An array contains a value that is no array as it contains an array of it; only at the top."""
+    """Test containment at the top level, the only level at which an array can contain a bare scalar."""
     if isinstance(value, list) and not isinstance(other, list | dict):
-        return any(_equal(one, other) for one in value)
+        return any(_equal(item, other) for item in value)
     return _contains(value, other)
 
 
 def _contains(value: Any, other: Any) -> bool:
     if isinstance(value, dict) and isinstance(other, dict):
-        return all(key in value and _contains(value[key], one) for key, one in other.items())
+        return all(key in value and _contains(value[key], item) for key, item in other.items())
     if isinstance(value, list) and isinstance(other, list):
-        return all(any(_contains(one, wanted) for one in value) for wanted in other)
+        return all(any(_contains(item, wanted) for item in value) for wanted in other)
     return _equal(value, other)
 
 
-def _equal(one: Any, other: Any) -> bool:
-    """Equality of what is no container: true is not 1."""
-    if isinstance(one, list | dict) or isinstance(other, list | dict):
+def _equal(value: Any, other: Any) -> bool:
+    """Return whether two values are equal JSON scalars. Unlike in Python, true does not equal 1."""
+    if isinstance(value, list | dict) or isinstance(other, list | dict):
         return False
-    return bool(isinstance(one, bool) == isinstance(other, bool) and one == other)
+    return bool(isinstance(value, bool) == isinstance(other, bool) and value == other)

@@ -1,4 +1,4 @@
-"""No test database is made of the index: tests read that of their own journal."""
+"""Disables test database creation for the index. Tests read the temporary journal's index instead."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ from django.db.backends.sqlite3 import creation
 
 
 class DatabaseCreation(creation.DatabaseCreation):
-    """Makes, copies and destroys nothing."""
-
     def create_test_db(self, *_: Any, **__: Any) -> str:
         return str(self.connection.settings_dict["NAME"])
 

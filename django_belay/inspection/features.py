@@ -1,4 +1,4 @@
-"""What the index's backend can do."""
+"""Feature flags of the inspection index's database backend."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from django.db.backends.sqlite3 import features
 
 
 class DatabaseFeatures(features.DatabaseFeatures):
-    """SQLite's. Django would find out about transactions by making a table."""
+    """Declares features that Django would otherwise detect, in some cases by creating a table."""
 
-    supports_transactions = True  # so that TestCase takes it as it takes others
+    supports_transactions = True  # so that TestCase treats the index like any other database
     can_introspect_json_field = False
     has_json_object_function = True

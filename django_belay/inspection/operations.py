@@ -1,4 +1,4 @@
-"""The index has its instants in UTC, whether the project has time zones or not."""
+"""Time zone handling for the index, which stores timestamps in UTC regardless of ``USE_TZ``."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ from django.db.backends.sqlite3 import operations
 
 
 class DatabaseOperations(operations.DatabaseOperations):
-    """Takes days and hours of an instant in the project's time zone."""
-
     def _convert_tznames_to_sql(self, tzname: str | None) -> tuple[str | None, str | None]:
-        """The zone to convert to and the one that is stored; Django converts nothing without ``USE_TZ``."""
+        """Return the target and stored time zones. Unlike Django, convert even if ``USE_TZ`` is off."""
         if settings.USE_TZ:
-            found: tuple[str | None, str | None] = super()._convert_tznames_to_sql(tzname)  # type: ignore[misc]
-            return found
+            zones: tuple[str | None, str | None] = super()._convert_tznames_to_sql(tzname)  # type: ignore[misc]
+            return zones
         return settings.TIME_ZONE, "UTC"

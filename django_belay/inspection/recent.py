@@ -1,6 +1,6 @@
-"""What ended and what was spent lately, from where the models are read.
+"""Recent job outcomes and spending, for the admin overview.
 
-Each answer reads a bounded number of the newest rows by an index, and says how far back they reach.
+Each query reads a limited number of the newest rows, so a result may cover less time than was requested.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from django_belay.storage.journal.index.rows import instant_text
 from django_belay.storage.journal.index.statements import statement
 from django_belay.storage.journal.store.timestamps import floor_ms
 
-#: Ends of each outcome that are read at most; some 30 ms of PostgreSQL's time.
+#: The maximum number of finished jobs to read per outcome, which takes about 30 ms on PostgreSQL.
 MOST_ENDS: Final = 20_000
 MOST_STEPS: Final = 20_000
-MOST_SPENDERS: Final = 2_000
+MAX_SPENDER_STEPS: Final = 2_000
 SLOTS: Final = 30
 
 
 @dataclass(slots=True)
 class QueueEnds:
-    """How a queue's jobs ended, by slot of time, the newest slot last.
+    """A queue's succeeded and failed jobs per time slot, oldest slot first.
 
-    ``failures`` are those of the whole time asked for, also where the slots cover less.
+    ``failures`` counts the whole requested period, even if the slots cover less.
     """
 
     succeeded: list[int] = field(default_factory=lambda: [0] * SLOTS)
@@ -39,30 +39,30 @@ class QueueEnds:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Ends:
-    """What ended by queue, and the time that the slots cover."""
+    """Job outcomes by queue, and the period that their time slots cover."""
 
     queues: Mapping[str, QueueEnds]
     covered: timedelta
 
 
 def recent_ends(*, now: datetime, within: timedelta) -> Ends:
-    """How jobs ended within a time up to ``now``, in :data:`SLOTS` slots."""
+    """Count the jobs that finished in the period ``within`` before ``now``, by queue and time slot."""
     rows = _run("recent_ends", now=now, since=now - within, most=MOST_ENDS, slots=SLOTS)
     queues: defaultdict[str, QueueEnds] = defaultdict(QueueEnds)
     for queue, slot, succeeded, failed, _ in rows:
-        found = queues[queue]
-        found.failures += failed
+        outcomes = queues[queue]
+        outcomes.failures += failed
         if slot >= 0:
-            found.succeeded[slot] += succeeded
-            found.failed[slot] += failed
+            outcomes.succeeded[slot] += succeeded
+            outcomes.failed[slot] += failed
     return Ends(queues=queues, covered=timedelta(seconds=rows[0][4]) if rows else within)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Spend:
-    """What steps cost, by hour and in the order of time.
+    """The cost of steps per hour, oldest first.
 
-    ``covered`` is shorter than what was asked for where more steps had a price than are read.
+    ``covered`` is shorter than the requested period if the row limit was reached.
     """
 
     usd_micros: list[int]
@@ -71,21 +71,21 @@ class Spend:
 
 
 def recent_spend(*, now: datetime, hours: int) -> Spend:
-    """What was spent in each of the last hours."""
+    """Return the hourly cost of the steps recorded in the last ``hours`` hours."""
     since = now - timedelta(hours=hours)
     rows = _run("recent_spend", now=now, since=since, most=MOST_STEPS, slot_s=3600)
     usd_micros, tokens = [0] * hours, [0] * hours
     for slot, usd, count, _, _ in rows:
         usd_micros[min(slot, hours - 1)] += int(usd)
         tokens[min(slot, hours - 1)] += int(count)
-    is_whole = sum(row[3] for row in rows) < MOST_STEPS
-    reach = timedelta(hours=hours) if is_whole else timedelta(seconds=max(row[4] for row in rows))
-    return Spend(usd_micros=usd_micros, tokens=tokens, covered=reach)
+    is_complete = sum(row[3] for row in rows) < MOST_STEPS
+    covered = timedelta(hours=hours) if is_complete else timedelta(seconds=max(row[4] for row in rows))
+    return Spend(usd_micros=usd_micros, tokens=tokens, covered=covered)
 
 
 @dataclass(slots=True, frozen=True)
 class Spender:
-    """A kind of job and what its newest steps cost."""
+    """A job kind and the total cost of its recent steps."""
 
     kind: str
     usd_micros: int
@@ -93,21 +93,21 @@ class Spender:
 
 
 def recent_spenders(*, now: datetime, within: timedelta, kinds: int = 3) -> list[Spender]:
-    """The kinds whose steps cost most, the dearest first; of many steps the newest tell."""
-    rows = _run("recent_spenders", now=now, since=now - within, most=MOST_SPENDERS, kinds=kinds)
+    """Return the job kinds whose recent steps cost the most, most expensive first."""
+    rows = _run("recent_spenders", now=now, since=now - within, most=MAX_SPENDER_STEPS, kinds=kinds)
     return [Spender(kind, int(usd), int(tokens)) for kind, usd, tokens in rows]
 
 
 def _run(name: str, **params: Any) -> list[tuple[Any, ...]]:
-    """A statement that both storages have, each in its own SQL."""
+    """Run the named SQL statement on PostgreSQL or on the journal's index, depending on the backend."""
     journal = conf.get().journal
     if journal is None:
         storage: Any = storage_for_client().storage
         rows: list[tuple[Any, ...]] = storage.session.run(name, params)
         return rows
-    texts = {
+    timestamps = {
         key: instant_text(floor_ms(value)) for key, value in params.items() if isinstance(value, datetime)
     }
     with index_connection(journal).cursor() as cursor:
-        cursor.execute(statement(name), {**params, **texts})
+        cursor.execute(statement(name), {**params, **timestamps})
         return list(cursor.fetchall())

@@ -1,4 +1,4 @@
-"""Waiting for the inspection index to show what the client has done."""
+"""Read-after-write consistency for the models on the journal backend."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ _POLL_S: Final = 0.01
 
 
 def wait_for_index(timeout_s: float = 2.0) -> bool:
-    """Wait until the models show everything that was acknowledged so far.
+    """Wait until model queries reflect every write that has completed so far.
 
-    An action of the admin calls it before it answers with a page. With PostgreSQL there is nothing to
-    wait for.
+    On the journal backend, the models read an index that usually lags by about 0.1 seconds. Call this
+    function between changing a job and querying it with the ORM. On PostgreSQL it returns immediately.
 
     Args:
-        timeout_s: How long at most; the index is usually a tenth of a second behind.
+        timeout_s: The maximum number of seconds to wait.
 
     Returns:
-        Whether they show it; false where the time was over, or where nobody writes the index.
+        `True` if the index has caught up, or `False` if the timeout expired first.
 
     Raises:
         Unavailable: The journal has no owner, and none could be started.
@@ -35,18 +35,18 @@ def wait_for_index(timeout_s: float = 2.0) -> bool:
     deadline = time.monotonic() + timeout_s
     generation, sequence = storage.durable_sequence()
     while True:
-        mark = _read_mark(journal)
-        if mark is not None and mark[0] == generation and mark[1] >= sequence:
+        position = _read_index_position(journal)
+        if position is not None and position[0] == generation and position[1] >= sequence:
             return True
         if time.monotonic() >= deadline:
             return False
-        time.sleep(_POLL_S)  # the index is another process's; its file says how far it is
-        if mark is not None and mark[0] != generation:
-            # A compaction came between; everything before it is durable in the new generation.
+        time.sleep(_POLL_S)  # Another process writes the index, so poll its position.
+        if position is not None and position[0] != generation:
+            # The journal was compacted. The new generation includes all earlier writes.
             generation, sequence = storage.durable_sequence()
 
 
-def _read_mark(journal: conf.JournalOptions) -> tuple[str, int] | None:
+def _read_index_position(journal: conf.JournalOptions) -> tuple[str, int] | None:
     with index_connection(journal).cursor() as cursor:
         cursor.execute(statement("read_mark"))
         row = cursor.fetchone()

@@ -98,7 +98,8 @@ class JobConnections:
 
     def _budget(self, alias: str) -> Budget:
         servers = {
-            name: (one["ENGINE"], one["HOST"], one["PORT"]) for name, one in connections.settings.items()
+            name: (entry["ENGINE"], entry["HOST"], entry["PORT"])
+            for name, entry in connections.settings.items()
         }
         return Budget(
             alias,

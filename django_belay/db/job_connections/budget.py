@@ -34,7 +34,7 @@ class Budget:
 
     Args:
         shares: The number of processes and aliases that divide this worker's part of the server.
-        configured: The ``JOB_CONNECTIONS`` setting, which replaces the derived limit and the high-water mark.
+        configured: The ``JOB_CONNECTIONS`` setting, which replaces the derived limit and ``HIGH_WATER``.
         pool_size: The size of Django's pool, if the database has one.
     """
 
@@ -133,7 +133,7 @@ class Budget:
         return max(MINIMUM, int(capacity * WORKER_SHARE / self._shares))
 
     def _is_below_minimum(self) -> bool:
-        """Return whether a job may connect whatever isolated jobs have reserved."""
+        """Return whether a job may connect regardless of the reservations of isolated jobs."""
         return self.in_use < min(MINIMUM, self._limit, self._pool_size)
 
     def _has_room(self, count: int) -> bool:
@@ -143,22 +143,22 @@ class Budget:
 
     def _wait(self, take: Callable[[], bool], run: Run | None, timeout_s: float) -> bool:
         """Call ``take`` whenever the caller is first in line. Return false on timeout or interruption."""
-        started, turn = time.monotonic(), threading.Event()
+        started, wakeup = time.monotonic(), threading.Event()
         with self._lock:
-            self._waiters.append(turn)
+            self._waiters.append(wakeup)
         try:
             while not (run and run.pending) and time.monotonic() - started < timeout_s:
                 with self._lock:
-                    if (self._waiters[0] is turn or self._is_below_minimum()) and take():
+                    if (self._waiters[0] is wakeup or self._is_below_minimum()) and take():
                         return True
-                    turn.clear()
-                turn.wait(_CHECK_S)
+                    wakeup.clear()
+                wakeup.wait(_CHECK_S)
                 if time.monotonic() - started > _LONG_WAIT_S:
                     self._warn("The connection budget for database %r is used up; jobs are waiting.")
             return False
         finally:
             with self._lock:
-                self._waiters.remove(turn)
+                self._waiters.remove(wakeup)
                 self._wake_next()
 
     def _warn(self, message: str) -> None:

@@ -57,7 +57,7 @@ class ServerFull(psycopg.OperationalError):
 
 @dataclass(slots=True)
 class Session:
-    """A connection, with what is needed to decide whether it can be reused."""
+    """A connection and the state that determines whether it can be reused."""
 
     connection: psycopg.Connection[Any]
     target: dict[str, Any]
@@ -70,8 +70,8 @@ class Pool:
     """The idle connections and the budget of one database alias.
 
     Attributes:
-        is_direct: Whether the sessions are PostgreSQL's own, or ``None`` before the first connection. Behind a
-            transaction pooler, a reset would reach another client's session.
+        is_direct: Whether connections reach PostgreSQL without a pooler, or ``None`` if not yet known.
+            Behind a transaction pooler, a reset would reach another client's session.
         holders: The bindings that have a connection now.
     """
 

@@ -1,4 +1,4 @@
-"""Gives a job's PostgreSQL connection a place in the budget and a reused session.
+"""Counts a job's PostgreSQL connection against the budget and reuses its session.
 
 To Django, every job opens a new connection and closes it, so the backend's setup and ``connection_created``
 receivers run for each job. Only the driver's ``connect()`` and ``close()`` are replaced.
@@ -92,7 +92,7 @@ class PostgresBinding(Binding):
         """Connect within the budget. Return false if the server has no room."""
         self._release_budget()  # Job code may call connect() on an open connection.
         # A job that holds a connection does not wait for a second one: two such jobs could deadlock.
-        bindings = [one for one in list(run.resources) if isinstance(one, PostgresBinding)] if run else []
+        bindings = [item for item in list(run.resources) if isinstance(item, PostgresBinding)] if run else []
         self._pool.budget.acquire(run, wait=not any(binding._is_counted for binding in bindings))
         self._is_counted = self._is_connecting = True
         self._named_cursors = self.connection._named_cursor_idx
@@ -194,7 +194,7 @@ class PostgresBinding(Binding):
 
 
 class _Driver:
-    """The driver module with another ``connect()``."""
+    """A proxy for the driver module that replaces ``connect()``."""
 
     def __init__(self, module: Any, connect: Callable[..., Any]) -> None:
         self._module = module
