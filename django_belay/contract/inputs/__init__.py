@@ -250,7 +250,7 @@ def _is_var_keyword(parameter: inspect.Parameter) -> bool:
 
 
 def _function_name(function: Callable[..., Any]) -> str:
-    return getattr(function, "__qualname__", None) or repr(function)
+    return (getattr(function, "__qualname__", None) or repr(function)).removesuffix(".__init__")
 
 
 def _resolve(function: Callable[..., Any], parameter: inspect.Parameter) -> Any:
