@@ -119,8 +119,8 @@ def put(connection: psycopg.Connection[Any], state: str, count: int, *, queues: 
 def claim_probe(dsn: str, queues: int) -> Callable[[], float]:
     """Milliseconds of a claim over all queues, taken back each time."""
     from django_belay.storage.base import ClaimRound, Demand
-    from django_belay.storage.postgres import claims
     from django_belay.storage.postgres.pool import PoolOptions, PoolSession
+    from django_belay.storage.postgres.store import PostgresStore
     from soak.bench.claim import measure
 
     session = PoolSession(conninfo_to_dict(dsn), PoolOptions(size=1, application_name="probe"))
@@ -129,7 +129,7 @@ def claim_probe(dsn: str, queues: int) -> Callable[[], float]:
     def claim(inner: Any) -> int:
         now = datetime.now(UTC)
         round_ = ClaimRound(leased_by="probe:1", lease_until=now + timedelta(seconds=30))
-        return len(claims.claim(inner, round_, demands=demands, limited=[], now=now).jobs)
+        return len(PostgresStore(inner).claim(round_, demands=demands, limited=[], now=now).jobs)
 
     return lambda: measure(session, claim, expect=len(demands), times=15)
 

@@ -1,0 +1,1 @@
+"""Storage backends. ``base`` defines the protocol, which ``postgres`` and ``journal`` implement."""

@@ -1,7 +1,7 @@
-"""Rows as both storages give and take them whole: what moves an installation from one to the other.
+"""The backend-independent row format used to export and import data.
 
-A row is a JSON object: instants are ISO 8601 text in UTC, bytes are text, or ``{"base64": …}`` where
-they are none. Ids stay what they are.
+A row is a JSON object. Timestamps are ISO 8601 strings in UTC. Bytes are stored as text if they are valid
+UTF-8, and as ``{"base64": ...}`` otherwise. IDs are preserved.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from django_belay.exceptions import StorageError
 
 Row: TypeAlias = dict[str, JSON]
 
-#: What an installation consists of, in the order in which it is given and taken: jobs come first.
+#: The tables in export and import order. Jobs must come first.
 TABLES: Final = ("jobs", "steps", "events", "signals", "rate", "queues", "crons", "slots")
 
-#: Columns that hold instants, by table.
+#: The timestamp columns of each table.
 INSTANTS: Final[Mapping[str, tuple[str, ...]]] = {
     "jobs": ("ready_at", "lease_until", "cron_slot", "inserted_at", "started_at", "finished_at"),
     "steps": ("inserted_at",),
@@ -38,60 +38,61 @@ BYTES: Final[Mapping[str, str]] = {"jobs": "result", "steps": "value"}
 
 
 class Transferable(Protocol):
-    """A storage's rows, for a process that has it to itself."""
+    """Bulk access to a storage backend's rows. The caller must have exclusive use of the backend."""
 
     def count(self) -> dict[str, int]:
-        """How many rows each table has; steps and events of jobs that are there."""
+        """Return the row count of each table, excluding steps and events of deleted jobs."""
         ...
 
     def running(self) -> int:
-        """Jobs that run."""
+        """Return the number of running jobs."""
         ...
 
     def alive(self, *, since: datetime) -> list[str]:
-        """Workers that were heard of since then."""
+        """Return the worker processes that have sent a heartbeat at or after ``since``."""
         ...
 
     def dump(self, table: str) -> Iterator[Row]:
-        """Every row of a table: jobs by id, what belongs to jobs by job and number."""
+        """Yield every row of a table. Jobs are ordered by ID, steps and events by job and ``seq``."""
         ...
 
     def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> None:
-        """Add rows as they are."""
+        """Insert exported rows unchanged."""
         ...
 
     def finish(self, *, now: datetime) -> None:
-        """Called once after the last row: what is inserted next comes after what was loaded."""
+        """Complete the import, so that new jobs get higher IDs than the imported jobs."""
         ...
 
 
 def row_of(job: Job) -> Row:
-    """A job as a row.
+    """Convert a job to an export row.
 
     Raises:
-        StorageError: A column holds what no JSON of Python can carry.
+        StorageError: A column contains a value that Python cannot decode.
     """
     row: Row = {}
-    for one in dataclasses.fields(Job):
-        value = getattr(job, one.name)
+    for field in dataclasses.fields(Job):
+        value = getattr(job, field.name)
         if isinstance(value, Opaque):
             raise StorageError(
-                f"job {job.id}: its {one.name} holds what cannot be moved ({value.reason}); mend or delete the row"
+                f"Cannot export job {job.id} because its {field.name} column cannot be decoded "
+                f"({value.reason}). Fix or delete the row."
             )
-        row[one.name] = plain(value)
+        row[field.name] = plain(value)
     row["wf_deps"], row["wf_ignore"] = list(job.wf_deps), list(job.wf_ignore)
     return row
 
 
 def plain(value: Any) -> JSON:
-    """A column as JSON."""
+    """Convert a column value to JSON."""
     if isinstance(value, datetime):
         return iso(value)
     return packed(value) if isinstance(value, bytes) else value
 
 
 def packed(data: bytes | None) -> JSON:
-    """Bytes as JSON."""
+    """Encode bytes as text, or as a base64 object if they are not valid UTF-8."""
     if data is None:
         return None
     try:
@@ -101,12 +102,12 @@ def packed(data: bytes | None) -> JSON:
 
 
 def unpacked(value: JSON) -> bytes | None:
-    """What :func:`packed` packed."""
+    """Decode a value returned by :func:`encode_bytes`."""
     if value is None:
         return None
     return value.encode() if isinstance(value, str) else base64.b64decode(value["base64"])
 
 
 def instant(text: str | None) -> datetime | None:
-    """The instant of a column."""
+    """Parse an optional ISO 8601 timestamp and convert it to UTC."""
     return None if text is None else datetime.fromisoformat(text).astimezone(UTC)

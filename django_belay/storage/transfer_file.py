@@ -1,8 +1,7 @@
-"""The file that carries an installation from one storage to another: one JSON object a line.
+"""Read and write export files, which contain one JSON object per line.
 
-The first says what it is and how many rows of each table follow, the last that this was all, with a
-SHA-256 of every line before it. Tables follow one another as in
-:data:`~django_belay.storage.transfer.TABLES`.
+The first line holds the format, the version and each table's row count. The rows follow in the order of
+:data:`~django_belay.storage.transfer.TABLES`. The last line holds the SHA-256 of all previous lines.
 """
 
 from __future__ import annotations
@@ -21,36 +20,33 @@ from django_belay.storage.transfer import TABLES, Row, Transferable
 FORMAT: Final = "django_belay rows"
 VERSION: Final = 1
 
-#: Called with a table, how many of all rows are done, and how many there are.
+#: A callback that receives the current table, the number of rows processed and the total number of rows.
 Progress: TypeAlias = Callable[[str, int, int], None]
 
 
 class TransferError(StorageError):
-    """What was to be moved cannot be, or the file is none that this version reads; nothing was changed."""
+    """An export or import was rejected. No data was changed."""
 
 
 def write(path: Path, source: Transferable, *, storage: str, progress: Progress) -> dict[str, int]:
-    """Write every row; the file appears under its name once it is whole.
-
-    Returns:
-        How many rows of each table there are.
+    """Export every row and return each table's row count. ``path`` appears only once the file is complete.
 
     Raises:
-        TransferError: The file is there already, or rows came or went while they were read.
+        TransferError: The file already exists, or a row count changed during the export.
     """
     if path.exists():
-        raise TransferError(f"{path} is there already: name another file, or remove it")
+        raise TransferError(f"{path} already exists. Remove it or choose another file.")
     counts = source.count()
     part = path.with_name(f"{path.name}.part")
     try:
-        with open(part, "xb", opener=_for_this_user) as file:
-            _write_lines(_Digesting(file.write), source, counts, storage, progress)
+        with open(part, "xb", opener=_open_private) as file:
+            _write_lines(_HashingWriter(file.write), source, counts, storage, progress)
             file.flush()
             os.fsync(file.fileno())
-        os.link(part, path)  # never over another file
+        os.link(part, path)  # Unlike a rename, this never overwrites an existing file.
     except FileExistsError:
         raise TransferError(
-            f"{path} or {part} is there already: another export writes it, or was killed"
+            f"{path} or {part} already exists. Another export is running or was interrupted."
         ) from None
     except BaseException:
         part.unlink(missing_ok=True)
@@ -59,38 +55,39 @@ def write(path: Path, source: Transferable, *, storage: str, progress: Progress)
     return counts
 
 
-def _for_this_user(path: str, flags: int) -> int:
-    """Inputs and results are in it."""
+def _open_private(path: str, flags: int) -> int:
+    """Open a file that only its owner can access, because exports contain job inputs and results."""
     return os.open(path, flags, 0o600)
 
 
 def _write_lines(
-    out: _Digesting, source: Transferable, counts: Mapping[str, int], storage: str, progress: Progress
+    out: _HashingWriter, source: Transferable, counts: Mapping[str, int], storage: str, progress: Progress
 ) -> None:
     total, done = sum(counts.values()), 0
-    out.line({"format": FORMAT, "version": VERSION, "storage": storage, "counts": counts})
+    out.write_line({"format": FORMAT, "version": VERSION, "storage": storage, "counts": counts})
     for table in TABLES:
         before = done
         for row in source.dump(table):
-            out.line({"table": table, "row": row})
+            out.write_line({"table": table, "row": row})
             done += 1
             progress(table, done, total)
         if done - before != counts[table]:
             raise TransferError(
-                f"{table}: {counts[table]:,} rows were counted and {done - before:,} read: somebody works on this storage"
+                f"The row count of {table} changed from {counts[table]:,} to {done - before:,} during the "
+                "export. Stop all processes that use the storage backend and export again."
             )
     digest = out.hexdigest()
-    out.line({"end": True, "sha256": digest})
+    out.write_line({"end": True, "sha256": digest})
 
 
-class _Digesting:
-    """Writes lines and digests them."""
+class _HashingWriter:
+    """A JSON Lines writer that computes the SHA-256 of its output."""
 
     def __init__(self, write: Callable[[bytes], Any]) -> None:
         self._write = write
         self._hash = hashlib.sha256()
 
-    def line(self, content: Mapping[str, Any]) -> None:
+    def write_line(self, content: Mapping[str, Any]) -> None:
         data = json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
         self._hash.update(data)
         self._write(data)
@@ -100,81 +97,86 @@ class _Digesting:
 
 
 def check(path: Path) -> dict[str, int]:
-    """Read the whole file; how many rows of each table it has.
+    """Validate a whole export file and return each table's row count.
 
     Raises:
-        TransferError: It is none, of another version, cut short, or damaged; the line is named.
+        TransferError: The file is not an export, has an unsupported version, or is truncated or corrupt.
     """
     counts: dict[str, int] = dict.fromkeys(TABLES, 0)
     digest = hashlib.sha256()
-    head: dict[str, Any] | None = None
+    header: dict[str, Any] | None = None
     try:
         file = path.open("rb")
     except OSError as error:
-        raise TransferError(f"{path} cannot be read: {error.strerror}") from error
+        raise TransferError(f"Cannot read {path}: {error.strerror}") from error
     with contextlib.closing(file):
         for number, data in enumerate(file, 1):
-            line = _parsed(path, number, data)
-            if head is None:
-                head = _head(path, line)
+            line = _parse_line(path, number, data)
+            if header is None:
+                header = _check_header(path, line)
             elif "end" in line:
-                _check_end(path, line, digest.hexdigest(), counts, head, is_last=not file.read(1))
+                _check_footer(path, line, digest.hexdigest(), counts, header, is_last=not file.read(1))
                 return counts
             else:
-                counts[_table(path, number, line)] += 1
+                counts[_get_table(path, number, line)] += 1
             digest.update(data)
-    if head is None:
-        raise TransferError(f"{path} is empty: it is no export")
+    if header is None:
+        raise TransferError(f"{path} is empty. Expected a django_belay export.")
     raise TransferError(
-        f"{path} is cut short: it has {sum(counts.values()):,} of {sum(head['counts'].values()):,} rows; export again"
+        f"{path} is truncated after row {sum(counts.values()):,} of {sum(header['counts'].values()):,}. "
+        "Export the data again."
     )
 
 
-def _parsed(path: Path, number: int, data: bytes) -> dict[str, Any]:
+def _parse_line(path: Path, number: int, data: bytes) -> dict[str, Any]:
     try:
         line = json.loads(data)
     except (ValueError, RecursionError):
         line = None
     if not isinstance(line, dict):
-        what = "no export of django_belay" if number == 1 else f"damaged: line {number:,} is no JSON object"
-        raise TransferError(f"{path} is {what}")
+        if number == 1:
+            raise TransferError(f"{path} is not a django_belay export.")
+        raise TransferError(f"{path} is corrupt: line {number:,} is not a JSON object.")
     return line
 
 
-def _head(path: Path, line: dict[str, Any]) -> dict[str, Any]:
+def _check_header(path: Path, line: dict[str, Any]) -> dict[str, Any]:
     counts = line.get("counts")
-    is_counted = isinstance(counts, dict) and all(type(count) is int for count in counts.values())
-    if line.get("format") != FORMAT or not is_counted:
-        raise TransferError(f"{path} is no export of django_belay")
+    has_counts = isinstance(counts, dict) and all(type(count) is int for count in counts.values())
+    if line.get("format") != FORMAT or not has_counts:
+        raise TransferError(f"{path} is not a django_belay export.")
     if line.get("version") != VERSION:
         raise TransferError(
-            f"{path} has version {line.get('version')!r}, this one reads {VERSION}: import it with what wrote it"
+            f"{path} has format version {line.get('version')!r}, but only version {VERSION} is supported. "
+            "Import it with the django_belay release that exported it."
         )
     return line
 
 
-def _table(path: Path, number: int, line: dict[str, Any]) -> str:
+def _get_table(path: Path, number: int, line: dict[str, Any]) -> str:
     table = line.get("table")
     if table not in TABLES or not isinstance(line.get("row"), dict):
-        raise TransferError(f"{path} is damaged: line {number:,} is a row of no table that is known")
+        raise TransferError(f"{path} is corrupt: line {number:,} is not a row of a known table.")
     return str(table)
 
 
-def _check_end(
+def _check_footer(
     path: Path,
     line: dict[str, Any],
     digest: str,
     counts: Mapping[str, int],
-    head: dict[str, Any],
+    header: dict[str, Any],
     *,
     is_last: bool,
 ) -> None:
-    if line.get("sha256") != digest or counts != head["counts"] or not is_last:
-        raise TransferError(f"{path} is damaged: its rows are not those that were written; export again")
+    if line.get("sha256") != digest or counts != header["counts"] or not is_last:
+        raise TransferError(
+            f"{path} is corrupt: its contents changed after the export. Export the data again."
+        )
 
 
 def rows(path: Path) -> Iterator[tuple[str, Row]]:
-    """The rows of a file that was checked, with their tables."""
+    """Yield ``(table, row)`` pairs from a file that has passed :func:`check`."""
     with path.open("rb") as file:
         for data in file:
             line = json.loads(data)

@@ -18,9 +18,10 @@ import psycopg
 
 from django_belay.contract.admission import Limits, Partition, Rate
 from django_belay.storage.base import ClaimRound, Demand
-from django_belay.storage.postgres import claims, schema
+from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.session import Transaction
+from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.postgres import find_postgres
 from soak.database import fresh_database
 
@@ -74,7 +75,9 @@ def measure(session: PoolSession, operation: Callable[[Any], int], *, expect: in
 
 def plain(queue: str, take: int = 100) -> Callable[[Any], int]:
     def operation(session: Any) -> int:
-        found = claims.claim(session, ROUND, demands=[Demand(queue=queue, take=take)], limited=[], now=NOW)
+        found = PostgresStore(session).claim(
+            ROUND, demands=[Demand(queue=queue, take=take)], limited=[], now=NOW
+        )
         return len(found.jobs)
 
     return operation
@@ -89,7 +92,7 @@ def limited(queue: str, limits: Limits, take: int = 100) -> Callable[[Any], int]
     def operation(session: Any) -> int:
         demand = Demand(queue=queue, take=take)
         return len(
-            claims.claim_limited(session, ROUND, demand=demand, limits=limits, local_limit=10, now=NOW)
+            PostgresStore(session).claim_limited(ROUND, demand=demand, limits=limits, local_limit=10, now=NOW)
         )
 
     return operation

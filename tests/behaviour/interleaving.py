@@ -29,8 +29,8 @@ LOOK_S = 0.001  # between two looks at the server's locks, while an operation ma
 # come before the next statement.
 PASSED = frozenset(
     {
-        "apply_changes", "deliver_signals", "send_hints", "find_held", "find_leaseless", "find_wait_records",
-        "get_steps", "get_standing", "find_step", "put_step", "child_ends",
+        "apply_changes", "deliver_signals", "send_notifications", "find_current_leases", "find_leaseless", "find_wait_records",
+        "get_steps", "get_run_status", "find_step", "put_step", "child_outcomes",
     }
 )  # fmt: skip
 COMMIT, AGAIN = "commit", "another try"

@@ -29,7 +29,7 @@ _SQL: Final = "storage/postgres/sql"
 PROTECTIONS: Final = (
     Protection(
         "attempt fence (§7)",
-        f"{_SQL}/ack_ended.sql",
+        f"{_SQL}/ack_simple.sql",
         "j.id = a.id AND j.attempt = a.attempt AND",
         "j.id = a.id AND",
         "tests/behaviour/storage/test_ack.py::test_7_the_attempt_fences_of_its_own",
@@ -50,7 +50,7 @@ PROTECTIONS: Final = (
     ),
     Protection(
         "scope locks (§7, rule 23)",
-        f"{_SQL}/lock_names.sql",
+        f"{_SQL}/lock_advisory.sql",
         "count(pg_advisory_xact_lock(k.hash))",
         "count(k.hash)",
         "tests/behaviour/postgres/test_locks_taken.py::test_23_a_park_waits_for_every_scope_that_it_reads_and_finds_what_was_delivered",
@@ -135,7 +135,7 @@ PROTECTIONS: Final = (
     Protection(
         "all connections replaced once one is lost",
         "storage/postgres/pool.py",
-        "if connection.made_at <= self._lost_at:",
+        "if connection.connected_at <= self._lost_at:",
         "if False:",
         "tests/integration/storage/test_pool.py::test_lesson_8_of_many_lost_connections_one_is_met",
     ),

@@ -124,7 +124,7 @@ def test_questions_of_one_key_are_never_together(server: Server) -> None:
 
 
 def test_a_statement_holds_a_bounded_number(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coalescing, "MOST", 4)
+    monkeypatch.setattr(coalescing, "MAX_BATCH_SIZE", 4)
     crowd, _ = piled(server, range(10))
     server.go.release(20)
     crowd.join()

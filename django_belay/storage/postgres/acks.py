@@ -1,4 +1,4 @@
-"""The end of a run: fenced acks, one by one or in groups (§7, rules 15, 21, 22)."""
+"""Record the outcomes of attempts, individually or in groups (§7)."""
 
 from __future__ import annotations
 
@@ -20,155 +20,151 @@ from django_belay.contract.outcome import (
 from django_belay.contract.state import State
 from django_belay.exceptions import Contended
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
-from django_belay.storage.postgres.changes import JobRow, error_text
-from django_belay.storage.postgres.grouping import send_grouped, shared_wait
-from django_belay.storage.postgres.insert import due_pokes, insert_in
-from django_belay.storage.postgres.session import Session, Transaction, atomically, retried
-from django_belay.storage.postgres.transitions import Done, Intent, carry_out
+from django_belay.storage.postgres.changes import JobRow, serialize_error
+from django_belay.storage.postgres.grouping import create_wait_budget, send_grouped
+from django_belay.storage.postgres.insert import get_queues_to_poke, insert_in_transaction
+from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically, retried
+from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
 
-# Parks hold a lock for each scope they read to their transaction's end, and the server's
-# lock table is shared: 64 locks a connection with its stock settings.
+# Parking a job holds one lock per signal scope until commit. The server's lock table is shared and by
+# default has room for 64 locks per connection.
 MAX_GROUP = 250
 
 
-def ack(session: Session, one: Ack, *, poke: PokePolicy, now: datetime) -> AckResult:
-    """Contract: §7."""
+class AckMixin(StoreMixin):
+    def ack(self, ack: Ack, *, now: datetime) -> AckResult:
+        def send() -> AckResult:
+            [result] = _send(
+                self.session, [ack], wait_ms=create_wait_budget(self.session)(), poke=self.poke, now=now
+            )
+            if isinstance(result, Contended):
+                raise result
+            return result
 
-    def send() -> AckResult:
-        [answer] = _send(session, [one], wait_ms=shared_wait(session)(), poke=poke, now=now)
-        if isinstance(answer, Contended):
-            raise answer
-        return answer
+        return retried(self.session, send, retry_lock_timeout=False)
 
-    return retried(session, send, waits_again=False)
+    def ack_group(self, acks: Sequence[Ack], *, now: datetime) -> list[AckResult]:
+        next_wait_ms = create_wait_budget(self.session)
 
+        def send(indices: Sequence[int]) -> Mapping[int, AckResult | Exception]:
+            sent = _send(
+                self.session,
+                [acks[index] for index in indices],
+                wait_ms=next_wait_ms(),
+                poke=self.poke,
+                now=now,
+            )
+            return dict(zip(indices, sent, strict=True))
 
-def ack_group(session: Session, acks: Sequence[Ack], *, poke: PokePolicy, now: datetime) -> list[AckResult]:
-    """Raises ``AckGroupError`` when some could not be written; the others were (rule 21)."""
+        results: dict[int, AckResult]
+        results, failures = send_grouped(_group_acks(acks), send)
+        if failures:
+            raise AckGroupError([results.get(index) for index in range(len(acks))], failures)
+        return [results[index] for index in range(len(acks))]
 
-    wait = shared_wait(session)
-
-    def send(indices: Sequence[int]) -> Mapping[int, AckResult | Exception]:
-        sent = _send(session, [acks[index] for index in indices], wait_ms=wait(), poke=poke, now=now)
-        return dict(zip(indices, sent, strict=True))
-
-    results: dict[int, AckResult]
-    results, failures = send_grouped(_groups(acks), send)
-    if failures:
-        raise AckGroupError([results.get(index) for index in range(len(acks))], failures)
-    return [results[index] for index in range(len(acks))]
-
-
-def hand_back(
-    session: Session, leases: Sequence[Lease], *, poke: PokePolicy, now: datetime
-) -> list[AckResult]:
-    """Return jobs that a stopping process will not run: ready now, attempt returned."""
-    return ack_group(
-        session, [Ack(lease=lease, outcome=Snoozed(until=now)) for lease in leases], poke=poke, now=now
-    )
+    def hand_back(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
+        return self.ack_group([Ack(lease=lease, outcome=Snoozed(until=now)) for lease in leases], now=now)
 
 
-# -- groups ----------------------------------------------------------------------------
+def _group_acks(acks: Sequence[Ack]) -> list[list[int]]:
+    """Group the indices of acks that can share a transaction, with each job at most once per group.
 
-
-def _groups(acks: Sequence[Ack]) -> list[list[int]]:
-    """Indices that may share a transaction: plain ones, or one workflow's and parent's (rule 21).
-
-    A job stands in a group once.
+    A group contains either simple acks, or acks with the same workflow and parent.
     """
     open_groups: dict[object, tuple[list[int], set[int]]] = {}
     groups: list[list[int]] = []
-    for index, one in enumerate(acks):
-        key = "ended" if _is_plain_end(one) else (one.lease.workflow_id, one.lease.parent_id)
-        found = open_groups.get(key)
-        if found is None or len(found[0]) >= MAX_GROUP or one.lease.job_id in found[1]:
-            found = open_groups[key] = ([], set())
-            groups.append(found[0])
-        found[0].append(index)
-        found[1].add(one.lease.job_id)
+    for index, ack in enumerate(acks):
+        key = "simple" if _is_simple(ack) else (ack.lease.workflow_id, ack.lease.parent_id)
+        group = open_groups.get(key)
+        if group is None or len(group[0]) >= MAX_GROUP or ack.lease.job_id in group[1]:
+            group = open_groups[key] = ([], set())
+            groups.append(group[0])
+        group[0].append(index)
+        group[1].add(ack.lease.job_id)
     return groups
 
 
-def _is_plain_end(one: Ack) -> bool:
-    lease = one.lease
+def _is_simple(ack: Ack) -> bool:
+    """Return whether the ack finishes a job that has no workflow, parent or follow-ups."""
+    lease = ack.lease
     return (
         lease.workflow_id is None
         and lease.parent_id is None
-        and not one.enqueue
-        and isinstance(one.outcome, Succeeded | Failed | Cancelled)
+        and not ack.enqueue
+        and isinstance(ack.outcome, Succeeded | Failed | Cancelled)
     )
 
 
 def _send(
     session: Session, acks: Sequence[Ack], *, wait_ms: int | None, poke: PokePolicy, now: datetime
 ) -> Sequence[AckResult | Contended]:
-    if all(_is_plain_end(one) for one in acks):
-        return _send_plain_ends(session, acks, now=now)
+    if all(_is_simple(ack) for ack in acks):
+        return _send_simple(session, acks, now=now)
     return atomically(
         session,
         lambda transaction: _apply(transaction, acks, wait_ms=wait_ms, poke=poke, now=now),
-        waits_again=False,
+        retry_lock_timeout=False,
     )
 
 
-# -- the hot path ------------------------------------------------------------------------
+def _send_simple(session: Session, acks: Sequence[Ack], *, now: datetime) -> list[AckResult | Contended]:
+    """Write simple acks in a single statement. This fast path does not need to read the rows first.
 
-
-def _send_plain_ends(session: Session, acks: Sequence[Ack], *, now: datetime) -> list[AckResult | Contended]:
-    """One statement, no transaction around it; these outcomes ask nothing of the row.
-
-    Rows that it could not write are stale, or held by somebody: for a moment, as a renewal
-    does, or for as long as an operator looks at them. The caller sends those again.
+    An unwritten ack is either stale or blocked by a row lock, held for example by a lease renewal or an
+    operator's transaction. Return ``Contended`` for blocked acks so that the caller retries them.
     """
-    changes = [apply_outcome(one.outcome, now=now, cancel_requested=False) for one in acks]
+    changes = [apply_outcome(ack.outcome, now=now, cancel_requested=False) for ack in acks]
     fences = {
-        "ids": [one.lease.job_id for one in acks],
-        "attempts": [one.lease.attempt for one in acks],
-        "leases": [one.lease.leased_by for one in acks],
+        "ids": [ack.lease.job_id for ack in acks],
+        "attempts": [ack.lease.attempt for ack in acks],
+        "leases": [ack.lease.leased_by for ack in acks],
     }
     outcomes = {
         "states": [change.state for change in changes],
         "results": [change.result for change in changes],
-        "errors": [error_text(change.error) for change in changes],
+        "errors": [serialize_error(change.error) for change in changes],
         "now": now,
     }
-    written = {row[0] for row in session.run("ack_ended", {**fences, **outcomes})}
-    held = {job_id for (job_id,) in session.run("find_held", fences)} if len(written) < len(acks) else set()
+    written = {row[0] for row in session.run("ack_simple", {**fences, **outcomes})}
+    locked = (
+        {job_id for (job_id,) in session.run("find_current_leases", fences)}
+        if len(written) < len(acks)
+        else set()
+    )
     return [
-        _plain_answer(one.lease.job_id, change.state, written=written, held=held)
-        for one, change in zip(acks, changes, strict=True)
+        _get_simple_result(ack.lease.job_id, change.state, written=written, locked=locked)
+        for ack, change in zip(acks, changes, strict=True)
     ]
 
 
-def _plain_answer(
-    job_id: int, state: State, *, written: Collection[int], held: Collection[int]
+def _get_simple_result(
+    job_id: int, state: State, *, written: Collection[int], locked: Collection[int]
 ) -> AckResult | Contended:
     if job_id in written:
         return Applied(job_id, state)
-    if job_id in held:
-        return Contended(f"job {job_id} is locked by another transaction; its end is sent again")
+    if job_id in locked:
+        return Contended(f"Job {job_id} is locked by another transaction. The ack will be retried.")
     return Stale(job_id)
-
-
-# -- everything else ---------------------------------------------------------------------
 
 
 def _apply(
     transaction: Transaction, acks: Sequence[Ack], *, wait_ms: int | None, poke: PokePolicy, now: datetime
 ) -> list[AckResult]:
-    intents = [_intent(one, now) for one in acks]
-    done = carry_out(transaction, intents, wait_ms=wait_ms, poke=poke, now=now)
-    follow_ups = [job for one in acks if one.lease.job_id in done.changes for job in one.enqueue]
+    intents = [_build_intent(ack, now) for ack in acks]
+    transition = apply_transition(transaction, intents, wait_ms=wait_ms, poke=poke, now=now)
+    follow_ups = [job for ack in acks if ack.lease.job_id in transition.changes for job in ack.enqueue]
     if follow_ups:
-        insert_in(transaction, follow_ups, pokes=due_pokes(follow_ups, poke=poke, now=now), now=now)
-    return [_result(done, one.lease.job_id) for one in acks]
+        insert_in_transaction(
+            transaction, follow_ups, pokes=get_queues_to_poke(follow_ups, poke=poke, now=now), now=now
+        )
+    return [_get_result(transition, ack.lease.job_id) for ack in acks]
 
 
-def _intent(one: Ack, now: datetime) -> Intent:
-    lease, outcome = one.lease, one.outcome
+def _build_intent(ack: Ack, now: datetime) -> Intent:
+    lease, outcome = ack.lease, ack.outcome
 
     def decide(row: JobRow, signal_present: bool) -> Changes | None:
-        if not is_fenced(row, lease):
+        if not holds_lease(row, lease):
             return None
         return apply_outcome(
             outcome, now=now, cancel_requested=row.cancel_requested, signal_present=signal_present
@@ -183,11 +179,11 @@ def _intent(one: Ack, now: datetime) -> Intent:
     )
 
 
-def is_fenced(row: JobRow, lease: Lease) -> bool:
-    """Whether the row is still held under the lease (§7, rule 15)."""
+def holds_lease(row: JobRow, lease: Lease) -> bool:
+    """Return whether the job is still running under the given lease (§7)."""
     return is_held(lease, state=row.state, attempt=row.attempt, leased_by=row.leased_by)
 
 
-def _result(done: Done, job_id: int) -> AckResult:
-    change = done.change_of(job_id)
+def _get_result(transition: TransitionResult, job_id: int) -> AckResult:
+    change = transition.get_change(job_id)
     return Stale(job_id) if change is None else Applied(job_id, change.state)

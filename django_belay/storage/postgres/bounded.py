@@ -1,7 +1,7 @@
-"""A connection that waits for no answer longer than it may.
+"""A psycopg connection with a client-side statement timeout.
 
-Kept on this side of the wire: a server-side ``statement_timeout`` is session state, which a
-transaction pooler hands to somebody else, and it says nothing when the server itself is silent.
+The server's ``statement_timeout`` is unsuitable. It is session state, which a transaction pooler would pass
+on to other clients, and it has no effect when the server stops responding.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from typing import Any, Final, Self
 
 import psycopg
 
-# How long a cancelled statement may take to end, and a request to cancel to be sent.
+# The time allowed to send a cancel request, and then for the cancelled statement to stop.
 GRACE_S: Final = 5.0
 
 
 class BoundedConnection(psycopg.Connection[Any]):
-    """Cancels a statement that outlasts ``answer_within_s``, and gives the connection up after that."""
+    """A connection that cancels a statement after a timeout, and closes itself if cancelling fails."""
 
-    answer_within_s: float | None = None
-    made_at: float = 0.0  # by the monotonic clock
+    statement_timeout_s: float | None = None
+    connected_at: float = 0.0  # A time.monotonic() value.
     _original: psycopg.Connection[Any]
 
     @classmethod
@@ -32,12 +32,12 @@ class BoundedConnection(psycopg.Connection[Any]):
         return connection
 
     def wait(self, gen: Generator[Any, Any, Any], *args: Any, **kwargs: Any) -> Any:
-        if self.answer_within_s is not None:
-            gen = self._within(gen, self.answer_within_s)
+        if self.statement_timeout_s is not None:
+            gen = self._with_timeout(gen, self.statement_timeout_s)
         return super().wait(gen, *args, **kwargs)
 
-    def _within(self, gen: Generator[Any, Any, Any], seconds: float) -> Generator[Any, Any, Any]:
-        """Pass a protocol step's waits through; look at the time whenever one brings nothing."""
+    def _with_timeout(self, gen: Generator[Any, Any, Any], seconds: float) -> Generator[Any, Any, Any]:
+        """Wrap a psycopg protocol generator, checking the deadline whenever the socket is not ready."""
         deadline = time.monotonic() + seconds
         was_cancelled = False
         try:
@@ -46,7 +46,7 @@ class BoundedConnection(psycopg.Connection[Any]):
                 ready = yield state
                 if not ready and time.monotonic() > deadline:
                     if was_cancelled:
-                        raise self._given_up(seconds)
+                        raise self._abort(seconds)
                     was_cancelled = True
                     with contextlib.suppress(psycopg.Error):
                         self.cancel_safe(timeout=GRACE_S)
@@ -55,8 +55,8 @@ class BoundedConnection(psycopg.Connection[Any]):
         except StopIteration as stop:
             return stop.value
 
-    def _given_up(self, seconds: float) -> psycopg.OperationalError:
+    def _abort(self, seconds: float) -> psycopg.OperationalError:
         self.pgconn.finish()
         return psycopg.OperationalError(
-            f"no answer within {seconds:g} s, nor to the request to cancel; the connection is given up"
+            f"The server did not respond within {seconds:g} s or to a cancel request. Closed the connection."
         )

@@ -1,4 +1,4 @@
-"""Rows as a transition reads them, and the changes that it writes (§7)."""
+"""Read, lock and update job rows during a state transition (§7)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from django_belay.storage.postgres.session import Transaction
 
 @dataclass(slots=True)
 class JobRow:
-    """The columns of a job that decide a transition, in the order of look_rows and lock_rows."""
+    """The job columns that a transition depends on, in the order of read_rows.sql and lock_rows.sql."""
 
     id: int
     state: State
@@ -38,9 +38,9 @@ class JobRow:
     unique_mode: str | None
 
 
-def look(transaction: Transaction, ids: Sequence[int]) -> dict[int, JobRow]:
-    """Rows as they are now, without a lock: what chooses the locks (rule 19)."""
-    return _by_id(transaction.run("look_rows", {"ids": list(ids)}))
+def read_rows(transaction: Transaction, ids: Sequence[int]) -> dict[int, JobRow]:
+    """Read job rows without locking them, to determine which locks a transition needs."""
+    return _by_id(transaction.run("read_rows", {"ids": list(ids)}))
 
 
 def lock_rows(
@@ -51,13 +51,11 @@ def lock_rows(
     scopes: Sequence[str] = (),
     wait_ms: int | None = None,
 ) -> dict[int, JobRow]:
-    """Lock rows in id order, and with them whoever waits for ``$children`` of ``parents``.
-
-    Args:
-        wait_ms: For how long to wait for a row that somebody holds; without, as long as a statement may take.
+    """Lock and return the given jobs, plus any jobs waiting for the children of ``parents``, in ID order.
 
     Raises:
-        Contended: Somebody held one for longer.
+        Contended: A row stayed locked for longer than ``wait_ms``. With ``None``, only the statement timeout
+            applies.
     """
     params = {
         "ids": list(ids),
@@ -69,7 +67,7 @@ def lock_rows(
 
 
 def apply(transaction: Transaction, changes: Mapping[int, Changes]) -> None:
-    """Write column effects to rows that this transaction has locked."""
+    """Write changes to job rows that this transaction has locked."""
     if not changes:
         return
     ordered = list(changes.values())
@@ -82,7 +80,7 @@ def apply(transaction: Transaction, changes: Mapping[int, Changes]) -> None:
             "ready_ats": [change.ready_at for change in ordered],
             "keep_ready_ats": [change.keep_ready_at for change in ordered],
             "results": [change.result for change in ordered],
-            "errors": [error_text(change.error) for change in ordered],
+            "errors": [serialize_error(change.error) for change in ordered],
             "finished_ats": [change.finished_at for change in ordered],
             "await_scopes": [change.await_scope for change in ordered],
             "await_names": [change.await_name for change in ordered],
@@ -91,11 +89,11 @@ def apply(transaction: Transaction, changes: Mapping[int, Changes]) -> None:
     )
 
 
-def error_text(entry: Mapping[str, JSON] | None) -> str | None:
-    """An entry of ``errors`` as ``jsonb`` takes it, whatever it holds (rule 25)."""
+def serialize_error(entry: Mapping[str, JSON] | None) -> str | None:
+    """Serialize an error entry, replacing any content that ``jsonb`` would reject."""
     return None if entry is None else json_text(storable_entry(entry))
 
 
 def _by_id(rows: Sequence[tuple[object, ...]]) -> dict[int, JobRow]:
-    found = (JobRow(*row) for row in rows)  # type: ignore[arg-type]
-    return {row.id: row for row in found}
+    jobs = (JobRow(*row) for row in rows)  # type: ignore[arg-type]
+    return {row.id: row for row in jobs}

@@ -9,73 +9,58 @@ from typing import Any
 from django_belay.contract.admission import Limits, Partition, pick_partitioned
 from django_belay.contract.job import Job
 from django_belay.storage.base import Claimed, ClaimRound, Demand
-from django_belay.storage.postgres import limits as rates
+from django_belay.storage.postgres.limits import count_admitted, debit_claimed, lock_queue
 from django_belay.storage.postgres.partition import index_name
 from django_belay.storage.postgres.rows import job_from_row
-from django_belay.storage.postgres.session import Rows, Session, Transaction, atomically
+from django_belay.storage.postgres.session import Rows, StoreMixin, Transaction, atomically
 
-# The first prefix that a partitioned claim ranks, in multiples of what it may take, and
-# by how much the next one is wider.
+# A partitioned claim first ranks PREFIX_FACTOR times as many jobs as it wants, at least MIN_PREFIX. If too
+# few of them can run, it multiplies that number by PREFIX_GROWTH and tries again.
 PREFIX_FACTOR = 8
 MIN_PREFIX = 256
-WIDENING = 4
-# One thread claims for all queues of a process: a claimer that hangs is to hold up those of its own queue alone.
+PREFIX_GROWTH = 4
+# One thread claims for all queues of a process, so a stalled lock on one queue must not block it for long.
 MAX_WAIT_MS = 1_000
 
 
-def claim(
-    session: Session,
-    round_: ClaimRound,
-    *,
-    demands: Sequence[Demand],
-    limited: Sequence[str],
-    now: datetime,
-) -> Claimed:
-    """Claim from unlimited queues in one statement, a transaction of its own.
+class ClaimMixin(StoreMixin):
+    def claim(
+        self,
+        round_: ClaimRound,
+        *,
+        demands: Sequence[Demand],
+        limited: Sequence[str] = (),
+        now: datetime,
+    ) -> Claimed:
+        rows = self.session.run("claim", _claim_params(round_, demands, limited, now))
+        return Claimed(
+            jobs=[job_from_row(row[:-1]) for row in rows if row[0] is not None],
+            claimable=tuple(rows[0][-1]) if rows else (),
+        )
 
-    Contract: §6, plain; rules 12, 15.
-    """
-    rows = session.run("claim", _claim_params(round_, demands, limited, now))
-    return Claimed(
-        jobs=[job_from_row(row[:-1]) for row in rows if row[0] is not None],
-        claimable=tuple(rows[0][-1]) if rows else (),
-    )
+    def claim_limited(
+        self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
+    ) -> list[Job]:
+        # Inside a caller's transaction, the lock timeout would remain in effect after this call.
+        wait_ms = None if self.session.is_joined() else MAX_WAIT_MS
 
+        def operation(transaction: Transaction) -> list[Job]:
+            lock_queue(transaction, demand.queue, limits, wait_ms=wait_ms)
+            take = count_admitted(transaction, demand, limits, now=now)
+            if take <= 0:
+                return []
+            if limits.partition is None:
+                jobs = _claim_plain(transaction, round_, Demand(queue=demand.queue, take=take), now)
+            else:
+                per_key = limits.global_limit if limits.global_limit is not None else local_limit
+                ids = _pick_ids(
+                    transaction, demand.queue, limits.partition, per_key=per_key, take=take, now=now
+                )
+                jobs = _claim_ids(transaction, round_, demand.queue, ids, now)
+            debit_claimed(transaction, demand.queue, limits, claimed=len(jobs), now=now)
+            return jobs
 
-def claim_limited(
-    session: Session,
-    round_: ClaimRound,
-    *,
-    demand: Demand,
-    limits: Limits,
-    local_limit: int,
-    now: datetime,
-) -> list[Job]:
-    """Claim from one limited queue in one transaction under its lock.
-
-    Raises:
-        Contended: Somebody has held the lock for too long.
-
-    Contract: §6; rules 12-14, 19.
-    """
-    # In a caller's transaction the limit would stay.
-    wait_ms = None if session.is_joined() else MAX_WAIT_MS
-
-    def operation(transaction: Transaction) -> list[Job]:
-        rates.lock(transaction, demand.queue, limits, wait_ms=wait_ms)
-        take = rates.admitted(transaction, demand, limits, now=now)
-        if take <= 0:
-            return []
-        if limits.partition is None:
-            jobs = _claim_plain(transaction, round_, Demand(queue=demand.queue, take=take), now)
-        else:
-            per_key = limits.global_limit if limits.global_limit is not None else local_limit
-            ids = _pick(transaction, demand.queue, limits.partition, per_key=per_key, take=take, now=now)
-            jobs = _claim_ids(transaction, round_, demand.queue, ids, now)
-        rates.debit_claimed(transaction, demand.queue, limits, claimed=len(jobs), now=now)
-        return jobs
-
-    return atomically(session, operation, waits_again=False)
+        return atomically(self.session, operation, retry_lock_timeout=False)
 
 
 def _claim_params(
@@ -97,7 +82,7 @@ def _claim_plain(transaction: Transaction, round_: ClaimRound, demand: Demand, n
     return [job_from_row(row[:-1]) for row in rows if row[0] is not None]
 
 
-def _pick(
+def _pick_ids(
     transaction: Transaction,
     queue: str,
     partition: Partition,
@@ -106,43 +91,43 @@ def _pick(
     take: int,
     now: datetime,
 ) -> list[int]:
-    """The ids to claim, exact: the ranked prefix is widened until it suffices (rule 14)."""
-    where = {"queue": queue, "field": partition.column, "key": partition.key, "now": now}
-    running: dict[str, int] = dict(transaction.run("running_by_key", where))
+    """Choose the job IDs to claim from a partitioned queue, scanning further until enough are found."""
+    params = {"queue": queue, "field": partition.column, "key": partition.key, "now": now}
+    running: dict[str, int] = dict(transaction.run("running_by_key", params))
     width = max(take * PREFIX_FACTOR, MIN_PREFIX)
     while True:
-        rows = transaction.run("rank_candidates", {**where, "width": width, "per_key_limit": per_key})
-        picked = _admitted(rows, per_key=per_key, running=running, take=take)
+        rows = transaction.run("rank_candidates", {**params, "width": width, "per_key_limit": per_key})
+        picked = _admit(rows, per_key=per_key, running=running, take=take)
         seen = rows[0][2] if rows else 0
         if len(picked) == take or seen < width:
             return picked
         if _has_key_index(transaction, queue, partition):
-            return _pick_by_key(transaction, where, per_key=per_key, running=running, take=take)
-        width *= WIDENING
+            return _pick_by_key(transaction, params, per_key=per_key, running=running, take=take)
+        width *= PREFIX_GROWTH
 
 
 def _pick_by_key(
     transaction: Transaction,
-    where: dict[str, Any],
+    params: dict[str, Any],
     *,
     per_key: int,
     running: dict[str, int],
     take: int,
 ) -> list[int]:
-    """The same ids from the first rows of each key: what full keys hold is not read."""
+    """Choose the job IDs to claim using the partition index, skipping keys that are at their limit."""
     live = {"live_keys": list(running), "live_counts": list(running.values())}
-    rows = transaction.run("rank_by_key", {**where, **live, "per_key_limit": per_key, "take": take})
-    return _admitted(rows, per_key=per_key, running=running, take=take)
+    rows = transaction.run("rank_by_key", {**params, **live, "per_key_limit": per_key, "take": take})
+    return _admit(rows, per_key=per_key, running=running, take=take)
 
 
-def _admitted(rows: Rows, *, per_key: int, running: dict[str, int], take: int) -> list[int]:
+def _admit(rows: Rows, *, per_key: int, running: dict[str, int], take: int) -> list[int]:
     candidates = ((row[0], row[1]) for row in rows)
     return pick_partitioned(candidates, per_key_limit=per_key, running=running, take=take)
 
 
 def _has_key_index(transaction: Transaction, queue: str, partition: Partition) -> bool:
-    [(found,)] = transaction.run("has_index", {"name": index_name(queue, partition)})
-    return bool(found)
+    [(exists,)] = transaction.run("has_index", {"name": index_name(queue, partition)})
+    return bool(exists)
 
 
 def _claim_ids(

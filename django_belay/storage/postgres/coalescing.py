@@ -1,8 +1,7 @@
-"""One statement for what many threads ask at the same time (§8.2).
+"""Combine concurrent requests from many threads into one statement.
 
-A hundred jobs in one process journal their steps from a hundred threads. A statement for each is a
-commit for each, and a hand-over between threads for each; a statement for all that wait costs both
-once.
+A worker process may record steps from hundreds of threads. Batching the waiting requests replaces a commit
+and a thread switch per request with one per batch.
 """
 
 from __future__ import annotations
@@ -14,92 +13,92 @@ from contextlib import suppress
 from typing import Generic, TypeVar
 
 Q = TypeVar("Q")
-A = TypeVar("A")
+R = TypeVar("R")
 
-#: Statements on their way at a time, each behind a slow one. One alone gathers the most: jobs of one claim
-#: start together and ask together from then on.
+#: The maximum number of concurrent statements. Another starts only if the running ones are slow, because
+#: running one at a time gives the largest batches.
 WIDTH = 4
-#: A statement that takes longer, behind a lock or a slow disk, holds up no others.
+#: How long a request waits for a running statement before another statement is started.
 SLOW_S = 0.05
-#: Questions in one statement.
-MOST = 100
+#: The maximum number of requests per statement.
+MAX_BATCH_SIZE = 100
 
 
-class Alone(Exception):
-    """In place of an answer: this one would have held up the others, and is asked again by itself."""
+class RunSeparately(Exception):
+    """A batch result indicating that the request would block the batch and must run separately."""
 
 
-class Combiner(Generic[Q, A]):
-    """Answers questions of many threads, alone where there is one, together where they pile up.
+class Combiner(Generic[Q, R]):
+    """A batcher for requests from multiple threads.
 
-    A thread asks at once where no statement is on its way. Whoever comes later waits for one to end,
-    or to be slow; the first of those who wait then asks for all of them.
+    A request runs immediately if no statement is running. Otherwise it waits until a statement finishes or
+    becomes slow. The first waiting thread then becomes the leader and runs the batch.
 
     Args:
-        one: Answers one question, however long it takes.
-        many: Answers some in one transaction, in their order, an exception in place of an answer that
-            could not be given. Where it raises, or for an answer says ``Alone``, ``one`` is asked.
-        key: Questions with the same key are never asked together.
+        run_one: Runs a single request and may block. Used when ``run_batch`` raises an exception or returns
+            ``RunSeparately`` for the request.
+        run_batch: Runs requests in one transaction and returns a result or an exception for each, in order.
+        key: Returns a request's key. Requests with the same key never share a batch.
     """
 
     def __init__(
         self,
-        one: Callable[[Q], A],
-        many: Callable[[Sequence[Q]], Sequence[A | Exception]],
+        run_one: Callable[[Q], R],
+        run_batch: Callable[[Sequence[Q]], Sequence[R | Exception]],
         *,
         key: Callable[[Q], Hashable],
     ) -> None:
-        self._one = one
-        self._many = many
+        self._run_one = run_one
+        self._run_batch = run_batch
         self._key = key
         self._lock = threading.Lock()
-        self._flying = 0
-        self._waiting: deque[_Request[Q, A]] = deque()
+        self._in_flight = 0
+        self._waiting: deque[_Request[Q, R]] = deque()
 
-    def ask(self, question: Q) -> A:
-        """The answer, or what ``one`` raises."""
-        request = self._enlist(question)
+    def ask(self, query: Q) -> R:
+        """Run a request and return its result, or raise its exception."""
+        request = self._enqueue(query)
         try:
             while not request.gate.acquire(timeout=SLOW_S):
                 self._send_next()
-        except BaseException:  # interrupted: nobody may wait for what this thread would have asked
-            self._leave(request)
+        except BaseException:  # If this thread is interrupted, others must not wait for it as their leader.
+            self._withdraw(request)
             raise
         if request.batch is not None:
             self._lead(request.batch)
-        return request.taken() if request.is_answered else self._one(question)
+        return request.get_result() if request.has_result else self._run_one(query)
 
-    def _enlist(self, question: Q) -> _Request[Q, A]:
-        """A place among those who wait; where nobody has to, at their head with the gate open."""
-        request: _Request[Q, A] = _Request(question)
+    def _enqueue(self, query: Q) -> _Request[Q, R]:
+        """Queue a request, or make it a leader immediately if nothing is running or waiting."""
+        request: _Request[Q, R] = _Request(query)
         with self._lock:
-            if self._flying or self._waiting:
+            if self._in_flight or self._waiting:
                 self._waiting.append(request)
             else:
-                self._flying += 1
+                self._in_flight += 1
                 request.batch = [request]
                 request.gate.release()
         return request
 
-    def _lead(self, batch: Sequence[_Request[Q, A]]) -> None:
-        """Ask for a whole batch, as its first."""
+    def _lead(self, batch: Sequence[_Request[Q, R]]) -> None:
+        """Run a batch in this thread, then wake the other threads in the batch."""
         try:
-            # Where it fails, each asks alone and meets what it must.
+            # If the batch fails, each thread runs its own request and gets its own exception.
             with suppress(Exception):
-                self._answer(batch)
+                self._resolve(batch)
         finally:
             for other in batch[1:]:
                 other.gate.release()
-            self._land()
+            self._finish_batch()
 
-    def _answer(self, batch: Sequence[_Request[Q, A]]) -> None:
-        answers = self._many([one.question for one in batch])
-        for one, answer in zip(batch, answers, strict=True):
-            one.answer = answer
-            one.is_answered = not isinstance(answer, Alone)
+    def _resolve(self, batch: Sequence[_Request[Q, R]]) -> None:
+        results = self._run_batch([request.query for request in batch])
+        for request, result in zip(batch, results, strict=True):
+            request.result = result
+            request.has_result = not isinstance(result, RunSeparately)
 
-    def _leave(self, request: _Request[Q, A]) -> None:
-        """Give up a place; of a batch that was to be led each asks alone."""
+    def _withdraw(self, request: _Request[Q, R]) -> None:
+        """Withdraw a request. If it was leading a batch, the other requests run separately."""
         with self._lock:
             if request in self._waiting:
                 self._waiting.remove(request)
@@ -108,52 +107,51 @@ class Combiner(Generic[Q, A]):
         if batch is not None:
             for other in batch[1:]:
                 other.gate.release()
-            self._land()
+            self._finish_batch()
 
-    def _land(self) -> None:
-        """A statement has come back."""
+    def _finish_batch(self) -> None:
         with self._lock:
-            self._flying -= 1
+            self._in_flight -= 1
         self._send_next()
 
     def _send_next(self) -> None:
-        """Let the first of those who wait ask for them."""
+        """Assign a batch to the first waiting thread, unless too many statements are running."""
         with self._lock:
-            if not self._waiting or self._flying >= WIDTH:
+            if not self._waiting or self._in_flight >= WIDTH:
                 return
-            self._flying += 1
+            self._in_flight += 1
             leader = self._waiting[0]
-            leader.batch = self._take()
+            leader.batch = self._take_batch()
         leader.gate.release()
 
-    def _take(self) -> list[_Request[Q, A]]:
-        taken: dict[Hashable, _Request[Q, A]] = {}
-        left: deque[_Request[Q, A]] = deque()
+    def _take_batch(self) -> list[_Request[Q, R]]:
+        batch: dict[Hashable, _Request[Q, R]] = {}
+        remaining: deque[_Request[Q, R]] = deque()
         for request in self._waiting:
-            key = self._key(request.question)
-            if len(taken) < MOST and key not in taken:
-                taken[key] = request
+            key = self._key(request.query)
+            if len(batch) < MAX_BATCH_SIZE and key not in batch:
+                batch[key] = request
             else:
-                left.append(request)
-        self._waiting = left
-        return list(taken.values())
+                remaining.append(request)
+        self._waiting = remaining
+        return list(batch.values())
 
 
-class _Request(Generic[Q, A]):
-    """A question of a thread that sleeps until somebody has asked it."""
+class _Request(Generic[Q, R]):
+    """A request whose thread blocks on ``gate`` until its batch has run or it becomes the leader."""
 
-    __slots__ = ("answer", "batch", "gate", "is_answered", "question")
+    __slots__ = ("batch", "gate", "has_result", "query", "result")
 
-    def __init__(self, question: Q) -> None:
-        self.question = question
+    def __init__(self, query: Q) -> None:
+        self.query = query
         self.gate = threading.Lock()
         self.gate.acquire()
-        self.batch: list[_Request[Q, A]] | None = None
-        self.answer: A | Exception | None = None
-        self.is_answered = False
+        self.batch: list[_Request[Q, R]] | None = None
+        self.result: R | Exception | None = None
+        self.has_result = False
 
-    def taken(self) -> A:
-        """The answer; raises one that is an exception."""
-        if isinstance(self.answer, Exception):
-            raise self.answer
-        return self.answer  # type: ignore[return-value]
+    def get_result(self) -> R:
+        """Return the result, or raise it if it is an exception."""
+        if isinstance(self.result, Exception):
+            raise self.result
+        return self.result  # type: ignore[return-value]

@@ -1,4 +1,4 @@
-"""Delivering signals and waking who waits, under their scopes' locks (§8.1)."""
+"""Deliver signals and wake waiting jobs as part of a state transition (§8.1)."""
 
 from __future__ import annotations
 
@@ -21,20 +21,15 @@ class Delivery:
     payload: JSON
 
     @classmethod
-    def of_children(cls, parent_id: int) -> Delivery:
-        """The signal that a child of this job has ended; it carries nothing (§8.4, R1)."""
+    def for_parent(cls, parent_id: int) -> Delivery:
+        """Return the signal, with an empty payload, that notifies a parent of a finished child (§8.4)."""
         return cls(names.job_scope(parent_id), names.CHILDREN_SIGNAL, {})
 
 
 def deliver(
     transaction: Transaction, deliveries: Sequence[Delivery], *, now: datetime
 ) -> list[tuple[int, str]]:
-    """Upsert signals and wake their waiters; id and queue of the jobs woken.
-
-    The caller holds the scopes' locks.
-
-    Contract: §8.1; rule 23.
-    """
+    """Store signals and return the ID and queue of each job woken. The caller must hold the scope locks."""
     rows = transaction.run(
         "deliver_signals",
         {

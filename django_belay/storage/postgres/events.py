@@ -1,4 +1,4 @@
-"""A job's append-only stream (§3, rules 30, 37)."""
+"""The append-only event stream of a job (§3)."""
 
 from __future__ import annotations
 
@@ -7,29 +7,25 @@ from datetime import datetime
 from django_belay.contract.job import JSON, Event
 from django_belay.exceptions import Contended, JobNotFound
 from django_belay.storage.postgres.rows import json_text
-from django_belay.storage.postgres.session import Session
+from django_belay.storage.postgres.session import StoreMixin
 
-# Each turn means that another append of the same job went first.
-MAX_TURNS = 100
-
-
-def append_event(session: Session, job_id: int, payload: JSON, *, now: datetime) -> int:
-    """The event's ``seq``; asks again when another append took the number (rule 37).
-
-    Raises:
-        JobNotFound: The job is gone; nothing was written (rule 30).
-    """
-    params = {"job_id": job_id, "payload": json_text(payload), "now": now}
-    for _ in range(MAX_TURNS):
-        rows = session.run("append_event", params)
-        if not rows:
-            raise JobNotFound(job_id)
-        if rows[0][0] is not None:
-            return int(rows[0][0])
-    raise Contended(f"job {job_id}: {MAX_TURNS} times another event took the number of this one")
+# An append is retried when a concurrent append to the same job takes its sequence number.
+MAX_TRIES = 100
 
 
-def list_events(session: Session, job_id: int, *, after: int, limit: int) -> list[Event]:
-    """By ``seq``, from the one after ``after`` on."""
-    rows = session.run("list_events", {"job_id": job_id, "after": after, "limit": limit})
-    return [Event(job_id=row[0], seq=row[1], payload=row[2], inserted_at=row[3]) for row in rows]
+class EventMixin(StoreMixin):
+    def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
+        params = {"job_id": job_id, "payload": json_text(payload), "now": now}
+        for _ in range(MAX_TRIES):
+            rows = self.session.run("append_event", params)
+            if not rows:
+                raise JobNotFound(job_id)
+            if rows[0][0] is not None:
+                return int(rows[0][0])
+        raise Contended(
+            f"Could not append an event to job {job_id} after {MAX_TRIES} conflicts with concurrent appends."
+        )
+
+    def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
+        rows = self.session.run("list_events", {"job_id": job_id, "after": after, "limit": limit})
+        return [Event(job_id=row[0], seq=row[1], payload=row[2], inserted_at=row[3]) for row in rows]

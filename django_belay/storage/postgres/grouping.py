@@ -1,4 +1,4 @@
-"""Sending many transitions in few transactions, so that one bad one stops no other (rule 21)."""
+"""Write many transitions in few transactions, without letting one failure block the others."""
 
 from __future__ import annotations
 
@@ -15,70 +15,70 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 
-class AllContended(Contended):
-    """Somebody keeps a lock that every member of the group needs: none of them can be written alone either."""
+class GroupContended(Contended):
+    """A lock that the whole group needs is unavailable, so retrying its members individually is useless."""
 
 
-# Statements that may run into their time-out, each on a lock of its own; more are the whole server.
-MAX_SLOW = 3
-# One thread writes all ends of a process, another takes leases back: who hangs with a lock, or an operator with a row,
-# is not to hold up the others. A renewal lets go within milliseconds; the server finds a deadlock after a second.
+# After this many statement timeouts, assume a server outage rather than individual locks.
+MAX_TIMEOUTS = 3
+# One thread writes all acks of a process and another reclaims leases, so neither may block on a stalled
+# session. This is long enough for a lease renewal (milliseconds) and for deadlock detection (one second).
 MAX_WAIT_MS = 2_000
-# The same for all of a call: once it is used up, each other lock that is held costs as little as this.
-LEAST_WAIT_MS = 50
+# The lock timeout for the remaining transactions once a call has used up MAX_WAIT_MS.
+MIN_WAIT_MS = 50
 
 
 def chunks(items: Sequence[T], size: int) -> list[Sequence[T]]:
-    """The items in order, at most ``size`` together."""
+    """Split ``items`` into consecutive chunks of at most ``size`` items."""
     return [items[start : start + size] for start in range(0, len(items), size)]
 
 
-def shared_wait(session: Session) -> Callable[[], int | None]:
-    """For how many milliseconds the next transaction of a call may wait for a lock: all together as long as one.
+def create_wait_budget(session: Session) -> Callable[[], int | None]:
+    """Return a function that gives the next transaction's lock timeout in milliseconds.
 
-    In a caller's transaction there is no limit, since it would stay.
+    All transactions share a budget of ``MAX_WAIT_MS``. Inside a caller's transaction there is no timeout,
+    because it would remain in effect after the call.
     """
     if session.is_joined():
         return lambda: None
-    until = time.monotonic() + MAX_WAIT_MS / 1000
-    return lambda: max(int((until - time.monotonic()) * 1000), LEAST_WAIT_MS)
+    deadline = time.monotonic() + MAX_WAIT_MS / 1000
+    return lambda: max(int((deadline - time.monotonic()) * 1000), MIN_WAIT_MS)
 
 
 def send_grouped(
     groups: Sequence[Sequence[int]], send: Callable[[Sequence[int]], Mapping[int, R | Exception]]
 ) -> tuple[dict[int, R], dict[int, Exception]]:
-    """Send groups of indices, each in a transaction; results and errors by index.
+    """Call ``send`` for each group of indices, and return the results and the errors by index.
 
-    A member that could not be written where the others were has an error for its answer.
-    The members of a group that fails are sent one by one. Where the database is gone that
-    would only multiply time-outs: then all that is left fails with the same error.
+    ``send`` may return an exception for individual members. If it raises, retry the members one by one.
+    During an outage that would only multiply the timeouts, so fail all remaining groups with the same error.
     """
     results: dict[int, R] = {}
     failures: dict[int, Exception] = {}
-    down: Exception | None = None
-    slow = 0
+    outage: Exception | None = None
+    timeouts = 0
     for group in groups:
-        if down is not None:
-            failures.update(dict.fromkeys(group, down))
+        if outage is not None:
+            failures.update(dict.fromkeys(group, outage))
             continue
         try:
-            for index, answer in send(group).items():
-                if isinstance(answer, Exception):
-                    failures[index] = answer
+            for index, result in send(group).items():
+                if isinstance(result, Exception):
+                    failures[index] = result
                 else:
-                    results[index] = answer
+                    results[index] = result
         except Exception as error:
-            slow += _is_slow(error)
-            if _is_outage(error) and not (len(group) > 1 and _is_slow(error) and slow < MAX_SLOW):
+            timeouts += _is_timeout(error)
+            if _is_outage(error) and not (len(group) > 1 and _is_timeout(error) and timeouts < MAX_TIMEOUTS):
                 failures.update(dict.fromkeys(group, error))
-                down = None if _is_slow(error) and slow < MAX_SLOW else error
-            elif isinstance(error, AllContended):
+                outage = None if _is_timeout(error) and timeouts < MAX_TIMEOUTS else error
+            elif isinstance(error, GroupContended):
                 failures.update(dict.fromkeys(group, error))
             elif len(group) == 1:
                 failures[group[0]] = error
             else:
-                singly, failed = send_grouped([[index] for index in group], send)
-                results.update(singly)
+                succeeded, failed = send_grouped([[index] for index in group], send)
+                results.update(succeeded)
                 failures.update(failed)
     return results, failures
 
@@ -87,6 +87,5 @@ def _is_outage(error: Exception) -> bool:
     return isinstance(error, Unavailable) and not isinstance(error, Contended)
 
 
-def _is_slow(error: Exception) -> bool:
-    """Whether only this group's statement ran into its time-out, on a lock for instance."""
+def _is_timeout(error: Exception) -> bool:
     return isinstance(error.__cause__, pg.QueryCanceled)

@@ -1,4 +1,4 @@
-"""Limits of a queue: its locks, what they admit now, and the rate's counters (§6)."""
+"""Enforce a queue's global concurrency and rate limit (§6)."""
 
 from __future__ import annotations
 
@@ -14,34 +14,35 @@ from django_belay.contract.admission import (
 from django_belay.contract.names import queue_lock, resource_lock
 from django_belay.storage.base import Demand
 from django_belay.storage.postgres.locks import patience
-from django_belay.storage.postgres.session import Run, Session, Transaction
+from django_belay.storage.postgres.session import Run, StoreMixin, Transaction
 
 
-def lock(transaction: Transaction, queue: str, limits: Limits, *, wait_ms: int | None) -> None:
-    """Serialise with every other claimer of the queue, and of its rate's resource (rules 12, 19).
+class LimitMixin(StoreMixin):
+    def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
+        _debit(self.session.run, bucket, amount=amount, period_s=period_s, now=now)
 
-    Args:
-        wait_ms: For how long to wait for a lock; ``None``: for as long as a statement may take.
+
+def lock_queue(transaction: Transaction, queue: str, limits: Limits, *, wait_ms: int | None) -> None:
+    """Lock the queue, and then its rate limit's shared resource, against concurrent claims.
 
     Raises:
-        Contended: Somebody held one for longer.
+        Contended: A lock was held for longer than ``wait_ms``. With ``None``, only the statement timeout
+            applies.
     """
     transaction.run("lock_queue", {"queue_lock": queue_lock(queue), **patience(wait_ms)})
     if limits.rate is not None and limits.rate.resource is not None:
         transaction.run("lock_resource", {"resource_lock": resource_lock(limits.rate.resource)})
 
 
-def admitted(transaction: Transaction, demand: Demand, limits: Limits, *, now: datetime) -> int:
-    """How many jobs the global limit and the rate admit: 0 to the demand.
+def count_admitted(transaction: Transaction, demand: Demand, limits: Limits, *, now: datetime) -> int:
+    """Return how many of the requested jobs the global concurrency and the rate limit allow.
 
-    With a partition the global limit caps each key instead; see the ranking.
-
-    Contract: §6, admission.
+    In a partitioned queue, global concurrency applies per key and is enforced when jobs are picked instead.
     """
     caps_queue = limits.global_limit is not None and limits.partition is None
     if not caps_queue and limits.rate is None:
         return demand.take
-    running, used = _read_use(transaction, demand.queue, limits, now)
+    running, used = _read_usage(transaction, demand.queue, limits, now)
     take = demand.take
     if limits.global_limit is not None and caps_queue:
         take = admit_under_global_limit(limits.global_limit, running, demand=take)
@@ -53,7 +54,7 @@ def admitted(transaction: Transaction, demand: Demand, limits: Limits, *, now: d
 def debit_claimed(
     transaction: Transaction, queue: str, limits: Limits, *, claimed: int, now: datetime
 ) -> None:
-    """Debit the rate's estimate for each job claimed (§6)."""
+    """Debit the rate limit by the estimated cost of the claimed jobs."""
     if limits.rate is None or claimed == 0:
         return
     _debit(
@@ -65,16 +66,11 @@ def debit_claimed(
     )
 
 
-def debit_rate(session: Session, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
-    """Add to the bucket's current window; a negative amount credits (§6)."""
-    _debit(session.run, bucket, amount=amount, period_s=period_s, now=now)
-
-
 def _debit(run: Run, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
     run("debit_rate", {"bucket": bucket, "window": window_start(now, period_s), "amount": amount})
 
 
-def _read_use(transaction: Transaction, queue: str, limits: Limits, now: datetime) -> tuple[int, WindowUse]:
+def _read_usage(transaction: Transaction, queue: str, limits: Limits, now: datetime) -> tuple[int, WindowUse]:
     rate = limits.rate
     window = window_start(now, rate.period_s) if rate is not None else 0
     params = {
@@ -84,5 +80,5 @@ def _read_use(transaction: Transaction, queue: str, limits: Limits, now: datetim
         "window": window,
         "previous": window - rate.period_s if rate is not None else 0,
     }
-    [(running, current, previous)] = transaction.run("read_use", params)
+    [(running, current, previous)] = transaction.run("read_limit_usage", params)
     return running, WindowUse(current=current or 0, previous=previous or 0)

@@ -1,4 +1,7 @@
-"""The advisory locks of a transition, in the one order that everybody keeps (rule 19)."""
+"""Advisory locks for state transitions.
+
+To avoid deadlocks, every transaction locks workflows first, then signal scopes, then job rows by ID.
+"""
 
 from __future__ import annotations
 
@@ -7,19 +10,22 @@ from collections.abc import Iterable
 from django_belay.contract import names
 from django_belay.storage.postgres.session import Transaction
 
-# Contract §7 has everybody who ends a member or a child queue up for these locks, and each keeps them for
-# milliseconds: under load the wait is long without anybody who hangs. A row is held by one at a time.
-QUEUE = 2
+# Advisory locks get a longer timeout than row locks. All acks for the same workflow or parent queue up for
+# one lock (§7), so under load the wait can be long even though each holds it for only milliseconds.
+ADVISORY_WAIT_FACTOR = 2
 
-# A process that is suspended, or whose interpreter a job blocks, may be within a transaction. Far more than any
-# transition computes between two statements, or it would never be done.
+# The server terminates a transaction that is idle for this long, for example because its process is suspended
+# or a job holds the GIL. This must far exceed the time that a transition spends between two statements.
 MAX_IDLE_MS = 60_000
 
 _WORKFLOW, _SCOPE = 1, 2
 
 
 def patience(wait_ms: int | None) -> dict[str, str | None]:
-    """The parameters of ``{patient}``; ``None`` in a caller's transaction, where limits would stay."""
+    """Return the parameters of the ``{set_timeouts}`` SQL fragment.
+
+    Pass ``None`` inside a caller's transaction, where the timeouts would remain in effect afterwards.
+    """
     return {"wait_ms": None if wait_ms is None else str(wait_ms), "idle_ms": str(MAX_IDLE_MS)}
 
 
@@ -30,28 +36,22 @@ def lock(
     scopes: Iterable[str] = (),
     wait_ms: int | None = None,
 ) -> None:
-    """Lock workflows, then signal scopes, each class by ascending hash, to the transaction's end.
+    """Lock workflows and then signal scopes, each in hash order, until the transaction ends (§7, §8.1).
 
-    Whoever calls twice in a transaction names all workflows first and all scopes then;
-    job rows are locked after both.
-
-    Args:
-        wait_ms: For how long to wait for a row; for a lock it may be twice as long, and without it as long as
-            a statement may take.
+    If a transaction calls this twice, pass all workflows in the first call and all scopes in the second.
 
     Raises:
-        Contended: Somebody held one for longer.
-
-    Contract: §7, §8.1; rules 19, 20.
+        Contended: A lock was held for longer than ``wait_ms * ADVISORY_WAIT_FACTOR``. With ``None``, only the
+            statement timeout applies.
     """
     keys = {(_WORKFLOW, names.workflow_lock(workflow)) for workflow in workflows}
     keys |= {(_SCOPE, names.scope_lock(scope)) for scope in scopes}
     if keys:
         transaction.run(
-            "lock_names",
+            "lock_advisory",
             {
                 "classes": [key[0] for key in keys],
                 "names": [key[1] for key in keys],
-                **patience(None if wait_ms is None else wait_ms * QUEUE),
+                **patience(None if wait_ms is None else wait_ms * ADVISORY_WAIT_FACTOR),
             },
         )

@@ -1,4 +1,4 @@
-"""Hints that a transition sends when it commits (§9.2, rule 11)."""
+"""Send notifications, which PostgreSQL delivers when the transaction commits (§9.2)."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from datetime import datetime
 from django_belay.contract.notification import Poke, PokePolicy, encode_hint
 from django_belay.storage.postgres.session import Run
 
-# PostgreSQL refuses a payload of 8000 bytes, and with it the whole transaction.
+# A longer payload makes PostgreSQL abort the whole transaction.
 MAX_PAYLOAD_BYTES = 7999
 
 
-def payloads(queues: Iterable[str]) -> dict[str, str]:
-    """What pokes these queues; one whose name is too long for it is polled."""
+def build_payloads(queues: Iterable[str]) -> dict[str, str]:
+    """Return the notification payload for each queue. Omit queues whose names are too long to send."""
     pokes = {queue: encode_hint(Poke(queue)) for queue in queues}
     return {queue: text for queue, text in pokes.items() if len(text.encode()) <= MAX_PAYLOAD_BYTES}
 
@@ -23,10 +23,10 @@ def send(
     *,
     poke: PokePolicy,
     queues: Collection[str] = (),
-    ended: Collection[int] = (),
+    finished: Collection[int] = (),
     now: datetime,
 ) -> None:
-    """Poke queues that got a claimable row; tell who waits for the jobs that ended."""
-    pokes = list(payloads(poke.due(queues, now=now)).values())
-    if pokes or ended:
-        run("send_hints", {"pokes": pokes, "ended": list(ended)})
+    """Notify workers of due jobs in ``queues``, and notify clients waiting for the ``finished`` jobs."""
+    pokes = list(build_payloads(poke.due(queues, now=now)).values())
+    if pokes or finished:
+        run("send_notifications", {"pokes": pokes, "ended": list(finished)})

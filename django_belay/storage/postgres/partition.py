@@ -1,9 +1,8 @@
-"""The index that a partitioned queue's claims use when most of its keys are full (rule 14).
+"""The index that speeds up claims from a partitioned queue when most keys are at their limit.
 
-Optional: without it the ranked prefix is widened, which reads the backlog when few rows of it
-can be admitted. One index a queue and field, built by ``migrate`` for the queues it is told of.
-It holds the key's 64-bit hash: an index entry has at most some 2,700 bytes, and an insert, also
-another SDK's, must not fail because a key is longer.
+The index is optional, but without it such a claim may scan the whole backlog. ``migrate`` builds one index
+per configured queue and partition field. It stores a 64-bit hash of the key, because index entries are
+limited to about 2,700 bytes and a longer key must not make an insert fail.
 """
 
 from __future__ import annotations
@@ -20,13 +19,13 @@ PREFIX: Final = "belay_x_jobs_part_"
 
 
 def index_name(queue: str, partition: Partition) -> str:
-    """The same for the same queue and field, whatever characters they hold."""
+    """Return a stable, valid index name for any queue name and partition field."""
     text = "\0".join(("hashtextextended", queue, partition.column, partition.key))
     return PREFIX + hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 def index_script(queue: str, partition: Partition, context: psycopg.Connection[Any]) -> str:
-    """The statement that makes the index; its expression is the one that claims rank by."""
+    """Return the CREATE INDEX statement. Its expression must match the one in rank_by_key.sql."""
     return (
         sql.SQL(
             "CREATE INDEX {name}\n"

@@ -1,4 +1,4 @@
-"""The worker's own connections: a bounded psycopg pool with every wait bounded."""
+"""The worker's connection pool, with a size limit and a timeout on every wait."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ IDLE_S = 60.0
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class PoolOptions:
-    """How the worker connects; durations in seconds.
+    """Options for the worker's connection pool. Durations are in seconds.
 
-    Statements are prepared but behind a pooler; ``prepare="always"`` is for one that keeps track of them,
-    ``False`` never prepares any.
+    ``prepare=True`` uses prepared statements unless a pooler is detected. Use ``"always"`` with a pooler that
+    supports them, or ``False`` to disable them.
     """
 
     size: int = 4
@@ -49,14 +49,14 @@ class PoolOptions:
 
 
 class PoolSession:
-    """A :class:`~django_belay.storage.postgres.session.Session` over a pool of its own."""
+    """A :class:`~django_belay.storage.postgres.session.Session` that owns a connection pool."""
 
     def __init__(self, source: ConnectionSource, options: PoolOptions | None = None) -> None:
         """Create the pool without waiting for a connection."""
         self._options = options or PoolOptions()
         self._last_failure: Exception | None = None
         self._lost_at = -math.inf
-        self._said_pooled = False
+        self._logged_pooler = False
         self._pool: ConnectionPool[BoundedConnection] = ConnectionPool(
             connection_class=self._connection_class(source),
             min_size=self._options.min_size,
@@ -96,11 +96,11 @@ class PoolSession:
     @contextmanager
     def _connection(self) -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
         try:
-            with self._borrowed() as connection:
+            with self._borrow() as connection:
                 try:
                     yield connection
                 except pg.ReadOnlySqlTransaction:
-                    # A primary no more, or one that is writable again for new sessions alone.
+                    # The server is no longer the primary, or is writable again only for new sessions.
                     connection.close()
                     raise
                 finally:
@@ -108,38 +108,39 @@ class PoolSession:
                         self._lost_at = time.monotonic()
         except PoolTimeout as error:
             raise Unavailable(
-                f"no PostgreSQL connection within {self._options.connect_timeout_s:g} s: {self._why()}"
+                f"Could not get a PostgreSQL connection within {self._options.connect_timeout_s:g} s: "
+                f"{self._describe_failure()}"
             ) from error
 
     @contextmanager
-    def _borrowed(self) -> Iterator[BoundedConnection]:
-        connection = self._take()
+    def _borrow(self) -> Iterator[BoundedConnection]:
+        connection = self._acquire()
         try:
             with connection:
                 yield connection
         finally:
             self._pool.putconn(connection)
 
-    def _take(self) -> BoundedConnection:
-        """A connection of the pool that answers, as far as can be told without asking.
+    def _acquire(self) -> BoundedConnection:
+        """Take a connection from the pool, replacing dead connections without a round trip.
 
-        The pool's own check waits a second and more after each that fails; where idle sessions are ended sooner
-        than that, it finds nothing but dead ones. So those that idled are replaced at once; only before a server
-        that ends even new ones is it patient.
+        psycopg's own check waits at least a second after each failure, so it never finds a live connection
+        if the server closes idle sessions sooner than that. This method backs off only when a newly opened
+        connection is also dead.
         """
-        began = time.monotonic()
-        deadline = began + self._options.connect_timeout_s
-        patience = Patience(0.05, 2.0)
+        started_at = time.monotonic()
+        deadline = started_at + self._options.connect_timeout_s
+        backoff = Patience(0.05, 2.0)
         while True:
             connection = self._pool.getconn(deadline - time.monotonic())
             try:
-                self._refuse_suspects(connection)
+                self._check_connection(connection)
                 return connection
             except psycopg.Error:
                 connection.close()
-                self._pool.putconn(connection)  # which has another made
-                if connection.made_at > began:
-                    pause_s = patience.next_s()
+                self._pool.putconn(connection)  # The pool replaces closed connections.
+                if connection.connected_at > started_at:
+                    pause_s = backoff.next_s()
                     if time.monotonic() + pause_s > deadline:
                         raise
                     time.sleep(pause_s)
@@ -151,7 +152,7 @@ class PoolSession:
         """Return a class that connects to ``source`` and records failures, which the pool only logs."""
         session, options = self, self._options
 
-        class Told(BoundedConnection):
+        class PoolConnection(BoundedConnection):
             @classmethod
             def connect(cls, *args: Any, **kwargs: Any) -> Any:
                 try:
@@ -164,53 +165,51 @@ class PoolSession:
                 session._last_failure = None
                 return connection
 
-        return Told
+        return PoolConnection
 
-    def _why(self) -> str:
+    def _describe_failure(self) -> str:
         failure = self._last_failure
         if failure is None:
             return (
-                f'all {self._options.size} of the pool are in use (the storage\'s option "pool_size"), or the '
-                "server does not answer"
+                f'the pool is exhausted (the storage option "pool_size" is {self._options.size}), or the '
+                "server is not responding."
             )
         return " ".join(str(failure).split())[:500]
 
-    def _refuse_suspects(self, connection: BoundedConnection) -> None:
-        """Replace what was connected before a connection was lost.
+    def _check_connection(self, connection: BoundedConnection) -> None:
+        """Raise an error if the connection is closed or predates the loss of another connection.
 
-        A restart or a failover ends them all. Tried one after the other, each would cost its user an outage.
+        A restart or failover breaks all connections. Without this check, each would fail one operation.
         """
-        if connection.made_at <= self._lost_at:
-            raise psycopg.OperationalError("connected before another connection was lost")
-        _hear_out(connection)
+        if connection.connected_at <= self._lost_at:
+            raise psycopg.OperationalError("Discarded the connection because another connection was lost.")
+        _check_socket(connection)
 
     def _configure(self, connection: BoundedConnection) -> None:
-        connection.made_at = time.monotonic()
-        connection.answer_within_s = self._options.statement_timeout_s
+        connection.connected_at = time.monotonic()
+        connection.statement_timeout_s = self._options.statement_timeout_s
         register_loaders(connection)
-        connection.prepare_threshold = 5 if self._prepares(connection) else None
+        connection.prepare_threshold = 5 if self._should_prepare(connection) else None
 
-    def _prepares(self, connection: BoundedConnection) -> bool:
+    def _should_prepare(self, connection: BoundedConnection) -> bool:
         if self._options.prepare is not True:
             return self._options.prepare == "always"
         if not is_pooled(connection):
             return True
-        if not self._said_pooled:
-            self._said_pooled = True
+        if not self._logged_pooler:
+            self._logged_pooler = True
             logger.info(
-                "a pooler stands before PostgreSQL: statements are not prepared. Where it keeps track of them "
-                '(PgBouncer from 1.21 on), the storage\'s option "prepare": "always" saves planning them each time'
+                "Prepared statements are disabled because a connection pooler was detected. If it supports "
+                'them (PgBouncer 1.21 or later), set the storage option "prepare" to "always" to reduce '
+                "query planning time."
             )
         return False
 
 
-def _hear_out(connection: BoundedConnection) -> None:
-    """Take in what the server said since the connection was used last; raises where it has hung up.
-
-    Servers and firewalls end what idles. Costs no round trip.
-    """
+def _check_socket(connection: BoundedConnection) -> None:
+    """Raise an error if the server or a firewall closed the idle connection. This needs no round trip."""
     connection.pgconn.consume_input()
-    connection.pgconn.consume_input()  # the end comes behind the last word
+    connection.pgconn.consume_input()  # The first read may return only the server's final error message.
 
 
 @dataclass(slots=True)

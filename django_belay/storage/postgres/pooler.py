@@ -1,7 +1,6 @@
-"""Whether a pooler answers in the server's place (field lessons 13 and 14).
+"""Detect connection poolers such as PgBouncer.
 
-One that hands each transaction to another connection keeps nothing of a session: neither prepared statements
-nor LISTEN.
+Transaction pooling does not preserve session state, which breaks prepared statements and LISTEN.
 """
 
 from __future__ import annotations
@@ -12,9 +11,9 @@ import psycopg
 
 
 def is_pooled(connection: psycopg.Connection[Any]) -> bool:
-    """Whether the process that the connection was told of is another than the one that answers.
+    """Return whether the connection goes through a pooler, using one round trip.
 
-    Poolers make that number up. Costs a round trip.
+    A pooler reports a made-up backend PID at connection time, which differs from ``pg_backend_pid()``.
     """
     [(pid,)] = connection.execute(b"SELECT pg_catalog.pg_backend_pid()", prepare=False).fetchall()
     return bool(pid != connection.info.backend_pid)

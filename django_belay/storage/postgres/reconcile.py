@@ -1,7 +1,6 @@
-"""Reconcilers: what a lost wake or a foreign writer left behind is set right (§8.4, §11 R2).
+"""Repair jobs left waiting by a lost wake-up or by another SDK (§8.4, §11).
 
-Each works in bounded batches and handles every job or workflow in a transaction of its
-own, so that one that fails is logged and stops no other (rule 4).
+The work is done in bounded batches. A job or workflow that fails is logged and does not block the others.
 """
 
 from __future__ import annotations
@@ -18,39 +17,111 @@ from django_belay.exceptions import Contended, Unavailable
 from django_belay.logs import get_logger
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows
-from django_belay.storage.postgres.grouping import chunks, send_grouped, shared_wait
+from django_belay.storage.postgres.grouping import chunks, create_wait_budget, send_grouped
 from django_belay.storage.postgres.locks import lock
-from django_belay.storage.postgres.session import Session, Transaction, atomically
+from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
 from django_belay.storage.postgres.settlement import find_unsettled
-from django_belay.storage.postgres.transitions import Intent, carry_out
-from django_belay.storage.postgres.waits import newer_thans
+from django_belay.storage.postgres.transitions import Intent, apply_transition
+from django_belay.storage.postgres.waits import read_wait_thresholds
 
 logger = get_logger("django_belay.sweeper")
 
-# Jobs that wake in one transaction; each holds the locks of up to three scopes.
-GROUP = 100
-# Workflows whose members are read at once: one may have tens of thousands.
-WORKFLOWS_READ = 20
+# Jobs woken per transaction. Each job locks up to three signal scopes.
+WAKE_BATCH_SIZE = 100
+# Workflows read per statement. A workflow may have tens of thousands of members.
+WORKFLOW_BATCH_SIZE = 20
 
 
-# -- children ------------------------------------------------------------------------
+@dataclass(slots=True, frozen=True)
+class _WaitingJob:
+    id: int
+    workflow_id: str | None
+    await_scope: str | None
+    await_name: str
 
 
-def resettle_parents(session: Session, *, poke: PokePolicy, now: datetime, limit: int) -> int:
-    """Wake jobs that wait for ``$children`` though no unfinished child is left (§8.4, R2)."""
-    found = [row[0] for row in session.run("find_finished_parents", {"ids": None, "limit": limit})]
+class ReconcileMixin(StoreMixin):
+    _workflow_cursor: str | None
 
-    wait = shared_wait(session)
+    def resettle_parents(self, *, now: datetime, limit: int = 500) -> int:
+        parent_ids = [
+            row[0] for row in self.session.run("find_unblocked_parents", {"ids": None, "limit": limit})
+        ]
 
-    def wake(ids: Sequence[int]) -> int:
-        wait_ms = wait()
-        return atomically(
-            session,
-            lambda transaction: _wake_parents(transaction, ids, wait_ms=wait_ms, poke=poke, now=now),
-            waits_again=False,
+        next_wait_ms = create_wait_budget(self.session)
+
+        def wake(ids: Sequence[int]) -> int:
+            wait_ms = next_wait_ms()
+            return atomically(
+                self.session,
+                lambda transaction: _wake_parents(transaction, ids, wait_ms=wait_ms, poke=self.poke, now=now),
+                retry_lock_timeout=False,
+            )
+
+        return _run_in_groups(parent_ids, wake, action="wake parent job")
+
+    def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:
+        # A job waiting for a newer payload matches the query but is not woken, so paginate past it.
+        woken, after, after_id = 0, "", 0
+        next_wait_ms = create_wait_budget(self.session)
+        while woken < limit:
+            rows = self.session.run("find_signalled", {"after": after, "after_id": after_id, "limit": limit})
+            jobs = [_WaitingJob(*row) for row in rows]
+            if not jobs:
+                break
+            newer = read_wait_thresholds(self.session.run, {job.id: job.await_name for job in jobs})
+            intents = {job.id: _wake_intent(job, newer.get(job.id), now) for job in jobs}
+
+            def wake(ids: Sequence[int], intents: dict[int, Intent] = intents) -> int:
+                chosen, wait_ms = [intents[job_id] for job_id in ids], next_wait_ms()
+                return atomically(
+                    self.session,
+                    lambda transaction: len(
+                        apply_transition(
+                            transaction, chosen, wait_ms=wait_ms, poke=self.poke, now=now
+                        ).changes
+                    ),
+                    retry_lock_timeout=False,
+                )
+
+            woken += _run_in_groups([job.id for job in jobs], wake, action="deliver a pending signal to job")
+            after, after_id = jobs[-1].await_name, jobs[-1].id
+        return woken
+
+    def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
+        workflows = [
+            workflow_id
+            for chunk in chunks(self._next_workflows(limit), WORKFLOW_BATCH_SIZE)
+            for workflow_id in find_unsettled(self.session.run, chunk)
+        ]
+
+        next_wait_ms = create_wait_budget(self.session)
+
+        def settle(indices: Sequence[int]) -> int:
+            chosen, wait_ms = [workflows[index] for index in indices], next_wait_ms()
+            return atomically(
+                self.session,
+                lambda transaction: len(
+                    apply_transition(
+                        transaction, [], workflows=chosen, wait_ms=wait_ms, poke=self.poke, now=now
+                    ).settled
+                ),
+                retry_lock_timeout=False,
+            )
+
+        return _run_in_groups(
+            range(len(workflows)), settle, action="settle the workflow at batch position", size=1
         )
 
-    return _in_groups(found, wake, what="waking parents")
+    def _next_workflows(self, limit: int) -> list[str]:
+        """Return the next workflows that have held members, wrapping around after the last workflow."""
+        start = self._workflow_cursor
+        ids = _find_held_workflows(self.session, start, limit)
+        if len(ids) < limit and start is not None:
+            missing = limit - len(ids)
+            ids += [id_ for id_ in _find_held_workflows(self.session, None, missing) if id_ not in ids]
+        self._workflow_cursor = ids[-1] if len(ids) == limit else None
+        return ids
 
 
 def _wake_parents(
@@ -58,122 +129,36 @@ def _wake_parents(
 ) -> int:
     lock(transaction, scopes=[names.job_scope(job_id) for job_id in ids], wait_ms=wait_ms)
     rows = lock_rows(transaction, ids, wait_ms=wait_ms)
-    still = transaction.run("find_finished_parents", {"ids": list(ids), "limit": len(ids)})
-    woken = [row[0] for row in still if row[0] in rows]
+    still_waiting = transaction.run("find_unblocked_parents", {"ids": list(ids), "limit": len(ids)})
+    woken = [row[0] for row in still_waiting if row[0] in rows]
     apply(transaction, {job_id: transition.wake(now) for job_id in woken})
     notify.send(transaction.run, poke=poke, queues={rows[job_id].queue for job_id in woken}, now=now)
     return len(woken)
 
 
-# -- signals -------------------------------------------------------------------------
-
-
-@dataclass(slots=True, frozen=True)
-class _Waiting:
-    id: int
-    workflow_id: str | None
-    await_scope: str | None
-    await_name: str
-
-
-def resettle_signals(session: Session, *, poke: PokePolicy, now: datetime, limit: int) -> int:
-    """Wake jobs whose signal is there: lost wakes, and parks of a foreign SDK on another scope.
-
-    A wait for a newer payload is left alone until there is one (rule 27), so the pages go
-    on past such jobs.
-    """
-    woken, after, after_id = 0, "", 0
-    wait = shared_wait(session)
-    while woken < limit:
-        rows = session.run("find_signalled", {"after": after, "after_id": after_id, "limit": limit})
-        found = [_Waiting(*row) for row in rows]
-        if not found:
-            break
-        newer = newer_thans(session.run, {one.id: one.await_name for one in found})
-        intents = {one.id: _wake_intent(one, newer.get(one.id), now) for one in found}
-
-        def wake(ids: Sequence[int], intents: dict[int, Intent] = intents) -> int:
-            chosen, wait_ms = [intents[job_id] for job_id in ids], wait()
-            return atomically(
-                session,
-                lambda transaction: len(
-                    carry_out(transaction, chosen, wait_ms=wait_ms, poke=poke, now=now).changes
-                ),
-                waits_again=False,
-            )
-
-        woken += _in_groups([one.id for one in found], wake, what="waking for signals")
-        after, after_id = found[-1].await_name, found[-1].id
-    return woken
-
-
-def _wake_intent(one: _Waiting, newer_than: datetime | None, now: datetime) -> Intent:
+def _wake_intent(job: _WaitingJob, newer_than: datetime | None, now: datetime) -> Intent:
     def decide(row: JobRow, signal_present: bool) -> Changes | None:
-        still_waits = row.state == "awaiting" and row.await_name == one.await_name
+        still_waits = row.state == "awaiting" and row.await_name == job.await_name
         return transition.wake(now) if still_waits and signal_present else None
 
     park = recorded_wait(
-        one.id, one.workflow_id, scope=one.await_scope, name=one.await_name, newer_than=newer_than
+        job.id, job.workflow_id, scope=job.await_scope, name=job.await_name, newer_than=newer_than
     )
-    return Intent(job_id=one.id, workflow_id=None, parent_id=None, decide=decide, park=park)
+    return Intent(job_id=job.id, workflow_id=None, parent_id=None, decide=decide, park=park)
 
 
-# -- workflows -----------------------------------------------------------------------
-
-
-@dataclass(slots=True)
-class Rotation:
-    """Where the last look ended: a bounded look each time sees everything in turn."""
-
-    after: str | None = None
-
-
-def resettle_workflows(
-    session: Session, rotation: Rotation, *, poke: PokePolicy, now: datetime, limit: int
-) -> int:
-    """Settle the next ``limit`` workflows that have held members; members changed (§8.3)."""
-    workflows = [
-        workflow_id
-        for some in chunks(_next_workflows(session, rotation, limit), WORKFLOWS_READ)
-        for workflow_id in find_unsettled(session.run, some)
-    ]
-
-    wait = shared_wait(session)
-
-    def settle(indices: Sequence[int]) -> int:
-        chosen, wait_ms = [workflows[index] for index in indices], wait()
-        return atomically(
-            session,
-            lambda transaction: len(
-                carry_out(transaction, [], workflows=chosen, wait_ms=wait_ms, poke=poke, now=now).settled
-            ),
-            waits_again=False,
-        )
-
-    return _in_groups(range(len(workflows)), settle, what="settling workflows", size=1)
-
-
-def _next_workflows(session: Session, rotation: Rotation, limit: int) -> list[str]:
-    start = rotation.after
-    found = _held_workflows(session, start, limit)
-    if len(found) < limit and start is not None:
-        missing = limit - len(found)
-        found += [one for one in _held_workflows(session, None, missing) if one not in found]
-    rotation.after = found[-1] if len(found) == limit else None
-    return found
-
-
-def _held_workflows(session: Session, after: str | None, limit: int) -> list[str]:
+def _find_held_workflows(session: Session, after: str | None, limit: int) -> list[str]:
     return [row[0] for row in session.run("find_held_workflows", {"after": after, "limit": limit})]
 
 
-# -- groups --------------------------------------------------------------------------
-
-
-def _in_groups(
-    items: Sequence[int], operation: Callable[[Sequence[int]], int], *, what: str, size: int = GROUP
+def _run_in_groups(
+    items: Sequence[int],
+    operation: Callable[[Sequence[int]], int],
+    *,
+    action: str,
+    size: int = WAKE_BATCH_SIZE,
 ) -> int:
-    """Run ``operation`` on groups; how much it changed. Failures are logged."""
+    """Run ``operation`` on groups of items, log failures and return the number of jobs changed."""
     groups = chunks(items, size)
     changed = 0
 
@@ -182,9 +167,9 @@ def _in_groups(
         changed += operation(group)
         return dict.fromkeys(group, True)
 
-    done, failures = send_grouped(groups, send)
+    succeeded, failures = send_grouped(groups, send)
     for item, error in failures.items():
-        if isinstance(error, Unavailable) and not isinstance(error, Contended) and not done:
+        if isinstance(error, Unavailable) and not isinstance(error, Contended) and not succeeded:
             raise error
-        logger.warning("%s: item %s failed: %s", what, item, error)
+        logger.warning("Could not %s %s: %s", action, item, error)
     return changed

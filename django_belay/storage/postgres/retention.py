@@ -1,4 +1,4 @@
-"""Deleting what has been kept long enough (§8.7, rule 36)."""
+"""Delete data that is past its retention period (§8.7)."""
 
 from __future__ import annotations
 
@@ -11,12 +11,11 @@ from django_belay.contract.state import State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
 from django_belay.exceptions import StorageError, Unavailable
 from django_belay.logs import get_logger
-from django_belay.storage.postgres.session import Session, Transaction, atomically
+from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
 
-# Rows looked at in a call, in multiples of what it may delete: jobs that something
-# unfinished needs must neither stop a sweep nor make it read them all.
-LOOKS = 10
-# Jobs of a page that cannot be deleted, by a project's foreign key for instance, before the next page begins after them.
+# Pages scanned per state and call. Jobs that must be kept should neither stop pruning nor cause a full scan.
+MAX_PAGES = 10
+# After this many failed deletions (caused by a project's foreign key, for example), start a new page.
 MAX_REFUSED = 10
 
 logger = get_logger("django_belay.sweeper")
@@ -24,65 +23,60 @@ logger = get_logger("django_belay.sweeper")
 
 @dataclass(slots=True)
 class Cursors:
-    """Where the last look at each state ended, so that spared jobs are passed over."""
+    """The position of the last scan for each state, so that the next scan skips jobs that were kept."""
 
     after: dict[State, tuple[datetime, int]] = field(default_factory=dict)
 
 
-def prune_jobs(
-    session: Session,
-    cursors: Cursors,
-    retention: Mapping[State, timedelta | None],
-    *,
-    now: datetime,
-    limit: int,
-) -> int:
-    """Delete at most ``limit`` ended jobs past their retention, with steps and events.
+class RetentionMixin(StoreMixin):
+    _prune_cursors: Cursors
 
-    Spared are children of an unfinished parent, members of an unfinished workflow, what succeeded and a
-    retry of its parent or of another member would need, and ``window`` keys whose window is not over.
-    """
-    deleted = 0
-    # What succeeded comes last: it may be kept for what failed alone.
-    for state, kept_for in sorted(retention.items(), key=lambda one: one[0] == "succeeded"):
-        if kept_for is not None and is_terminal(state):
-            deleted += _prune_state(
-                session, cursors, state, before=now - kept_for, now=now, limit=limit - deleted
-            )
-    return deleted
+    def prune_jobs(
+        self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
+    ) -> int:
+        deleted = 0
+        # Prune succeeded jobs last, because they may be kept only for a failed job that is pruned first.
+        for state, kept_for in sorted(retention.items(), key=lambda item: item[0] == "succeeded"):
+            if kept_for is not None and is_terminal(state):
+                deleted += _prune_state(
+                    self.session,
+                    self._prune_cursors,
+                    state,
+                    before=now - kept_for,
+                    now=now,
+                    limit=limit - deleted,
+                )
+        return deleted
 
+    def prune_signals(self, *, older_than: datetime, limit: int = 500) -> int:
+        return len(self.session.run("prune_signals", {"older_than": older_than, "limit": limit}))
 
-def prune_signals(session: Session, *, older_than: datetime, limit: int) -> int:
-    return len(session.run("prune_signals", {"older_than": older_than, "limit": limit}))
+    def prune_rate(self, *, older_than: datetime) -> int:
+        return len(self.session.run("prune_rate", {"older_than": int(older_than.timestamp())}))
 
-
-def prune_rate(session: Session, *, older_than: datetime) -> int:
-    return len(session.run("prune_rate", {"older_than": int(older_than.timestamp())}))
-
-
-def prune_nodes(session: Session, *, older_than: datetime) -> int:
-    return len(session.run("prune_nodes", {"older_than": older_than}))
+    def prune_nodes(self, *, older_than: datetime) -> int:
+        return len(self.session.run("prune_nodes", {"older_than": older_than}))
 
 
 def _prune_state(
     session: Session, cursors: Cursors, state: State, *, before: datetime, now: datetime, limit: int
 ) -> int:
     deleted = 0
-    for _ in range(LOOKS):
-        room = limit - deleted
-        if room <= 0:
+    for _ in range(MAX_PAGES):
+        remaining = limit - deleted
+        if remaining <= 0:
             break
-        page = _page(session, cursors, state, before=before, limit=room)
+        page = _read_page(session, cursors, state, before=before, limit=remaining)
         ids = [
             job_id
             for job_id, _, inserted_at, window_key, is_needed in page
-            if not is_needed and _is_over(window_key, inserted_at, now)
+            if not is_needed and _is_window_closed(window_key, inserted_at, now)
         ]
-        count, left = _delete(session, ids, state, before=before)
+        count, pending = _delete(session, ids, state, before=before)
         deleted += count
-        if left:
-            page = page[: [row[0] for row in page].index(left[0])]
-        elif len(page) < room:
+        if pending:
+            page = page[: [row[0] for row in page].index(pending[0])]
+        elif len(page) < remaining:
             cursors.after.pop(state, None)
             break
         cursors.after[state] = (page[-1][1], page[-1][0])
@@ -92,28 +86,28 @@ def _prune_state(
 def _delete(
     session: Session, ids: Sequence[int], state: State, *, before: datetime
 ) -> tuple[int, Sequence[int]]:
-    """Delete what can go, in order; how many, and what was not tried.
+    """Delete jobs in order, and return the number deleted and the IDs that were not attempted.
 
-    What the database refuses to delete stays, and keeps no other.
+    If the database rejects a batch, bisect it to skip only the jobs that cannot be deleted.
     """
-    deleted, refused, left = 0, 0, [ids] if ids else []
-    while left and refused < MAX_REFUSED:
-        some = left.pop()
+    deleted, failures, pending = 0, 0, [ids] if ids else []
+    while pending and failures < MAX_REFUSED:
+        batch = pending.pop()
         try:
-            deleted += _delete_together(session, some, state, before=before)
+            deleted += _delete_batch(session, batch, state, before=before)
         except Unavailable:
             raise
         except StorageError as error:
-            if len(some) > 1:
-                left += [some[len(some) // 2 :], some[: len(some) // 2]]
+            if len(batch) > 1:
+                pending += [batch[len(batch) // 2 :], batch[: len(batch) // 2]]
                 continue
-            refused += 1
-            logger.warning("job %s is past its retention and cannot be deleted: %s", some[0], error)
-    return deleted, [job_id for some in reversed(left) for job_id in some]
+            failures += 1
+            logger.warning("Could not delete job %s after its retention period: %s", batch[0], error)
+    return deleted, [job_id for batch in reversed(pending) for job_id in batch]
 
 
-def _delete_together(session: Session, ids: Sequence[int], state: State, *, before: datetime) -> int:
-    """Lock what is still prunable, then delete it; how many."""
+def _delete_batch(session: Session, ids: Sequence[int], state: State, *, before: datetime) -> int:
+    """Lock and delete the jobs that are still prunable, and return the number deleted."""
 
     def lock_and_delete(transaction: Transaction) -> int:
         locked = transaction.run("lock_prunable", {"ids": ids, "state": state, "before": before})
@@ -124,7 +118,7 @@ def _delete_together(session: Session, ids: Sequence[int], state: State, *, befo
     return atomically(session, lock_and_delete)
 
 
-def _page(
+def _read_page(
     session: Session, cursors: Cursors, state: State, *, before: datetime, limit: int
 ) -> Sequence[tuple[Any, ...]]:
     after, after_id = cursors.after.get(state, ("-infinity", 0))
@@ -134,7 +128,7 @@ def _page(
     )
 
 
-def _is_over(window_key: str | None, inserted_at: datetime, now: datetime) -> bool:
-    """Whether a job's window, if it has one, is over; a key without a bucket lasts as long as its row."""
+def _is_window_closed(window_key: str | None, inserted_at: datetime, now: datetime) -> bool:
+    """Return whether the job's uniqueness window has closed, or its key does not define a window."""
     ends_at = None if window_key is None else window_ends_at(window_key, inserted_at)
     return ends_at is None or ends_at <= now

@@ -1,8 +1,7 @@
-"""From PostgreSQL's rows to the contract's records.
+"""Convert PostgreSQL rows to contract records.
 
-One odd value must not stop a whole round (rule 4), so loading never raises:
-JSON that Python cannot carry becomes an ``Opaque``, instants outside Python's
-range become its first or last, arrays of texts have one dimension.
+Loading never raises, so that one bad value cannot fail a whole batch. Undecodable JSON becomes an ``Opaque``,
+timestamps are clamped to Python's range, and text arrays are flattened to one dimension.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from django_belay.contract.json_value import loads
 EARLIEST = datetime.min.replace(tzinfo=UTC)
 LATEST = datetime.max.replace(tzinfo=UTC)
 
-_TEXTS = adapters.types["text"].array_oid
+_TEXT_ARRAY_OID = adapters.types["text"].array_oid
 
 
 class _JsonLoader(adapt.Loader):
@@ -34,7 +33,7 @@ class _JsonLoader(adapt.Loader):
             return Opaque(bytes(data), reason=str(error))
 
 
-class _InstantLoader(TimestamptzLoader):
+class _TimestampLoader(TimestamptzLoader):
     def load(self, data: Buffer) -> datetime:
         try:
             return super().load(data).astimezone(UTC)
@@ -43,34 +42,34 @@ class _InstantLoader(TimestamptzLoader):
 
 
 def _is_early(data: bytes) -> bool:
-    """Of text that is beyond Python's years; the first of them may be before year 1 in UTC."""
+    """Return whether an out-of-range timestamp is too early. Year 1 can underflow when converted to UTC."""
     return data.startswith((b"-", b"0001-")) or data.endswith(b"BC")
 
 
-class _TextsLoader(adapt.Loader):
+class _TextArrayLoader(adapt.Loader):
     def __init__(self, oid: int, context: AdaptContext | None = None) -> None:
         super().__init__(oid, context)
-        make = adapters.get_loader(_TEXTS, Format.TEXT)
-        assert make is not None  # psycopg's own
-        self._loader = make(oid, context)
+        loader_class = adapters.get_loader(_TEXT_ARRAY_OID, Format.TEXT)
+        assert loader_class is not None  # psycopg always provides this loader.
+        self._loader = loader_class(oid, context)
 
     def load(self, data: Buffer) -> list[str]:
         return [] if data == b"{}" else flat_texts(self._loader.load(data))
 
 
 def register_loaders(context: AdaptContext) -> None:
-    """Make a connection or cursor load rows as the storage wants them."""
+    """Register this module's loaders on a connection or cursor."""
     for name in ("json", "jsonb"):
         context.adapters.register_loader(name, _JsonLoader)
-    context.adapters.register_loader("timestamptz", _InstantLoader)
-    context.adapters.register_loader(_TEXTS, _TextsLoader)
+    context.adapters.register_loader("timestamptz", _TimestampLoader)
+    context.adapters.register_loader(_TEXT_ARRAY_OID, _TextArrayLoader)
 
 
 def job_from_row(row: tuple[Any, ...]) -> Job:
-    """A record from a row selected with ``{job}``."""
+    """Build a job from a row selected with the ``{job}`` placeholder."""
     return Job(*row)
 
 
 def json_text(value: Any) -> str:
-    """A JSON value as text for a ``::jsonb`` parameter."""
+    """Serialize a value for a ``::jsonb`` parameter."""
     return orjson.dumps(value).decode()

@@ -1,4 +1,4 @@
-"""The belay_* tables: what makes them, and whether this version can work with them (§1, §3)."""
+"""Create, migrate and check the ``belay_*`` tables (§1, §3)."""
 
 from __future__ import annotations
 
@@ -28,65 +28,57 @@ MINIMUM_VERSION: Final = 3
 NO_PARTITIONS: Final[Mapping[str, Partition]] = {}
 
 LOCK_NAME: Final = "belay_x_migrate"
-LOCK_TRIES_S: Final = 600.0
+LOCK_TIMEOUT_S: Final = 600.0
 LOCK_POLL_S: Final = 0.2
 
 Connection: TypeAlias = psycopg.Connection[Any]
 
-_INDEXED: Final = re.compile(r"^CREATE INDEX \S+\s+ON (\w+) ", re.MULTILINE)
+_INDEX_TABLE: Final = re.compile(r"^CREATE INDEX \S+\s+ON (\w+) ", re.MULTILINE)
 
-_MIGRATE_HINT = "run 'manage.py belay_migrate' (or 'migrate') on this database"
+_MIGRATE_HINT = "Run 'manage.py belay_migrate' (or 'migrate') on this database."
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Step:
-    """One thing to apply; ``builds`` names the index that ``script`` creates."""
+    """One migration step. ``index`` is the name of the index that ``script`` creates, if any."""
 
     title: str
     script: str
-    builds: str | None = None
+    index: str | None = None
     is_invalid: bool = False
 
 
-# -- the check at start-up ------------------------------------------------------
-
-
 def check(session: Session) -> None:
-    """Refuse tables that this version cannot work with.
+    """Check that this version supports the database's schema (§1).
 
     Raises:
-        SchemaMissing: There are none.
-        SchemaTooOld: They are older than ``MINIMUM_VERSION``, or this SDK's own are missing.
-        ContractTooNew: They speak a higher major of the contract.
-
-    Contract: §1; rule 1.
+        SchemaMissing: The tables do not exist.
+        SchemaTooOld: The schema is older than ``MINIMUM_VERSION`` or lacks the ``belay_x_*`` objects.
+        ContractTooNew: The schema uses a newer major version of the wire contract.
     """
     [(has_meta, has_local, database)] = session.run("find_schema")
     if not has_meta:
-        raise SchemaMissing(f"database {database!r} has no belay_* tables; {_MIGRATE_HINT}")
+        raise SchemaMissing(f"Database {database!r} has no belay_* tables. {_MIGRATE_HINT}")
     [(version, major)] = session.run("read_meta")
-    _refuse_major(database, major)
+    _check_contract_major(database, major)
     if version is None or version < MINIMUM_VERSION:
         raise SchemaTooOld(
-            f"database {database!r} has schema migration {version or 0}, at least {MINIMUM_VERSION} is needed; "
-            f"{_MIGRATE_HINT}"
+            f"Database {database!r} has schema version {version or 0}, but version {MINIMUM_VERSION} or "
+            f"later is required. {_MIGRATE_HINT}"
         )
     if not has_local:
         raise SchemaTooOld(
-            f"database {database!r} has schema migration {version} but lacks this SDK's own tables or indexes "
-            "(belay_x_*); run 'manage.py belay_migrate' on it ('migrate' has run already and does nothing more)"
+            f"Database {database!r} has schema version {version} but is missing belay_x_* tables or indexes. "
+            "Run 'manage.py belay_migrate' on this database. Running 'migrate' again will not create them."
         )
 
 
-def _refuse_major(database: str, major: int) -> None:
+def _check_contract_major(database: str, major: int) -> None:
     if major > CONTRACT_MAJOR:
         raise ContractTooNew(
-            f"database {database!r} speaks wire contract {major}, this version of django-belay knows "
-            f"{CONTRACT_MAJOR}; upgrade django-belay"
+            f"Database {database!r} uses wire contract version {major}, but this release supports only "
+            f"version {CONTRACT_MAJOR}. Upgrade django-belay."
         )
-
-
-# -- migrating --------------------------------------------------------------------
 
 
 def migrate(
@@ -96,29 +88,24 @@ def migrate(
     partitions: Mapping[str, Partition] = NO_PARTITIONS,
     source: ConnectionSource | None = None,
 ) -> list[str]:
-    """Bring the tables up to date; whoever made them, no row of a job is touched.
+    """Bring the schema up to date without changing any jobs, and return the titles of the steps applied.
 
-    Idempotent, and one at a time in a database. Outside a transaction, indexes on
-    tables with rows are built concurrently; inside one they are refused.
+    This is idempotent, also works on tables created by another SDK, and runs under a database-wide lock.
+    Indexes on non-empty tables are built concurrently, which is not possible inside a transaction.
 
     Args:
-        plan: Change nothing; say what would run.
-        partitions: Queues whose claims get an index by key (see :mod:`.partition`).
+        plan: Return the pending steps without applying them.
+        partitions: The queues that need a partition index (see :mod:`.partition`).
         source: How to open the second connection that holds the lock behind a pooler. Defaults to the
             parameters of ``connection``.
 
-    Returns:
-        What was applied, or would be, in order.
-
     Raises:
-        ContractTooNew: The database speaks a higher major; nothing was changed.
+        ContractTooNew: The schema uses a newer major version of the wire contract. Nothing was changed.
         Unavailable: Another migration held the lock for ten minutes.
-
-    Contract: §1, §3; rules 1, 2.
     """
     if plan:
         return [step.title for step in pending(connection, partitions)]
-    with _locked(connection, source):
+    with _migration_lock(connection, source):
         steps = pending(connection, partitions)
         for step in steps:
             _apply(connection, step)
@@ -127,13 +114,13 @@ def migrate(
 
 def ddl(connection: Connection, partitions: Mapping[str, Partition] = NO_PARTITIONS) -> list[str]:
     """Return the scripts that :func:`migrate` runs on an empty database, each terminated by a semicolon."""
-    scripts = [*_scripts("wire").values(), *_scripts("local").values()]
+    scripts = [*_load_scripts("wire").values(), *_load_scripts("local").values()]
     scripts += [index_script(queue, partition, connection) for queue, partition in partitions.items()]
     return [script.rstrip().removesuffix(";") + ";" for script in scripts]
 
 
 def pending(connection: Connection, partitions: Mapping[str, Partition] = NO_PARTITIONS) -> list[Step]:
-    """What is still to be applied, in order; reads the catalog only."""
+    """Return the unapplied migration steps in order, without changing the database."""
     steps = [*_pending_wire(connection), *_pending_local(connection)]
     for queue, partition in partitions.items():
         script = index_script(queue, partition, connection)
@@ -144,20 +131,20 @@ def pending(connection: Connection, partitions: Mapping[str, Partition] = NO_PAR
 
 
 def _pending_wire(connection: Connection) -> list[Step]:
-    found = _found_version(connection)
-    scripts = _scripts("wire")
+    version = _read_version(connection)
+    scripts = _load_scripts("wire")
     steps = [
         Step(title=f"wire migration {int(name[:4])} ({name[5:]})", script=text)
         for name, text in scripts.items()
-        if name != "0000_meta" and int(name[:4]) > (found or 0)
+        if name != "0000_meta" and int(name[:4]) > (version or 0)
     ]
-    if found is None:
+    if version is None:
         steps.insert(0, Step(title="table belay_meta", script=scripts["0000_meta"]))
     return steps
 
 
-def _found_version(connection: Connection) -> int | None:
-    """The migration the database stands at; ``None`` without ``belay_meta``."""
+def _read_version(connection: Connection) -> int | None:
+    """Return the schema version, or ``None`` if ``belay_meta`` does not exist."""
     if not _exists(connection, "belay_meta"):
         return None
     version, major, database = _one(
@@ -165,13 +152,13 @@ def _found_version(connection: Connection) -> int | None:
         "SELECT COALESCE(max(m.version), 0), COALESCE(max((to_jsonb(m) ->> 'contract_major')::int), 1), "
         "current_database()::text FROM belay_meta AS m",
     )
-    _refuse_major(database, major)
+    _check_contract_major(database, major)
     return int(version)
 
 
 def _pending_local(connection: Connection) -> list[Step]:
     steps: list[Step] = []
-    for name, text in _scripts("local").items():
+    for name, text in _load_scripts("local").items():
         if name == "tables":
             missing = [table for table in LOCAL_TABLES if not _exists(connection, table)]
             if missing:
@@ -194,7 +181,7 @@ LOCAL_TABLES: Final = (
 
 def _pending_index(connection: Connection, name: str, text: str, note: str = "") -> list[Step]:
     if not _exists(connection, name):
-        return [Step(title=f"own index {name}{note}", script=text, builds=name)]
+        return [Step(title=f"own index {name}{note}", script=text, index=name)]
     (is_valid,) = _one(
         connection,
         "SELECT i.indisvalid FROM pg_catalog.pg_index AS i WHERE i.indexrelid = to_regclass(%(name)s::text)",
@@ -202,36 +189,33 @@ def _pending_index(connection: Connection, name: str, text: str, note: str = "")
     )
     if is_valid:
         return []
-    return [Step(title=f"own index {name}{note} (invalid: again)", script=text, builds=name, is_invalid=True)]
+    return [Step(title=f"own index {name}{note} (invalid: again)", script=text, index=name, is_invalid=True)]
 
 
 def _has_options(connection: Connection, table: str, text: str) -> bool:
     if not _exists(connection, table):
         return False
-    (found,) = _one(
+    (options,) = _one(
         connection,
         "SELECT c.reloptions FROM pg_catalog.pg_class AS c WHERE c.oid = to_regclass(%(name)s::text)",
         name=table,
     )
     inside = text[text.index("(", text.index("SET")) + 1 : text.rindex(")")]
     wanted = {"".join(option.split()) for option in inside.split(",")}
-    return wanted <= set(found or ())
-
-
-# -- applying -----------------------------------------------------------------------
+    return wanted <= set(options or ())
 
 
 def _apply(connection: Connection, step: Step) -> None:
-    if step.builds is not None:
-        _build(connection, step, step.builds)
+    if step.index is not None:
+        _build(connection, step, step.index)
         return
     with nullcontext() if _in_transaction(connection) else connection.transaction():
         connection.execute(step.script.encode(), prepare=False)
 
 
 def _build(connection: Connection, step: Step, index: str) -> None:
-    """Build an index: concurrently where the table has rows, since writers would wait otherwise."""
-    table = _INDEXED.search(step.script)[1]  # type: ignore[index]
+    """Build an index, concurrently if the table has rows so that writers are not blocked."""
+    table = _INDEX_TABLE.search(step.script)[1]  # type: ignore[index]
     (has_rows,) = _one(connection, f"SELECT EXISTS (SELECT FROM {table})")  # noqa: S608 - a packaged name
     if not has_rows:
         if step.is_invalid:
@@ -240,8 +224,8 @@ def _build(connection: Connection, step: Step, index: str) -> None:
         return
     if _in_transaction(connection):
         raise SchemaError(
-            f"index {index} is missing and {table} has rows: it can only be built outside a transaction; "
-            "run 'manage.py belay_migrate'"
+            f"Cannot build index {index} inside a transaction because {table} is not empty. "
+            "Run 'manage.py belay_migrate'."
         )
     if step.is_invalid:
         connection.execute(f"DROP INDEX CONCURRENTLY {index}".encode(), prepare=False)
@@ -250,12 +234,14 @@ def _build(connection: Connection, step: Step, index: str) -> None:
 
 
 @contextmanager
-def _locked(connection: Connection, source: ConnectionSource | None) -> Iterator[None]:
-    """Hold the migration's lock: on this very connection, or behind a pooler in a transaction beside it.
+def _migration_lock(connection: Connection, source: ConnectionSource | None) -> Iterator[None]:
+    """Hold the migration lock.
 
-    A pooler would leave a session's lock with whoever comes next. The transaction idles, so it holds no
-    snapshot. Tried and tried again rather than waited for: a waiting statement holds a snapshot,
-    and a concurrent build waits for every snapshot to end, so the two would deadlock.
+    A pooler would pass a session lock on to another client. Behind a pooler, an idle transaction on a second
+    connection holds the lock instead. An idle transaction holds no snapshot.
+
+    Poll for the lock instead of blocking. A blocked statement holds a snapshot and a concurrent index build
+    waits for all snapshots, so the two would deadlock.
     """
     if _in_transaction(connection):
         _one(connection, "SELECT pg_advisory_xact_lock(hashtextextended(%(name)s::text, 0))", name=LOCK_NAME)
@@ -277,14 +263,14 @@ def _locked(connection: Connection, source: ConnectionSource | None) -> Iterator
 
 
 def _wait_for_lock(connection: Connection, function: str) -> None:
-    give_up_at = time.monotonic() + LOCK_TRIES_S
-    # Without a parameter: a bound statement keeps its snapshot until the next one, or the transaction's end.
-    ask = f"SELECT {function}(hashtextextended('{LOCK_NAME}', 0))"
-    while not _one(connection, ask)[0]:
-        if time.monotonic() > give_up_at:
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
+    # Avoid parameters, because a bound statement keeps its snapshot until the next statement or the commit.
+    query = f"SELECT {function}(hashtextextended('{LOCK_NAME}', 0))"
+    while not _one(connection, query)[0]:
+        if time.monotonic() > deadline:
             raise Unavailable(
-                f"another process has been migrating for {LOCK_TRIES_S / 60:.0f} minutes (advisory lock "
-                f"{LOCK_NAME!r}); let it end, or end it, and run this again"
+                f"Another migration has held the advisory lock {LOCK_NAME!r} for {LOCK_TIMEOUT_S / 60:.0f} "
+                "minutes. Wait for it to finish or stop it, then try again."
             )
         time.sleep(LOCK_POLL_S)
 
@@ -294,8 +280,8 @@ def _in_transaction(connection: Connection) -> bool:
 
 
 def _exists(connection: Connection, relation: str) -> bool:
-    (found,) = _one(connection, "SELECT to_regclass(%(name)s::text) IS NOT NULL", name=relation)
-    return bool(found)
+    (exists,) = _one(connection, "SELECT to_regclass(%(name)s::text) IS NOT NULL", name=relation)
+    return bool(exists)
 
 
 def _one(connection: Connection, query: str, **params: object) -> tuple[Any, ...]:
@@ -304,12 +290,9 @@ def _one(connection: Connection, query: str, **params: object) -> tuple[Any, ...
     return row
 
 
-# -- the packaged scripts -------------------------------------------------------------
-
-
 @cache
-def _scripts(folder: str) -> dict[str, str]:
-    """The scripts of a folder by name, in the order they are applied: tables, then the rest by name."""
+def _load_scripts(folder: str) -> dict[str, str]:
+    """Return a folder's SQL scripts by name, in execution order: ``tables`` first, then alphabetically."""
     root = files("django_belay.storage.postgres").joinpath("schema", folder)
     named = {_stem(entry): entry for entry in root.iterdir() if entry.name.endswith(".sql")}
     ordered = sorted(named, key=lambda name: (name != "tables", name))

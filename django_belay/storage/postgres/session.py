@@ -1,8 +1,7 @@
-"""Where statements run: the worker's own pool, or the caller's Django connection.
+"""The interface for running statements, with retries and error translation.
 
-The storage is written against these two protocols. ``PoolSession`` stands in
-:mod:`django_belay.storage.postgres.pool`, the session over Django's connection in
-``django_belay.db``.
+``pool.PoolSession`` implements it for the worker's connection pool, and ``django_belay.db.postgres`` for the
+caller's Django connection.
 """
 
 from __future__ import annotations
@@ -15,11 +14,12 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 import psycopg
 from psycopg import errors as pg
 
+from django_belay.contract.notification import PokePolicy
 from django_belay.exceptions import Conflict, Contended, SchemaMissing, StorageError, Unavailable
 
 Params: TypeAlias = Mapping[str, Any]
 Rows: TypeAlias = list[tuple[Any, ...]]
-#: ``run`` of a session or of a transaction.
+#: The ``run`` method of a session or transaction.
 Run: TypeAlias = Callable[[str, Params], Rows]
 T = TypeVar("T")
 
@@ -35,74 +35,82 @@ class Transaction(Protocol):
 
 
 class Session(Protocol):
-    """A source of connections; safe to share between threads."""
+    """A thread-safe way to run statements and transactions."""
 
     def run(self, name: str, params: Params | None = None) -> Rows:
-        """Execute one statement: in the caller's open transaction, else committed on its own."""
+        """Execute one statement in the caller's transaction, or in autocommit mode if none is open."""
         ...
 
     def run_together(self, names: Sequence[str], params: Params) -> list[Rows]:
-        """Execute statements in one transaction, sent at once where the driver can; rows of each.
+        """Execute statements in one transaction, pipelined if possible, and return the rows of each.
 
-        Every statement sees what was committed before it began, as in ``transaction``.
+        Each statement sees everything that was committed before it started.
         """
         ...
 
     def transaction(self) -> AbstractContextManager[Transaction]:
-        """A READ COMMITTED transaction of its own, or a savepoint-free part of the caller's."""
+        """Open a READ COMMITTED transaction, or join the caller's transaction without a savepoint."""
         ...
 
     def is_joined(self) -> bool:
-        """Whether a caller's transaction is open: then nothing here may be tried again."""
+        """Return whether the caller has a transaction open, in which case operations cannot be retried."""
         ...
 
     def pause(self, seconds: float) -> None:
-        """Wait before a whole operation is tried again."""
+        """Sleep before an operation is retried."""
         ...
 
     def close(self) -> None: ...
 
 
-def atomically(session: Session, operation: Callable[[Transaction], T], *, waits_again: bool = True) -> T:
-    """Run ``operation`` in a transaction; as a whole again after a deadlock or serialization failure.
+class StoreMixin:
+    """The attributes that ``PostgresStore`` provides to all its mixins."""
 
-    Inside a caller's transaction it runs once: what failed there takes the whole
-    transaction with it.
+    session: Session
+    poke: PokePolicy
+
+
+def atomically(
+    session: Session, operation: Callable[[Transaction], T], *, retry_lock_timeout: bool = True
+) -> T:
+    """Run ``operation`` in a transaction, retrying after a deadlock or serialization failure.
+
+    Inside a caller's transaction it runs only once, because a failure aborts that whole transaction.
 
     Raises:
-        Unavailable: The database cannot be reached, or tries ran out.
+        Unavailable: The database is unreachable, or all retries failed.
     """
 
-    def whole() -> T:
+    def run_transaction() -> T:
         with session.transaction() as transaction:
             return operation(transaction)
 
-    return retried(session, whole, waits_again=waits_again)
+    return retried(session, run_transaction, retry_lock_timeout=retry_lock_timeout)
 
 
-def retried(session: Session, operation: Callable[[], T], *, waits_again: bool = True) -> T:
-    """Run ``operation``; again after a deadlock or serialization failure, unless a caller's transaction is open.
+def retried(session: Session, operation: Callable[[], T], *, retry_lock_timeout: bool = True) -> T:
+    """Run ``operation``, retrying after contention unless the caller has a transaction open.
 
-    A statement alone needs it too: it has the isolation level that the database gives by
-    default, and under REPEATABLE READ waiting for a row that changes fails.
+    Single statements need this too. They use the database's default isolation level, and under REPEATABLE
+    READ a statement fails if a row changes while it waits for the row's lock.
 
     Args:
-        waits_again: Whether to do so as well when a lock was waited for until its time was over.
+        retry_lock_timeout: Whether to retry lock timeouts as well as deadlocks and serialization failures.
     """
     for attempt in range(1, MAX_TRIES + 1):
         try:
             return operation()
         except Contended as error:
-            is_over = not waits_again and isinstance(error.__cause__, pg.LockNotAvailable)
-            if session.is_joined() or is_over or attempt == MAX_TRIES:
+            timed_out = not retry_lock_timeout and isinstance(error.__cause__, pg.LockNotAvailable)
+            if session.is_joined() or timed_out or attempt == MAX_TRIES:
                 raise
             session.pause(_contention_delay(attempt))
     raise AssertionError("unreachable")
 
 
 def _contention_delay(attempt: int) -> float:
-    """Seconds to wait after the n-th try, at random and longer each time."""
-    return random.uniform(0, 0.01 * 2**attempt)  # noqa: S311 - spreads contenders, no secret
+    """Return the retry delay in seconds, using exponential backoff with jitter."""
+    return random.uniform(0, 0.01 * 2**attempt)  # noqa: S311 - jitter, not a secret
 
 
 _UNAVAILABLE = (
@@ -113,33 +121,34 @@ _UNAVAILABLE = (
     pg.InFailedSqlTransaction,
 )
 
-# Operational errors to the driver, but of the statement alone: trying again never helps, and an
-# acknowledger would take one for an outage.
-_BEYOND_LIMITS = (pg.ProgramLimitExceeded, pg.StatementTooComplex, pg.TooManyColumns, pg.TooManyArguments)
+# psycopg classifies these as operational errors, but the statement itself causes them. Retrying never helps,
+# so they must not be reported as an outage.
+_LIMIT_ERRORS = (pg.ProgramLimitExceeded, pg.StatementTooComplex, pg.TooManyColumns, pg.TooManyArguments)
 
 
 @contextmanager
 def translated() -> Iterator[None]:
-    """Turn driver errors into this package's, once, at the edge of the adapter."""
+    """Convert psycopg errors to django_belay exceptions."""
     try:
         yield
     except (pg.DeadlockDetected, pg.SerializationFailure, pg.LockNotAvailable) as error:
-        raise Contended(f"other transactions hold what this one needs: {_first_line(error)}") from error
+        raise Contended(f"The operation conflicted with another transaction: {_first_line(error)}") from error
     except pg.UndefinedTable as error:
         raise SchemaMissing(
-            f"{_first_line(error)}; run 'manage.py belay_migrate' (or 'migrate') on this database"
+            f"A table is missing: {_first_line(error)}. "
+            "Run 'manage.py belay_migrate' (or 'migrate') on this database."
         ) from error
     except pg.UniqueViolation as error:
         raise Conflict(_first_line(error)) from error
-    except _BEYOND_LIMITS as error:
-        raise StorageError(f"PostgreSQL refused: {_first_line(error)}") from error
+    except _LIMIT_ERRORS as error:
+        raise StorageError(f"PostgreSQL rejected the statement: {_first_line(error)}") from error
     except (psycopg.OperationalError, *_UNAVAILABLE) as error:
-        raise Unavailable(f"PostgreSQL cannot serve this now: {_first_line(error)}") from error
+        raise Unavailable(f"PostgreSQL is unavailable: {_first_line(error)}") from error
     except psycopg.Error as error:
-        raise StorageError(f"PostgreSQL refused: {_first_line(error)}") from error
+        raise StorageError(f"PostgreSQL rejected the statement: {_first_line(error)}") from error
 
 
 def _first_line(error: BaseException) -> str:
-    """A driver's message without its DETAIL lines, which may quote row values."""
+    """Return the error message without its DETAIL lines, which may contain row values."""
     text = str(error).strip()
     return text.splitlines()[0] if text else type(error).__name__

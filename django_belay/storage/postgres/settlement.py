@@ -1,4 +1,7 @@
-"""Workflow settlement inside a transition: foreseen before its locks, decided under them (§8.3)."""
+"""Release or cancel held workflow members when their dependencies finish (§8.3).
+
+Settlement is planned before the job rows are locked, to determine which rows to lock, and confirmed after.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,11 @@ from django_belay.storage.postgres.session import Rows, Run, Transaction
 
 
 @dataclass(slots=True)
-class Foreseen:
-    """What a transition will settle if the rows are still so once they are locked (rule 19).
+class SettlementPlan:
+    """The settlement that a transition will perform if the rows are unchanged once locked.
 
-    The workflows' locks are held, so among this contract's writers only this transaction
-    ends, re-holds or settles their members; what moves can only be a part of ``moved``.
+    The workflow locks are already held, so no other conforming writer can finish, hold or settle these
+    members. The members that actually change are therefore a subset of ``moved``.
     """
 
     written: Mapping[int, State] = field(default_factory=dict)
@@ -30,50 +33,49 @@ class Foreseen:
 
     @property
     def moved_parents(self) -> set[int]:
-        """Parents of members that may end here: their scopes are locked, too (rule 24)."""
+        """The parents of the members that may finish. Their signal scopes must be locked too."""
         return {self.parents[job_id] for job_id in self.moved if job_id in self.parents}
 
 
-def foresee(
+def plan_settlement(
     transaction: Transaction,
     rows: Mapping[int, JobRow],
     changes: Mapping[int, Changes],
     *,
     workflows: Collection[str] = (),
-) -> Foreseen:
-    """Read what settlement needs: no more than what these changes may move (rule 33).
+) -> SettlementPlan:
+    """Plan the settlement of ``changes``, reading only the affected members where possible.
 
     Args:
-        workflows: Read these as a whole, whatever the changes are.
+        workflows: Workflows to read in full regardless of the changes.
     """
-    written = _written(rows, changes)
+    written = _get_new_states(rows, changes)
     reheld = [job_id for job_id, state in written.items() if state == "held"]
-    whole = {_workflow(rows[job_id]) for job_id in reheld} | set(workflows)
-    ended = [row for job_id in written if _workflow(row := rows[job_id]) not in whole]
-    read = _read_affected(transaction.run, ended, written)
-    if read is None:
-        whole |= {_workflow(row) for row in ended}
-        read = _Read()
-    if whole:
-        read.add(_members(transaction.run, sorted(whole), reheld))
-    settlement = _settle(read.members, written)
+    read_in_full = {_get_workflow_id(rows[job_id]) for job_id in reheld} | set(workflows)
+    finished = [row for job_id in written if _get_workflow_id(row := rows[job_id]) not in read_in_full]
+    loaded = _read_affected(transaction.run, finished, written)
+    if loaded is None:
+        read_in_full |= {_get_workflow_id(row) for row in finished}
+        loaded = _MemberSet()
+    if read_in_full:
+        loaded.add(_read_members(transaction.run, sorted(read_in_full), reheld))
+    settlement = _settle(loaded.members, written)
     moved = frozenset(settlement.releases + settlement.dooms)
-    return Foreseen(written=written, members=read.members, parents=read.parents, moved=moved)
+    return SettlementPlan(written=written, members=loaded.members, parents=loaded.parents, moved=moved)
 
 
-def settled(
-    foreseen: Foreseen, rows: Mapping[int, JobRow], changes: Mapping[int, Changes], *, now: datetime
+def confirm_settlement(
+    plan: SettlementPlan, rows: Mapping[int, JobRow], changes: Mapping[int, Changes], *, now: datetime
 ) -> dict[int, Changes]:
-    """The changes of members that these changes release or doom.
+    """Return the changes to the workflow members that ``changes`` releases or cancels.
 
     Raises:
-        Contended: Somebody outside the contract's locks changed a row since it was
-            looked at; the transition starts over.
+        Contended: A writer that ignores the workflow lock changed a row after planning. Retry the transition.
     """
-    written = _written(rows, changes)
-    if not written.items() <= foreseen.written.items():
-        raise Contended("a workflow's member changed between look and lock; the transition starts over")
-    settlement = _settle(foreseen.members, written)
+    written = _get_new_states(rows, changes)
+    if not written.items() <= plan.written.items():
+        raise Contended("A workflow member changed before it could be locked. Retry the operation.")
+    settlement = _settle(plan.members, written)
     result: dict[int, Changes] = {}
     for job_id in settlement.releases + settlement.dooms:
         row = rows.get(job_id)
@@ -86,13 +88,13 @@ def settled(
 
 
 def find_unsettled(run: Run, workflow_ids: Sequence[str]) -> list[str]:
-    """Which of these workflows have a member to release or doom, looked at without a lock."""
-    members = _members(run, workflow_ids, ()).members
-    return [workflow_id for workflow_id, of_it in members.items() if settle(of_it.values()) != Settlement()]
+    """Return the workflows that have a member to release or cancel, without taking locks."""
+    members = _read_members(run, workflow_ids, ()).members
+    return [workflow_id for workflow_id, by_id in members.items() if settle(by_id.values()) != Settlement()]
 
 
-def _written(rows: Mapping[int, JobRow], changes: Mapping[int, Changes]) -> dict[int, State]:
-    """The states that settlement depends on: members that end here, or are held again."""
+def _get_new_states(rows: Mapping[int, JobRow], changes: Mapping[int, Changes]) -> dict[int, State]:
+    """Return the new states of the workflow members that finish or are held again."""
     return {
         job_id: change.state
         for job_id, change in changes.items()
@@ -100,107 +102,109 @@ def _written(rows: Mapping[int, JobRow], changes: Mapping[int, Changes]) -> dict
     }
 
 
-def _workflow(row: JobRow) -> str:
-    """The workflow of a member; what is written to other rows settles nothing."""
+def _get_workflow_id(row: JobRow) -> str:
     assert row.workflow_id is not None
     return row.workflow_id
 
 
-# -- reading ---------------------------------------------------------------------------------
-
-# More ends than these, and the whole workflow is read at once: a cancelled one, for instance.
-MAX_ENDS = 500
-# How far members that are doomed are followed one by one before the whole workflow is read.
+# If more members than this finish at once, as when a workflow is cancelled, read the whole workflow.
+MAX_FINISHED = 500
+# If cancellation cascades through more levels of dependents than this, read the whole workflow.
 MAX_DEPTH = 3
 
 
 @dataclass(slots=True)
-class _Read:
-    """Members by their workflow and id, and the parents of those that have one."""
+class _MemberSet:
+    """Workflow members by workflow ID and job ID, and their parents' IDs."""
 
     members: dict[str, dict[int, Member]] = field(default_factory=dict)
     parents: dict[int, int] = field(default_factory=dict)
 
-    def add(self, other: _Read) -> None:
-        """Take over what another query found; what is known of a member's deps stays."""
+    def add(self, other: _MemberSet) -> None:
+        """Merge another query's result, keeping any dependencies that are already loaded."""
         self.parents |= other.parents
         for workflow_id, members in other.members.items():
-            mine = self.members.setdefault(workflow_id, {})
+            existing = self.members.setdefault(workflow_id, {})
             for job_id, member in members.items():
-                if job_id not in mine or not mine[job_id].deps:
-                    mine[job_id] = member
+                if job_id not in existing or not existing[job_id].deps:
+                    existing[job_id] = member
 
 
-def _read_affected(run: Run, ended: Sequence[JobRow], written: Mapping[int, State]) -> _Read | None:
-    """Only the held members that these ends move, with their deps; ``None`` where it is too much.
+def _read_affected(run: Run, finished: Sequence[JobRow], written: Mapping[int, State]) -> _MemberSet | None:
+    """Read the held members that the finished jobs affect, and their dependencies.
 
-    A member that is doomed ends for those that wait for it, so these are read next.
+    Repeat for members that will be cancelled, since they affect their own dependents. Return ``None`` if the
+    whole workflow should be read instead.
     """
-    read = _Read()
-    ends = {
-        row.id: (_workflow(row), row.wf_name, written[row.id]) for row in ended if row.wf_name is not None
+    loaded = _MemberSet()
+    terminal = {
+        row.id: (_get_workflow_id(row), row.wf_name, written[row.id])
+        for row in finished
+        if row.wf_name is not None
     }
     for _ in range(MAX_DEPTH):
-        if not ends:
-            return read
-        if len(ends) > MAX_ENDS:
+        if not terminal:
+            return loaded
+        if len(terminal) > MAX_FINISHED:
             return None
-        workflow_ids, member_names, states = zip(*ends.values(), strict=True)
-        read.add(
-            _parsed(
+        workflow_ids, member_names, states = zip(*terminal.values(), strict=True)
+        loaded.add(
+            _parse_members(
                 run(
                     "affected_members",
                     {
                         "workflow_ids": list(workflow_ids),
                         "names": list(member_names),
                         "states": list(states),
-                        "ids": list(ends),
+                        "ids": list(terminal),
                     },
                 )
             )
         )
-        doomed = _doomed(read, written)
-        if doomed.keys() <= ends.keys():
-            return read
-        ends |= doomed
+        doomed = _find_doomed(loaded, written)
+        if doomed.keys() <= terminal.keys():
+            return loaded
+        terminal |= doomed
     return None
 
 
-def _doomed(read: _Read, written: Mapping[int, State]) -> dict[int, tuple[str, str, State]]:
-    """What is doomed and may be a dep of others."""
-    dooms = set(_settle(read.members, written).dooms)
+def _find_doomed(loaded: _MemberSet, written: Mapping[int, State]) -> dict[int, tuple[str, str, State]]:
+    """Return the members that will be cancelled and that have a name for others to depend on."""
+    dooms = set(_settle(loaded.members, written).dooms)
     return {
         job_id: (workflow_id, member.name, "cancelled")
-        for workflow_id, members in read.members.items()
+        for workflow_id, members in loaded.members.items()
         for job_id, member in members.items()
         if job_id in dooms and member.name is not None
     }
 
 
-def _members(run: Run, workflow_ids: Sequence[str], reheld: Sequence[int]) -> _Read:
-    return _parsed(run("workflow_members", {"workflow_ids": list(workflow_ids), "reheld": list(reheld)}))
+def _read_members(run: Run, workflow_ids: Sequence[str], reheld: Sequence[int]) -> _MemberSet:
+    return _parse_members(
+        run("workflow_members", {"workflow_ids": list(workflow_ids), "reheld": list(reheld)})
+    )
 
 
-def _parsed(rows: Rows) -> _Read:
-    read = _Read()
+def _parse_members(rows: Rows) -> _MemberSet:
+    loaded = _MemberSet()
     for workflow_id, job_id, name, state, deps, ignore, parent_id in rows:
         member = Member(job_id=job_id, name=name, state=state, deps=tuple(deps), ignore=tuple(ignore))
-        known = read.members.setdefault(workflow_id, {})
+        known = loaded.members.setdefault(workflow_id, {})
         if job_id not in known or not known[job_id].deps:
             known[job_id] = member
         if parent_id is not None:
-            read.parents[job_id] = parent_id
-    return read
+            loaded.parents[job_id] = parent_id
+    return loaded
 
 
 def _settle(workflows: Mapping[str, Mapping[int, Member]], written: Mapping[int, State]) -> Settlement:
     releases: list[int] = []
     dooms: list[int] = []
     for members in workflows.values():
-        found = settle(
+        settlement = settle(
             replace(member, state=written[job_id]) if job_id in written else member
             for job_id, member in members.items()
         )
-        releases.extend(found.releases)
-        dooms.extend(found.dooms)
+        releases.extend(settlement.releases)
+        dooms.extend(settlement.dooms)
     return Settlement(releases=tuple(releases), dooms=tuple(dooms))

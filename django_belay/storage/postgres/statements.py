@@ -1,4 +1,11 @@
-"""The storage's SQL: one statement a file under ``sql/``, read once."""
+"""Load and cache the SQL statements in ``sql/``, one per file.
+
+The header of each file gives its name, the wire contract sections it implements and the indexes it uses.
+Files that start with an underscore are shared fragments. Two idioms control the query planner:
+
+- ``(SELECT parameter)`` hides a value from the planner, so a prepared statement reuses its generic plan.
+- ``column || ''`` prevents the planner from using an index for that condition.
+"""
 
 from __future__ import annotations
 
@@ -10,35 +17,35 @@ from django_belay.contract.job import Job
 
 JOB_COLUMNS = tuple(field.name for field in fields(Job))
 
-# Stands in a statement where every column of belay_jobs AS j is wanted, in the order
-# of the Job record; a statement never depends on the table's own column order (§1).
+# This placeholder expands to the columns of "belay_jobs AS j" in the field order of Job, so that no statement
+# depends on the table's column order (§1).
 _JOB = "{job}"
 _JOB_COLUMNS_SQL = ", ".join(f"j.{name}" for name in JOB_COLUMNS)
-# ``{errors}`` stands for the expression in ``sql/_errors.sql``, and so on.
-_INCLUDES = ("errors", "channel", "waiters", "newer", "wake", "dep_keys", "patient")
+# ``{errors}`` expands to the fragment in ``sql/_errors.sql``, and so on.
+_INCLUDES = ("errors", "channel", "waiters", "signal_timestamp", "wake", "dep_keys", "set_timeouts")
 
 
 @cache
 def statement(name: str) -> str:
-    """The text of ``sql/<name>.sql`` with ``{job}`` and the shared expressions spelled out."""
+    """Return the text of ``sql/<name>.sql`` with its placeholders expanded."""
     text = _read(name).replace(_JOB, _JOB_COLUMNS_SQL)
     for include in _INCLUDES:
-        text = text.replace(f"{{{include}}}", _expression(f"_{include}"))
+        text = text.replace(f"{{{include}}}", _read_fragment(f"_{include}"))
     return text
 
 
-def _expression(name: str) -> str:
-    """A shared expression without the comments above it."""
+def _read_fragment(name: str) -> str:
+    """Return a shared fragment without its comments."""
     lines = _read(name).splitlines()
     return "\n".join(line for line in lines if not line.startswith("--"))
 
 
 @cache
 def is_unprepared(name: str) -> bool:
-    """Whether the statement's header says ``-- unprepared``.
+    """Return whether the statement's header contains ``-- unprepared``.
 
-    Its plan depends on a LIMIT or on the backlog: a prepared statement may get a generic
-    plan, which guesses a tenth of the table where a parameter says a hundred rows.
+    The best plan for such a statement depends on its parameters. If prepared, it could get a generic plan,
+    which assumes that a LIMIT parameter selects a tenth of the table.
     """
     return "\n-- unprepared\n" in _read(name)
 

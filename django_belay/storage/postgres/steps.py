@@ -1,146 +1,153 @@
-"""The journal of a job: memoized steps and what they cost (§8.2, rules 29, 30)."""
+"""Read and write a job's step history and the cost of its steps (§8.2)."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 from django_belay.contract.job import Standing, Step
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import NewStep, StepWritten
-from django_belay.storage.postgres.coalescing import Alone, Combiner
-from django_belay.storage.postgres.session import Session
-
-
-def get_standing(session: Session, job_id: int) -> Standing:
-    """The pre-flight re-read (§8.2)."""
-    rows = session.run("get_standing", {"job_id": job_id})
-    if not rows:
-        raise JobNotFound(job_id)
-    return _standing(rows[0])
-
-
-def get_steps(session: Session, job_id: int) -> list[Step]:
-    """By ``seq``."""
-    return [_step(row) for row in session.run("get_steps", {"job_id": job_id})]
-
-
-def get_short_journals(session: Session, job_ids: Sequence[int]) -> dict[int, list[Step]]:
-    """One query for all; see ``Storage``."""
-    found: dict[int, list[Step]] = {job_id: [] for job_id in job_ids}
-    for *row, is_long in session.run("get_short_journals", {"job_ids": list(job_ids)}):
-        if is_long:
-            found.pop(row[0], None)
-        elif (steps := found.get(row[0])) is not None:
-            steps.append(_step(row))
-    return found
-
-
-def find_step(session: Session, job_id: int, name: str) -> Step | None:
-    rows = session.run("find_step", {"job_id": job_id, "name": name})
-    return _step(rows[0]) if rows else None
-
-
-def put_step(session: Session, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
-    """Journal and charge in one round trip, in the session's transaction where one is open.
-
-    Raises:
-        JobNotFound: The job is gone; nothing was written (rule 30).
-    """
-    rows = session.run(
-        "put_step",
-        {
-            "job_id": job_id,
-            "name": step.name,
-            "value": step.value,
-            "usd_micros": step.usd_micros,
-            "tokens": step.tokens,
-            "now": now,
-        },
-    )
-    if not rows:
-        raise JobNotFound(job_id)
-    inserted, value, is_seen, *standing = rows[0]
-    if inserted:
-        value = step.value
-    elif not is_seen:
-        # Committed by another run after this statement began; its snapshot is too old.
-        found = find_step(session, job_id, step.name)
-        value = None if found is None else found.value
-    return StepWritten(value=value, inserted=inserted, standing=_standing(standing))
-
-
-# -- many at once -------------------------------------------------------------------------
+from django_belay.storage.postgres.coalescing import Combiner, RunSeparately
+from django_belay.storage.postgres.session import Session, StoreMixin
 
 
 @dataclass(frozen=True, slots=True)
-class Write:
-    """A free step of one job."""
+class StepWrite:
+    """The arguments of one ``put_step()`` call."""
 
     job_id: int
     step: NewStep
     now: datetime
 
 
-def standings(session: Session) -> Combiner[int, Standing]:
-    """Reads standings for the threads of a process."""
+class StepMixin(StoreMixin):
+    _status_reader: Combiner[int, Standing] | None
+    _history_reader: Combiner[int, list[Step]] | None
+    _step_writer: Combiner[StepWrite, StepWritten] | None
 
-    def many(job_ids: Sequence[int]) -> list[Standing | Exception]:
-        rows = session.run("get_standings", {"job_ids": list(job_ids)})
-        found = {row[0]: _standing(row[1:]) for row in rows}
-        return [found.get(job_id) or JobNotFound(job_id) for job_id in job_ids]
+    def get_standing(self, job_id: int) -> Standing:
+        if self._status_reader is not None:
+            return self._status_reader.ask(job_id)
+        return _read_status(self.session, job_id)
 
-    return Combiner(lambda job_id: get_standing(session, job_id), many, key=lambda job_id: job_id)
+    def get_steps(self, job_id: int) -> list[Step]:
+        if self._history_reader is not None:
+            return self._history_reader.ask(job_id)
+        return _read_history(self.session, job_id)
+
+    def get_short_journals(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
+        histories: dict[int, list[Step]] = {job_id: [] for job_id in job_ids}
+        for *row, is_long in self.session.run("get_short_histories", {"job_ids": list(job_ids)}):
+            if is_long:
+                histories.pop(row[0], None)
+            elif (steps := histories.get(row[0])) is not None:
+                steps.append(_parse_step(row))
+        return histories
+
+    def find_step(self, job_id: int, name: str) -> Step | None:
+        return _find_step(self.session, job_id, name)
+
+    def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
+        write = StepWrite(job_id, step, now)
+        if self._step_writer is not None and not (step.usd_micros or step.tokens):
+            return self._step_writer.ask(write)
+        return _put_step(self.session, write)
 
 
-def journals(session: Session) -> Combiner[int, list[Step]]:
-    """Reads the steps of resumed jobs for the threads of a process."""
-
-    def many(job_ids: Sequence[int]) -> list[list[Step] | Exception]:
-        found: dict[int, list[Step]] = {job_id: [] for job_id in job_ids}
-        for row in session.run("get_steps_of", {"job_ids": list(job_ids)}):
-            found[row[0]].append(_step(row))
-        return [found[job_id] for job_id in job_ids]
-
-    return Combiner(lambda job_id: get_steps(session, job_id), many, key=lambda job_id: job_id)
+def _read_status(session: Session, job_id: int) -> Standing:
+    rows = session.run("get_run_status", {"job_id": job_id})
+    if not rows:
+        raise JobNotFound(job_id)
+    return _parse_status(rows[0])
 
 
-def writes(session: Session) -> Combiner[Write, StepWritten]:
-    """Writes free steps of different jobs for the threads of a process."""
-    return Combiner(
-        lambda one: put_step(session, one.job_id, one.step, now=one.now),
-        lambda some: _put_steps(session, some),
-        key=lambda one: one.job_id,
+def _read_history(session: Session, job_id: int) -> list[Step]:
+    return [_parse_step(row) for row in session.run("get_steps", {"job_id": job_id})]
+
+
+def _find_step(session: Session, job_id: int, name: str) -> Step | None:
+    rows = session.run("find_step", {"job_id": job_id, "name": name})
+    return _parse_step(rows[0]) if rows else None
+
+
+def _put_step(session: Session, write: StepWrite) -> StepWritten:
+    rows = session.run(
+        "put_step",
+        {
+            "job_id": write.job_id,
+            "name": write.step.name,
+            "value": write.step.value,
+            "usd_micros": write.step.usd_micros,
+            "tokens": write.step.tokens,
+            "now": write.now,
+        },
     )
+    if not rows:
+        raise JobNotFound(write.job_id)
+    return _get_write_result(session, write, rows[0])
 
 
-def _put_steps(session: Session, some: Sequence[Write]) -> list[StepWritten | Exception]:
+def _get_write_result(session: Session, write: StepWrite, row: Sequence[Any]) -> StepWritten:
+    inserted, value, is_visible, *status = row
+    if inserted:
+        value = write.step.value
+    elif not is_visible:
+        # Another attempt committed the step after the statement took its snapshot.
+        step = _find_step(session, write.job_id, write.step.name)
+        value = None if step is None else step.value
+    return StepWritten(value=value, inserted=inserted, standing=_parse_status(status))
+
+
+def create_status_reader(session: Session) -> Combiner[int, Standing]:
+    """Return a coalescer that batches run status reads from concurrent threads."""
+
+    def read_batch(job_ids: Sequence[int]) -> list[Standing | Exception]:
+        rows = session.run("get_run_statuses", {"job_ids": list(job_ids)})
+        statuses = {row[0]: _parse_status(row[1:]) for row in rows}
+        return [statuses.get(job_id) or JobNotFound(job_id) for job_id in job_ids]
+
+    return Combiner(partial(_read_status, session), read_batch, key=lambda job_id: job_id)
+
+
+def create_history_reader(session: Session) -> Combiner[int, list[Step]]:
+    """Return a coalescer that batches step history reads from concurrent threads."""
+
+    def read_batch(job_ids: Sequence[int]) -> list[list[Step] | Exception]:
+        histories: dict[int, list[Step]] = {job_id: [] for job_id in job_ids}
+        for row in session.run("get_histories", {"job_ids": list(job_ids)}):
+            histories[row[0]].append(_parse_step(row))
+        return [histories[job_id] for job_id in job_ids]
+
+    return Combiner(partial(_read_history, session), read_batch, key=lambda job_id: job_id)
+
+
+def create_step_writer(session: Session) -> Combiner[StepWrite, StepWritten]:
+    """Return a coalescer that batches step writes of different jobs. The steps must have no cost."""
+    return Combiner(partial(_put_step, session), partial(_put_steps, session), key=lambda write: write.job_id)
+
+
+def _put_steps(session: Session, writes: Sequence[StepWrite]) -> list[StepWritten | Exception]:
     rows = session.run(
         "put_steps",
         {
-            "job_ids": [one.job_id for one in some],
-            "names": [one.step.name for one in some],
-            "values": [one.step.value for one in some],
-            "nows": [one.now for one in some],
+            "job_ids": [write.job_id for write in writes],
+            "names": [write.step.name for write in writes],
+            "values": [write.step.value for write in writes],
+            "nows": [write.now for write in writes],
         },
     )
-    # What is not among the rows is held by somebody, or gone: put_step waits for it, or says so.
-    answers: list[StepWritten | Exception] = [Alone() for _ in some]
-    for n, inserted, value, is_seen, *standing in rows:
-        one = some[n - 1]
-        if inserted:
-            value = one.step.value
-        elif not is_seen:
-            # Committed by another run after this statement began; its snapshot is too old.
-            found = find_step(session, one.job_id, one.step.name)
-            value = None if found is None else found.value
-        answers[n - 1] = StepWritten(value=value, inserted=inserted, standing=_standing(standing))
-    return answers
+    # A job without a row is locked or deleted. _put_step() then waits for the lock or raises JobNotFound.
+    results: list[StepWritten | Exception] = [RunSeparately() for _ in writes]
+    for n, *row in rows:
+        results[n - 1] = _get_write_result(session, writes[n - 1], row)
+    return results
 
 
-def _standing(row: Sequence[Any]) -> Standing:
+def _parse_status(row: Sequence[Any]) -> Standing:
     state, leased_by, cancel_requested, budget_usd, budget_tokens, spent_usd, spent_tokens = row
     return Standing(
         state=state,
@@ -153,7 +160,7 @@ def _standing(row: Sequence[Any]) -> Standing:
     )
 
 
-def _step(row: Sequence[Any]) -> Step:
+def _parse_step(row: Sequence[Any]) -> Step:
     job_id, seq, name, value, usd_micros, tokens, inserted_at = row
     return Step(
         job_id=job_id,

@@ -1,7 +1,7 @@
-"""One transition of jobs in one transaction: locks, decisions, writes, deliveries, hints.
+"""Change the state of jobs and apply all side effects in one transaction.
 
-Whatever may end a job, hold it or settle its workflow goes through :func:`carry_out`, except the plain
-ends that :mod:`~django_belay.storage.postgres.acks` writes in a single statement.
+Every operation that can finish a job, hold it or settle its workflow uses :func:`apply_transition`, except
+the simple acks that :mod:`~django_belay.storage.postgres.acks` writes in a single statement.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Awaiting, Changes
 from django_belay.contract.state import is_terminal
 from django_belay.storage.postgres import notify, settlement
-from django_belay.storage.postgres.changes import JobRow, apply, lock_rows, look
+from django_belay.storage.postgres.changes import JobRow, apply, lock_rows, read_rows
 from django_belay.storage.postgres.deliveries import Delivery, deliver
-from django_belay.storage.postgres.grouping import AllContended
+from django_belay.storage.postgres.grouping import GroupContended
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.session import Transaction
 
@@ -29,11 +29,11 @@ Decide = Callable[[JobRow, bool], Changes | None]
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Intent:
-    """What a transition means to do to one job.
+    """A requested change to one job.
 
-    ``workflow_id`` and ``parent_id`` never change, so their locks come before the row's
-    (rule 19). ``decide`` sees the row, and for a park whether its signal is there; it may
-    be asked twice, before and under the locks. ``None`` leaves the row alone.
+    ``workflow_id`` and ``parent_id`` never change, so their locks can be taken before the row is locked.
+    ``decide`` receives the row and whether the signal in ``park`` exists. It returns the changes, or ``None``
+    to leave the row unchanged, and may be called both before and after the row is locked.
     """
 
     job_id: int
@@ -44,24 +44,22 @@ class Intent:
 
 
 @dataclass(slots=True)
-class Done:
-    """What a transition found and did.
+class TransitionResult:
+    """The rows that a transition locked and the changes that it wrote.
 
-    ``changes`` holds what the intents decided, ``settled`` what became of other members
-    of their workflows, and of theirs where a settlement changed it once more.
+    ``changes`` comes from the intents. ``settled`` comes from workflow settlement and takes precedence.
     """
 
     rows: Mapping[int, JobRow]
     changes: dict[int, Changes]
     settled: dict[int, Changes] = field(default_factory=dict)
-    woken: list[int] = field(default_factory=list)
 
-    def change_of(self, job_id: int) -> Changes | None:
-        """What was written to a job in the end; ``None`` when nothing was."""
+    def get_change(self, job_id: int) -> Changes | None:
+        """Return the final change written to a job, or ``None`` if it was not changed."""
         return self.settled.get(job_id) or self.changes.get(job_id)
 
 
-def carry_out(
+def apply_transition(
     transaction: Transaction,
     intents: Sequence[Intent],
     *,
@@ -69,81 +67,79 @@ def carry_out(
     wait_ms: int | None = None,
     poke: PokePolicy,
     now: datetime,
-) -> Done:
-    """Lock in the one order, decide by the contract's functions, write, settle, deliver, hint.
+) -> TransitionResult:
+    """Lock and update jobs, settle their workflows, signal their parents and send notifications (§7).
 
     Args:
-        workflows: These are settled whatever the intents do to them (§11, R2).
-        wait_ms: For how long to wait for a lock or a row that somebody holds; see ``lock_rows``.
-
-    Contract: §7; rules 19, 21-24.
+        workflows: Workflows to settle even if no intent affects them.
+        wait_ms: The lock timeout. With ``None``, only the statement timeout applies.
     """
-    foreseen = _foresee(transaction, intents, workflows, wait_ms=wait_ms)
+    plan = _lock_and_plan(transaction, intents, workflows, wait_ms=wait_ms)
     parents = {intent.parent_id for intent in intents if intent.parent_id is not None}
-    parents |= foreseen.moved_parents
+    parents |= plan.moved_parents
     parent_scopes = [names.job_scope(parent) for parent in parents]
     parks = {intent.job_id: intent.park for intent in intents if intent.park is not None}
-    with _needed_by_all(not parks and len({intent.parent_id for intent in intents} | parents) == 1):
+    with _group_contention(not parks and len({intent.parent_id for intent in intents} | parents) == 1):
         lock(transaction, scopes=[*parent_scopes, *_read_scopes(parks.values())], wait_ms=wait_ms)
-    present = find_present(transaction, parks)
+    present = find_present_signals(transaction, parks)
     rows = lock_rows(
         transaction,
-        [*(intent.job_id for intent in intents), *foreseen.moved],
+        [*(intent.job_id for intent in intents), *plan.moved],
         parents=list(parents),
         scopes=parent_scopes,
         wait_ms=wait_ms,
     )
     changes = _decide(intents, rows, present)
-    done = Done(rows, changes, settlement.settled(foreseen, rows, changes, now=now))
-    apply(transaction, {**done.changes, **done.settled})
-    _announce(transaction, done, poke=poke, now=now)
-    return done
+    result = TransitionResult(rows, changes, settlement.confirm_settlement(plan, rows, changes, now=now))
+    apply(transaction, {**result.changes, **result.settled})
+    _signal_and_notify(transaction, result, poke=poke, now=now)
+    return result
 
 
-def find_present(transaction: Transaction, parks: Mapping[int, Awaiting]) -> frozenset[int]:
-    """The jobs whose park finds its signal, under the locks of its scopes (§7, rules 23, 27)."""
-    asked = [(job_id, scope, park) for job_id, park in parks.items() for scope in _scopes(park)]
-    if not asked:
+def find_present_signals(transaction: Transaction, parks: Mapping[int, Awaiting]) -> frozenset[int]:
+    """Return the IDs of the jobs whose awaited signal exists. The caller must hold the scope locks."""
+    lookups = [(job_id, scope, park) for job_id, park in parks.items() for scope in _scopes(park)]
+    if not lookups:
         return frozenset()
     rows = transaction.run(
         "find_present_signals",
         {
-            "job_ids": [job_id for job_id, _, _ in asked],
-            "scopes": [scope for _, scope, _ in asked],
-            "names": [park.name for _, _, park in asked],
-            "newer_thans": [park.newer_than for _, _, park in asked],
+            "job_ids": [job_id for job_id, _, _ in lookups],
+            "scopes": [scope for _, scope, _ in lookups],
+            "names": [park.name for _, _, park in lookups],
+            "newer_thans": [park.newer_than for _, _, park in lookups],
         },
     )
     return frozenset(job_id for (job_id,) in rows)
 
 
-def _foresee(
+def _lock_and_plan(
     transaction: Transaction,
     intents: Sequence[Intent],
     workflows: Collection[str],
     *,
     wait_ms: int | None,
-) -> settlement.Foreseen:
+) -> settlement.SettlementPlan:
     members = [intent for intent in intents if intent.workflow_id is not None]
     if not members and not workflows:
-        return settlement.Foreseen()
+        return settlement.SettlementPlan()
     touched = {*(str(intent.workflow_id) for intent in members), *workflows}
-    with _needed_by_all(len(touched) == 1 and len(members) == len(intents)):
+    with _group_contention(len(touched) == 1 and len(members) == len(intents)):
         lock(transaction, workflows=touched, wait_ms=wait_ms)
-    rows = look(transaction, [intent.job_id for intent in members]) if members else {}
+    rows = read_rows(transaction, [intent.job_id for intent in members]) if members else {}
     changes = _decide(members, rows, frozenset())
-    return settlement.foresee(transaction, rows, changes, workflows=workflows)
+    return settlement.plan_settlement(transaction, rows, changes, workflows=workflows)
 
 
 @contextmanager
-def _needed_by_all(is_so: bool) -> Iterator[None]:
-    """Tell a lock that each of the intents needs from one that only some do."""
+def _group_contention(needed_by_all: bool) -> Iterator[None]:
+    """Convert a lock timeout to ``GroupContended`` if every intent needs the lock."""
     try:
         yield
     except pg.LockNotAvailable as error:
-        if not is_so:
+        if not needed_by_all:
             raise
-        raise AllContended("somebody keeps the lock of their workflow or parent") from error
+        raise GroupContended("Another transaction holds the lock on the workflow or parent job.") from error
 
 
 def _decide(
@@ -160,25 +156,26 @@ def _decide(
     return changes
 
 
-def _announce(transaction: Transaction, done: Done, *, poke: PokePolicy, now: datetime) -> None:
-    """Deliver ``$children`` of all that ended, once a parent, and send the hints."""
-    written = {**done.changes, **done.settled}
-    ended = [job_id for job_id, change in written.items() if is_terminal(change.state)]
+def _signal_and_notify(
+    transaction: Transaction, result: TransitionResult, *, poke: PokePolicy, now: datetime
+) -> None:
+    """Deliver one ``$children`` signal to each parent of a finished job, and send notifications."""
+    written = {**result.changes, **result.settled}
+    finished = [job_id for job_id, change in written.items() if is_terminal(change.state)]
     queues = {
-        done.rows[job_id].queue
+        result.rows[job_id].queue
         for job_id, change in written.items()
-        if is_due(done.rows[job_id], change, now)
+        if is_due(result.rows[job_id], change, now)
     }
-    parents = {parent for job_id in ended if (parent := done.rows[job_id].parent_id) is not None}
+    parents = {parent for job_id in finished if (parent := result.rows[job_id].parent_id) is not None}
     if parents:
-        woken = deliver(transaction, [Delivery.of_children(parent) for parent in sorted(parents)], now=now)
-        done.woken = [job_id for job_id, _ in woken]
+        woken = deliver(transaction, [Delivery.for_parent(parent) for parent in sorted(parents)], now=now)
         queues |= {queue for _, queue in woken}
-    notify.send(transaction.run, poke=poke, queues=queues, ended=ended, now=now)
+    notify.send(transaction.run, poke=poke, queues=queues, finished=finished, now=now)
 
 
 def is_due(row: JobRow, change: Changes, now: datetime) -> bool:
-    """Whether the change leaves a row that may be claimed at once."""
+    """Return whether the job can be claimed immediately after the change."""
     if change.state != "ready":
         return False
     ready_at = row.ready_at if change.keep_ready_at else change.ready_at

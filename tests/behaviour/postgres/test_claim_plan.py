@@ -186,12 +186,12 @@ def test_a_prepared_claim_is_planned_once(make_postgres_store: Callable[..., Pos
 @pytest.mark.parametrize(
     "name",
     [
-        "ack_ended",
+        "ack_simple",
         "affected_members",
         "apply_changes",
         "find_signal",
-        "get_standings",
-        "look_rows",
+        "get_run_statuses",
+        "read_rows",
         "put_signal",
         "put_steps",
         "renew_leases",
@@ -264,7 +264,7 @@ def test_a_page_is_never_prepared(
 
 
 @pytest.mark.parametrize("how", [explain, explain_generic], ids=["custom", "generic"])
-@pytest.mark.parametrize("name", ["ack_ended", "find_held", "flag_cancel", "renew_leases"])
+@pytest.mark.parametrize("name", ["ack_simple", "find_current_leases", "flag_cancel", "renew_leases"])
 def test_who_knows_the_ids_reads_no_other_running_row(
     make_postgres_store: Callable[..., PostgresStore],
     connection: psycopg.Connection[Any],
@@ -338,7 +338,7 @@ def test_what_settles_reads_what_the_ended_members_move_and_not_their_workflow(
 SWEEP = {
     "find_expired": datetime(1970, 1, 1, tzinfo=UTC),
     "find_leaseless": None,
-    "find_finished_parents": None,
+    "find_unblocked_parents": None,
     "find_signalled": "",
     "find_held_workflows": None,
 }

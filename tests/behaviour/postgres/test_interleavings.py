@@ -21,7 +21,7 @@ from tests.behaviour import scenarios
 from tests.behaviour.interleaving import DEADLOCK, Choose, Stage, every_order
 from tests.behaviour.scenarios import SCENES, MakeScene
 
-LOCKS = ("lock_names", "lock_scope", "lock_queue")
+LOCKS = ("lock_advisory", "lock_scope", "lock_queue")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,7 +97,7 @@ def test_without_the_locks_an_order_shows_it(rehearsal: Rehearsal, make: MakeSce
 
 
 @pytest.mark.parametrize(
-    ("module", "check"), [(acks, "is_fenced"), (reclaim, "_is_still_expired")], ids=["fence", "second look"]
+    ("module", "check"), [(acks, "holds_lease"), (reclaim, "_is_still_expired")], ids=["fence", "second look"]
 )
 def test_without_a_check_under_the_lock_an_order_shows_it(
     rehearsal: Rehearsal, monkeypatch: pytest.MonkeyPatch, module: Any, check: str

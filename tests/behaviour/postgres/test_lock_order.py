@@ -21,8 +21,8 @@ from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Failed, Outcome, Snoozed, Succeeded
 from django_belay.exceptions import Contended, JobNotFound, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand, NewStep, Storage
-from django_belay.storage.postgres import limits as rates
 from django_belay.storage.postgres import locks
+from django_belay.storage.postgres.limits import lock_queue
 from django_belay.storage.postgres.locks import patience
 from django_belay.storage.postgres.pool import PoolSession
 from django_belay.storage.postgres.session import Transaction, atomically
@@ -408,5 +408,5 @@ def test_a_worker_that_hangs_within_a_transaction_loses_its_locks(
     with pytest.raises(Unavailable):
         hang(hung, lambda t: locks.lock(t, workflows=["w"], wait_ms=1), lambda: end(store, clock, member))
     with pytest.raises(Unavailable):
-        hang(hung, lambda t: rates.lock(t, "default", limits, wait_ms=1), claim_limited)
+        hang(hung, lambda t: lock_queue(t, "default", limits, wait_ms=1), claim_limited)
     assert states(store, [member.id]) == ["succeeded"]

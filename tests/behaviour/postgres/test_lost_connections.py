@@ -42,7 +42,7 @@ def kill_connections(connection: psycopg.Connection[Any]) -> Kill:
 @pytest.fixture
 def unheard(monkeypatch: pytest.MonkeyPatch) -> None:
     """Connections end in the very moment in which they are taken: nobody could have known."""
-    monkeypatch.setattr(pool, "_hear_out", lambda connection: None)
+    monkeypatch.setattr(pool, "_check_socket", lambda connection: None)
 
 
 @pytest.fixture

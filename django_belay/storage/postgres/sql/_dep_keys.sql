@@ -1,4 +1,4 @@
--- What belay_x_jobs_held_deps_idx files a held member under; word for word the same.
+-- The index keys of a held member. This must match the expression of belay_x_jobs_held_deps_idx exactly.
 CASE WHEN cardinality(f.wf_deps) > 16 OR f.wf_deps[1] IS NULL
      THEN ARRAY[hashtext(f.workflow_id) & 1048575]
      ELSE array_remove(ARRAY[

@@ -1,4 +1,5 @@
--- Who waits for a signal (rule 23): on its scope, the job that job:<id> names, members of wf:<id>.
+-- The jobs waiting for a signal: those parked on its scope, the job of a job:<id> scope, and the members of a
+-- wf:<id> scope.
 ARRAY(
        SELECT w.id FROM belay_jobs AS w
         WHERE w.state = 'awaiting' AND w.await_name || '' = %(name)s::text AND w.await_scope = %(scope)s::text

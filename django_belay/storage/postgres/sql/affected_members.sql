@@ -1,11 +1,10 @@
--- affected_members · contract §8.3; rule 33 · belay_x_jobs_held_deps_idx, belay_x_jobs_member_idx
--- The held members that the ends of the named ones may release or doom, and every dep of theirs: all
--- that settlement needs to know. What it reads does not grow with the workflow. One that waits
--- for an unfinished dep cannot move, unless an end that it does not ignore dooms it. Of rows
--- with one name in one workflow the newest speaks.
--- Whatever the statistics say, no plan may read the workflow: hence OFFSET 0, MATERIALIZED, the || and
--- the +, and conditions that no other index could serve. Parameters stand in SELECTs of their own,
--- as in claim.
+-- affected_members · contract §8.3 · belay_x_jobs_held_deps_idx, belay_x_jobs_member_idx
+-- Return the held members that the given finished members may release or cancel, and all their dependencies.
+-- A member with an unfinished dependency is affected only by a failure or cancellation that it does not
+-- ignore. If several members of a workflow share a name, the newest counts.
+-- The cost must not grow with the size of the workflow. OFFSET 0, MATERIALIZED, || and + 0 force the intended
+-- indexes regardless of table statistics.
+-- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan.
 WITH ended AS MATERIALIZED (
   SELECT n.workflow_id, n.name, n.state
     FROM unnest((SELECT %(workflow_ids)s::text[]), (SELECT %(names)s::text[]), (SELECT %(states)s::text[]))
@@ -30,7 +29,7 @@ WITH ended AS MATERIALIZED (
   SELECT h.id, h.workflow_id, h.wf_name, h.state, h.wf_deps, h.wf_ignore, h.parent_id
     FROM dependent AS h
    WHERE NOT EXISTS (
-           -- The last one first: jobs end about in the order of their ids.
+           -- Check the last dependency first, because jobs tend to finish in ID order.
            SELECT 1
              FROM (SELECT h.wf_deps[cardinality(h.wf_deps)] AS dep
                     UNION ALL

@@ -1,5 +1,5 @@
--- append_event · contract §3; rules 30, 37 · belay_jobs and belay_events primary keys
--- No row: the job is gone. A NULL: another append took the number; the caller asks again.
+-- append_event · contract §3 · belay_jobs and belay_events primary keys
+-- Returns no row if the job does not exist, and NULL if a concurrent append took the sequence number.
 WITH job AS (
   SELECT j.id FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint FOR KEY SHARE
 ), written AS (

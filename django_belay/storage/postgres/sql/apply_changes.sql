@@ -1,6 +1,6 @@
 -- apply_changes · contract §7, §8.3, §8.6 · belay_jobs primary key
--- Column effects that the contract's functions decided, on rows that lock_rows locked.
--- Each array stands in a SELECT, which the planner does not look into: the plan is made once.
+-- Write the computed changes to rows that lock_rows has locked.
+-- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan.
 UPDATE belay_jobs AS j
    SET state = c.state,
        lease_until = NULL,

@@ -1,16 +1,11 @@
--- claim · contract §6, rules 12, 14, 19 · belay_x_jobs_ready_idx, belay_x_jobs_awaiting_idx
--- An attempt at the column's bound stays there: an overflow would fail the round (rule 4).
--- For each queue in turn: a loose scan finds the first live row of each priority, best
--- first; from it on, the rows without ready_at and then those due are range scans of their
--- own. So neither the backlog nor rows due later are read or sorted, and dead entries at
--- the head of a priority are passed once. The scans are pulled lazily: the LIMIT of a queue ends them,
--- and only rows pulled are locked. The same walk goes over the awaiting rows whose
--- deadline is due; a sort merges the few candidates.
--- Every parameter stands in a SELECT of its own, which the planner does not look into: so a generic plan is
--- the same as a custom one, costs no more in the planner's eyes, and is taken once the statement is
--- prepared. Planning takes longer than the claim itself.
--- The inner LIMITs are columns: of a number larger than a queue the planner concludes that the whole queue is
--- read anyway, and sorts it.
+-- claim · contract §6 · belay_x_jobs_ready_idx, belay_x_jobs_awaiting_idx
+-- For each queue, a loose index scan finds the first row of each priority. Range scans from there read the
+-- rows without ready_at, then the due rows. This avoids reading or sorting the backlog and future jobs, and
+-- passes dead index entries only once. The scans stop at the queue's LIMIT, and only fetched rows are locked.
+-- Awaiting jobs past their deadline are found in the same way and merged in by a small sort.
+-- The attempt counter is capped, because an overflow would fail the whole claim.
+-- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan. Planning takes longer than the claim.
+-- The inner LIMITs are columns. Given a constant larger than the queue, the planner would sort the queue.
 WITH wanted AS MATERIALIZED (
   SELECT w.queue, w.take, w.n
     FROM unnest((SELECT %(queues)s::text[]), (SELECT %(takes)s::int[])) WITH ORDINALITY AS w (queue, take, n)
@@ -112,7 +107,7 @@ claimable AS MATERIALIZED (
              ORDER BY j.priority, j.ready_at NULLS FIRST, j.id LIMIT 1) AS f
        )
        SELECT FROM walk WHERE walk.ready_at IS NULL OR walk.ready_at <= (SELECT %(now)s::timestamptz))
-       -- No EXISTS: PostgreSQL might hash all awaiting rows that are due to answer it.
+       -- Avoid EXISTS, for which PostgreSQL might hash every due awaiting row.
        OR (SELECT true FROM belay_jobs AS j
             WHERE j.state = 'awaiting' AND j.queue = l.queue AND j.ready_at IS NOT NULL
               AND j.ready_at <= (SELECT %(now)s::timestamptz)

@@ -1,5 +1,5 @@
--- claim_ids · contract §6, partitioned; rules 14, 19 · belay_jobs primary key
--- The ranking pass locked nothing: a row that changed since, or that somebody holds, is left.
+-- claim_ids · contract §6, partitioned · belay_jobs primary key
+-- The IDs were chosen without row locks, so skip jobs that have since changed or are locked.
 WITH picked AS MATERIALIZED (
   SELECT j.id, j.priority, j.ready_at FROM belay_jobs AS j
    WHERE j.id = ANY (%(ids)s::bigint[]) AND j.queue = %(queue)s::text

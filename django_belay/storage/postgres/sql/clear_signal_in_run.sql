@@ -1,5 +1,5 @@
--- clear_signal_in_run · contract §8.1; rules 15, 27, 30 · belay_jobs, belay_steps and belay_signals primary keys
--- The deletion and its step stand or fall together, and only while the run holds its job.
+-- clear_signal_in_run · contract §8.1 · belay_jobs, belay_steps and belay_signals primary keys
+-- Delete the signal and record the step atomically, only if the attempt still holds its lease.
 WITH held AS MATERIALIZED (
   SELECT j.id FROM belay_jobs AS j
    WHERE j.id = %(job_id)s::bigint AND j.state = 'running' AND j.leased_by = %(leased_by)s::text

@@ -1,5 +1,5 @@
--- delete_jobs · contract §8.7; rule 30 · belay_jobs, belay_steps, belay_events primary keys
--- Jobs that this transaction has locked, with all that belongs to them.
+-- delete_jobs · contract §8.7 · belay_jobs, belay_steps, belay_events primary keys
+-- Delete jobs with their steps and events. The caller must have locked the jobs.
 WITH steps AS (
   DELETE FROM belay_steps AS s WHERE s.job_id = ANY(%(ids)s::bigint[])
 ), events AS (

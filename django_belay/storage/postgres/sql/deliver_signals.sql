@@ -1,9 +1,8 @@
--- deliver_signals · contract §8.1; rules 19, 23 · belay_signals primary key,
--- belay_jobs_await_wake_idx, belay_jobs primary key, belay_jobs_workflow_idx
--- Runs under the locks of these scopes, so whoever parked is visible and nobody parks
--- meanwhile. The || keep out indexes that look as good on a table without statistics:
--- all waiters of a name, all that wait. A payload is always newer than the one it replaces, whatever the clocks say:
--- a wait for a newer one compares instants (rule 27).
+-- deliver_signals · contract §8.1 · belay_signals primary key, belay_jobs_await_wake_idx, belay_jobs primary
+-- key, belay_jobs_workflow_idx
+-- Store signals and wake the jobs waiting for them. The caller holds the scope locks, so every parked job is
+-- visible and no job can park concurrently.
+-- The || avoids less selective indexes that look equally good on a table without statistics.
 WITH sent AS (
   SELECT d.scope, d.name, d.payload, d.job_id, d.workflow_id
     FROM unnest(%(scopes)s::text[], %(names)s::text[], %(payloads)s::text[], %(job_ids)s::bigint[],
@@ -14,7 +13,7 @@ WITH sent AS (
     FROM sent ORDER BY sent.scope, sent.name
   ON CONFLICT (scope, name) DO UPDATE
      SET payload = EXCLUDED.payload,
-         inserted_at = {newer}
+         inserted_at = {signal_timestamp}
 ), waiting AS (
   SELECT j.id FROM belay_jobs AS j
    WHERE j.state || '' = 'awaiting'

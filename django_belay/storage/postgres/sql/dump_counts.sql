@@ -1,4 +1,4 @@
--- dump_counts · no clause · sequential scans
+-- dump_counts · sequential scans
 SELECT (SELECT count(*) FROM belay_jobs),
        (SELECT count(*) FROM belay_steps AS s WHERE EXISTS (SELECT FROM belay_jobs AS j WHERE j.id = s.job_id)),
        (SELECT count(*) FROM belay_events AS e WHERE EXISTS (SELECT FROM belay_jobs AS j WHERE j.id = e.job_id)),

@@ -1,5 +1,5 @@
--- dump_queues · contract §3, rule 2 · a few rows
--- As list_queues, but options that were never set are NULL.
+-- dump_queues · contract §3 · sequential scan of a few rows
+-- Like list_queues, but opts is NULL if it was never set.
 SELECT n.name, q.opts, COALESCE(x.paused, false), COALESCE(p.nodes, '{}'),
        greatest(q.updated_at, x.updated_at, p.updated_at)
   FROM (SELECT q.name FROM belay_queues AS q

@@ -1,4 +1,4 @@
--- dump_signals · no clause · belay_signals primary key
+-- dump_signals · belay_signals primary key
 SELECT s.scope, s.name, s.payload, s.inserted_at
   FROM belay_signals AS s
  WHERE (s.scope, s.name) > (%(scope)s::text, %(name)s::text)

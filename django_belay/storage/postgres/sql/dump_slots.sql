@@ -1,2 +1,2 @@
--- dump_slots · rule 35 · belay_x_cron_slots primary key
+-- dump_slots · belay_x_cron_slots primary key
 SELECT s.name, s.slot, s.fired_at FROM belay_x_cron_slots AS s ORDER BY s.name

@@ -1,5 +1,5 @@
--- erase_payload · Storage.erase_payload · belay_jobs, belay_steps, belay_events, belay_signals primary keys
--- Everything of an ended job that its author or its user wrote; shape and numbers stay.
+-- erase_payload · belay_jobs, belay_steps, belay_events, belay_signals primary keys
+-- Erase all application data of a finished job, keeping its structure and counters.
 WITH job AS (
   SELECT j.id, j.state FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint FOR UPDATE
 ), erased AS (

@@ -1,5 +1,5 @@
--- find_descendants · contract §8.6; rule 19 · belay_jobs_parent_idx
--- Descendants that have not ended, through those that have. UNION ends on a cycle.
+-- find_descendants · contract §8.6 · belay_jobs_parent_idx
+-- Return unfinished descendants, including those below finished jobs. UNION guards against cycles.
 WITH RECURSIVE tree AS (
   SELECT j.id FROM belay_jobs AS j WHERE j.parent_id = %(job_id)s::bigint
   UNION

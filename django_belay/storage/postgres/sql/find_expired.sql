@@ -1,7 +1,7 @@
--- find_expired · contract §6; rules 4, 19 · belay_jobs_lease_idx
--- Candidates, in a statement of its own: rows that an ack holds are passed over, and the
--- locks are gone before the transition takes its own in order. The cursor lets a sweep
--- get past rows that it cannot handle. A lease that extend_locked_leases renewed has not expired.
+-- find_expired · contract §6 · belay_jobs_lease_idx
+-- Find expired leases, skipping locked rows and leases renewed by extend_locked_leases. This runs in its own
+-- transaction, so its row locks are released before the transition takes locks in the required order. The
+-- cursor lets the sweeper move past rows that it cannot reclaim.
 SELECT j.id, j.kind, j.attempt, j.max_attempts, j.leased_by, j.workflow_id, j.parent_id, j.lease_until
   FROM belay_jobs AS j
  WHERE j.state = 'running' AND j.lease_until <= %(now)s::timestamptz

@@ -1,5 +1,5 @@
--- find_present_signals · contract §7, park-and-wake; rules 23, 27 · belay_signals primary key
--- Which parks find their signal; asked under the locks of all scopes that they read.
+-- find_present_signals · contract §7, park-and-wake · belay_signals primary key
+-- Return the jobs whose awaited signal already exists. The caller holds the locks of all their scopes.
 SELECT DISTINCT p.job_id
   FROM unnest(%(job_ids)s::bigint[], %(scopes)s::text[], %(names)s::text[], %(newer_thans)s::timestamptz[])
          AS p(job_id, scope, name, newer_than)

@@ -1,8 +1,9 @@
--- find_prunable · contract §8.7; rule 36 · belay_jobs_prune_idx, belay_x_jobs_open_members_idx,
+-- find_prunable · contract §8.7 · belay_jobs_prune_idx, belay_x_jobs_open_members_idx,
 -- belay_x_jobs_failed_members_idx, belay_jobs primary key
--- A page of ended jobs past their retention, oldest first, and whether something still needs them: what is
--- unfinished, or, of those that succeeded, what may be retried.
 -- unprepared
+-- Return a page of finished jobs past their retention period, oldest first, and whether each is still needed.
+-- A job is needed while its parent or workflow is unfinished. A succeeded job is also needed while its parent
+-- or another member of its workflow can be retried.
 WITH page AS MATERIALIZED (
   SELECT j.id, j.finished_at, j.inserted_at, j.unique_key, j.unique_mode, j.parent_id, j.workflow_id
     FROM belay_jobs AS j

@@ -1,6 +1,6 @@
--- find_signal · contract §8.1; rules 23, 27 · belay_signals primary key
--- The first scope, in the given order, that has one wins.
--- Each array stands in a SELECT, which the planner does not look into: the plan is made once.
+-- find_signal · contract §8.1 · belay_signals primary key
+-- Return the signal from the first of the given scopes that contains it.
+-- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan.
 SELECT s.scope, s.name, s.payload, s.inserted_at
   FROM unnest((SELECT %(scopes)s::text[])) WITH ORDINALITY AS r(scope, n)
   JOIN belay_signals AS s ON s.scope = r.scope AND s.name = %(name)s::text

@@ -1,5 +1,5 @@
--- find_signalled · contract §8.4 R2; rules 10, 23 · belay_x_jobs_await_name_idx, belay_signals primary key
--- A page of jobs that wait though a signal of that name is in a scope they read.
+-- find_signalled · contract §8.4 · belay_x_jobs_await_name_idx, belay_signals primary key
+-- Return a page of jobs that are waiting although their signal exists in one of their scopes.
 SELECT j.id, j.workflow_id, j.await_scope, j.await_name
   FROM belay_jobs AS j
  WHERE j.state = 'awaiting'

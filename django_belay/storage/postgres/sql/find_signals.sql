@@ -1,5 +1,5 @@
--- find_signals · contract §8.1; rules 23, 27 · belay_signals primary key
--- find_signal for several waits at once: of each, the first of its scopes that has one wins.
+-- find_signals · contract §8.1 · belay_signals primary key
+-- The batch version of find_signal.
 SELECT DISTINCT ON (r.n) r.n, s.scope, s.name, s.payload, s.inserted_at
   FROM unnest(%(ns)s::int[], %(scopes)s::text[], %(names)s::text[], %(newer_thans)s::timestamptz[])
          WITH ORDINALITY AS r (n, scope, name, newer_than, rank)

@@ -1,5 +1,5 @@
--- freeze · rule 5 · belay_jobs primary key
--- A wait that timed out into ready is forgotten; one that still waits goes on after unfreeze.
+-- freeze · belay_jobs primary key
+-- Keep an awaiting job's wait so that it resumes on unfreeze. Clear a ready job's timed-out wait.
 WITH job AS (
   SELECT j.id, j.state FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint FOR NO KEY UPDATE
 ), changed AS (

@@ -1,4 +1,4 @@
--- has_incomplete_child · contract §8.4, rule 32 · belay_x_jobs_open_children_idx
+-- has_incomplete_child · contract §8.4 · belay_x_jobs_open_children_idx
 SELECT EXISTS (
   SELECT FROM belay_jobs AS j
    WHERE j.parent_id = %(parent_id)s::bigint

@@ -1,5 +1,5 @@
--- has_incomplete_spawned · contract §8.4, rule 32 · belay_x_jobs_open_children_idx
--- A key is its stem, a colon and the child's index; a name may hold colons itself.
+-- has_incomplete_spawned · contract §8.4 · belay_x_jobs_open_children_idx
+-- A child job's unique key is "<stem>:<index>". The stem may itself contain colons.
 SELECT EXISTS (
   SELECT FROM belay_jobs AS j
    WHERE j.parent_id = %(parent_id)s::bigint

@@ -1,5 +1,5 @@
--- has_retry_ahead · no clause · belay_x_jobs_ready_idx
--- Reads the rows due later; asked once a second at most, by a worker with nothing else to do.
+-- has_retry_ahead · belay_x_jobs_ready_idx
+-- This scans the jobs that are due in the future. Only an idle worker runs it, at most once per second.
 SELECT EXISTS (
   SELECT FROM belay_jobs AS j
    WHERE j.state = 'ready' AND j.queue = ANY(%(queues)s::text[])

@@ -1,9 +1,8 @@
--- insert_jobs · contract §5.1, §5.2; rules 7, 8, 9, 11 · belay_jobs_unique_incomplete_idx,
--- belay_jobs_unique_window_idx, belay_jobs_cron_slot_idx
--- Ids are drawn here, in input order, so an answer finds its input by id and not by the
--- order of RETURNING, and a row whose key is held already burns no sequence value. The
--- rows go in sorted by key: two callers with a,b and b,a would deadlock otherwise. Of rows that want one
--- key the first one given has it.
+-- insert_jobs · contract §5.1, §5.2 · belay_jobs_unique_incomplete_idx, belay_jobs_unique_window_idx,
+-- belay_jobs_cron_slot_idx
+-- IDs are allocated in input order before the insert, so results do not depend on the order of RETURNING and
+-- known duplicates consume no ID. Rows are inserted in key order, so that concurrent batches with the same
+-- keys cannot deadlock. If several input rows share a key, the first is inserted.
 WITH given AS MATERIALIZED (
   SELECT g.*
     FROM ROWS FROM (

@@ -1,6 +1,6 @@
--- is_uncommitted · rule 10 · belay_jobs primary key
--- Whether the row as we see it was written by the transaction that asks, or in a savepoint of it. Such a
--- writer is not older than the transaction's own number, and still in progress.
+-- is_uncommitted · belay_jobs primary key
+-- Return whether the current transaction or one of its savepoints wrote the visible version of the row. In
+-- that case xmin is no older than the current transaction ID and is still in progress.
 SELECT CASE WHEN age(j.xmin) <= 0
             THEN txid_status(txid_current_if_assigned() - age(j.xmin)) = 'in progress'
             ELSE false

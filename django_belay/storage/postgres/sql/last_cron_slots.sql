@@ -1,5 +1,5 @@
--- last_cron_slots · contract §8.5, rule 35 · belay_jobs_cron_slot_idx
--- Our memory, and what a foreign SDK fired: a loose scan over the entries' names.
+-- last_cron_slots · contract §8.5 · belay_jobs_cron_slot_idx
+-- Combine the recorded slots with those fired by other SDKs, found by a loose index scan over cron_name.
 WITH RECURSIVE entry AS (
   (SELECT j.cron_name FROM belay_jobs AS j WHERE j.cron_name IS NOT NULL ORDER BY j.cron_name LIMIT 1)
   UNION ALL

@@ -1,8 +1,7 @@
 -- list_jobs · contract §10 · belay_jobs primary key, belay_jobs_workflow_idx, belay_jobs_parent_idx,
 -- belay_x_jobs_failed_idx
 -- unprepared
--- A part that is not given is a NULL that the planner folds away, so each mix of parts
--- gets the plan of its own that a keyset page needs.
+-- The planner removes conditions whose parameter is NULL, so each combination of filters gets its own plan.
 SELECT {job}
   FROM belay_jobs AS j
  WHERE (%(ids)s::bigint[] IS NULL OR j.id = ANY (%(ids)s::bigint[]))

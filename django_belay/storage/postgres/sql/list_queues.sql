@@ -1,5 +1,5 @@
--- list_queues · contract §3, rule 2 · a few rows
--- A queue has options, a pause for every node, pauses for single ones, or any of them.
+-- list_queues · contract §3 · sequential scan of a few rows
+-- Include every queue that has runtime options or is paused on any node.
 SELECT n.name, COALESCE(q.opts, '{}'), COALESCE(x.paused, false),
        greatest(q.updated_at, x.updated_at, p.updated_at), COALESCE(p.nodes, '{}')
   FROM (SELECT q.name FROM belay_queues AS q

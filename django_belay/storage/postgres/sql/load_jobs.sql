@@ -1,5 +1,5 @@
--- load_jobs · no clause · belay_jobs primary key
--- Rows as another storage had them, ids included.
+-- load_jobs · belay_jobs primary key
+-- Insert exported jobs unchanged, including their IDs.
 INSERT INTO belay_jobs (
        id, kind, queue, state, input, meta, priority, attempt, max_attempts, partition_key, ready_at,
        lease_until, leased_by, await_scope, await_name, workflow_id, wf_name, wf_deps, wf_ignore,

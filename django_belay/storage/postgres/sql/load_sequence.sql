@@ -1,3 +1,3 @@
--- load_sequence · no clause · belay_jobs primary key
--- What is inserted next comes after every row.
+-- load_sequence · belay_jobs primary key
+-- Advance the ID sequence past the imported jobs.
 SELECT setval(pg_get_serial_sequence('belay_jobs', 'id'), max(j.id)) FROM belay_jobs AS j HAVING max(j.id) IS NOT NULL

@@ -1,4 +1,4 @@
--- lock_queue · contract §6; rules 12, 19, 20 · taken first
--- Who gives a limit in milliseconds waits no longer for any lock of this transaction.
+-- lock_queue · contract §6 · taken first
+-- If wait_ms is given, it sets the lock timeout for the rest of the transaction.
 SELECT pg_advisory_xact_lock(hashtext(%(queue_lock)s::text))
- WHERE {patient}
+ WHERE {set_timeouts}

@@ -1,14 +1,14 @@
--- lock_rows · rules 19, 23 · belay_jobs primary key, belay_jobs_await_wake_idx
--- Every row a transition may touch, in id order: its own, and the rows that wait for a
--- $children signal it delivers. Those scopes are locked, so nobody parks on them meanwhile.
--- The || keeps out the index of all who wait for $children.
--- Who gives a limit in milliseconds waits no longer for a row; it is set before the first one is locked.
--- NO KEY: who only refers to a job, by a project's foreign key for instance, holds up no transition of it.
+-- lock_rows · belay_jobs primary key, belay_jobs_await_wake_idx
+-- Lock, in ID order, the given jobs and the jobs waiting for a $children signal that the transition may
+-- deliver. The caller holds those scope locks, so no job can park on them concurrently.
+-- The || avoids scanning every job that waits for $children.
+-- If wait_ms is given, it sets the lock timeout for the rest of the transaction.
+-- NO KEY prevents transactions that only reference a job, such as by foreign key, from blocking this lock.
 SELECT j.id, j.state, j.attempt, j.max_attempts, j.leased_by, j.lease_until, j.ready_at,
        j.cancel_requested, j.queue, j.workflow_id, j.wf_name, cardinality(j.wf_deps) > 0, j.parent_id,
        j.await_scope, j.await_name, j.unique_key, j.unique_mode
   FROM belay_jobs AS j
- WHERE {patient}
+ WHERE {set_timeouts}
    AND j.id = ANY(ARRAY(
          SELECT unnest(%(ids)s::bigint[])
          UNION

@@ -1,3 +1,3 @@
--- lock_scope · contract §8.1; rules 19, 20
--- lock_names for one scope; a statement of its own, before the one that wakes.
+-- lock_scope · contract §8.1
+-- Like lock_advisory, but for one signal scope. It must run as a separate statement before put_signal.
 SELECT count(pg_advisory_xact_lock(hashtext(%(lock)s::text)::bigint))

@@ -1,5 +1,5 @@
--- prune_rate · contract §6, §8.7 · a sequential scan: a row a bucket and window of one day; belay_rate primary key
--- A bucket's two newest windows stay: they count for now, however long ago they began.
+-- prune_rate · contract §6, §8.7 · sequential scan (one day of windows per bucket), belay_rate primary key
+-- Keep each bucket's two newest windows. With a long period they still count, however old they are.
 WITH old AS (
   SELECT r.bucket, r.window_start FROM belay_rate AS r
    WHERE r.window_start < %(older_than)s::bigint

@@ -1,6 +1,6 @@
--- prune_signals · contract §8.7, §11 (9) · belay_x_signals_age_idx, belay_jobs primary key and workflow index
--- What was said to a job that has not ended stays: it may not have had its turn to read it. (Asked row by row: as a
--- join, all jobs might be read for a few signals.)
+-- prune_signals · contract §8.7, §11 · belay_x_signals_age_idx, belay_jobs primary key and workflow index
+-- Keep signals addressed to unfinished jobs and workflows, which may not have read them yet. Scalar
+-- subqueries are used because a join might scan all jobs for a few signals.
 WITH old AS (
   SELECT s.scope, s.name FROM belay_signals AS s
    WHERE s.inserted_at <= %(older_than)s::timestamptz

@@ -1,4 +1,4 @@
--- put_cron · contract §3, §8.5; rule 2 · primary keys
+-- put_cron · contract §3, §8.5 · primary keys
 WITH own AS (
   INSERT INTO belay_x_crons (name, timezone, catch_up)
   VALUES (%(name)s::text, %(timezone)s::text, %(catch_up)s::text)

@@ -1,8 +1,8 @@
--- put_signal · contract §8.1; rules 19, 23, 27 · belay_signals primary key,
--- belay_jobs_await_wake_idx, belay_jobs primary key, belay_x_jobs_open_members_idx
--- deliver_signals for one signal: without arrays the server keeps its plan, and planning
--- took twice as long as the rest. Runs under the scope's lock.
--- A row without id: the signal is to a job, and that is gone; nothing was written.
+-- put_signal · contract §8.1 · belay_signals primary key, belay_jobs_await_wake_idx, belay_jobs primary key,
+-- belay_x_jobs_open_members_idx
+-- Like deliver_signals, but for one signal. Without arrays PostgreSQL reuses the plan, and planning takes
+-- about twice as long as execution. The caller holds the scope lock.
+-- A row with a NULL ID means that the target job does not exist and nothing was written.
 WITH there AS MATERIALIZED (
   SELECT NOT %(to_job)s::bool
          OR EXISTS (SELECT FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint) AS is_there
@@ -12,7 +12,7 @@ WITH there AS MATERIALIZED (
     FROM there WHERE there.is_there
   ON CONFLICT (scope, name) DO UPDATE
      SET payload = EXCLUDED.payload,
-         inserted_at = {newer}
+         inserted_at = {signal_timestamp}
 ), waiting AS (
   SELECT j.id FROM belay_jobs AS j
    WHERE EXISTS (SELECT FROM there WHERE there.is_there)

@@ -1,6 +1,6 @@
--- put_step · contract §8.2; rules 29, 30 · belay_jobs and belay_steps primary keys
--- Journal through the job row, charge, and read the standing in one round trip. KEY SHARE
--- keeps pruning away and lets renewals and transitions pass. A body that ran twice is charged twice.
+-- put_step · contract §8.2 · belay_jobs and belay_steps primary keys
+-- Record a step, charge its cost and return the run status. KEY SHARE blocks pruning, but not lease renewals
+-- or transitions. A step that ran twice is charged twice.
 WITH job AS (
   SELECT j.id, j.state, j.leased_by, j.cancel_requested, j.budget_usd_micros, j.budget_tokens,
          j.spent_usd_micros, j.spent_tokens

@@ -1,8 +1,7 @@
--- put_steps · contract §8.2; rules 29, 30 · belay_jobs and belay_steps primary keys
--- put_step for free steps of different jobs at once: nothing is charged, so no row is changed
--- and KEY SHARE, taken in id order, is all that is locked. A row that somebody holds is passed
--- over, so that it keeps no other job from its steps.
--- Each array stands in a SELECT, which the planner does not look into: the plan is made once.
+-- put_steps · contract §8.2 · belay_jobs and belay_steps primary keys
+-- The batch version of put_step, for steps of different jobs that have no cost. No job row is updated, so KEY
+-- SHARE in ID order is the only lock. Locked rows are skipped so that they do not block the batch.
+-- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan.
 WITH given AS MATERIALIZED (
   SELECT g.job_id, g.name, g.value, g.inserted_at, g.n
     FROM unnest((SELECT %(job_ids)s::bigint[]), (SELECT %(names)s::text[]), (SELECT %(values)s::bytea[]),

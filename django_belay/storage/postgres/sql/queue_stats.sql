@@ -1,10 +1,10 @@
--- queue_stats · no clause · belay_x_jobs_ready_idx, belay_x_jobs_awaiting_idx, belay_x_jobs_parked_idx,
+-- queue_stats · belay_x_jobs_ready_idx, belay_x_jobs_awaiting_idx, belay_x_jobs_parked_idx,
 -- belay_x_jobs_failed_idx, belay_jobs_lease_idx
 -- unprepared
--- Queues come from loose scans of partial indexes, and each count stops at the cap or at its queue's share
--- of the total, so neither finished rows nor a long backlog are read.
--- The array of queues counts as ten rows to the planner; a plan over a guess of hundreds is worth compiling to it,
--- which takes seconds.
+-- Loose scans of partial indexes find the queues. Each count stops at the cap or at the queue's share of the
+-- total, so neither succeeded jobs nor long backlogs are scanned.
+-- The planner estimates the array of queues at ten rows. Without the array it would estimate hundreds and
+-- spend seconds on JIT compilation.
 WITH RECURSIVE ready_queue AS (
   (SELECT j.queue FROM belay_jobs AS j WHERE j.state = 'ready' ORDER BY j.queue LIMIT 1)
   UNION ALL

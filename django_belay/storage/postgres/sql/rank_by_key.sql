@@ -1,9 +1,9 @@
--- rank_by_key · contract §6, partitioned; rule 14 · belay_x_jobs_part_*, belay_x_jobs_awaiting_idx
+-- rank_by_key · contract §6, partitioned · belay_x_jobs_part_*, belay_x_jobs_awaiting_idx
 -- unprepared
--- A loose scan over the hashes of the keys that have a ready row; of each with room, its first
--- rows. Full keys cost one step however long their backlog. Two keys of one hash share its
--- room here: one may wait, and neither gets too much, since the caller counts by key.
--- Runs under the queue's lock.
+-- Find the partition keys with a loose index scan, and return the first jobs of each key that is below its
+-- limit. A key at its limit costs one index lookup regardless of its backlog. Keys with the same hash share
+-- their capacity here. That can delay a job but never exceeds a limit, because the caller counts by key. The
+-- caller holds the queue lock.
 WITH RECURSIVE keys AS (
   (SELECT hashtextextended(COALESCE(CASE %(field)s::text WHEN 'input' THEN j.input ELSE j.meta END ->> %(key)s::text, ''), 0) AS hash
      FROM belay_jobs AS j

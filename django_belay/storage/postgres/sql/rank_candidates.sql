@@ -1,8 +1,8 @@
--- rank_candidates · contract §6, partitioned; rule 14 · belay_x_jobs_ready_idx, belay_x_jobs_awaiting_idx
+-- rank_candidates · contract §6, partitioned · belay_x_jobs_ready_idx, belay_x_jobs_awaiting_idx
 -- unprepared
--- The first rows of the queue in claim order with their partition's key; the walk is the one
--- of "claim". Runs under the queue's lock, so nothing is locked here. A row beyond the limit
--- of its key within this prefix is dropped here already; "seen" says how long the prefix was.
+-- Scan the first jobs of the queue as claim.sql does, and return them with their partition keys. Jobs beyond
+-- the per-key limit are dropped, and "seen" is the number scanned. The caller holds the queue lock, so no row
+-- locks are needed.
 WITH RECURSIVE ready_walk AS (
   (SELECT j.priority, j.ready_at, j.id FROM belay_jobs AS j
     WHERE j.state = 'ready' AND j.queue = %(queue)s::text

@@ -1,3 +1,3 @@
--- read_clock · rule 18
--- The one statement that reads the server's clock: a node compares its own with it.
+-- read_clock
+-- Return the server's time, so that a node can detect clock skew.
 SELECT clock_timestamp()

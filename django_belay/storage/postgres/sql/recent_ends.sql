@@ -1,7 +1,7 @@
--- recent_ends · no clause · belay_jobs_prune_idx
+-- recent_ends · belay_jobs_prune_idx
 -- unprepared
--- The newest ends of each outcome, counted by queue and slot of time. Where there are more than are read,
--- the slots begin where both outcomes are known whole; failures before that have slot -1.
+-- Count recently succeeded and failed jobs by queue and time slot. If the row limit is reached, the slots
+-- cover only the period for which both counts are complete, and earlier jobs get slot -1.
 WITH ended AS MATERIALIZED (
   (SELECT j.queue, j.state, j.finished_at FROM belay_jobs AS j
     WHERE j.state = 'succeeded'

@@ -1,6 +1,6 @@
--- recent_spend · no clause · belay_x_steps_cost_idx
+-- recent_spend · belay_x_steps_cost_idx
 -- unprepared
--- What the newest steps that cost something came to, by slot of time.
+-- Sum the cost of recent steps by time slot.
 SELECT s.slot, sum(s.usd_micros), sum(s.tokens), count(*), max(s.ago_s)
   FROM (SELECT t.usd_micros, t.tokens,
                date_part('epoch', %(now)s::timestamptz - t.inserted_at) AS ago_s,

@@ -1,6 +1,6 @@
--- recent_spenders · no clause · belay_x_steps_cost_idx, belay_jobs primary key
+-- recent_spenders · belay_x_steps_cost_idx, belay_jobs primary key
 -- unprepared
--- The kinds of job that the newest steps with a price belong to, the dearest first.
+-- Sum the cost of recent steps by job kind, most expensive first.
 SELECT j.kind, sum(s.usd_micros) AS usd_micros, sum(s.tokens) AS tokens
   FROM (SELECT t.job_id, t.usd_micros, t.tokens FROM belay_steps AS t
          WHERE (t.usd_micros <> 0 OR t.tokens <> 0)

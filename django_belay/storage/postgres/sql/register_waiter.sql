@@ -1,5 +1,5 @@
--- register_waiter · rule 11 · belay_x_waiters primary key
--- Clears away a few waits that are over, so that the table needs no sweeper.
+-- register_waiter · belay_x_waiters primary key
+-- Also delete a few expired waiters, so that the table needs no separate pruning.
 WITH over AS (
   DELETE FROM belay_x_waiters AS w
    WHERE w.job_id IN (SELECT o.job_id FROM belay_x_waiters AS o

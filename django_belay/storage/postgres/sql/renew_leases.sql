@@ -1,10 +1,9 @@
--- renew_leases · contract §6, rules 15, 16, 19 · belay_jobs primary key
--- Locks in id order and skips rows an ack holds; the caller asks again for those. Who only refers to a job, by a
--- foreign key or a step, does not keep its lease from it: hence NO KEY, as in all that changes but never deletes. Whether a
--- job is still ours is read from the statement's snapshot by a plain SELECT: a lease
--- that it does not show is lost for good, since no claim round's name comes back.
--- The || keeps out the index of what runs: dead entries of all that has run fill it up.
--- Each array stands in a SELECT, which the planner does not look into: the plan is made once.
+-- renew_leases · contract §6 · belay_jobs primary key
+-- Lock in ID order and skip locked rows, which the caller renews later. NO KEY prevents foreign key checks
+-- and step writes from blocking the renewal. A separate unlocked read checks which leases are still held. A
+-- lease missing from it is lost permanently, because leased_by values are never reused.
+-- The || avoids the index of running jobs, which fills up with dead entries.
+-- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan.
 WITH held AS MATERIALIZED (
   SELECT h.id, h.leased_by
     FROM unnest((SELECT %(ids)s::bigint[]), (SELECT %(leases)s::text[])) AS h (id, leased_by)

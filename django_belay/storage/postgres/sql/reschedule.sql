@@ -1,4 +1,4 @@
--- reschedule · rule 38 · belay_jobs primary key
+-- reschedule · belay_jobs primary key
 WITH job AS (
   SELECT j.id, j.state FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint FOR NO KEY UPDATE
 ), changed AS (

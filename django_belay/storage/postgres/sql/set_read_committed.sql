@@ -1,4 +1,4 @@
--- set_read_committed · rules 10, 19
--- First statement of a transaction of our own over a Django connection: the database's
--- default may be another level, and under REPEATABLE READ a delivery misses its awaiter.
+-- set_read_committed
+-- This starts every transaction that the storage backend opens on a Django connection. The database may
+-- default to REPEATABLE READ, under which a signal delivery can miss a job that has just parked.
 SET TRANSACTION ISOLATION LEVEL READ COMMITTED

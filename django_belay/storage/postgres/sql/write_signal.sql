@@ -1,6 +1,6 @@
--- write_signal · contract §8.1; rule 10 · belay_signals primary key
--- The upsert alone, in the caller's transaction; the wake follows its commit. No row: the signal is to
--- a job, and that is gone.
+-- write_signal · contract §8.1 · belay_signals primary key
+-- Store a signal in the caller's transaction. Waiting jobs are woken after the commit. Returns no row if the
+-- target job does not exist.
 INSERT INTO belay_signals AS s (scope, name, payload, inserted_at)
 SELECT %(scope)s::text, %(name)s::text, %(payload)s::jsonb, %(now)s::timestamptz
  WHERE NOT %(to_job)s::bool OR EXISTS (SELECT FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint)

@@ -1,3 +1,3 @@
--- The reconcilers' way from a signal's name to its waiters (§8.4 R2, rules 10, 23).
+-- Lets the sweeper find waiting jobs by signal name (§8.4).
 CREATE INDEX belay_x_jobs_await_name_idx
   ON belay_jobs (await_name, id) WHERE state = 'awaiting'

@@ -1,7 +1,7 @@
--- From a member to those that wait for it (§8.3, rule 33), however many are held: a key for each of
--- up to 16 deps, of workflow and name; a member with more is filed under its workflow alone. The keys
--- are few, since this kind of index never forgets one. The || keeps it to itself: no other index
--- of held rows serves that question.
+-- Finds the held members that depend on a given workflow member (§8.3). Each dependency gets a key hashed
+-- from the workflow ID and its name. A member with more than 16 dependencies is indexed by workflow only. The
+-- key space is kept small because a GIN index never removes keys. Queries repeat the || so that no other
+-- index of held jobs can match them.
 CREATE INDEX belay_x_jobs_held_deps_idx
   ON belay_jobs USING gin ((
     CASE WHEN cardinality(wf_deps) > 16 OR wf_deps[1] IS NULL

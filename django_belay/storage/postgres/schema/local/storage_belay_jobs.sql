@@ -1,5 +1,5 @@
--- Claims slow down with dead index entries: vacuum often and without pauses. Room in each
--- page lets the updates that touch no index (spend, cancel_requested) stay in it.
+-- Dead index entries slow down claims, so vacuum often and without delays. The fill factor leaves room for
+-- HOT updates of unindexed columns, such as spend and cancel_requested.
 ALTER TABLE belay_jobs SET (
   autovacuum_vacuum_scale_factor = 0.01,
   autovacuum_vacuum_threshold = 1000,

@@ -1,6 +1,6 @@
--- Tables of this SDK alone (rule 2): other SDKs neither read nor write them.
+-- Tables specific to django_belay. Other SDKs neither read nor write them.
 
--- One row a worker process; claimed_at is when its claim loop last turned.
+-- One row per worker process. claimed_at is the time of its claim loop's last iteration.
 CREATE TABLE IF NOT EXISTS belay_x_nodes (
   incarnation text PRIMARY KEY,
   node text NOT NULL,
@@ -10,27 +10,27 @@ CREATE TABLE IF NOT EXISTS belay_x_nodes (
   facts jsonb NOT NULL DEFAULT '{}'
 );
 
--- The newest slot that each cron entry fired: pruning jobs does not touch it (rule 35).
+-- The last slot that each schedule fired. It outlives pruned jobs, so no slot fires twice.
 CREATE TABLE IF NOT EXISTS belay_x_cron_slots (
   name text PRIMARY KEY,
   slot timestamptz NOT NULL,
   fired_at timestamptz NOT NULL
 );
 
--- Who waits for which job's result, so that only those are announced (rule 11).
+-- Jobs whose result a client is waiting for. Only these send a notification when they finish.
 CREATE TABLE IF NOT EXISTS belay_x_waiters (
   job_id bigint PRIMARY KEY,
   wait_until timestamptz NOT NULL
 );
 
--- A queue that an operator paused; belay_queues has no room for it (rule 2).
+-- Queue pauses for all nodes. The wire contract has no column for them in belay_queues.
 CREATE TABLE IF NOT EXISTS belay_x_queues (
   name text PRIMARY KEY,
   paused boolean NOT NULL DEFAULT false,
   updated_at timestamptz NOT NULL
 );
 
--- A queue that an operator paused on one node alone.
+-- Queue pauses for individual nodes.
 CREATE TABLE IF NOT EXISTS belay_x_queue_pauses (
   name text NOT NULL,
   node text NOT NULL,
@@ -38,7 +38,7 @@ CREATE TABLE IF NOT EXISTS belay_x_queue_pauses (
   PRIMARY KEY (name, node)
 );
 
--- What a cron entry has here beyond belay_crons (rule 2).
+-- Schedule options that belay_crons has no columns for.
 CREATE TABLE IF NOT EXISTS belay_x_crons (
   name text PRIMARY KEY,
   timezone text,

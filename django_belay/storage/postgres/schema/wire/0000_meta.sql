@@ -1,2 +1,2 @@
--- The migrations' own table, made before the first of them (contract §3).
+-- Records the applied wire migrations, so it is created first (contract §3).
 CREATE TABLE IF NOT EXISTS belay_meta (version int NOT NULL);

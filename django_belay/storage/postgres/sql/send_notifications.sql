@@ -1,5 +1,5 @@
--- send_hints · contract §9.2; rule 11 · belay_x_waiters
--- Pokes that the policy let through, and results somebody waits for.
+-- send_notifications · contract §9.2 · belay_x_waiters
+-- Send the queue notifications, and a notification for each finished job that a client is waiting for.
 SELECT count(pg_notify({channel}, h.payload))
   FROM (
     SELECT unnest(%(pokes)s::text[]) AS payload

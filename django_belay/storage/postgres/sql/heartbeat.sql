@@ -1,4 +1,4 @@
--- beat · no clause · belay_x_nodes primary key
+-- heartbeat · belay_x_nodes primary key
 INSERT INTO belay_x_nodes (incarnation, node, started_at, beat_at, claimed_at, facts)
 VALUES (%(incarnation)s::text, %(node)s::text, %(started_at)s::timestamptz, %(beat_at)s::timestamptz,
         %(claimed_at)s::timestamptz, %(facts)s::jsonb)

@@ -1,10 +1,9 @@
--- ack_ended · contract §7; rules 15, 19, 21, 24 · belay_jobs primary key
--- The hot path: ends of runs that have neither workflow nor parent, each behind its own
--- fence, in one statement. These outcomes do not depend on cancel_requested (rule 22).
--- A row that somebody holds, if only to look at it, must not keep the others from ending:
--- it is passed over, and find_held tells it from a stale one.
--- Each parameter stands in a SELECT, which the planner does not look into: the plan is made once.
--- The || keeps out the index of what runs: dead entries of all that has run fill it up.
+-- ack_simple · contract §7 · belay_jobs primary key
+-- Finish jobs that have no workflow or parent, checking each job's lease. These outcomes do not depend on
+-- cancel_requested. Locked rows are skipped so that they do not block the rest. The caller uses
+-- find_current_leases to distinguish them from stale acks.
+-- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan.
+-- The || avoids the index of running jobs, which fills up with dead entries.
 WITH c AS (
   SELECT j.id, a.state, a.result, a.error
     FROM unnest((SELECT %(ids)s::bigint[]), (SELECT %(attempts)s::int[]), (SELECT %(leases)s::text[]),

@@ -1,7 +1,8 @@
--- get_short_journals · contract §8.2 · belay_steps primary key
--- get_steps of the jobs of one claim. Of a journal that is long one step more than a short one
--- has is read, and of a large value its size alone (SHORT_JOURNAL_STEPS, SHORT_STEP_BYTES of storage/base/__init__.py).
--- Each array stands in a SELECT, which the planner does not look into: the plan is made once.
+-- get_short_histories · contract §8.2 · belay_steps primary key
+-- Return the steps of several jobs and flag the histories that are too large to preload. The limits must
+-- match SHORT_HISTORY_STEPS and SHORT_STEP_BYTES in storage/base/steps.py. One extra step is read to detect a
+-- long history, and oversized values are not fetched.
+-- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan.
 SELECT s.job_id, s.seq, s.name, CASE WHEN s.size <= 4096 THEN s.value END, s.usd_micros, s.tokens, s.inserted_at,
        s.size > 4096 OR s.n > 16
   FROM unnest((SELECT %(job_ids)s::bigint[])) AS g (job_id)

@@ -1,6 +1,6 @@
--- find_finished_parents · contract §8.4 R2 · belay_x_jobs_await_name_idx, belay_jobs_parent_idx,
+-- find_unblocked_parents · contract §8.4 · belay_x_jobs_await_name_idx, belay_jobs_parent_idx,
 -- belay_x_jobs_open_children_idx
--- Jobs that wait for children of which none is left unfinished.
+-- Find jobs that are waiting for their children although all of them have finished.
 SELECT j.id
   FROM belay_jobs AS j
  WHERE j.state = 'awaiting' AND j.await_name = '$children'

@@ -1,6 +1,6 @@
--- find_held · contract §7; rule 15 · belay_jobs primary key
--- Which of these leases are still in force, whoever holds a lock on their rows.
--- The || keeps out the index of what runs: dead entries of all that has run fill it up.
+-- find_current_leases · contract §7 · belay_jobs primary key
+-- Return the jobs that are still running under the given leases, even if their rows are locked.
+-- The || avoids the index of running jobs, which fills up with dead entries.
 SELECT j.id
   FROM unnest(%(ids)s::bigint[], %(attempts)s::int[], %(leases)s::text[]) AS a(id, attempt, leased_by)
   JOIN belay_jobs AS j

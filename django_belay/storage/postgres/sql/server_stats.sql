@@ -1,6 +1,6 @@
--- facts · no clause · statistics of the server
--- What vacuum has to do, and the oldest open transaction, which keeps it from that. Ages are by the server's
--- clock, since the instants are; a role without pg_read_all_stats sees its own transactions alone.
+-- server_stats · statistics views
+-- Return vacuum statistics and the oldest open transaction, which can hold back vacuum. Ages use the server's
+-- clock, as the timestamps do. A role without pg_read_all_stats sees only its own transactions.
 SELECT s.n_live_tup, s.n_dead_tup,
        extract(epoch FROM clock_timestamp() - greatest(s.last_vacuum, s.last_autovacuum))::float8,
        a.age_s, a.pid, a.application_name

@@ -1,0 +1,70 @@
+"""Record the outcomes of attempts (§7)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Protocol, TypeAlias
+
+from django_belay.contract.job import Lease, NewJob
+from django_belay.contract.outcome import Outcome
+from django_belay.contract.state import State
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class Ack:
+    """An attempt's outcome to record. If it is applied, ``enqueue`` is inserted in the same transaction."""
+
+    lease: Lease
+    outcome: Outcome
+    enqueue: tuple[NewJob, ...] = ()
+
+
+@dataclass(slots=True, frozen=True)
+class Applied:
+    """The result of a recorded ack. A pending cancellation can make the new ``state`` ``cancelled``."""
+
+    job_id: int
+    state: State
+
+
+@dataclass(slots=True, frozen=True)
+class Stale:
+    """The result of an ack that was ignored because the job no longer runs under that lease (§7)."""
+
+    job_id: int
+
+
+AckResult: TypeAlias = Applied | Stale
+
+
+class AckGroupError(Exception):
+    """Some acks in a group could not be written. All the others were written.
+
+    Attributes:
+        results: The result of each ack in input order, or ``None`` if it failed.
+        failures: The exception of each failed ack, by index.
+    """
+
+    def __init__(self, results: list[AckResult | None], failures: Mapping[int, Exception]) -> None:
+        self.results = results
+        self.failures = failures
+        super().__init__(f"{len(failures)} of {len(results)} acks failed: {next(iter(failures.values()))}")
+
+
+class AckStorage(Protocol):
+    def ack(self, ack: Ack, *, now: datetime) -> AckResult:
+        """Record an outcome, settle the workflow and notify the parent, if the lease is still held (§7)."""
+
+    def ack_group(self, acks: Sequence[Ack], *, now: datetime) -> list[AckResult]:
+        """Write acks in as few transactions as possible and return the results in input order.
+
+        If a transaction fails, retry its acks individually.
+
+        Raises:
+            AckGroupError: Some acks could not be written. All the others were written.
+        """
+
+    def hand_back(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
+        """Make claimed jobs ready again immediately, without consuming an attempt."""

@@ -1,0 +1,123 @@
+"""Claim jobs, and renew or reclaim their leases (§6)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from typing import Protocol, TypeAlias
+
+from django_belay.contract.admission import Limits
+from django_belay.contract.job import JSON, Job, Lease, LeaseKey, NewJob
+from django_belay.contract.state import State
+
+Backoff: TypeAlias = Callable[[int], timedelta]
+#: A function that takes a failed job's ID and kind, and returns the jobs to enqueue along with the failure.
+FollowUps: TypeAlias = Callable[[int, str], Sequence[NewJob]]
+
+
+def no_follow_ups(_job_id: int, _kind: str) -> Sequence[NewJob]:
+    return ()
+
+
+def inherit_meta(follow_ups: Sequence[NewJob], meta: JSON) -> list[NewJob]:
+    """Add a failed job's meta to its follow-ups. Their own keys take precedence."""
+    inherited = meta if isinstance(meta, dict) else {}
+    return [replace(job, meta={**inherited, **job.meta}) for job in follow_ups]
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class Demand:
+    """The maximum number of jobs to claim from a queue."""
+
+    queue: str
+    take: int
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class ClaimRound:
+    """The lease holder and expiry given to every job in one claim. ``leased_by`` is unique per round."""
+
+    leased_by: str
+    lease_until: datetime
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class Claimed:
+    """The jobs claimed from queues without limits, and the names of limited queues that have due jobs."""
+
+    jobs: list[Job] = field(default_factory=list)
+    claimable: tuple[str, ...] = ()
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class Renewal:
+    """The leases that were renewed and the leases that are definitely lost.
+
+    A lease is in neither set if its row was locked, for example by its own ack. Renew it again later.
+    """
+
+    renewed: frozenset[LeaseKey]
+    lost: frozenset[LeaseKey]
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class Reclaimed:
+    """A job whose expired lease was reclaimed."""
+
+    job_id: int
+    kind: str
+    leased_by: str | None
+    state: State
+
+
+class ClaimStorage(Protocol):
+    def claim(
+        self,
+        round_: ClaimRound,
+        *,
+        demands: Sequence[Demand],
+        limited: Sequence[str] = (),
+        now: datetime,
+    ) -> Claimed:
+        """Claim jobs from queues without limits, in the order of ``demands`` (§6).
+
+        Also report which of the ``limited`` queues have due jobs.
+        """
+
+    def claim_limited(
+        self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
+    ) -> list[Job]:
+        """Claim jobs from one limited queue under its lock, and debit its rate limit (§6).
+
+        In a partitioned queue without ``global_limit``, ``local_limit`` caps the running jobs per key.
+
+        Raises:
+            Contended: Another transaction held the lock for too long.
+        """
+
+    def find_claimed(self, rounds: Sequence[ClaimRound]) -> list[Lease]:
+        """Return the leases from these rounds that have not been renewed, ordered by job ID.
+
+        This recovers a claim that was committed but whose response was lost.
+        """
+
+    def renew_leases(self, leases: Sequence[Lease], *, until: datetime) -> Renewal:
+        """Extend the leases that are still held, and report those that are lost (§6)."""
+
+    def reclaim_expired(
+        self,
+        *,
+        now: datetime,
+        backoff: Backoff,
+        follow_ups: FollowUps = no_follow_ups,
+        limit: int = 200,
+    ) -> list[Reclaimed]:
+        """Reclaim up to ``limit`` expired leases and settle the affected workflows (§6).
+
+        If a job fails as a result, insert its follow-ups in the same transaction, with that job's meta.
+        Log and skip any job that cannot be reclaimed.
+        """
+
+    def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
+        """Add ``amount`` to a rate limit bucket's current window. A negative amount is a refund (§6)."""

@@ -1,0 +1,100 @@
+"""Operator actions on jobs, such as retry and cancel (§8.6)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, Literal, Protocol, TypeAlias
+
+from django_belay.contract.state import State
+
+ReasonCode: TypeAlias = Literal["not_found", "wrong_state", "key_held", "other"]
+# These texts and the fields of Controlled are stored in journals, so the code is derived from the text.
+_REASONS: Final[dict[ReasonCode, str]] = {
+    "not_found": "not found",
+    "wrong_state": "state is",
+    "key_held": "key held by",
+}
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class Controlled:
+    """The result of an operation such as cancel, retry or move on one job.
+
+    Attributes:
+        job_id: The job's ID.
+        state: The job's state after the operation, or ``None`` if the job does not exist.
+        reason: Why the job was left unchanged, such as ``"state is running"`` or ``"key held by 17"``.
+            ``None`` if the operation succeeded.
+        requested: Whether cancellation was requested for a running job. The job stops at its next step
+            boundary.
+    """
+
+    job_id: int
+    state: State | None
+    reason: str | None = None
+    requested: bool = False
+
+    @property
+    def done(self) -> bool:
+        """Whether the job was changed."""
+        return self.reason is None
+
+    @property
+    def code(self) -> ReasonCode | None:
+        """A stable identifier of ``reason``, or ``None`` if the job was changed."""
+        if self.reason is None:
+            return None
+        return next((code for code, text in _REASONS.items() if self.reason.startswith(text)), "other")
+
+    @classmethod
+    def missing(cls, job_id: int) -> Controlled:
+        """Return the result for a job that does not exist."""
+        return cls(job_id=job_id, state=None, reason=_REASONS["not_found"])
+
+    @classmethod
+    def refused(cls, job_id: int, state: State) -> Controlled:
+        """Return the result for a job whose state does not allow the operation."""
+        return cls(job_id=job_id, state=state, reason=f"{_REASONS['wrong_state']} {state}")
+
+    @classmethod
+    def blocked(cls, job_id: int, state: State, *, holder_id: int) -> Controlled:
+        """Return the result for a job whose unique key is held by the job ``holder_id``."""
+        return cls(job_id=job_id, state=state, reason=f"{_REASONS['key_held']} {holder_id}")
+
+
+class ControlStorage(Protocol):
+    def retry(self, job_id: int, *, now: datetime) -> Controlled:
+        """Retry a finished job. A workflow member with dependencies is held until they allow it to run."""
+
+    def request_cancel(
+        self, job_id: int, *, reason: str, tree: bool = False, now: datetime
+    ) -> list[Controlled]:
+        """Cancel a job, or request cancellation if it is running.
+
+        With ``tree``, also cancel its unfinished descendants. The job's own result comes first.
+        """
+
+    def retry_many(self, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
+        """Retry jobs, dependencies before dependents, and return the results in input order."""
+
+    def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
+        """Cancel jobs in the given order, a few hundred per transaction."""
+
+    def reschedule(self, job_id: int, *, ready_at: datetime, now: datetime) -> Controlled:
+        """Set a ready job's due time or an awaiting job's deadline."""
+
+    def move(
+        self, job_id: int, *, queue: str | None = None, priority: int | None = None, now: datetime
+    ) -> Controlled:
+        """Change the queue or priority of a job that is waiting to run."""
+
+    def freeze(self, job_id: int, *, now: datetime) -> Controlled:
+        """Pause a ready or awaiting job."""
+
+    def unfreeze(self, job_id: int, *, now: datetime) -> Controlled:
+        """Resume a frozen job. A job that was awaiting keeps waiting unless its signal has arrived."""
+
+    def erase_payload(self, job_id: int, *, now: datetime) -> Controlled:
+        """Erase the input, meta, result, step values, events and error messages of a finished job."""

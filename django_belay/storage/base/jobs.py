@@ -1,0 +1,155 @@
+"""Insert and query jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Protocol
+
+from django_belay.contract.job import JSON, Job, NewJob
+from django_belay.contract.state import State
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class Inserted:
+    """The result of inserting one job.
+
+    If ``duplicate`` is true, the ID and state belong to the job that already holds the unique key or cron
+    slot. Only the client sets ``duplicate`` to ``None``, while an insert is deferred until commit.
+    """
+
+    job_id: int
+    state: State
+    duplicate: bool | None = False
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class JobFilter:
+    """Criteria that select jobs for a listing or bulk operation.
+
+    A job must match every attribute that is not ``None``.
+
+    Attributes:
+        ids: Match jobs with any of these IDs.
+        states: Match jobs in any of these states.
+        queue: Match jobs in this queue.
+        kind: Match jobs of this kind.
+        workflow_id: Match the members of this workflow.
+        parent_id: Match the direct children of this job.
+        since: Match jobs enqueued at or after this time.
+        before_id: Match jobs with a lower ID. Pass the last ID of a page to get the next page.
+    """
+
+    ids: Collection[int] | None = None
+    states: Collection[State] | None = None
+    queue: str | None = None
+    kind: str | None = None
+    workflow_id: str | None = None
+    parent_id: int | None = None
+    since: datetime | None = None
+    before_id: int | None = None
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class ChildEnd:
+    """The state, encoded result and errors of a child job (§8.4).
+
+    ``errors`` is empty if the job succeeded, even if earlier attempts failed.
+    """
+
+    job_id: int
+    kind: str
+    state: State
+    attempt: int
+    max_attempts: int
+    result: bytes | None
+    errors: JSON
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class MemberState:
+    """The state of a workflow member. A member created by another SDK may have no name."""
+
+    job_id: int
+    name: str | None
+    state: State
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class QueueStats:
+    """Job counts for one queue.
+
+    Attributes:
+        queue: The queue name.
+        ready: The number of ready jobs that are due now.
+        scheduled: The number of ready jobs that are due in the future.
+        running: The number of running jobs.
+        awaiting: The number of jobs waiting for a signal or for child jobs.
+        held: The number of workflow members waiting for their dependencies.
+        paused: The number of frozen jobs.
+        failed: The number of failed jobs that have not been pruned.
+        oldest_ready_at: When the longest-waiting ready job became due, or ``None`` if no job is due.
+        stopped_at: The limit at which counting stopped, or ``None`` if all counts are exact. A count equal
+            to this limit is a lower bound.
+    """
+
+    queue: str
+    ready: int = 0
+    scheduled: int = 0
+    running: int = 0
+    awaiting: int = 0
+    held: int = 0
+    paused: int = 0
+    failed: int = 0
+    oldest_ready_at: datetime | None = None
+    stopped_at: int | None = None
+
+
+class JobStorage(Protocol):
+    def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
+        """Insert all jobs or none, notify their queues and return the results in input order (§5).
+
+        Join the caller's transaction if one is open.
+
+        Raises:
+            Conflict: A job was neither inserted nor identified as a duplicate.
+        """
+
+    def get_job(self, job_id: int) -> Job:
+        """Return a job, or raise ``JobNotFound``."""
+
+    def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
+        """Return the matching jobs, newest first."""
+
+    def find_by_unique_key(self, key: str) -> Job | None:
+        """Return the newest job with this unique key, regardless of its state and unique mode."""
+
+    def children(self, parent_id: int) -> list[Job]:
+        """Return a job's children, ordered by ID."""
+
+    def has_incomplete_child(self, parent_id: int, *, spawns: Sequence[str] | None = None) -> bool:
+        """Return whether a job has an unfinished child, optionally only under the given spawn names."""
+
+    def find_spawned(self, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
+        """Map unique keys to the IDs of a job's children, omitting keys without a child (§8.4)."""
+
+    def child_ends(self, parent_id: int, ids: Sequence[int]) -> list[ChildEnd]:
+        """Return one outcome per given child job, in any order, omitting deleted jobs."""
+
+    def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
+        """Return whether any of the queues has a job scheduled for a future retry."""
+
+    def workflow_jobs(self, workflow_id: str) -> list[Job]:
+        """Return a workflow's members, ordered by ID."""
+
+    def workflow_states(self, workflow_id: str) -> list[MemberState]:
+        """Return the states of a workflow's members, ordered by ID, without loading whole jobs."""
+
+    def has_open_member(self, workflow_id: str) -> bool:
+        """Return whether a workflow has an unfinished member."""
+
+    def queue_stats(self, *, now: datetime) -> list[QueueStats]: ...
+
+    def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:
+        """Request a notification when the job finishes."""

@@ -1,0 +1,39 @@
+"""The sweeper's operations: prune old data and repair missed wake-ups (§8.4, §8.7)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from typing import Protocol
+
+from django_belay.contract.state import State
+
+
+class MaintenanceStorage(Protocol):
+    def prune_jobs(
+        self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
+    ) -> int:
+        """Delete one batch of finished jobs past their retention period and return the number deleted.
+
+        Their steps and events are deleted too. Keep children of unfinished parents, members of unfinished
+        workflows, succeeded jobs needed to retry their parent or workflow, and jobs whose uniqueness window
+        is still open.
+        """
+
+    def prune_signals(self, *, older_than: datetime, limit: int = 500) -> int: ...
+
+    def prune_rate(self, *, older_than: datetime) -> int: ...
+
+    def prune_nodes(self, *, older_than: datetime) -> int: ...
+
+    def resettle_parents(self, *, now: datetime, limit: int = 500) -> int:
+        """Wake parents that are still waiting although all their children finished. Return the count."""
+
+    def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:
+        """Wake jobs that are still waiting although their signal exists. Return the count.
+
+        This happens when a wake-up is lost, or when another SDK parks a job on a different scope.
+        """
+
+    def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
+        """Release or cancel held workflow members according to their dependencies. Return the count."""

@@ -1,0 +1,93 @@
+"""Runtime state: queue options, schedules and worker heartbeats (§3, §8.5)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Literal, Protocol
+
+from django_belay.contract.job import JSON, NewJob
+from django_belay.storage.base.jobs import Inserted
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class QueueRow:
+    """A queue's runtime options (§3) and pause state.
+
+    ``paused`` applies to all nodes, ``paused_nodes`` to individual nodes. Other SDKs ignore both.
+    """
+
+    name: str
+    opts: JSON
+    paused: bool = False
+    paused_nodes: tuple[str, ...] = ()
+    updated_at: datetime | None = None
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class CronRow:
+    """A schedule stored in ``belay_crons`` (§3). ``kind`` maps to the ``worker`` column.
+
+    ``timezone`` and ``catch_up`` are stored in a separate table that other SDKs ignore.
+    """
+
+    name: str
+    expression: str
+    kind: str
+    input: JSON
+    opts: JSON
+    paused: bool = False
+    timezone: str | None = None
+    catch_up: Literal["latest", "all", "none"] | None = None
+    updated_at: datetime | None = None
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class NodeRow:
+    """The heartbeat of one worker process.
+
+    ``claimed_at`` is the time of the claim loop's last iteration, which reveals a live but stuck process.
+    ``facts`` holds the details that the admin shows: queues, free slots, PID and host.
+    """
+
+    incarnation: str
+    node: str
+    started_at: datetime
+    beat_at: datetime
+    claimed_at: datetime | None
+    facts: JSON
+
+
+class RuntimeStorage(Protocol):
+    def put_queue(self, name: str, opts: JSON, *, now: datetime) -> None: ...
+
+    def delete_queue(self, name: str) -> bool:
+        """Delete a queue's runtime options and pauses, and return whether it had any."""
+
+    def list_queues(self) -> list[QueueRow]: ...
+
+    def pause_queue(self, name: str, *, node: str | None = None, now: datetime) -> None:
+        """Pause a queue on all nodes or on one node. The two kinds of pause are independent."""
+
+    def resume_queue(self, name: str, *, node: str | None = None, now: datetime) -> None:
+        """Remove the pause that applies to all nodes, or the pause of the given node."""
+
+    def put_cron(self, cron: CronRow, *, now: datetime) -> None: ...
+
+    def delete_cron(self, name: str) -> bool: ...
+
+    def list_crons(self) -> list[CronRow]: ...
+
+    def pause_cron(self, name: str, *, now: datetime) -> bool: ...
+
+    def resume_cron(self, name: str, *, now: datetime) -> bool: ...
+
+    def last_cron_slots(self) -> dict[str, datetime]:
+        """Return each schedule's most recent slot that was fired or skipped."""
+
+    def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
+        """Insert a schedule's job and record its slot. Return ``None`` if the slot was already fired."""
+
+    def beat(self, node: NodeRow) -> None: ...
+
+    def list_nodes(self) -> list[NodeRow]: ...

@@ -1,0 +1,54 @@
+"""Store signals and wake the jobs waiting for them (§8.1)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Protocol
+
+from django_belay.contract.job import JSON, Lease, Signal
+
+
+class SignalStorage(Protocol):
+    def find_signal(
+        self, scopes: Sequence[str], name: str, *, newer_than: datetime | None = None
+    ) -> Signal | None:
+        """Return the named signal from the first of ``scopes`` that contains it."""
+
+    def list_signals(self, scope: str) -> list[Signal]: ...
+
+    def put_signal(
+        self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
+    ) -> list[int]:
+        """Store a signal, wake the jobs waiting for it and return their IDs.
+
+        Raises:
+            JobNotFound: ``to_job`` is true and the scope's job does not exist. Nothing was written.
+        """
+
+    def write_signal(
+        self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
+    ) -> None:
+        """Store a signal in the caller's transaction. Call :meth:`wake_awaiting` after the commit.
+
+        If the caller crashes before that call, the sweeper wakes the waiting jobs.
+
+        Raises:
+            JobNotFound: ``to_job`` is true and the scope's job does not exist. Nothing was written.
+        """
+
+    def wake_awaiting(self, scope: str, name: str, *, now: datetime) -> list[int]:
+        """Wake the jobs waiting for an already stored signal and return their IDs."""
+
+    def clear_signal(self, scope: str, name: str) -> bool:
+        """Delete a signal and return whether it existed."""
+
+    def clear_signal_in_run(
+        self, lease: Lease, scope: str, name: str, *, step: str | None = None, now: datetime
+    ) -> bool | None:
+        """Delete a signal on behalf of a running job and return whether it existed.
+
+        With ``step``, record the result under that name in the same transaction, so that a retry after a
+        crash cannot delete a newer signal. Do nothing and return ``None`` if the lease is lost or the step
+        is already recorded.
+        """

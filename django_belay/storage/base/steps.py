@@ -1,0 +1,66 @@
+"""Read and write a job's step history and event stream (§8.2)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, Protocol
+
+from django_belay.contract.job import JSON, Event, Standing, Step
+
+#: A step history is short if neither its number of steps nor the size of any step exceeds these limits.
+SHORT_JOURNAL_STEPS: Final = 16
+SHORT_STEP_BYTES: Final = 4096
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class NewStep:
+    """A step to record. ``value`` is an encoded envelope, and ``usd_micros`` is in millionths of a dollar."""
+
+    name: str
+    value: bytes
+    usd_micros: int = 0
+    tokens: int = 0
+
+
+@dataclass(slots=True, kw_only=True, frozen=True)
+class StepWritten:
+    """The result of recording a step.
+
+    If ``inserted`` is false, another attempt recorded the step first and ``value`` is that attempt's value.
+    The run status includes the step's cost.
+    """
+
+    value: bytes | None
+    inserted: bool
+    standing: Standing
+
+
+class StepStorage(Protocol):
+    def get_standing(self, job_id: int) -> Standing:
+        """Return the job status that is checked before each step, or raise ``JobNotFound``."""
+
+    def get_steps(self, job_id: int) -> list[Step]:
+        """Return a job's recorded steps, ordered by ``seq``."""
+
+    def get_short_journals(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
+        """Return the recorded steps of several jobs, ordered by ``seq``.
+
+        To bound memory use, omit jobs with more than ``SHORT_HISTORY_STEPS`` steps or with a step larger
+        than ``SHORT_STEP_BYTES``.
+        """
+
+    def find_step(self, job_id: int, name: str) -> Step | None: ...
+
+    def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
+        """Record a step and charge its cost to the job. If the step already exists, keep its value.
+
+        Raises:
+            JobNotFound: The job does not exist. Nothing was written.
+        """
+
+    def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
+        """Append an event to a job's stream and return its ``seq``, or raise ``JobNotFound``."""
+
+    def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]: ...
