@@ -61,7 +61,7 @@ __all__ = [
     "stats",
 ]
 
-# Loaded at first use, so that a process that only wants a version or an error loads no driver.
+# Imported on first use, so that importing the version or an exception does not load a database driver.
 _LAZY = {
     "AsyncJobContext": ("django_belay.engine.context.async_context", "AsyncJobContext"),
     "Batch": ("django_belay.batches", "Batch"),

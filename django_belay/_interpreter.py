@@ -1,4 +1,4 @@
-"""The interpreter to start other processes with."""
+"""Locate the Python interpreter for subprocesses."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def python() -> str:
-    """Python itself, also where a server has it built in: there ``sys.executable`` names that server, or nothing."""
+    """Return the interpreter's path, even in a server that embeds Python and changes ``sys.executable``."""
     if Path(sys.executable or "").name.startswith("python"):
         return sys.executable
     return str(Path(sys.exec_prefix) / "bin" / "python3")

@@ -1,4 +1,4 @@
-"""The Django app."""
+"""The app configuration."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy as _
 
 
 class BelayConfig(AppConfig):
-    """Registers checks and finds every app's jobs; asks the database nothing."""
+    """Registers the system checks and imports each app's jobs, without querying the database."""
 
     name = "django_belay"
     label = "belay"
@@ -24,17 +24,17 @@ class BelayConfig(AppConfig):
         from django_belay._api import discovery
 
         pre_migrate.connect(_create_tables, sender=self)
-        # read() never raises: what is wrong with the setting is for the checks to report.
-        found, _problems = conf.read(getattr(settings, "BELAY", {}))
-        if found.journal is not None:
+        # read() never raises. The system checks report invalid settings.
+        config, _problems = conf.read(getattr(settings, "BELAY", {}))
+        if config.journal is not None:
             routers.install()
         discovery.track_startup()
-        if found.autodiscover:
-            autodiscover_modules(found.autodiscover)
+        if config.autodiscover:
+            autodiscover_modules(config.autodiscover)
         if _has_tasks():
-            # A worker runs tasks that it knows by their @task, never by a name that a row holds.
+            # Workers only run tasks that @task has registered. They never import a path stored in a job.
             autodiscover_modules("tasks")
-        if found.autodiscover_tasks:
+        if config.autodiscover_tasks:
             discovery.import_tasks_modules()
 
 
@@ -46,18 +46,18 @@ def _create_tables(**kwargs: Any) -> None:
 
 
 def _has_tasks() -> bool:
-    """Whether a backend under ``TASKS`` is ours, or made from it."""
+    """Return whether ``TASKS`` uses ``BelayBackend`` or a subclass of it."""
     paths = [str(params.get("BACKEND")) for params in getattr(settings, "TASKS", {}).values()]
     if any(path.startswith("django_belay.") for path in paths):
         return True
-    ours = [path for path in paths if not path.startswith(("django.tasks.", "django_tasks."))]
-    return any(_is_made_from_ours(path) for path in ours)
+    custom_paths = [path for path in paths if not path.startswith(("django.tasks.", "django_tasks."))]
+    return any(_is_belay_backend(path) for path in custom_paths)
 
 
-def _is_made_from_ours(path: str) -> bool:
+def _is_belay_backend(path: str) -> bool:
     try:
         backend = import_string(path)
         from django_belay.tasks_backend import BelayBackend
     except ImportError:
-        return False  # reported at the first task
+        return False  # Django reports the error when the first task is defined.
     return isinstance(backend, type) and issubclass(backend, BelayBackend)

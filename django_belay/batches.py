@@ -1,7 +1,7 @@
-"""Batches: many independent jobs, and one that runs when all of them have ended (§8.3).
+"""Batches: groups of independent jobs, with an optional job that runs when all of them have finished.
 
-A batch is a workflow: its jobs are members without dependencies, and the job on completion
-is held until each of them has ended, whatever became of it. Any SDK can run them.
+A batch is stored as a workflow (§8.3) in which the completion job depends on every other member, so
+any SDK can run it.
 """
 
 from __future__ import annotations
@@ -16,44 +16,36 @@ from django_belay import conf
 from django_belay._api import control
 from django_belay._api.async_wrappers import twin
 from django_belay._api.enqueue import CallMaker
-from django_belay.contract import envelope
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.workflow_graph import IGNORABLE
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred
-from django_belay.exceptions import InvalidInput, InvalidWorkflow, WorkflowNotFound
+from django_belay.exceptions import InvalidWorkflow, WorkflowNotFound
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
 from django_belay.storage.base import Controlled
 from django_belay.workflows._calls import AnyCall, as_call
-from django_belay.workflows._handle import (
-    WorkflowHandle,
-    WorkflowStatus,
-    check_text,
-    insert_members,
-    member_name,
-    new_id,
-)
+from django_belay.workflows._handle import WorkflowHandle, check_text, insert_members, new_id
 
 __all__ = ["ON_COMPLETE", "Batch", "BatchHandle", "BatchProgress", "aget", "get"]
 
-#: The member's name of the job that runs at the end; the others are "0", "1", …
+#: The member name of the completion job. The other members are named "0", "1" and so on.
 ON_COMPLETE: Final = "on_complete"
 
-#: The argument that the job on completion gets where it takes one of this name.
+#: The parameter through which a completion job receives the batch ID.
 BATCH_ID: Final = "batch_id"
 
 
 class Batch:
-    """Jobs to insert together; nothing is written before :meth:`enqueue`.
+    """A group of jobs to enqueue together. Nothing is stored until you call ``enqueue()``.
 
     Args:
-        on_complete: A job, or a ``call()`` of one, that runs once when every other job has
-            succeeded, failed or been cancelled. It gets the batch's id where it takes an
-            argument called ``batch_id``, and finds out through ``batches.get(batch_id)``.
-        name: For people: the id starts with it.
-        id: The batch's id where it should be one of yours; no other may have it.
+        on_complete: A job function, or a ``call()``, to run once every other job has succeeded, failed
+            or been cancelled. If it has a ``batch_id`` parameter, it receives the batch's ID, which it
+            can pass to ``batches.get()``.
+        name: A readable prefix for the generated ID.
+        id: An ID to use instead of a generated one. It must be unique among batches and workflows.
     """
 
     def __init__(
@@ -68,66 +60,62 @@ class Batch:
         )
         self._now = conf.clock().now()
         self._rows: list[NewJob] = []
-        self._last = None if on_complete is None else self._on_complete(as_call(on_complete, (), {}))
+        self._completion_job = (
+            None if on_complete is None else self._build_completion_job(as_call(on_complete, (), {}))
+        )
 
     def add(self, job: JobFunction[..., Any] | AnyCall, /, *args: Any, **kwargs: Any) -> int:
-        """Add one job; its index in the batch, which is its member's name too.
+        """Add a job with the given arguments and return its index, which is also its member name.
 
         Raises:
-            InvalidInput: The arguments do not fit the job.
+            InvalidInput: The arguments do not match the job's signature.
         """
         index = len(self._rows)
         self._append(as_call(job, args, kwargs).row(self._now, path=f"jobs[{index}].input"))
         return index
 
     def add_many(self, job: JobFunction[..., Any], inputs: Iterable[Mapping[str, Any]]) -> None:
-        """Add a job for each dictionary of arguments.
+        """Add one job for each dictionary of keyword arguments in ``inputs``.
 
         Raises:
-            InvalidInput: The path starts with the input's index; the batch keeps those before it.
+            InvalidInput: An input is invalid. The inputs before it remain in the batch.
         """
-        maker = CallMaker(job.definition, job.options, self._now)
-        for index, values in enumerate(inputs):
-            if not isinstance(values, Mapping):
-                raise InvalidInput(
-                    f"is a {type(values).__name__}; give a dictionary of the job's arguments",
-                    path=f"inputs[{index}]",
-                )
-            self._append(maker.make((), values, f"inputs[{index}]"))
+        for row in CallMaker(job.definition, job.options, self._now).make_many(inputs):
+            self._append(row)
 
     def enqueue(self) -> BatchHandle:
-        """Insert everything in one statement, in the caller's transaction.
+        """Enqueue all the jobs atomically, in the current transaction, and return the batch's handle.
 
-        A batch without jobs runs its job on completion at once.
+        If the batch has only a completion job, that job is ready immediately.
 
         Raises:
-            InvalidWorkflow: There is nothing to insert, the id is taken, or the unique key
-                of a job is held by one elsewhere. Nothing was written.
-
-        Contract: §5.1, §8.3.
+            InvalidWorkflow: The batch is empty, or its ID or a job's unique key is already in use.
         """
-        rows = [*self._rows, *([] if self._last is None else [self._held(self._last)])]
+        rows = [
+            *self._rows,
+            *([] if self._completion_job is None else [self._with_dependencies(self._completion_job)]),
+        ]
         if not rows:
-            raise InvalidWorkflow("the batch has no jobs; add() some")
+            raise InvalidWorkflow("The batch has no jobs. Call add() before enqueue().")
         insert_members(rows, workflow_id=self.id)
         return BatchHandle(self.id)
 
     async def aenqueue(self) -> BatchHandle:
-        """As :meth:`enqueue`."""
+        """Async variant of ``enqueue()``."""
         return await sync_to_async(self.enqueue)()
 
     def _append(self, row: NewJob) -> None:
         self._rows.append(replace(row, workflow_id=self.id, wf_name=str(len(self._rows))))
 
-    def _on_complete(self, call: AnyCall) -> NewJob:
+    def _build_completion_job(self, call: AnyCall) -> NewJob:
         row = call.with_argument(BATCH_ID, self.id).row(self._now, path="on_complete.input")
         return replace(row, workflow_id=self.id, wf_name=ON_COMPLETE)
 
-    def _held(self, last: NewJob) -> NewJob:
-        # One array of all names on one row. Joins of a few dozen each would make every ack
-        # find a dependent and read the whole workflow; see docs/how-to/workflows.md.
+    def _with_dependencies(self, job: NewJob) -> NewJob:
+        # Keep all dependencies on one row. With intermediate jobs that each wait for a few dozen members,
+        # every ack would find a dependent and read the whole workflow.
         names = tuple(str(row.wf_name) for row in self._rows)
-        return replace(last, wf_deps=names, wf_ignore=IGNORABLE, state="held" if names else "ready")
+        return replace(job, wf_deps=names, wf_ignore=IGNORABLE, state="held" if names else "ready")
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -138,9 +126,9 @@ class Batch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchProgress:
-    """How a batch stands, in numbers; the job on completion is counted apart.
+    """The job counts of a batch, excluding its completion job.
 
-    ``on_complete`` is its state, ``None`` where there is none.
+    ``on_complete`` is the state of the completion job, or ``None`` if the batch has none.
     """
 
     batch_id: str
@@ -152,75 +140,72 @@ class BatchProgress:
 
     @property
     def done(self) -> int:
-        """How many jobs have ended, in whatever way."""
+        """The number of jobs that have succeeded, failed or been cancelled."""
         return self.succeeded + self.failed + self.cancelled
 
     @property
     def pending(self) -> int:
-        """How many have not."""
+        """The number of unfinished jobs."""
         return self.total - self.done
 
     @property
     def progress(self) -> float:
-        """The share that has ended, from 0 to 1."""
+        """The fraction of jobs that have finished, from 0 to 1."""
         return self.done / self.total if self.total else 1.0
 
     @property
     def is_complete(self) -> bool:
-        """Whether every job has ended; the job on completion may still be to run."""
+        """Whether all jobs other than the completion job have finished."""
         return not self.pending
 
     @property
     def is_finished(self) -> bool:
-        """Whether the job on completion has ended, too."""
+        """Whether all jobs, including the completion job, have finished."""
         return self.is_complete and (self.on_complete is None or is_terminal(self.on_complete))
 
 
 class BatchHandle(WorkflowHandle):
-    """A batch by its id; what a :class:`~django_belay.workflows.WorkflowHandle` does, in a batch's words."""
+    """A reference to an enqueued batch. It also has all the methods of ``WorkflowHandle``."""
 
     __slots__ = ()
 
     def progress(self) -> BatchProgress:
-        """The numbers now; :meth:`status` gives the state of each job.
-
-        Raises:
-            WorkflowNotFound: No job belongs to this id.
-        """
-        return _summary(self.status())
+        """Return the current job counts. Use ``status()`` for the state of each job."""
+        states = dict(self.status().states)
+        completion_state = states.pop(ON_COMPLETE, None)
+        job_states = list(states.values())
+        return BatchProgress(
+            batch_id=self.id,
+            total=len(job_states),
+            succeeded=job_states.count("succeeded"),
+            failed=job_states.count("failed"),
+            cancelled=job_states.count("cancelled"),
+            on_complete=completion_state,
+        )
 
     async def aprogress(self) -> BatchProgress:
-        """As :meth:`progress`."""
+        """Async variant of ``progress()``."""
         return await sync_to_async(self.progress)()
 
     @property
     def on_complete(self) -> JobHandle:
-        """The handle of the job on completion.
-
-        Raises:
-            InvalidWorkflow: The batch has none.
-        """
+        """The handle of the completion job. Raises ``InvalidWorkflow`` if the batch has none."""
         return self.job(ON_COMPLETE)
 
     async def aon_complete(self) -> JobHandle:
-        """As :attr:`on_complete`."""
+        """Async variant of the ``on_complete`` property."""
         return await self.ajob(ON_COMPLETE)
 
     def results(self) -> dict[str, JSON]:
-        """The decoded result of each job that has succeeded so far, by its index as text."""
-        return {
-            member_name(row.id, row.wf_name): envelope.decode(row.result)
-            for row in self._rows()
-            if row.state == "succeeded" and row.wf_name != ON_COMPLETE
-        }
+        """Return the results of the jobs that have succeeded so far, keyed by index as a string."""
+        return self._read_results(exclude=(ON_COMPLETE,))
 
     def cancel(
         self, reason: str = "", *, on_complete: bool = False, join: bool = False
     ) -> list[Controlled] | Deferred[list[Controlled]]:
-        """Cancel every job that has not ended; the job on completion then runs.
+        """Cancel the batch's unfinished jobs. See ``WorkflowHandle.cancel()``.
 
-        Args:
-            on_complete: Cancel that one, too.
+        The completion job then runs, unless you pass ``on_complete=True`` to cancel it too.
         """
         control.check_text("reason", reason)
         keep = () if on_complete else (ON_COMPLETE,)
@@ -231,30 +216,12 @@ class BatchHandle(WorkflowHandle):
     async def acancel(
         self, reason: str = "", *, on_complete: bool = False, join: bool = False
     ) -> list[Controlled] | Deferred[list[Controlled]]:
-        """As :meth:`cancel`."""
+        """Async variant of ``cancel()``."""
         return await sync_to_async(self.cancel)(reason, on_complete=on_complete, join=join)
 
 
-def _summary(status: WorkflowStatus) -> BatchProgress:
-    states = dict(status.states)
-    last = states.pop(ON_COMPLETE, None)
-    ended = list(states.values())
-    return BatchProgress(
-        batch_id=status.workflow_id,
-        total=len(ended),
-        succeeded=ended.count("succeeded"),
-        failed=ended.count("failed"),
-        cancelled=ended.count("cancelled"),
-        on_complete=last,
-    )
-
-
 def get(batch_id: str) -> BatchHandle:
-    """The handle of a batch that is there.
-
-    Raises:
-        WorkflowNotFound: No job belongs to this id.
-    """
+    """Return the handle of an existing batch, or raise ``WorkflowNotFound``."""
     if not storage_for_client().storage.workflow_states(check_text("id", batch_id)):
         raise WorkflowNotFound(batch_id)
     return BatchHandle(batch_id)

@@ -1,18 +1,24 @@
-"""Operations on all jobs that fit a filter, batch by batch.
+"""Operations on all the jobs that match a filter.
 
-Each function gives its answers as they come, some hundred jobs at a time, each batch committed
-on its own: whoever stops listening stops the work, and what was done stays done. Called again with
-the same filter it goes on with what is left::
+```python
+for result in bulk.retry(bulk.where(states=["failed"], kind="shop.send_receipt")):
+    print(result.job_id, result.state, result.reason)
+```
 
-    for answer in bulk.retry(bulk.where(states=["failed"], kind="shop.send_receipt")):
-        print(answer.job_id, answer.state, answer.reason)
+Each operation is a generator that yields a ``Controlled`` for each job, newest first, for at most ``limit``
+matching jobs. Nothing happens until you iterate. Changes are committed in batches, so an interrupted
+operation keeps its progress, and iterating inside ``atomic()`` raises ``ConfigurationError``.
+
+Jobs in a state that the operation cannot change are omitted, unless the filter specifies ``ids`` or
+``states``. Each operation has an async variant with an ``a`` prefix, such as ``aretry()``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import fields, replace
+from dataclasses import replace
 from datetime import datetime, timedelta
+from itertools import islice
 from typing import Any
 
 from django_belay import conf
@@ -44,66 +50,54 @@ __all__ = [
     "where",
 ]
 
-#: Jobs in one batch.
 BATCH = 500
-
-#: What can be moved, and what can be rescheduled (rule 38).
 
 
 def where(**parts: Any) -> JobFilter:
-    """Which jobs are meant: every given part must hold.
+    """Return a filter for the jobs that match all the given criteria.
 
     Args:
-        parts: As of :func:`django_belay.client.list_jobs`: ``ids``, ``states``, ``queue``, ``kind``,
-            ``workflow_id``, ``parent_id``, ``since``. ``before_id`` leaves out what is newer.
+        **parts: Any arguments of ``client.list_jobs()`` except ``limit``.
 
     Raises:
-        InvalidInput: A part does not fit, or none was given: all jobs are never meant by accident.
+        InvalidInput: A criterion is invalid, or there are none, which would select every job.
     """
-    found = job_filter(**parts)
-    if all(getattr(found, field.name) is None for field in fields(found)):
-        raise InvalidInput("give at least one part, such as states or kind", path="where")
-    return found
+    jobs = job_filter(**parts)
+    if jobs == JobFilter():
+        raise InvalidInput("at least one criterion, such as states or kind, is required.", path="where")
+    return jobs
 
 
 def retry(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
-    """Run failed and cancelled jobs again, dependencies before dependents.
-
-    Contract: §8.6; rules 9, 34.
-    """
-    ids = list(_ids(jobs, sources("retry"), limit))
-    # All at once: a dependency may stand anywhere. The storage commits them some hundred at a time.
-    yield from _storage().retry_many(ids, now=conf.clock().now()) if ids else ()
+    """Retry failed and cancelled jobs. In a workflow, dependencies are retried before their dependents."""
+    # The storage backend needs all the IDs at once to order them. It commits them in batches itself.
+    yield from _apply_in_batches(
+        jobs, sources("retry"), limit, lambda storage, ids, now: storage.retry_many(ids, now=now), size=None
+    )
 
 
 def cancel(
     jobs: JobFilter, *, reason: str = "", tree: bool = False, limit: int | None = None
 ) -> Iterator[Controlled]:
-    """Cancel jobs, or ask running ones to stop; with ``tree`` their descendants, too.
-
-    Contract: §8.6.
-    """
+    """Cancel unfinished jobs. See ``client.cancel()`` for ``reason`` and ``tree``."""
     check_text("reason", reason)
-    said = reason or "cancelled"
+    reason = reason or "cancelled"
 
-    def cancel_some(storage: Storage, some: Sequence[int], now: datetime) -> list[Controlled]:
+    def cancel_batch(storage: Storage, ids: Sequence[int], now: datetime) -> list[Controlled]:
         if not tree:
-            return storage.cancel_many(some, reason=said, now=now)
-        return [
-            answer
-            for job_id in some
-            for answer in storage.request_cancel(job_id, reason=said, tree=True, now=now)
-        ]
+            return report_cancelled(storage.cancel_many(ids, reason=reason, now=now))
+        trees = [storage.request_cancel(job_id, reason=reason, tree=True, now=now) for job_id in ids]
+        return report_cancelled([result for results in trees for result in results])
 
-    yield from _batches(_ids(jobs, INCOMPLETE, limit), lambda *batch: report_cancelled(cancel_some(*batch)))
+    yield from _apply_in_batches(jobs, INCOMPLETE, limit, cancel_batch, size=BATCH)
 
 
 def reschedule(
     jobs: JobFilter, at: datetime | timedelta, *, limit: int | None = None
 ) -> Iterator[Controlled]:
-    """Let ready jobs run at another time, or move the deadlines of waiting ones (rule 38)."""
+    """Change when ready jobs run or awaiting jobs time out. See ``client.reschedule()``."""
     ready_at = instant_of(at)
-    yield from _each(
+    yield from _apply_to_each(
         jobs,
         RESCHEDULABLE,
         limit,
@@ -114,9 +108,9 @@ def reschedule(
 def move(
     jobs: JobFilter, *, queue: str | None = None, priority: int | None = None, limit: int | None = None
 ) -> Iterator[Controlled]:
-    """Give jobs that do not run another queue or priority (rule 38)."""
+    """Change the queue or priority of unfinished jobs that are not running."""
     check_move(queue, priority)
-    yield from _each(
+    yield from _apply_to_each(
         jobs,
         MOVABLE,
         limit,
@@ -125,89 +119,85 @@ def move(
 
 
 def freeze(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
-    """Keep ready and waiting jobs from running (rule 5)."""
-    yield from _each(
+    """Prevent ready and awaiting jobs from running until they are unfrozen."""
+    yield from _apply_to_each(
         jobs, sources("freeze"), limit, lambda storage, job_id, now: storage.freeze(job_id, now=now)
     )
 
 
 def unfreeze(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
-    """Let frozen jobs go on (rules 5, 23)."""
-    yield from _each(
+    """Allow frozen jobs to run again."""
+    yield from _apply_to_each(
         jobs, sources("unfreeze"), limit, lambda storage, job_id, now: storage.unfreeze(job_id, now=now)
     )
 
 
 def erase_payload(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
-    """Overwrite what ended jobs' authors and users wrote."""
-    yield from _each(
+    """Erase the application data of finished jobs. See ``client.erase_payload()``."""
+    yield from _apply_to_each(
         jobs, TERMINAL, limit, lambda storage, job_id, now: storage.erase_payload(job_id, now=now)
     )
 
 
 def count(jobs: JobFilter, states: frozenset[State] | None = None, *, limit: int | None = None) -> int:
-    """How many jobs fit, of the given states if any; for a confirmation before the work."""
-    return sum(1 for _ in _ids(jobs, states or frozenset(STATES), limit))
+    """Count the matching jobs, up to ``limit``.
+
+    ``states`` narrows the count only if the filter specifies neither ``ids`` nor ``states``.
+    """
+    return sum(1 for _ in _find_ids(jobs, states or frozenset(STATES), limit))
 
 
-# -- batches --------------------------------------------------------------------
-
-
-def _each(
+def _apply_to_each(
     jobs: JobFilter,
     states: frozenset[State],
     limit: int | None,
     operation: Callable[[Storage, int, datetime], Controlled],
 ) -> Iterator[Controlled]:
-    def do_some(storage: Storage, some: Sequence[int], now: datetime) -> list[Controlled]:
-        return [operation(storage, job_id, now) for job_id in some]
+    def apply_batch(storage: Storage, ids: Sequence[int], now: datetime) -> list[Controlled]:
+        return [operation(storage, job_id, now) for job_id in ids]
 
-    yield from _batches(_ids(jobs, states, limit), do_some)
+    yield from _apply_in_batches(jobs, states, limit, apply_batch, size=BATCH)
 
 
-def _batches(
-    ids: Iterator[int] | Sequence[int],
+def _apply_in_batches(
+    jobs: JobFilter,
+    states: frozenset[State],
+    limit: int | None,
     operation: Callable[[Storage, Sequence[int], datetime], list[Controlled]],
+    *,
+    size: int | None,
 ) -> Iterator[Controlled]:
-    batch: list[int] = []
-    for job_id in ids:
-        batch.append(job_id)
-        if len(batch) == BATCH:
-            yield from operation(_storage(), batch, conf.clock().now())
-            batch = []
-    if batch:
-        yield from operation(_storage(), batch, conf.clock().now())
+    # A plain list of IDs needs no query, unless there is a limit, which counts only jobs that exist.
+    explicit_ids = jobs.ids if limit is None and jobs == JobFilter(ids=jobs.ids) else None
+    ids = iter(sorted(set(explicit_ids), reverse=True)) if explicit_ids else _find_ids(jobs, states, limit)
+    while batch := list(islice(ids, size)):
+        results = operation(_storage(), batch, conf.clock().now())
+        yield from (result for result in results if not explicit_ids or result.code != "not_found")
 
 
-def _ids(jobs: JobFilter, states: frozenset[State], limit: int | None) -> Iterator[int]:
-    """Ids of the jobs that fit, newest first, a page at a time.
-
-    What the filter says of states goes before what the operation can change: whoever names a state gets
-    an answer for each job in it.
-    """
-    wanted = jobs if jobs.states is not None or jobs.ids is not None else replace(jobs, states=states)
-    left = limit
-    while left is None or left > 0:
-        size = BATCH if left is None else min(BATCH, left)
-        page = _storage().list_jobs(wanted, limit=size)
+def _find_ids(jobs: JobFilter, states: frozenset[State], limit: int | None) -> Iterator[int]:
+    """Yield the IDs of matching jobs, newest first. A filter's own IDs or states override ``states``."""
+    page_filter = jobs if jobs.states is not None or jobs.ids is not None else replace(jobs, states=states)
+    remaining = limit
+    while remaining is None or remaining > 0:
+        size = BATCH if remaining is None else min(BATCH, remaining)
+        page = _storage().list_jobs(page_filter, limit=size)
         yield from (job.id for job in page)
         if len(page) < size:
             return
-        wanted = replace(wanted, before_id=page[-1].id)
-        left = None if left is None else left - size
+        page_filter = replace(page_filter, before_id=page[-1].id)
+        remaining = None if remaining is None else remaining - size
 
 
 def _storage() -> Storage:
-    found = storage_for_client()
-    if found.session.is_in_callers_transaction():
+    client = storage_for_client()
+    if client.session.is_in_callers_transaction():
         raise ConfigurationError(
-            "operations on many jobs commit batch by batch, so they cannot be part of a transaction: "
-            "leave the atomic() block, or change the jobs one by one"
+            "Bulk operations cannot run inside a transaction because they commit in batches. "
+            "Move the call out of the atomic() block, or change the jobs individually."
         )
-    return found.storage
+    return client.storage
 
-
-# -- async twins ----------------------------------------------------------------
 
 acount = twin(count)
 acancel = twin_of_iterator(cancel, batch=BATCH)

@@ -1,8 +1,16 @@
-"""The client: enqueue by kind, find jobs, and act on them by id.
+"""Enqueue jobs by kind, look them up, and control them by ID.
 
-Everything runs on the caller's connection to the storage's database. Own jobs are
-enqueued through their functions (:mod:`django_belay.jobs`); by kind go the jobs of
-other SDKs, and input that comes as JSON.
+Each function has an async variant with an ``a`` prefix, such as ``acancel()``. An invalid ID, filter or
+payload raises ``InvalidInput``.
+
+``cancel()``, ``retry()``, ``reschedule()``, ``move()``, ``freeze()``, ``unfreeze()`` and ``erase_payload()``
+share this behavior:
+
+- They return a ``Controlled``. If the job could not be changed, its ``done`` attribute is false and
+  ``reason`` explains why. They raise ``JobNotFound`` if the job does not exist.
+- Inside ``atomic()``, they run after the commit and return a ``Deferred`` instead.
+- With ``join=True``, they run immediately in the current transaction, which then holds their locks until it
+  ends. The journal backend cannot join a transaction and raises ``ConfigurationError``.
 """
 
 from __future__ import annotations
@@ -10,8 +18,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import Any
-
-from asgiref.sync import sync_to_async
 
 from django_belay import conf
 from django_belay._api import enqueue
@@ -37,21 +43,25 @@ from django_belay._api.control import (
 )
 from django_belay._api.replay import replay
 from django_belay._api.results import aawait_result, await_result
-from django_belay._api.timezones import zoned
+from django_belay._api.timezones import MUST_BE_AWARE, zoned
 from django_belay._options import OF_THE_ROW, check_name, merge
 from django_belay.contract.job import JSON
-from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.state import STATES, State
 from django_belay.db import storage_for_client
+from django_belay.engine.replay import Replay
 from django_belay.exceptions import InvalidInput
 from django_belay.handles import Duplicate, EnqueueReport, JobHandle, StepRecord
 from django_belay.registry import JobOptions, registry
-from django_belay.storage.base import JobFilter, QueueStats
+from django_belay.storage.base import Controlled, JobFilter, QueueStats
 
 __all__ = [
+    "Controlled",
     "Duplicate",
     "EnqueueReport",
+    "JobFilter",
     "JobHandle",
+    "QueueStats",
+    "Replay",
     "StepRecord",
     "aawait_result",
     "acancel",
@@ -101,65 +111,39 @@ MAX_LISTED = 10_000
 def enqueue_job(
     kind: str, input: Mapping[str, JSON] | None = None, *, foreign: bool = True, **options: Any
 ) -> JobHandle:
-    """Enqueue a job by its kind, in the caller's transaction.
+    """Enqueue a job by kind, in the current transaction, and return its handle.
 
-    A kind that is registered here has its input checked against its signature and its
-    own options as defaults. Another SDK's is taken as it is.
+    Use this for jobs that another SDK runs, or when the input is already JSON. If the kind is registered,
+    the input is validated against the job's signature and the job's options are the defaults.
 
     Args:
-        input: The job's input as a JSON object.
-        foreign: ``False`` refuses kinds that are not registered here.
-        options: As ``.using()`` takes: ``queue``, ``priority``, ``unique``, …
+        kind: The name that identifies the job function, such as ``"shop.send_receipt"``.
+        input: The job's arguments as a JSON object.
+        foreign: Whether to allow a kind that is not registered in this project.
+        **options: Any options of ``JobFunction.using()``.
 
     Raises:
-        UnknownKind: With ``foreign=False``.
-        InvalidInput: The input does not fit the signature, or cannot be stored.
-        PayloadTooLarge: It is over ``MAX_INPUT_BYTES``.
-
-    Contract: §5; rules 7-11.
+        UnknownKind: The kind is not registered and ``foreign`` is false.
+        InvalidInput: The input does not match the job's signature or cannot be stored.
+        PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
     """
     check_name("kind", kind)
     definition = registry.find(kind) if foreign else registry.get(kind)
     now = conf.clock().now()
-    given = {} if input is None else input
+    arguments = {} if input is None else input
     where = f"enqueue_job({kind!r})"
     if definition is not None:
         merged = merge(definition.options, options, where=where, allowed=OF_THE_ROW)
-        job = enqueue.CallMaker(definition, merged, now).make((), definition.codec.decode(given))
+        job = enqueue.CallMaker(definition, merged, now).make((), definition.codec.decode(arguments))
     else:
         merged = merge(JobOptions(), options, where=where, allowed=OF_THE_ROW)
-        job = enqueue.row_maker(kind, merged, now=now).make(*_encode_foreign(given))
+        job = enqueue.build_foreign_job(kind, enqueue.check_mapping(arguments), merged, now)
     return JobHandle.of_insertion(enqueue.insert_one(job, now))
 
 
-def _encode_foreign(given: Mapping[str, JSON]) -> tuple[dict[str, JSON], bytes]:
-    if not isinstance(given, Mapping):
-        raise InvalidInput(f"is a {type(given).__name__}; an input is a JSON object", path="input")
-    value = dict(given)
-    return value, dump_jsonb(value, path="input", max_depth=conf.get().max_depth)
-
-
-async def aenqueue_job(
-    kind: str, input: Mapping[str, JSON] | None = None, *, foreign: bool = True, **options: Any
-) -> JobHandle:
-    """As :func:`enqueue_job`."""
-    return await sync_to_async(enqueue_job)(kind, input, foreign=foreign, **options)
-
-
 def get(job_id: int) -> JobHandle:
-    """The handle of a job, read now.
-
-    Raises:
-        JobNotFound: No job has this id.
-
-    Contract: §10, client.
-    """
+    """Return the handle of an existing job, or raise ``JobNotFound``."""
     return JobHandle.of_job(get_row(job_id))
-
-
-async def aget(job_id: int) -> JobHandle:
-    """As :func:`get`."""
-    return await sync_to_async(get)(job_id)
 
 
 def list_jobs(
@@ -174,19 +158,25 @@ def list_jobs(
     before_id: int | None = None,
     limit: int = 100,
 ) -> list[JobHandle]:
-    """Jobs for which every given part holds, newest first; ``before_id`` goes on below an id.
+    """Return the handles of the jobs that match all the given criteria, newest first.
 
-    Raises:
-        InvalidInput: A part is of another type, or nothing that a row could hold.
-
-    Contract: §3 ``belay_jobs``; rule 4.
+    Args:
+        ids: Only jobs with one of these IDs.
+        states: Only jobs in one of these states.
+        queue: Only jobs in this queue.
+        kind: Only jobs of this kind.
+        workflow_id: Only members of this workflow or batch.
+        parent_id: Only child jobs of this job.
+        since: Only jobs enqueued at or after this time.
+        before_id: Only jobs with a lower ID. Pass the last ID of a page to get the next page.
+        limit: The maximum number of jobs to return, capped at 10,000.
     """
     check_number("limit", limit, least=-(2**63), most=2**63 - 1)
-    wanted = job_filter(
+    criteria = job_filter(
         ids=ids, states=states, queue=queue, kind=kind, workflow_id=workflow_id,
         parent_id=parent_id, since=since, before_id=before_id,
     )  # fmt: skip
-    rows = storage_for_client().storage.list_jobs(wanted, limit=max(0, min(limit, MAX_LISTED)))
+    rows = storage_for_client().storage.list_jobs(criteria, limit=max(0, min(limit, MAX_LISTED)))
     return [JobHandle.of_job(row) for row in rows]
 
 
@@ -201,27 +191,25 @@ def job_filter(
     since: datetime | None = None,
     before_id: int | None = None,
 ) -> JobFilter:
-    """A checked filter; see :func:`list_jobs`."""
+    """Validate the criteria of ``list_jobs()`` and return them as a filter."""
     ids = None if ids is None else list(ids)
     unknown = [state for state in states or () if state not in STATES]
     if unknown:
         raise InvalidInput(
-            f"has no {', '.join(map(repr, unknown))}; known: {', '.join(STATES)}", path="states"
+            f"unknown state {', '.join(map(repr, unknown))}. Choose from {', '.join(STATES)}.", path="states"
         )
-    for what, text in (("queue", queue), ("kind", kind), ("workflow_id", workflow_id)):
+    for label, text in (("queue", queue), ("kind", kind), ("workflow_id", workflow_id)):
         if text is not None:
-            check_text(what, text)
+            check_text(label, text)
     for job_id in (*(ids or ()), *(() if parent_id is None else (parent_id,))):
         check_id(job_id)
     if before_id is not None:
         check_number("before_id", before_id, least=0, most=2**63 - 1)
     if since is not None:
         if not isinstance(since, datetime):
-            raise InvalidInput(f"is a {type(since).__name__}; give a datetime", path="since")
+            raise InvalidInput(f"must be a datetime, got {type(since).__name__}.", path="since")
         if (since := zoned(since)) is None:
-            raise InvalidInput(
-                "has no time zone; use django.utils.timezone.now() or make_aware()", path="since"
-            )
+            raise InvalidInput(MUST_BE_AWARE, path="since")
     return JobFilter(
         ids=ids, states=states, queue=queue, kind=kind, workflow_id=workflow_id,
         parent_id=parent_id, since=since, before_id=before_id,
@@ -229,19 +217,16 @@ def job_filter(
 
 
 def stats() -> list[QueueStats]:
-    """Counts of each queue's jobs by state, and the age of its oldest ready one.
-
-    Contract: §4.
-    """
+    """Return each queue's job counts by state and the age of its oldest ready job."""
     return storage_for_client().storage.queue_stats(now=conf.clock().now())
 
 
-# -- async twins -----------------------------------------------------------------
-
 acancel = twin(cancel)
 aclear_signal = twin(clear_signal)
+aenqueue_job = twin(enqueue_job)
 aerase_payload = twin(erase_payload)
 afreeze = twin(freeze)
+aget = twin(get)
 aget_events = twin(get_events)
 aget_row = twin(get_row)
 aget_steps = twin(get_steps)

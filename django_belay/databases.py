@@ -1,7 +1,4 @@
-"""For ``settings.py``: the database that the journal's inspection index is read through.
-
-Imports nothing of Django's, so that settings may import it.
-"""
+"""A ``DATABASES`` helper for the journal backend. It does not import Django, so settings can import it."""
 
 from __future__ import annotations
 
@@ -24,16 +21,17 @@ def with_belay_index(
     The models work without the entry. Add it to use the alias in ``using()``, raw SQL or ``dbshell``.
 
     Args:
-        directory: The ``directory`` of the journal's options.
-        alias: Its ``index_database``.
+        databases: The project's other databases.
+        directory: The journal's ``directory`` option.
+        alias: The journal's ``index_database`` option.
 
     Raises:
-        ValueError: Another database has the alias.
+        ValueError: Another database already uses the alias.
     """
     if alias in databases and databases[alias].get("ENGINE") != ENGINE:
         raise ValueError(
-            f"DATABASES has another database {alias!r}; choose a name for the journal's index with alias=, "
-            'and give it as BELAY["STORAGE"]["OPTIONS"]["index_database"]'
+            f"The database alias {alias!r} is already in use. Pass a different alias for the journal's "
+            'index and set BELAY["STORAGE"]["OPTIONS"]["index_database"] to match.'
         )
     index = {
         "ENGINE": ENGINE,

@@ -1,9 +1,7 @@
-"""Every error that django_belay raises, in one tree.
+"""The exceptions of django_belay.
 
-Messages say what was found, what was expected and what to do; the facts are
-attributes. Parks, cancellations and budget stops are not errors: they leave a
-job as :class:`Interrupt`, which derives from ``BaseException`` so that a job's
-own ``except Exception`` cannot swallow them.
+Errors derive from ``BelayError``. Exceptions that control a running job, for example to park or cancel it,
+derive from ``Interrupt``, which ``except Exception`` does not catch.
 """
 
 from __future__ import annotations
@@ -13,83 +11,73 @@ from typing import Any
 
 
 class BelayError(Exception):
-    """Base of every error of this package."""
+    """The base class of all django_belay errors."""
 
 
 class ConfigurationError(BelayError):
-    """A setting or an option does not fit; the message names the key and the mend."""
+    """A setting or option is invalid, or a function was called where it is not supported."""
 
 
 class KeyUnavailable(BelayError):
-    """A callable of ``ENCRYPTION_KEYS`` failed; trying again later is right."""
+    """A callable in ``ENCRYPTION_KEYS`` failed. The operation can be retried later."""
 
 
 class JobNotFound(BelayError, LookupError):
-    """No job has this id: it was never inserted, rolled back, or pruned."""
+    """No job has the ID ``job_id``. The job was never enqueued, was rolled back, or has been pruned."""
 
     def __init__(self, job_id: int) -> None:
         self.job_id = job_id
-        super().__init__(
-            f"job {job_id} was not found: it was never inserted, its transaction was rolled back, "
-            "or it was pruned after its retention"
-        )
+        super().__init__(f"Job {job_id} does not exist. It may have been rolled back or pruned.")
 
 
 class WorkflowNotFound(BelayError, LookupError):
-    """No job belongs to a workflow or batch of this id: never inserted, rolled back, or pruned."""
+    """No workflow or batch has the ID ``workflow_id``."""
 
     def __init__(self, workflow_id: str) -> None:
         self.workflow_id = workflow_id
         super().__init__(
-            f"workflow {workflow_id!r:.120} has no members: it was never inserted, its transaction was "
-            "rolled back, or it was pruned after its retention"
+            f"Workflow {workflow_id!r:.120} does not exist. It may have been rolled back or pruned."
         )
 
 
 class StillDeferred(BelayError):
-    """The transaction has not committed: there is nothing to look at yet, or there never will be."""
+    """A deferred operation has no result because its transaction is still open or was rolled back."""
 
 
 class ReadOnly(BelayError, TypeError):
-    """A model of a wire table was asked to write; the message names the client's call."""
-
-
-# -- schema -----------------------------------------------------------------
+    """A write was attempted through a read-only model. Use the function named in the message instead."""
 
 
 class SchemaError(BelayError):
-    """The belay_* tables are not the ones this version can work with."""
+    """The ``belay_*`` tables are missing or incompatible with this version."""
 
 
 class SchemaMissing(SchemaError):
-    """The database has no belay_* tables."""
+    """The database has no ``belay_*`` tables."""
 
 
 class SchemaTooOld(SchemaError):
-    """The belay_* tables are older than the minimum this version needs."""
+    """The ``belay_*`` tables need to be migrated for this version."""
 
 
 class ContractTooNew(SchemaError):
-    """The database speaks a higher major of the wire contract than this version knows."""
-
-
-# -- enqueueing ---------------------------------------------------------------
+    """The database uses a newer major version of the wire contract than this package supports."""
 
 
 class EnqueueError(BelayError, ValueError):
-    """A job was refused before anything was written."""
+    """The base class of validation errors, which are raised before anything is stored."""
 
 
 class UnknownKind(EnqueueError):
-    """No job is registered under this kind."""
+    """No job function is registered for the kind."""
 
 
 class InvalidInput(EnqueueError):
-    """The input does not fit the job's signature, or cannot be stored.
+    """An argument is invalid, does not match the job's signature, or cannot be stored.
 
     Attributes:
-        path: Where the offending value stands, such as ``input.order.lines[3]``.
-        has_unknown_name: Whether the input has an argument or a field that this code does not define.
+        path: The location of the invalid value, such as ``input.order.lines[3]``.
+        has_unknown_name: Whether the input has an argument or field that the job does not define.
     """
 
     def __init__(self, message: str, *, path: str = "", has_unknown_name: bool = False) -> None:
@@ -99,63 +87,60 @@ class InvalidInput(EnqueueError):
 
 
 class PayloadTooLarge(EnqueueError):
-    """An input, signal or event payload is over its ceiling."""
+    """An input, signal or event payload of ``size`` bytes exceeds the ``limit`` set by ``setting``."""
 
     def __init__(self, what: str, *, size: int, limit: int, setting: str) -> None:
         self.size = size
         self.limit = limit
         self.setting = setting
         super().__init__(
-            f"{what} takes {size:,} bytes, {limit:,} are allowed ({setting}); "
-            "store the data elsewhere and pass a reference to it"
+            f"{what} is {size:,} bytes, which exceeds the limit of {limit:,} ({setting}). "
+            "Store the data elsewhere and pass a reference to it."
         )
 
 
 class InvalidCron(EnqueueError):
-    """A cron entry's expression, kind, zone or options do not fit."""
+    """A schedule does not exist, or its expression, kind, time zone or options are invalid."""
 
 
 class InvalidWorkflow(EnqueueError):
-    """A workflow has a cycle, an unknown dependency or a name used twice."""
+    """A workflow or batch is invalid, for example because of a dependency cycle or a duplicate name."""
 
 
 class InvalidQueue(EnqueueError):
-    """A queue's name or options do not fit."""
-
-
-# -- storage -----------------------------------------------------------------
+    """A queue's name or options are invalid."""
 
 
 class StorageError(BelayError):
-    """The storage could not do what was asked."""
+    """The storage backend could not complete an operation."""
 
 
 class Unavailable(StorageError):
-    """The storage cannot be reached now; trying again later is right."""
+    """The storage backend is unavailable. The operation can be retried later."""
 
 
 class Contended(Unavailable):
-    """Another transaction holds what this one needs; nothing was written, the next try may succeed."""
+    """Another transaction holds a required lock. Nothing was written, and a retry may succeed."""
 
 
 class Conflict(StorageError):
-    """A write met a row that should not be there; nothing was written."""
+    """A write conflicted with an existing row. Nothing was written."""
 
 
 class NotSupportedByProfile(StorageError):
-    """The journal's profile cannot say this; nothing was written."""
+    """The journal's profile does not support the operation. Nothing was written."""
 
 
 class JournalError(StorageError):
-    """The journal refuses: names path, offset and the last good sequence where it knows them.
+    """The journal could not be opened, read or written.
 
     Attributes:
-        refusal: The leaf name of the reason, such as ``record_checksum``.
-        kind: The class the reason belongs to, such as ``physical_corruption``.
-        details: Numbers and names that belong to the reason; never bytes of a payload.
-        path: The file or directory, relative to the store where it lies inside.
-        offset: The byte of ``path`` where the fault was met.
-        last_good_sequence: The last sequence verified before the fault.
+        refusal: The specific error code, such as ``record_checksum``.
+        kind: The category of the error code, such as ``physical_corruption``.
+        details: Numbers and names that describe the error. They never include payload data.
+        path: The affected file or directory, if known. A path inside the journal is relative to it.
+        offset: The byte offset of the error in ``path``, if known.
+        last_good_sequence: The last sequence number that was verified before the error, if known.
     """
 
     def __init__(
@@ -179,7 +164,7 @@ class JournalError(StorageError):
 
 
 class CorruptRecord(JournalError):
-    """Bytes of the journal are not what was written."""
+    """The journal contains corrupted data."""
 
 
 class UnsupportedFormat(JournalError):
@@ -191,18 +176,15 @@ class JournalLocked(JournalError):
 
 
 class JournalFull(JournalError):
-    """The file system has no room for the next batch and the reserve."""
-
-
-# -- results ------------------------------------------------------------------
+    """There is not enough disk space for the journal's next write plus its reserve."""
 
 
 class JobError(BelayError):
-    """A job did not give a result.
+    """The base class of the errors that are raised instead of returning a job's result.
 
     Attributes:
-        job_id: The job.
-        errors: The entries of its ``errors`` column, oldest first.
+        job_id: The job's ID.
+        errors: The entries of the job's ``errors`` column, oldest first.
     """
 
     def __init__(self, message: str, *, job_id: int, errors: list[dict[str, Any]] | None = None) -> None:
@@ -212,11 +194,11 @@ class JobError(BelayError):
 
 
 class JobFailed(JobError):
-    """The job ended as failed."""
+    """The job failed and will not be retried automatically."""
 
 
 class JobCancelled(JobError):
-    """The job ended as cancelled."""
+    """The job was cancelled."""
 
 
 class BudgetExceeded(JobError):
@@ -224,79 +206,73 @@ class BudgetExceeded(JobError):
 
 
 class ResultTimeout(JobError, TimeoutError):
-    """The job did not end in the time allowed; it goes on."""
-
-
-# -- inside a job --------------------------------------------------------------
+    """The wait for a job to finish timed out. The job itself is not affected."""
 
 
 class SignalTimeout(BelayError, TimeoutError):
-    """The signal waited for did not come before the deadline."""
+    """The signal that a job was waiting for did not arrive before the deadline."""
 
 
 class ChildrenFailed(BelayError):
-    """Children that a job waited for did not succeed; the others' results are here, too.
+    """At least one of the child jobs that a job waited for failed or was cancelled.
 
     Attributes:
-        failures: A :class:`JobError` for each child that failed or was cancelled, in the
-            order of their inputs.
-        results: What ``return_exceptions=True`` would have returned.
+        failures: A ``JobError`` for each unsuccessful child job, in input order.
+        results: The result or error of every child job, as returned with ``return_exceptions=True``.
     """
 
     def __init__(self, failures: list[JobError], results: list[Any]) -> None:
         self.failures = failures
         self.results = results
-        told = "; ".join(str(failure) for failure in failures[:5])
+        summary = "; ".join(str(failure).removesuffix(".") for failure in failures[:5])
         more = f"; and {len(failures) - 5} more" if len(failures) > 5 else ""
-        super().__init__(f"{len(failures)} of {len(results)} children did not succeed: {told}{more}")
+        super().__init__(
+            f"Not all child jobs succeeded ({len(failures)} of {len(results)} did not): {summary}{more}"
+        )
 
 
 class ChildrenGone(BelayError, LookupError):
-    """Children that a job spawned are not there any more: somebody deleted their rows.
-
-    Attributes:
-        job_ids: The missing ones.
-    """
+    """Child jobs were deleted while their parent still needed them. ``job_ids`` lists their IDs."""
 
     def __init__(self, parent_id: int, job_ids: list[int]) -> None:
         self.job_ids = job_ids
-        told = ", ".join(map(str, job_ids[:10])) + (", …" if len(job_ids) > 10 else "")
+        id_list = ", ".join(map(str, job_ids[:10])) + (", …" if len(job_ids) > 10 else "")
         super().__init__(
-            f"job {parent_id} waits for {len(job_ids)} children whose rows are gone: {told}; pruning keeps the "
-            "children of an unfinished parent, so they were deleted by hand"
+            f"Job {parent_id} is waiting for child jobs that no longer exist: {id_list}. They were probably "
+            "deleted manually, because pruning keeps the child jobs of an unfinished parent."
         )
 
 
 class SpawnChanged(BelayError):
-    """An earlier attempt began a spawn with other inputs; what decides them belongs in a step."""
+    """An earlier attempt started the same spawn with different inputs. Compute the inputs in a step."""
 
 
 class PayloadErased(BelayError, ValueError):
-    """A job's own payload, or the result of a child that it waits for, was erased: it cannot go on."""
+    """A job cannot continue because its payload, or a child job's result, was erased."""
 
 
 class StepReused(BelayError, ValueError):
-    """A job asked for a step name twice in one run, and ``BELAY["STRICT_STEPS"]`` forbids it."""
+    """A job used a step name twice in one attempt while ``BELAY["STRICT_STEPS"]`` is enabled."""
 
 
 class NotReplayable(BelayError, ValueError):
-    """A job has no journal that its code could be run against."""
+    """A job cannot be replayed because its kind records no step history."""
 
 
 class StepTooLarge(BelayError, ValueError):
-    """A step's value is over the ceiling once encoded."""
+    """A step's encoded value exceeds the size limit."""
 
 
 class ForeignReservedStep(BelayError):
-    """A reserved step was written by another SDK; its value is never interpreted (§2)."""
+    """A job has an internal step that another SDK recorded and only that SDK can interpret (§2)."""
 
 
 class Interrupt(BaseException):
-    """Leaves a job without being an error; ``except Exception`` does not catch it."""
+    """The base class of exceptions that stop a running job. ``except Exception`` does not catch them."""
 
 
 class Park(Interrupt):
-    """The job waits for a signal: until ``deadline``, and for a payload newer than ``newer_than``."""
+    """Suspends the job until a signal newer than ``newer_than`` arrives or ``deadline`` passes."""
 
     def __init__(
         self,
@@ -316,7 +292,7 @@ class Park(Interrupt):
 
 
 class Snooze(Interrupt):
-    """The job asks to run again later; the attempt does not count."""
+    """Postpones the job to the time ``until`` without consuming an attempt."""
 
     def __init__(self, until: datetime) -> None:
         self.until = until
@@ -324,7 +300,7 @@ class Snooze(Interrupt):
 
 
 class Cancel(Interrupt):
-    """The job ends as cancelled."""
+    """Stops the job and marks it as cancelled."""
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
@@ -332,7 +308,7 @@ class Cancel(Interrupt):
 
 
 class Fail(Interrupt):
-    """The job ends as failed, whatever attempts are left."""
+    """Stops the job and marks it as failed, even if it has attempts left."""
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
@@ -340,11 +316,11 @@ class Fail(Interrupt):
 
 
 class Timeout(Interrupt):
-    """The job overran its ``timeout``."""
+    """Stops an attempt that has exceeded the job's ``timeout``."""
 
 
 class BudgetStop(Interrupt):
-    """The job's steps spent more than its budget; ``detail`` says how much of what."""
+    """Stops a job that has exceeded its budget. ``detail`` describes the amount spent."""
 
     def __init__(self, detail: str) -> None:
         self.detail = detail
@@ -352,8 +328,8 @@ class BudgetStop(Interrupt):
 
 
 class LeaseLost(Interrupt):
-    """Another process has taken the job over; this run must stop and writes nothing more."""
+    """Stops an attempt that has lost its lease to another process. Its outcome is not stored."""
 
 
 class Shutdown(Interrupt):
-    """The process is ending; the job is handed back."""
+    """Stops an attempt because the worker is shutting down. The job is released to run again."""

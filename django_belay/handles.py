@@ -1,4 +1,4 @@
-"""A job's handle: what ``enqueue`` returns and ``client.get`` finds."""
+"""The objects that are returned when jobs are enqueued or looked up."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from typing import TypeVar
 from asgiref.sync import sync_to_async
 
 from django_belay._api import control, results
-from django_belay._api import control as operate
-from django_belay._api import replay as replaying
+from django_belay._api.replay import replay
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.money import to_dollars
@@ -28,7 +27,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepRecord:
-    """A journaled step, its value decoded; ``Opaque`` where it has no JSON view."""
+    """A recorded step and its cost. ``value`` is an ``Opaque`` if it cannot be represented as JSON."""
 
     seq: int
     name: str
@@ -39,7 +38,7 @@ class StepRecord:
 
     @classmethod
     def of(cls, step: Step) -> StepRecord:
-        """The record of a step as stored."""
+        """Decode a stored step."""
         return cls(
             seq=step.seq,
             name=step.name,
@@ -51,16 +50,18 @@ class StepRecord:
 
     @property
     def is_reserved(self) -> bool:
-        """Whether the step is an SDK's own; a foreign one's value means nothing here (§2)."""
+        """Whether an SDK recorded the step for internal use. Only that SDK can interpret it (§2)."""
         return is_reserved(self.name)
 
 
 class JobHandle:
-    """A job by its id: what was last read of it, and what can be done to it.
+    """A reference to an enqueued job, with methods to inspect and control it.
 
-    On the journal, a job that is enqueued inside ``atomic()`` is inserted after the commit. Until then
-    ``id`` is the one reserved for it and ``duplicate`` is ``None``; where the commit finds another job
-    holding the unique key, ``id`` becomes that job's.
+    The methods that change the job behave like the functions of the same name in ``django_belay.client``.
+
+    On the journal backend, a job enqueued inside ``atomic()`` is inserted after the commit. Until then,
+    ``id`` is a reserved ID and ``duplicate`` is ``None``. If the job turns out to be a duplicate, ``id``
+    changes to the ID of the existing job.
     """
 
     __slots__ = ("_duplicate", "_id", "_index", "_insertion", "_job", "_state")
@@ -77,12 +78,12 @@ class JobHandle:
 
     @classmethod
     def of_inserted(cls, inserted: Inserted) -> JobHandle:
-        """The handle of what a storage answered."""
+        """Return a handle for the result of a completed insert."""
         return cls(inserted.job_id, state=inserted.state, duplicate=inserted.duplicate)
 
     @classmethod
     def of_insertion(cls, insertion: Insertion, index: int = 0) -> JobHandle:
-        """The handle of one row of an insert, which may be waiting for the caller's commit."""
+        """Return a handle for one row of an insert that may be deferred until commit."""
         handle = cls.of_inserted(insertion.answers[index])
         if insertion.deferred is not None:
             handle._insertion, handle._index = insertion, index
@@ -90,46 +91,46 @@ class JobHandle:
 
     @classmethod
     def of_job(cls, job: Job) -> JobHandle:
-        """The handle of a row that was read."""
+        """Return a handle for a row that has already been read."""
         return cls(job.id, state=job.state, job=job)
 
     @property
     def id(self) -> int:
-        """The job's id."""
-        self._take_answer()
+        """The job's ID."""
+        self._resolve_insert()
         return self._id
 
     @property
     def duplicate(self) -> bool | None:
-        """Whether the job was there before, holding the unique key; ``None`` before the commit tells."""
-        self._take_answer()
+        """Whether enqueueing found an existing job with the same unique key, or ``None`` if not yet known."""
+        self._resolve_insert()
         return self._duplicate
 
     @property
     def state(self) -> State:
-        """The state as last read; ``refresh()`` reads it again."""
-        self._take_answer()
+        """The job's state when it was last read. Call ``refresh()`` to update it."""
+        self._resolve_insert()
         return self._state
 
     @property
     def is_finished(self) -> bool:
-        """Whether the job had ended when it was last read."""
+        """Whether the job had succeeded, failed or been cancelled when it was last read."""
         return is_terminal(self.state)
 
     @property
     def job(self) -> Job:
-        """The row as last read; reads it the first time."""
+        """The job's row, loaded on first access and cached until ``refresh()``."""
         if self._job is None:
             self.refresh()
         assert self._job is not None
         return self._job
 
     def refresh(self) -> JobHandle:
-        """Read the job again.
+        """Reload the job and return this handle.
 
         Raises:
-            JobNotFound: It was pruned, or its transaction rolled back.
-            StillDeferred: On the journal: its transaction has not committed, or was rolled back.
+            JobNotFound: The job was pruned or rolled back.
+            StillDeferred: On the journal backend, the enqueueing transaction has not committed.
         """
         self._require_insert()
         self._job = control.get_row(self.id)
@@ -137,179 +138,173 @@ class JobHandle:
         return self
 
     def result(self, timeout: float | None = None) -> JSON:
-        """Wait until the job has ended and return its result.
+        """Wait for the job to finish and return its result. See ``client.await_result()``.
 
         Args:
-            timeout: Seconds to wait at most; ``None`` waits for as long as it takes.
+            timeout: The maximum number of seconds to wait, or ``None`` to wait indefinitely.
 
         Raises:
-            JobFailed, JobCancelled, BudgetExceeded: How the job ended instead.
-            ResultTimeout: It has not ended in time; it goes on.
-            JobNotFound: It is gone.
+            JobError: The job failed, was cancelled, or did not finish in time.
         """
         return results.await_result(self.id, timeout=timeout)
 
     def cancel(
         self, reason: str = "", *, tree: bool = False, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
-        """Cancel the job, with ``tree`` its descendants too; see :func:`django_belay.client.cancel`."""
-        return self._do(lambda job_id: control.cancel(job_id, reason=reason, tree=tree, join=join))
+        """Cancel the job, and its descendants if ``tree`` is true. See ``client.cancel()``."""
+        return self._apply(lambda job_id: control.cancel(job_id, reason=reason, tree=tree, join=join))
 
     def retry(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """Run a failed or cancelled job again; see :func:`django_belay.client.retry`."""
-        return self._do(lambda job_id: control.retry(job_id, join=join))
+        """Retry the job if it failed or was cancelled. See ``client.retry()``."""
+        return self._apply(lambda job_id: control.retry(job_id, join=join))
 
     def replay(self) -> Replay:
-        """Run today's code against the job's journal, and write nothing; see :func:`django_belay.client.replay`."""
-        return replaying.replay(self.id)
+        """Run the current code against the job's step history as a dry run. See ``client.replay()``."""
+        return replay(self.id)
 
     def reschedule(
         self, at: datetime | timedelta, *, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
-        """Let the job run, or time out, at another instant; see :func:`django_belay.client.reschedule`."""
-        return self._do(lambda job_id: operate.reschedule(job_id, at, join=join))
+        """Change when the job runs or when its wait times out. See ``client.reschedule()``."""
+        return self._apply(lambda job_id: control.reschedule(job_id, at, join=join))
 
     def move(
         self, *, queue: str | None = None, priority: int | None = None, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
-        """Give the job another queue or priority; see :func:`django_belay.client.move`."""
-        return self._do(lambda job_id: operate.move(job_id, queue=queue, priority=priority, join=join))
+        """Change the job's queue or priority. See ``client.move()``."""
+        return self._apply(lambda job_id: control.move(job_id, queue=queue, priority=priority, join=join))
 
     def freeze(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """Keep the job from running until :meth:`unfreeze`."""
-        return self._do(lambda job_id: operate.freeze(job_id, join=join))
+        """Prevent the job from running until ``unfreeze()`` is called."""
+        return self._apply(lambda job_id: control.freeze(job_id, join=join))
 
     def unfreeze(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """Let the frozen job go on."""
-        return self._do(lambda job_id: operate.unfreeze(job_id, join=join))
+        """Allow the frozen job to run again."""
+        return self._apply(lambda job_id: control.unfreeze(job_id, join=join))
 
     def erase_payload(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """Overwrite what the ended job holds of its user; see :func:`django_belay.client.erase_payload`."""
-        return self._do(lambda job_id: operate.erase_payload(job_id, join=join))
+        """Erase the finished job's application data. See ``client.erase_payload()``."""
+        return self._apply(lambda job_id: control.erase_payload(job_id, join=join))
 
     def signal(
         self, name: str, payload: JSON = None, *, join: bool = False
     ) -> list[int] | Deferred[list[int]]:
-        """Put a signal into the job's inbox; see :func:`django_belay.client.signal`."""
-        return self._do(lambda job_id: control.signal(job_id, name, payload, join=join))
+        """Send a signal to the job. See ``client.signal()``."""
+        return self._apply(lambda job_id: control.signal(job_id, name, payload, join=join))
 
     def steer(self, payload: JSON, *, join: bool = False) -> list[int] | Deferred[list[int]]:
-        """Give the running job guidance that ``ctx.steering()`` reads."""
-        return self._do(lambda job_id: control.steer(job_id, payload, join=join))
+        """Send a payload that the job can read with ``ctx.steering()``."""
+        return self._apply(lambda job_id: control.steer(job_id, payload, join=join))
 
     def clear_signal(self, name: str) -> bool | Deferred[bool]:
-        """Remove a signal from the job's inbox; whether there was one."""
-        return self._do(lambda job_id: control.clear_signal(job_id, name))
+        """Delete a signal that was sent to the job, and return whether it existed."""
+        return self._apply(lambda job_id: control.clear_signal(job_id, name))
 
     def signals(self) -> list[Signal]:
-        """What is in the job's inbox, by name."""
+        """Return the signals that were sent to the job, ordered by name."""
         return control.signals(self.id)
 
     def steps(self) -> list[StepRecord]:
-        """The journaled steps in their order, values decoded."""
+        """Return the job's recorded steps in order, with decoded values."""
         return [StepRecord.of(step) for step in control.get_steps(self.id)]
 
     def events(self, *, after: int = 0, limit: int = 1000) -> list[Event]:
-        """The event stream from the entry after ``after`` on."""
+        """Return up to ``limit`` of the job's events with a sequence number greater than ``after``."""
         return control.get_events(self.id, after=after, limit=limit)
 
-    # -- async twins ---------------------------------------------------------------
-
     async def arefresh(self) -> JobHandle:
-        """As :meth:`refresh`."""
+        """Async variant of ``refresh()``."""
         return await sync_to_async(self.refresh)()
 
     async def aresult(self, timeout: float | None = None) -> JSON:
-        """As :meth:`result`, without holding a thread."""
+        """Async variant of ``result()``. It does not occupy a thread while waiting."""
         return await results.aawait_result(self.id, timeout=timeout)
 
     async def acancel(
         self, reason: str = "", *, tree: bool = False, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
-        """As :meth:`cancel`."""
+        """Async variant of ``cancel()``."""
         return await sync_to_async(self.cancel)(reason, tree=tree, join=join)
 
     async def aretry(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """As :meth:`retry`."""
+        """Async variant of ``retry()``."""
         return await sync_to_async(self.retry)(join=join)
 
     async def areplay(self) -> Replay:
-        """As :meth:`replay`."""
+        """Async variant of ``replay()``."""
         return await sync_to_async(self.replay)()
 
     async def areschedule(
         self, at: datetime | timedelta, *, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
-        """As :meth:`reschedule`."""
+        """Async variant of ``reschedule()``."""
         return await sync_to_async(self.reschedule)(at, join=join)
 
     async def amove(
         self, *, queue: str | None = None, priority: int | None = None, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
-        """As :meth:`move`."""
+        """Async variant of ``move()``."""
         return await sync_to_async(self.move)(queue=queue, priority=priority, join=join)
 
     async def afreeze(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """As :meth:`freeze`."""
+        """Async variant of ``freeze()``."""
         return await sync_to_async(self.freeze)(join=join)
 
     async def aunfreeze(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """As :meth:`unfreeze`."""
+        """Async variant of ``unfreeze()``."""
         return await sync_to_async(self.unfreeze)(join=join)
 
     async def aerase_payload(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """As :meth:`erase_payload`."""
+        """Async variant of ``erase_payload()``."""
         return await sync_to_async(self.erase_payload)(join=join)
 
     async def asignal(
         self, name: str, payload: JSON = None, *, join: bool = False
     ) -> list[int] | Deferred[list[int]]:
-        """As :meth:`signal`."""
+        """Async variant of ``signal()``."""
         return await sync_to_async(self.signal)(name, payload, join=join)
 
     async def asteer(self, payload: JSON, *, join: bool = False) -> list[int] | Deferred[list[int]]:
-        """As :meth:`steer`."""
+        """Async variant of ``steer()``."""
         return await sync_to_async(self.steer)(payload, join=join)
 
     async def aclear_signal(self, name: str) -> bool | Deferred[bool]:
-        """As :meth:`clear_signal`."""
+        """Async variant of ``clear_signal()``."""
         return await sync_to_async(self.clear_signal)(name)
 
     async def asignals(self) -> list[Signal]:
-        """As :meth:`signals`."""
+        """Async variant of ``signals()``."""
         return await sync_to_async(self.signals)()
 
     async def asteps(self) -> list[StepRecord]:
-        """As :meth:`steps`."""
+        """Async variant of ``steps()``."""
         return await sync_to_async(self.steps)()
 
     async def aevents(self, *, after: int = 0, limit: int = 1000) -> list[Event]:
-        """As :meth:`events`."""
+        """Async variant of ``events()``."""
         return await sync_to_async(self.events)(after=after, limit=limit)
 
-    # -- plumbing --------------------------------------------------------------------
-
-    def _take_answer(self) -> None:
-        """Take over what the commit answered, once it has."""
+    def _resolve_insert(self) -> None:
+        """Update the handle with the result of its deferred insert, if the insert has run."""
         if self._insertion is None:
             return
-        answer = _answers(self._insertion)[self._index]
-        if answer.duplicate is not None:
+        result = _insert_results(self._insertion)[self._index]
+        if result.duplicate is not None:
             self._insertion = None
-            self._id, self._state, self._duplicate = answer.job_id, answer.state, answer.duplicate
+            self._id, self._state, self._duplicate = result.job_id, result.state, result.duplicate
 
-    def _do(self, operation: Callable[[int], T | Deferred[T]]) -> T | Deferred[T]:
-        """Do something to the job; where the commit has to tell which one it is, to that one."""
-        done = operation(self.id)
-        if self._insertion is not None and isinstance(done, Deferred):
-            # By then it is done at once.
-            done.replace(lambda: operation(self.id))  # type: ignore[arg-type, return-value]
-        return done
+    def _apply(self, operation: Callable[[int], T | Deferred[T]]) -> T | Deferred[T]:
+        """Call ``operation`` with the job's final ID, which a deferred insert may still change."""
+        result = operation(self.id)
+        if self._insertion is not None and isinstance(result, Deferred):
+            # After the commit, the operation returns its result directly rather than a Deferred.
+            result.replace(lambda: operation(self.id))  # type: ignore[arg-type, return-value]
+        return result
 
     def _require_insert(self) -> None:
-        """Raise what keeps the row from being there: no commit yet, or a failed insert after it."""
+        """Raise an exception if the job's deferred insert has not run or has failed."""
         if self._insertion is not None and self._insertion.deferred is not None:
-            storage_for_client()  # in a TestCase, what would have committed is inserted by now
+            storage_for_client()  # In a TestCase, this runs the deferred inserts.
             self._insertion.deferred.get()
 
     def __repr__(self) -> str:
@@ -325,7 +320,7 @@ class JobHandle:
 
 @dataclass(frozen=True, slots=True)
 class Duplicate:
-    """An input of ``enqueue_many`` whose key another job holds."""
+    """An input that ``enqueue_many()`` skipped, with the ID and state of the job that has its unique key."""
 
     index: int
     job_id: int
@@ -334,42 +329,42 @@ class Duplicate:
 
 @dataclass(frozen=True, slots=True)
 class EnqueueReport:
-    """What ``enqueue_many`` did: ``inserted`` by index of the inputs, holders for duplicates.
+    """The result of ``enqueue_many()``. All lists are in input order.
 
-    On the journal, inside ``atomic()``, duplicates are known after the commit.
+    On the journal backend, duplicates enqueued inside ``atomic()`` are detected only after the commit.
     """
 
     insertion: Insertion
 
     @property
     def inserted(self) -> list[Inserted]:
-        """An answer for each input."""
-        return _answers(self.insertion)
+        """The ``job_id``, ``state`` and ``duplicate`` flag for each input."""
+        return _insert_results(self.insertion)
 
     def __len__(self) -> int:
         return len(self.inserted)
 
     @property
     def ids(self) -> list[int]:
-        """A job's id for each input, the holder's for a duplicate."""
-        return [answer.job_id for answer in self.inserted]
+        """The job ID for each input. For a duplicate, this is the ID of the existing job."""
+        return [result.job_id for result in self.inserted]
 
     @property
     def new_ids(self) -> list[int]:
-        """Ids of the jobs that this call inserted."""
-        return [answer.job_id for answer in self.inserted if not answer.duplicate]
+        """The IDs of the newly inserted jobs."""
+        return [result.job_id for result in self.inserted if not result.duplicate]
 
     @property
     def duplicates(self) -> list[Duplicate]:
-        """The inputs that inserted nothing, and who holds their key."""
+        """The inputs that were skipped because their unique key was in use."""
         return [
-            Duplicate(index, answer.job_id, answer.state)
-            for index, answer in enumerate(self.inserted)
-            if answer.duplicate
+            Duplicate(index, result.job_id, result.state)
+            for index, result in enumerate(self.inserted)
+            if result.duplicate
         ]
 
     def handles(self) -> list[JobHandle]:
-        """A handle for each input."""
+        """Return a job handle for each input."""
         return [JobHandle.of_insertion(self.insertion, index) for index in range(len(self))]
 
     def __repr__(self) -> str:
@@ -377,8 +372,7 @@ class EnqueueReport:
         return f"<EnqueueReport: {len(self) - duplicates} inserted, {duplicates} duplicates>"
 
 
-def _answers(insertion: Insertion) -> list[Inserted]:
-    """The answers of an insert as they are known now."""
+def _insert_results(insertion: Insertion) -> list[Inserted]:
     if insertion.deferred is not None:
-        storage_for_client()  # in a TestCase, what would have committed is inserted by now
+        storage_for_client()  # In a TestCase, this runs the deferred inserts.
     return insertion.answers

@@ -1,4 +1,4 @@
-"""``@job``: a function that can be enqueued."""
+"""The ``@job`` decorator and the object that it returns."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay import conf
-from django_belay._api import enqueue as _enqueue
 from django_belay._api.chunk_items import chunk_items
+from django_belay._api.enqueue import CallMaker, insert_many, insert_one
 from django_belay._options import OF_THE_CODE, OF_THE_ROW, check_name, merge
 from django_belay.contract.inputs import InputCodec
 from django_belay.contract.inputs.signatures import read_signature
 from django_belay.db import CallersTransaction
 from django_belay.deferred import Deferred
-from django_belay.exceptions import ConfigurationError, InvalidInput
+from django_belay.exceptions import ConfigurationError
 from django_belay.handles import EnqueueReport, JobHandle
 from django_belay.registry import Chunk, JobDefinition, JobOptions, registry
 
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: What the first parameter is called when the job wants its context.
+#: A job receives its context if its first parameter has this name.
 CONTEXT = "ctx"
 
-#: What other queues call it, for who comes from there.
-_CALLED_ELSEWHERE = {
+#: The methods of other task queues and their equivalents, for AttributeError hints.
+_EQUIVALENT_METHODS = {
     "delay": "enqueue(…)",
     "send": "enqueue(…)",
     "defer": "enqueue(…)",
@@ -45,14 +45,14 @@ _CALLED_ELSEWHERE = {
 
 
 class JobFunction(Generic[P, R]):
-    """A function under ``@job``.
+    """A function decorated with ``@job``.
 
-    Calling it runs it here and now, as a plain function: pass a context of your own
-    where it takes one. ``enqueue`` and its kin make a job of it.
+    Use ``enqueue()`` to run it in a worker. Calling it directly runs it as a plain function, and you must
+    then pass ``ctx`` yourself if it takes one.
 
     Attributes:
-        definition: What the registry holds of it.
-        options: The options that ``enqueue`` uses; ``using()`` changes them in a copy.
+        definition: The function's entry in the job registry.
+        options: The options that ``enqueue()`` applies.
     """
 
     def __init__(self, definition: JobDefinition, options: JobOptions | None = None) -> None:
@@ -62,21 +62,22 @@ class JobFunction(Generic[P, R]):
 
     @property
     def kind(self) -> str:
-        """What the row says instead of the function's name; stable over releases."""
+        """The name that identifies this function in stored jobs. Keep it stable across deployments."""
         return self.definition.kind
 
     def __call__(self, *args: Any, **kwargs: Any) -> R:
         try:
             return self.definition.function(*args, **kwargs)  # type: ignore[no-any-return]
         except TypeError as error:
-            if self.definition.codec.takes_context and not self._fits(args, kwargs):
+            if self.definition.codec.takes_context and not self._accepts(args, kwargs):
                 error.add_note(
-                    f"{self.kind} takes a context first, which a worker gives it: {self.definition.function.__name__}"
-                    ".enqueue(…) makes a job, and in a test django_belay.testing.drain() runs it"
+                    f"{self.kind} expects a context from a worker as its first argument. Call "
+                    f"{self.definition.function.__name__}.enqueue() instead. "
+                    "In tests, run the enqueued job with django_belay.testing.drain()."
                 )
             raise
 
-    def _fits(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    def _accepts(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         try:
             read_signature(self.definition.function).bind(*args, **kwargs)
         except TypeError:
@@ -86,122 +87,126 @@ class JobFunction(Generic[P, R]):
     def __repr__(self) -> str:
         return f"<job {self.kind}>"
 
-    if not TYPE_CHECKING:  # a type checker would take it for every name
+    if not TYPE_CHECKING:  # Otherwise type checkers would accept any attribute.
 
         def __getattr__(self, name: str) -> Any:
-            hint = f"; here it is {found}" if (found := _CALLED_ELSEWHERE.get(name)) else ""
-            raise AttributeError(f"a job has no {name!r}{hint}", name=name, obj=self)
+            hint = f" Use {_EQUIVALENT_METHODS[name]} instead." if name in _EQUIVALENT_METHODS else ""
+            raise AttributeError(f"Job functions have no attribute {name!r}.{hint}", name=name, obj=self)
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[str, JobOptions | None]]:
         changed = self.options is not self.definition.options
         return _restore, (self.kind, self.options if changed else None)
 
     def using(self, **options: Any) -> JobFunction[P, R]:
-        """The same job with other options for what is enqueued through it.
+        """Return a copy of this job function that enqueues with different options.
 
         Args:
-            options: ``queue``, ``priority``, ``max_attempts``, ``unique``, ``budget``,
-                ``meta``, ``partition_key``, ``run_after``, ``encrypted``.
+            **options: ``queue``, ``priority``, ``max_attempts``, ``unique``, ``budget``, ``meta``,
+                ``partition_key``, ``run_after`` or ``encrypted``, as described for ``@job``.
 
         Raises:
-            ConfigurationError: An option is unknown, does not fit, or belongs to ``@job``.
+            ConfigurationError: An option is unknown or invalid, or can only be set in ``@job``.
         """
         merged = merge(self.options, options, where=f"{self.kind}.using()", allowed=OF_THE_ROW)
         return JobFunction(self.definition, merged)
 
-    # -- enqueueing ------------------------------------------------------------------
-
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobHandle:
-        """Enqueue a job in the caller's transaction: a rollback removes it, workers see it after commit.
+        """Enqueue a job with the given arguments and return its handle.
+
+        Inside a transaction, workers see the job only after the commit, and a rollback discards it.
 
         Raises:
-            InvalidInput: Arguments are missing, unexpected, of the wrong type, or cannot
-                be stored; nothing was written.
-            PayloadTooLarge: The input is over ``MAX_INPUT_BYTES``.
-
-        Contract: §5; rules 7-11.
+            InvalidInput: An argument is missing, unexpected, of the wrong type, or cannot be stored.
+            PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
         """
         now = conf.clock().now()
-        return JobHandle.of_insertion(_enqueue.insert_one(self._calls(now).make(args, kwargs), now))
+        return JobHandle.of_insertion(insert_one(self._builder(now).make(args, kwargs), now))
 
     def enqueue_many(self, inputs: Iterable[Mapping[str, Any]]) -> EnqueueReport:
-        """Enqueue a job for each input: all of them, or none when one does not fit.
+        """Enqueue one job for each dictionary of keyword arguments, and report their IDs and duplicates.
 
-        Inputs are dictionaries of the job's arguments, any number of them; they are
-        inserted in chunks, in the caller's transaction or in one of their own.
-
-        Returns:
-            Ids by index of the inputs, and the duplicates with their holders.
-
-        Raises:
-            InvalidInput, PayloadTooLarge: The path starts with the input's index.
+        Any number of inputs is accepted. Either all of them are enqueued or none is. Transactions and
+        exceptions are the same as for ``enqueue()``, and error messages include the index of the input.
         """
         now = conf.clock().now()
-        calls = self._calls(now)
-        rows = [
-            calls.make((), _mapping(values, index), f"inputs[{index}]") for index, values in enumerate(inputs)
-        ]
-        return EnqueueReport(_enqueue.insert_many(rows, now))
+        return EnqueueReport(insert_many(list(self._builder(now).make_many(inputs)), now))
 
     def enqueue_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Deferred[JobHandle]:
-        """Enqueue once the caller's transaction on another database has committed.
+        """Validate the arguments now and enqueue the job when the current transaction commits.
 
-        Arguments are checked now. Outside a transaction it happens at once. A process
-        that dies between the commit and the insert enqueues nothing: prefer
-        :meth:`enqueue` where both are one database.
+        Use this only if the transaction is on a different database from the jobs, because the job is lost if
+        the process dies between the commit and the insert. Outside a transaction, the job is enqueued
+        immediately. Call ``get()`` on the result for the job's handle.
         """
         now = conf.clock().now()
-        job = self._calls(now).make(args, kwargs)
+        job = self._builder(now).make(args, kwargs)
 
         def insert() -> JobHandle:
-            return JobHandle.of_insertion(_enqueue.insert_one(job, now))
+            return JobHandle.of_insertion(insert_one(job, now))
 
-        return Deferred.until_commit(insert, using=_open_alias(), what=f"enqueueing {self.kind}")
+        return Deferred.until_commit(insert, using=_transaction_alias(), what=f"enqueueing {self.kind}")
 
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobHandle:
-        """As :meth:`enqueue`."""
+        """Async variant of ``enqueue()``."""
         return await sync_to_async(self.enqueue)(*args, **kwargs)
 
     async def aenqueue_many(self, inputs: Iterable[Mapping[str, Any]]) -> EnqueueReport:
-        """As :meth:`enqueue_many`."""
+        """Async variant of ``enqueue_many()``."""
         return await sync_to_async(self.enqueue_many)(inputs)
 
     async def aenqueue_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Deferred[JobHandle]:
-        """As :meth:`enqueue_on_commit`."""
+        """Async variant of ``enqueue_on_commit()``."""
         return await sync_to_async(self.enqueue_on_commit)(*args, **kwargs)
 
-    def _calls(self, now: datetime) -> _enqueue.CallMaker:
-        return _enqueue.CallMaker(self.definition, self.options, now)
+    def _builder(self, now: datetime) -> CallMaker:
+        return CallMaker(self.definition, self.options, now)
 
 
-# The context is stripped from what enqueue() takes; a job without one is matched second.
+# The overloads with a context come first, so that it is removed from the signature of enqueue().
 @overload
 def job(function: Callable[Concatenate[JobContext, P], R], /) -> JobFunction[P, R]: ...
 @overload
 def job(function: Callable[Concatenate[AsyncJobContext, P], R], /) -> JobFunction[P, R]: ...
 @overload
 def job(function: Callable[P, R], /) -> JobFunction[P, R]: ...
-# What one job of a chunk takes is no part of the function's signature.
+# A chunk function's signature does not describe the arguments of a single job.
 @overload
 def job(*, chunk: Chunk, **options: Any) -> Callable[[Callable[..., R]], JobFunction[..., R]]: ...
 @overload
 def job(**options: Any) -> _Decorator: ...
 def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
-    """Make a function a job: ``@job`` or ``@job(queue="mail", max_attempts=5)``.
+    """Register a module-level function, sync or async, as a job and return a ``JobFunction``.
 
-    The function is called in a worker with its context first, where its first parameter
-    is called ``ctx``, and the input's arguments by name, typed by its annotations.
+    Use it as ``@job`` or with options, as in ``@job(queue="mail", max_attempts=5)``. Arguments are stored as
+    JSON and converted back to their annotated types. If the first parameter is named ``ctx``, it receives
+    the job's context. The options are:
 
-    Args:
-        function: An ordinary or ``async`` function of a module.
-        options: ``kind``, ``aliases``, ``queue``, ``priority``, ``max_attempts``,
-            ``backoff``, ``retry_on``, ``give_up_on``, ``timeout``, ``expires``, ``unique``,
-            ``budget``, ``meta``, ``partition_key``, ``run_after``, ``chunk``, ``isolation``,
-            ``encrypted``, ``on_failure``.
+    - ``kind``: The name stored with each job. Defaults to ``<app label>.<function name>``.
+    - ``aliases``: Former kinds whose jobs this function also runs.
+    - ``queue``: The name of the queue. Defaults to ``"default"``.
+    - ``priority``: An integer. Lower values run first. Defaults to 0.
+    - ``max_attempts``: The number of attempts before the job fails. Defaults to ``MAX_ATTEMPTS``.
+    - ``backoff``: The retry delays in seconds, as a list or as a function of the attempt number, which
+      starts at 1. Defaults to ``BACKOFF``.
+    - ``retry_on``: The exception classes that cause a retry. By default, all do.
+    - ``give_up_on``: The exception classes that fail the job immediately.
+    - ``timeout``: The time limit of each attempt, in seconds or as a ``timedelta``.
+    - ``expires``: Cancel the job if it has not started this long after it became due, in seconds or as a
+      ``timedelta``. Ignored for workflow members that have dependencies.
+    - ``unique``: A deduplication key, a callable that computes one from the arguments, or a ``Unique``.
+    - ``budget``: A ``Budget`` that limits the cost of the job's steps.
+    - ``meta``: A JSON-serializable dictionary to store with the job.
+    - ``partition_key``: A string to store with the job, or a callable that computes one from the arguments.
+    - ``run_after``: The earliest start, as an aware ``datetime`` or as a ``timedelta`` from enqueueing.
+    - ``chunk``: A ``Chunk``, to process several jobs in one call.
+    - ``isolation``: ``"thread"`` (the default), or ``"process"`` or an ``Isolation`` to run each attempt in
+      a separate process.
+    - ``encrypted``: Whether to encrypt the stored input with ``ENCRYPTION_KEYS``.
+    - ``on_failure``: A job function or kind to enqueue when the job fails permanently. It receives
+      ``job_id``, ``kind`` and ``error`` if it has parameters with those names.
 
     Raises:
-        ConfigurationError: An option is unknown or does not fit, or the kind belongs to
-            another function.
+        ConfigurationError: An option is unknown or invalid, or another function already uses the kind.
     """
     if function is not None:
         return _define(function, options)
@@ -209,7 +214,7 @@ def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
 
 
 class _Decorator:
-    """The type of ``job(…)``; it only exists for type checkers."""
+    """The return type of ``job(**options)``. Used only for type checking."""
 
     @overload
     def __call__(self, function: Callable[Concatenate[JobContext, P], R], /) -> JobFunction[P, R]: ...
@@ -223,18 +228,18 @@ class _Decorator:
 
 def _define(function: Callable[..., Any], options: Mapping[str, Any]) -> JobFunction[..., Any]:
     if not inspect.isroutine(function):
-        raise ConfigurationError(f"@job is for functions, and got {type(function).__name__} {function!r:.60}")
-    given = dict(options)
-    kind = given.pop("kind", None)
-    aliases = _aliases(given.pop("aliases", ()))
+        raise ConfigurationError(f"@job must decorate a function, got {function!r:.60}.")
+    overrides = dict(options)
+    kind = overrides.pop("kind", None)
+    aliases = _check_aliases(overrides.pop("aliases", ()))
     where = f"@job on {function.__module__}.{function.__qualname__}"
-    merged = merge(JobOptions(), given, where=where, allowed=(*OF_THE_ROW, *OF_THE_CODE))
+    merged = merge(JobOptions(), overrides, where=where, allowed=(*OF_THE_ROW, *OF_THE_CODE))
     if merged.chunk is not None and merged.is_isolated:
-        raise ConfigurationError(f"{where}: chunk= and isolation= do not go together; leave one out")
+        raise ConfigurationError(f"{where}: chunk cannot be combined with process isolation.")
     items = chunk_items(function, where=where, context=CONTEXT) if merged.chunk is not None else None
     codec = items.codec if items else InputCodec.for_function(function, skip_first=CONTEXT)
     definition = JobDefinition(
-        kind=_default_kind(function) if kind is None else check_name(f"{where}: kind={kind!r:.60}", kind),
+        kind=_default_kind(function) if kind is None else check_name(f"{where}: kind", kind),
         function=function,
         codec=codec,
         options=merged,
@@ -247,48 +252,40 @@ def _define(function: Callable[..., Any], options: Mapping[str, Any]) -> JobFunc
     return JobFunction(definition)
 
 
-def _aliases(value: object) -> tuple[str, ...]:
+def _check_aliases(value: object) -> tuple[str, ...]:
     names = (value,) if isinstance(value, str) else value
     if not isinstance(names, tuple | list):
-        raise ConfigurationError(f"@job: aliases={value!r:.60}: give the kinds that it had before")
-    return tuple(check_name("@job: aliases", name) for name in names)
+        raise ConfigurationError(f"@job: aliases must be a list of former kinds, got {value!r:.60}.")
+    return tuple(check_name("@job: each alias", name) for name in names)
 
 
 def _default_kind(function: Callable[..., Any]) -> str:
-    """``<app label>.<function>``; by the package's name where the apps are not loaded."""
+    """Return ``<app label>.<function name>``. Outside a loaded app, use the package name as the label."""
     module, name = function.__module__, function.__qualname__
     if "<locals>" in name or module == "__main__":
         raise ConfigurationError(
-            f"@job on {module}.{name}: a function inside another one, or of a script, has no stable name; "
-            'give it a kind: @job(kind="shop.send_receipt")'
+            f"@job on {module}.{name}: a nested function or a function in a script has no stable name. "
+            'Set its kind explicitly, for example @job(kind="shop.send_receipt").'
         )
     config = apps.get_containing_app_config(module) if apps.apps_ready else None
-    return f"{config.label if config is not None else _package(module)}.{name}"
+    return f"{config.label if config is not None else _package_name(module)}.{name}"
 
 
-def _package(module: str) -> str:
+def _package_name(module: str) -> str:
     parts = module.split(".")
     if "jobs" in parts[1:]:
         parts = parts[: parts.index("jobs", 1)]
     return parts[-1]
 
 
-def _mapping(values: object, index: int) -> Mapping[str, Any]:
-    if isinstance(values, Mapping):
-        return values
-    raise InvalidInput(
-        f"is a {type(values).__name__}; give a dictionary of the job's arguments", path=f"inputs[{index}]"
-    )
+def _transaction_alias() -> str:
+    """Return the alias of the only database with an open transaction, or else the default alias."""
+    aliases = [db.alias for db in connections.all(initialized_only=True) if _in_transaction(db)]
+    return aliases[0] if len(aliases) == 1 else DEFAULT_DB_ALIAS
 
 
-def _open_alias() -> str:
-    """The database whose transaction to wait for: the default one unless only another is open."""
-    opened = [one.alias for one in connections.all(initialized_only=True) if _is_open(one)]
-    return opened[0] if len(opened) == 1 else DEFAULT_DB_ALIAS
-
-
-def _is_open(connection: BaseDatabaseWrapper) -> bool:
-    """Asks no database: one that this thread has not used may be away, or closed to a test."""
+def _in_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Check for a transaction without connecting. The database may be unavailable or blocked in a test."""
     is_used = connection.in_atomic_block or connection.connection is not None
     return is_used and CallersTransaction(connection.alias).is_in_callers_transaction()
 

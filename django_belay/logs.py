@@ -1,4 +1,4 @@
-"""The package's loggers: no value forges a line, no failure tells a password, nothing raises into who logs."""
+"""Loggers that escape control characters, mask secrets in exceptions, and never raise."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from django_belay.contract.error_entry import discreet
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.printable import printable
 
-#: Bytes of a failure's beginning and of its end that are logged. To look through megabytes for secrets takes
-#: minutes, in which no other thread of the process runs.
+#: How many bytes to log from each end of a long exception text. Scanning megabytes for secrets would
+#: block every other thread in the process for minutes.
 END_BYTES: Final = 16_384
 
 
 class Verbatim(str):
-    """Lines of our own making, shown as they are."""
+    """A trusted log argument whose line breaks are not escaped."""
 
     __slots__ = ()
 
 
 @cache
 def get_logger(name: str) -> logging.Logger:
-    """The logger of this name.
+    """Return the named logger, wrapped to sanitize its records and catch logging errors.
 
-    Kinds, queues, names of nodes and texts of errors come from rows that anybody may have written: each
-    stays in its line. A project's broken filter or handler must not stop a loop or a job's end.
+    Kinds, queue names, node names and error messages come from untrusted rows and must not be able to forge
+    log lines. A project's broken filter or handler must not stop a worker loop or an ack.
     """
     logger = logging.getLogger(name)
     logger.handle = partial(_handle, logger.handle)  # type: ignore[method-assign]
@@ -39,31 +39,31 @@ def get_logger(name: str) -> logging.Logger:
 def _handle(handle: Callable[[logging.LogRecord], None], record: logging.LogRecord) -> None:
     try:
         if isinstance(record.args, tuple):
-            record.args = tuple(map(_in_one_line, record.args))
+            record.args = tuple(map(_sanitize_argument, record.args))
         if record.exc_info and not record.exc_text:
-            # What formatters print; who collects exceptions gets this one as it is.
-            record.exc_text = _masked("".join(traceback.format_exception(*record.exc_info)).rstrip())
+            # Formatters print exc_text. Error trackers still receive the original exception in exc_info.
+            record.exc_text = _mask("".join(traceback.format_exception(*record.exc_info)).rstrip())
         handle(record)
     except Exception:
-        with contextlib.suppress(Exception):  # standard error may be closed or gone
+        with contextlib.suppress(Exception):  # stderr may be closed.
             traceback.print_exc()
 
 
-def _masked(text: str) -> str:
-    """What a failure says, without its secrets, and without its middle where it is long."""
+def _mask(text: str) -> str:
+    """Mask the secrets in an exception text, and drop the middle of a long text."""
     if len(text) <= 2 * END_BYTES:
         return mask_secrets(text)
     return discreet(text, max_bytes=END_BYTES) + discreet(text, max_bytes=END_BYTES, keep_end=True)
 
 
-def _in_one_line(value: Any) -> Any:
+def _sanitize_argument(value: Any) -> Any:
     if isinstance(value, Exception):
-        return _Shown(_masked(str(value)))
-    return _Shown(value) if type(value) is str and not value.isprintable() else value
+        return _EscapedText(_mask(str(value)))
+    return _EscapedText(value) if type(value) is str and not value.isprintable() else value
 
 
-class _Shown(str):
-    """The same text to whoever collects the arguments, printable to who formats them."""
+class _EscapedText(str):
+    """A log argument that keeps its value but escapes control characters when it is formatted."""
 
     __slots__ = ()
 

@@ -1,8 +1,8 @@
-"""Queues at run time: options over the settings, pause and resume (§3, rule 2).
+"""Configure, pause and resume queues at runtime.
 
-A row of ``belay_queues`` holds options that every SDK reads; workers of this one take them
-up at their next sync, without a restart. Whether a queue is paused stands in a table of
-our own, which only nodes of this SDK read.
+Runtime options override ``BELAY["QUEUES"]``, and workers apply them without a restart. Every SDK reads the
+options (§3), but only django_belay workers observe pauses. Each function except ``check()`` has an async
+variant with an ``a`` prefix. Invalid names and options raise ``InvalidQueue``.
 """
 
 from __future__ import annotations
@@ -12,15 +12,14 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from asgiref.sync import sync_to_async
-
 from django_belay import conf
+from django_belay._api.async_wrappers import twin
 from django_belay._options import check_name
 from django_belay.contract import queue_opts
 from django_belay.contract.job import JSON
 from django_belay.contract.queue_opts import QueueOpts
 from django_belay.db import storage_for_client
-from django_belay.exceptions import ConfigurationError, InvalidQueue
+from django_belay.exceptions import InvalidQueue
 from django_belay.storage.base import QueueRow
 
 __all__ = [
@@ -43,15 +42,15 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueInfo:
-    """A queue as workers take it: the settings, and the row over them.
+    """A queue's current configuration.
 
     Attributes:
-        opts: The row's options as stored, ``None`` where there is no row.
-        effective: Row over settings, key by key.
-        is_paused: By the settings or at run time, for every node.
-        paused_nodes: Nodes that it is paused on at run time besides.
-        in_settings: Whether ``QUEUES`` names it.
-        problems: What is wrong with the row; such a value is as if it were not there.
+        opts: The stored runtime options, or ``None`` if there are none.
+        effective: The options that workers use. Each runtime option overrides its setting.
+        is_paused: Whether the queue is paused on all nodes, in the settings or at runtime.
+        paused_nodes: The nodes on which the queue is paused individually.
+        in_settings: Whether the queue is listed in ``BELAY["QUEUES"]``.
+        problems: An error message for each invalid runtime option. Workers ignore those options.
     """
 
     name: str
@@ -65,31 +64,22 @@ class QueueInfo:
 
 
 def check(name: str, opts: object) -> dict[str, JSON]:
-    """Options as they would be stored.
-
-    Raises:
-        InvalidQueue: Says what was found where, and what is allowed.
-    """
+    """Validate a dictionary of options for ``put()`` and return it as it would be stored."""
     _check_name(name)
-    found, findings = queue_opts.parse(opts)
-    if findings:
-        said = "; ".join(str(finding) for finding in findings)
-        raise InvalidQueue(f"queue {name!r}: {said}")
-    return queue_opts.to_json(found)
+    parsed, problems = queue_opts.parse(opts)
+    if problems:
+        raise InvalidQueue(f"Invalid options for queue {name!r}: {' '.join(map(str, problems))}")
+    return queue_opts.to_json(parsed)
 
 
 def put(name: str, **opts: Any) -> QueueInfo:
-    """Set a queue's options at run time, all of them: what is not given goes back to the settings.
+    """Replace all of a queue's runtime options and return the queue. Omitted options revert to the settings.
 
-    Args:
-        opts: ``limit`` (a number, or ``{"min", "max"}``), ``global_limit``, ``rate``
-            (``{"allowed", "period", "resource", "estimate"}``), ``partition``
-            (``("input" or "meta", key)``).
-
-    Raises:
-        InvalidQueue: A name or value does not fit; nothing was written.
-
-    Contract: §3; rule 2.
+    - ``limit``: The concurrency per worker process, or ``{"min": 1, "max": 8}`` for an adaptive range.
+    - ``global_limit``: The concurrency across all workers.
+    - ``rate``: A rate limit, such as ``{"allowed": 100, "period": 60}`` with the period in seconds. Add
+      ``"estimate"`` for the units that each job uses, or ``"resource"`` to share the limit between queues.
+    - ``partition``: ``("input", key)`` or ``("meta", key)``, to limit concurrency per value of that key.
     """
     stored = check(name, opts)
     storage_for_client().storage.put_queue(name, stored, now=conf.clock().now())
@@ -97,20 +87,14 @@ def put(name: str, **opts: Any) -> QueueInfo:
 
 
 def delete(name: str) -> bool:
-    """Forget what was set at run time, pauses included; whether there was anything.
-
-    Contract: §3 ``belay_queues``; rule 2.
-    """
+    """Delete a queue's runtime options and pauses, and return whether it had any. Its jobs are kept."""
     return storage_for_client().storage.delete_queue(_check_name(name))
 
 
 def pause(name: str, *, node: str | None = None) -> QueueInfo:
-    """Stop claims from a queue; running jobs go on.
+    """Stop workers from claiming jobs from a queue, and return the queue. Running jobs continue.
 
-    Args:
-        node: Only on the workers with this ``NODE_NAME``; by default on every node of this SDK.
-
-    Contract: rule 2.
+    Pass ``node`` to pause the queue only on the workers with that ``NODE_NAME``.
     """
     storage_for_client().storage.pause_queue(
         _check_name(name), node=_check_node(node), now=conf.clock().now()
@@ -119,11 +103,9 @@ def pause(name: str, *, node: str | None = None) -> QueueInfo:
 
 
 def resume(name: str, *, node: str | None = None) -> QueueInfo:
-    """Let claims go on: take back the pause for every node, or the one for ``node``.
+    """Undo the ``pause()`` call that had the same ``node``, and return the queue.
 
-    The two stand beside each other, and a pause in the settings stays.
-
-    Contract: rule 2.
+    Pauses for all nodes, for a single node and in the settings are independent of each other.
     """
     storage_for_client().storage.resume_queue(
         _check_name(name), node=_check_node(node), now=conf.clock().now()
@@ -132,67 +114,26 @@ def resume(name: str, *, node: str | None = None) -> QueueInfo:
 
 
 def get(name: str) -> QueueInfo:
-    """How a queue is set; one that nobody named has the defaults.
-
-    Contract: §3 ``belay_queues``; rule 2.
-    """
+    """Return a queue's configuration, or the defaults if the queue is not configured."""
     _check_name(name)
-    found = [info for info in list() if info.name == name]
-    return found[0] if found else QueueInfo(name=name, effective=QueueOpts(limit=conf.DEFAULT_LIMIT))
-
-
-async def aput(name: str, **opts: Any) -> QueueInfo:
-    """As :func:`put`."""
-    return await sync_to_async(put)(name, **opts)
-
-
-async def adelete(name: str) -> bool:
-    """As :func:`delete`."""
-    return await sync_to_async(delete)(name)
-
-
-async def apause(name: str, *, node: str | None = None) -> QueueInfo:
-    """As :func:`pause`."""
-    return await sync_to_async(pause)(name, node=node)
-
-
-async def aresume(name: str, *, node: str | None = None) -> QueueInfo:
-    """As :func:`resume`."""
-    return await sync_to_async(resume)(name, node=node)
-
-
-async def aget(name: str) -> QueueInfo:
-    """As :func:`get`."""
-    return await sync_to_async(get)(name)
-
-
-async def alist() -> Sequence[QueueInfo]:
-    """As :func:`list`."""
-    return await sync_to_async(list)()
+    matches = [info for info in list() if info.name == name]
+    return matches[0] if matches else QueueInfo(name=name, effective=QueueOpts(limit=conf.DEFAULT_LIMIT))
 
 
 def _check_name(name: str) -> str:
-    try:
-        return check_name(f"queue {name!r:.60}", name)
-    except ConfigurationError as error:
-        raise InvalidQueue(str(error)) from None
+    return check_name("Queue name", name, InvalidQueue)
 
 
 def _check_node(node: str | None) -> str | None:
-    if node is None:
-        return None
-    try:
-        return check_name(f"node {node!r:.60}", node)
-    except ConfigurationError as error:
-        raise InvalidQueue(str(error)) from None
+    return None if node is None else check_name("Node name", node, InvalidQueue)
 
 
-def _info(name: str, row: QueueRow | None) -> QueueInfo:
+def _describe(name: str, row: QueueRow | None) -> QueueInfo:
     static = conf.get().queues.get(name)
     base = QueueOpts(limit=conf.DEFAULT_LIMIT)
     if static is not None:
         base = QueueOpts(limit=static.limit, limits=static.limits)
-    opts, findings = queue_opts.parse({} if row is None else row.opts)
+    opts, problems = queue_opts.parse({} if row is None else row.opts)
     return QueueInfo(
         name=name,
         opts=None if row is None else row.opts,
@@ -200,13 +141,21 @@ def _info(name: str, row: QueueRow | None) -> QueueInfo:
         is_paused=(static is not None and static.paused) or (row is not None and row.paused),
         paused_nodes=() if row is None else row.paused_nodes,
         in_settings=static is not None,
-        problems=tuple(str(finding) for finding in findings),
+        problems=tuple(str(problem) for problem in problems),
         updated_at=None if row is None else row.updated_at,
     )
 
 
-# The last one, since it hides Python's own ``list``.
+# Defined last because it shadows the builtin.
 def list() -> Sequence[QueueInfo]:
-    """Every queue of the settings and of the rows, by name; bad rows are listed with their problems."""
+    """Return all queues that are configured in the settings or at runtime, ordered by name."""
     rows = {row.name: row for row in storage_for_client().storage.list_queues()}
-    return [_info(name, rows.get(name)) for name in sorted({*rows, *conf.get().queues})]
+    return [_describe(name, rows.get(name)) for name in sorted({*rows, *conf.get().queues})]
+
+
+adelete = twin(delete)
+aget = twin(get)
+alist = twin(list)
+apause = twin(pause)
+aput = twin(put)
+aresume = twin(resume)

@@ -1,7 +1,6 @@
-"""Which code runs for which kind: the only way from a row to a function.
+"""Job options, and the registry that maps kinds to functions.
 
-Filled by ``@job`` when a ``jobs`` module is imported. Nothing is ever imported by a
-name that a row holds.
+Workers only run functions that ``@job`` has registered. They never import a path stored in a job.
 """
 
 from __future__ import annotations
@@ -19,18 +18,19 @@ from django_belay.exceptions import ConfigurationError, UnknownKind
 if TYPE_CHECKING:
     from django_belay.contract.inputs import InputCodec
 
-#: A function of the attempt (1, 2, …) giving seconds or a ``timedelta``, or the delays one by one.
+#: A sequence of retry delays, or a function from the attempt number (starting at 1) to a delay.
 BackoffOption: TypeAlias = Callable[[int], float | timedelta] | Sequence[float]
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Unique:
-    """At most one job with a key.
+    """The ``unique`` option. While a key is in use, enqueueing with it returns the existing job (§5.2).
 
-    ``key`` is text, or a callable that gets the input's keyword arguments. With
-    ``within`` the key is taken for that window whatever became of the job;
-    ``scope="always"`` takes it for as long as the row lasts; by default it is free
-    again when the job has ended (§5.2).
+    Attributes:
+        key: A string, or a callable that receives the job's arguments by keyword and returns one.
+        within: Allow one job per time window of this length, even if that job has finished.
+        scope: ``"incomplete"`` frees the key when the job finishes. ``"always"`` keeps it until the job is
+            deleted, and cannot be combined with ``within``.
     """
 
     key: str | Callable[..., str] = field(kw_only=False)
@@ -40,7 +40,7 @@ class Unique:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Chunk:
-    """One call over up to ``size`` jobs, gathered for at most ``gather`` seconds."""
+    """The ``chunk`` option. Each call gets up to ``size`` jobs, collected for up to ``gather`` seconds."""
 
     size: int = 100
     gather: float = 0.5
@@ -48,9 +48,9 @@ class Chunk:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Isolation:
-    """A process of its own for each run, as ``isolation="process"``, with a limit of memory.
+    """The ``isolation`` option. Run each attempt in a separate process, with an optional memory limit.
 
-    ``memory`` is how many bytes the job may allocate; one more fails with ``MemoryError``.
+    ``memory`` is in bytes and must be at least 1 MiB. Allocating more raises ``MemoryError`` in the job.
     """
 
     memory: int | None = None
@@ -58,10 +58,7 @@ class Isolation:
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class JobOptions:
-    """Everything ``@job`` and ``.using()`` take; durations in seconds.
-
-    ``None`` means "as the settings or the contract say".
-    """
+    """The validated options of ``@job``. Durations are in seconds, and ``None`` selects the default."""
 
     queue: str = "default"
     priority: int = 0
@@ -83,20 +80,20 @@ class JobOptions:
 
     @property
     def is_isolated(self) -> bool:
-        """Whether each run gets a process of its own."""
+        """Whether each attempt runs in a separate process."""
         return self.isolation != "thread"
 
     @property
     def memory_bytes(self) -> int | None:
-        """What a run in a process of its own may allocate; ``None`` is no limit."""
+        """The memory limit of an isolated attempt, or ``None`` for no limit."""
         return self.isolation.memory if isinstance(self.isolation, Isolation) else None
 
 
 @dataclass(slots=True, kw_only=True, frozen=True, eq=False)
 class JobDefinition:
-    """A registered job: its function and how its input travels.
+    """A registered job function with its options and input codec.
 
-    ``item_type`` is what a chunk job takes its items as; ``None`` is a dictionary.
+    ``item_type`` is the dataclass of a chunk job's items, or ``None`` if they are dictionaries.
     """
 
     kind: str
@@ -110,24 +107,20 @@ class JobDefinition:
 
 
 class Registry:
-    """Kinds and aliases to definitions. Filled at import, read by every thread afterwards."""
+    """Job definitions by kind and alias. Populated at import time, then read from any thread."""
 
     def __init__(self) -> None:
         self._by_kind: dict[str, JobDefinition] = {}
         self.on_register: Callable[[JobDefinition], None] | None = None
 
     def register(self, definition: JobDefinition) -> None:
-        """Add a definition under its kind and aliases.
-
-        Raises:
-            ConfigurationError: One of the names belongs to another function already.
-        """
+        """Add a definition. Raise ``ConfigurationError`` if another function has its kind or an alias."""
         for name in (definition.kind, *definition.aliases):
-            known = self._by_kind.get(name)
-            if known is not None and _place(known) != _place(definition):
+            existing = self._by_kind.get(name)
+            if existing is not None and _dotted_path(existing) != _dotted_path(definition):
                 raise ConfigurationError(
-                    f"kind {name!r} is registered twice: by {_place(known)} and by {_place(definition)}; "
-                    "give one of them a kind of its own"
+                    f"Kind {name!r} is registered by both {_dotted_path(existing)} and "
+                    f"{_dotted_path(definition)}. Change the kind of one of them."
                 )
         for name in (definition.kind, *definition.aliases):
             self._by_kind[name] = definition
@@ -135,18 +128,14 @@ class Registry:
             self.on_register(definition)
 
     def find(self, kind: str) -> JobDefinition | None:
-        """The definition of a kind or alias, ``None`` when there is none."""
+        """Return the definition for a kind or alias, or ``None``."""
         return self._by_kind.get(kind)
 
     def get(self, kind: str) -> JobDefinition:
-        """The definition of a kind or alias.
-
-        Raises:
-            UnknownKind: Names the nearest registered kinds.
-        """
+        """Return the definition for a kind or alias, or raise ``UnknownKind``."""
         definition = self._by_kind.get(kind)
         if definition is None:
-            raise UnknownKind(self._unknown(kind))
+            raise UnknownKind(self._unknown_kind_message(kind))
         return definition
 
     def __iter__(self) -> Iterator[JobDefinition]:
@@ -155,17 +144,13 @@ class Registry:
     def __contains__(self, kind: object) -> bool:
         return kind in self._by_kind
 
-    def _unknown(self, kind: str) -> str:
-        near = difflib.get_close_matches(kind, self._by_kind, n=3)
-        hint = (
-            f"did you mean {', '.join(map(repr, near))}?"
-            if near
-            else ("jobs are registered by @job in an installed app's jobs module or tasks module")
-        )
-        return f"no job is registered under the kind {kind!r}; {hint}"
+    def _unknown_kind_message(self, kind: str) -> str:
+        if matches := difflib.get_close_matches(kind, self._by_kind, n=3):
+            return f"Unknown job kind {kind!r}. Did you mean {' or '.join(map(repr, matches))}?"
+        return f"Unknown job kind {kind!r}. Define it with @job in an installed app's jobs or tasks module."
 
 
-def _place(definition: JobDefinition) -> str:
+def _dotted_path(definition: JobDefinition) -> str:
     return f"{definition.function.__module__}.{definition.function.__qualname__}"
 
 

@@ -1,10 +1,10 @@
-"""Schedules: jobs by the clock, set up in ``CRONS`` and at run time.
+"""Manage schedules, which enqueue jobs at the times given by a cron expression (§8.5).
 
-An entry has a name. Rows that :func:`put` writes go over entries of the settings by name;
-every scheduler sees a change at its next look. Slots are fired exactly once however many
-workers run.
+A schedule stored with ``put()`` overrides one of the same name in ``BELAY["CRONS"]``. Workers apply changes
+without a restart. Each scheduled time, called a slot, enqueues one job however many workers are running.
 
-Contract: §8.5; rules 2, 35.
+An unknown schedule name raises ``InvalidCron``. Each function except ``make_scheduler()`` has an async
+variant with an ``a`` prefix.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from django_belay import conf
 from django_belay._api import enqueue
 from django_belay._api.async_wrappers import twin
 from django_belay._api.cron_job import build_job, settings_entries
-from django_belay._api.timezones import zoned
+from django_belay._api.timezones import MUST_BE_AWARE, zoned
 from django_belay._options import check_name
 from django_belay.contract.cron import parse_schedule
 from django_belay.contract.cron.due import CATCH_UP, CatchUp
@@ -32,7 +32,7 @@ from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
 from django_belay.engine.supervisor.schedule_edits import record_edit
 from django_belay.engine.supervisor.scheduler import Scheduler, merge_entries
-from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput
+from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
 from django_belay.registry import registry
@@ -68,18 +68,17 @@ Origin = Literal["settings", "row", "row over settings"]
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Schedule:
-    """An entry as it stands now.
+    """A schedule's configuration and status. See ``put()`` for the attributes that it sets.
 
     Attributes:
-        kind: What is enqueued; ``is_registered`` says whether this project has it.
-        input: As it is stored; encrypted where the kind's inputs are, unless the settings hold it.
-        options: ``queue``, ``priority`` and the like, over those of the kind.
-        catch_up: What happens to slots that nobody was there to fire.
-        origin: Where it comes from.
-        updated_at: When its row was changed last; ``None`` in the settings.
-        last_slot: The newest slot that was fired.
-        next_run: The next slot; ``None`` while it is paused or broken.
-        problem: Why it is not fired, where it is broken.
+        input: The job's input. In a stored schedule, it is encrypted if the job's inputs are.
+        options: Overrides of the job's options, such as ``queue``.
+        origin: Whether the schedule is defined in the settings, in a stored row, or in both.
+        updated_at: When the stored row last changed, or ``None`` if there is no row.
+        last_slot: The latest slot for which a job was enqueued.
+        next_run: The next slot, or ``None`` if the schedule is paused or invalid.
+        problem: The error message if the schedule is invalid.
+        is_registered: Whether this project defines a job function for ``kind``.
     """
 
     name: str
@@ -98,42 +97,27 @@ class Schedule:
     is_registered: bool
 
 
-# -- reading ---------------------------------------------------------------------------
-
-
 def get(name: str) -> Schedule:
-    """The entry of a name.
-
-    Raises:
-        InvalidCron: There is none; the message names the nearest.
-
-    Contract: §3 ``belay_crons``; rules 2, 35.
-    """
-    entries = _Entries.read()
+    """Return the schedule with the given name."""
+    entries = _Schedules.read()
     return entries.describe(entries.find(name), _last_slots())
 
 
 def next_runs(name: str, *, count: int = 5, after: datetime | None = None) -> Sequence[datetime]:
-    """The next slots of an entry, in UTC, paused or not.
+    """Return a schedule's next run times in UTC, even if it is paused.
 
     Args:
-        after: Only slots later than this; by default now.
-
-    Raises:
-        InvalidCron: There is no such entry, or its expression or zone is broken.
-
-    Contract: §8.5; rule 35.
+        name: The schedule's name.
+        count: The number of times to return, at most 1,000.
+        after: Return only times later than this. Defaults to now.
     """
     if type(count) is not int or not 0 <= count <= MAX_NEXT_RUNS:
-        raise InvalidCron(f"count={count!r:.60}: give a whole number from 0 to {MAX_NEXT_RUNS:,}")
+        raise InvalidCron(f"count must be an integer from 0 to {MAX_NEXT_RUNS:,}, got {count!r:.60}.")
     if after is not None and (after := zoned(after)) is None:
-        raise InvalidCron("after has no time zone; use django.utils.timezone.now() or make_aware()")
-    entry = _Entries.read().find(name)
+        raise InvalidCron(f"'after' {MUST_BE_AWARE}")
+    entry = _Schedules.read().find(name)
     slots = parse_schedule(entry.expression, entry.timezone).after(after or _now())
     return tuple(islice(slots, count))
-
-
-# -- changing --------------------------------------------------------------------------
 
 
 def put(
@@ -147,33 +131,32 @@ def put(
     paused: bool | None = None,
     **options: Any,
 ) -> Schedule:
-    """Set an entry up, or change it. What is the same already is not written again.
+    """Create or update a schedule and return it. An unchanged schedule is not written again.
 
-    The row joins the caller's transaction.
+    On PostgreSQL, the write is part of the current transaction.
 
     Args:
-        expression: Five fields or a nickname, see :mod:`django_belay.contract.cron`.
-        kind: A job, or its kind.
-        input: The job's arguments: values for a job, JSON for a kind.
-        timezone: Name of the zone whose wall clock counts; ``None`` is the one of the
-            settings' entry of this name, else UTC.
-        catch_up: ``"latest"`` (also by default): of the slots that nobody was there to fire the
-            newest one is fired, ``"all"``: all of them, ``"none"``: none.
-        paused: ``None`` leaves it as it is.
-        options: ``queue``, ``priority``, ``max_attempts``, ``partition_key``, ``meta``.
+        name: The schedule's unique name.
+        expression: A five-field cron expression, or a nickname such as ``@daily``.
+        kind: The job function to enqueue, or its kind.
+        input: The job's arguments, as Python values for a job function or as JSON for a kind.
+        timezone: The name of the expression's time zone. Defaults to the time zone that ``BELAY["CRONS"]``
+            sets for this schedule, or UTC.
+        catch_up: Which missed slots to enqueue: ``"latest"`` (the default), ``"all"`` or ``"none"``.
+        paused: Whether the schedule is paused. ``None`` keeps the current value.
+        **options: The job's ``queue``, ``priority``, ``max_attempts``, ``partition_key`` or ``meta``.
 
     Raises:
-        InvalidCron: Name, expression, zone or an option does not fit.
-        UnknownKind: No job is registered under the kind.
-        InvalidInput, PayloadTooLarge: The input does not fit the job, or cannot be stored.
-
-    Contract: §3 ``belay_crons``; rules 2, 35.
+        InvalidCron: The name, expression, time zone or an option is invalid.
+        UnknownKind: The kind is not registered.
+        InvalidInput: The input does not match the job's signature or cannot be stored.
+        PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
     """
-    row = _checked(
+    row = _build_row(
         name, expression, kind, input, timezone=timezone, catch_up=catch_up, paused=paused, options=options
     )
-    known = _Entries.read().rows.get(name)
-    if known is None or _comparable(known) != _comparable(row):
+    existing = _Schedules.read().rows.get(name)
+    if existing is None or _comparable(existing) != _comparable(row):
         _storage().put_cron(row, now=_now())
     return get(name)
 
@@ -189,66 +172,59 @@ def check(
     paused: bool | None = None,
     **options: Any,
 ) -> Schedule:
-    """What :func:`put` would set up; nothing is written. Raises as it does."""
-    row = _checked(
+    """Validate the arguments as ``put()`` does, and return the schedule without storing it."""
+    row = _build_row(
         name, expression, kind, input, timezone=timezone, catch_up=catch_up, paused=paused, options=options
     )
-    entries = _Entries.read().with_row(row)
+    entries = _Schedules.read().with_row(row)
     return entries.describe(entries.find(name), _last_slots())
 
 
 def pause(name: str) -> Schedule:
-    """Fire no more slots of an entry; those that come meanwhile are not caught up.
+    """Pause a schedule and return it. Slots that pass while it is paused are never enqueued.
 
-    An entry of the settings gets a row, which goes over the settings until it is deleted.
-
-    Raises:
-        InvalidCron: There is no such entry.
-
-    Contract: §8.5; rules 2, 35.
+    Pausing a schedule from the settings stores a copy, which overrides the settings until you delete it.
     """
     return _set_paused(name, paused=True)
 
 
 def resume(name: str) -> Schedule:
-    """Fire the slots from now on."""
+    """Resume a paused schedule from its next slot, and return it."""
     return _set_paused(name, paused=False)
 
 
 def delete(name: str) -> None:
-    """Delete an entry's row; one of the settings under the same name counts again.
+    """Delete a stored schedule. A schedule of the same name in the settings takes effect again.
 
-    Which slot was fired last is kept: an entry made again fires none twice.
+    The last enqueued slot is remembered, so recreating the schedule does not repeat it.
 
     Raises:
-        InvalidCron: There is no such row.
-
-    Contract: §3 ``belay_crons``; rules 2, 35.
+        InvalidCron: The schedule does not exist, or exists only in the settings.
     """
-    entry = _Entries.read().find(name)
+    entry = _Schedules.read().find(name)
     if not _storage().delete_cron(entry.name):
         raise InvalidCron(
-            f'schedule {name!r:.80} stands in BELAY["CRONS"] alone; remove it there, or pause it'
+            f'Schedule {name!r:.80} is defined in BELAY["CRONS"]. Remove it there, or pause it instead.'
         )
     if (restored := settings_entries().get(name)) is not None:
         record_edit(_storage(), restored, _now())
 
 
 def run_now(name: str) -> JobHandle:
-    """Enqueue an entry's job now, paused or not, in the caller's transaction. No slot is used up.
+    """Enqueue a schedule's job in the current transaction and return its handle.
+
+    This also works while the schedule is paused, and does not affect its regular runs.
 
     Raises:
-        InvalidCron, InvalidInput, PayloadTooLarge: There is no such entry, or it is broken.
-
-    Contract: §5.1; rule 35.
+        EnqueueError: The schedule does not exist, or its options or input are invalid.
     """
     now = _now()
-    job = build_job(_Entries.read().find(name), now)
+    job = build_job(_Schedules.read().find(name), now)
     return JobHandle.of_insertion(enqueue.insert_one(replace(job, cron_name=name), now))
 
 
 def make_scheduler(storage: Storage, *, clock: Clock | None = None) -> Scheduler:
-    """What fires the entries of the settings and of ``storage``; a worker has one."""
+    """Return a scheduler, as used by workers, for the schedules in the settings and in ``storage``."""
     return Scheduler(
         storage=storage,
         clock=clock or conf.clock(),
@@ -258,20 +234,17 @@ def make_scheduler(storage: Storage, *, clock: Clock | None = None) -> Scheduler
     )
 
 
-# -- the entries of settings and rows -----------------------------------------------------
-
-
 @dataclass(slots=True, frozen=True)
-class _Entries:
+class _Schedules:
     settings: Mapping[str, CronRow]
     rows: Mapping[str, CronRow]
 
     @classmethod
-    def read(cls) -> _Entries:
+    def read(cls) -> _Schedules:
         return cls(settings_entries(), {row.name: row for row in _storage().list_crons()})
 
-    def with_row(self, row: CronRow) -> _Entries:
-        return _Entries(self.settings, {**self.rows, row.name: row})
+    def with_row(self, row: CronRow) -> _Schedules:
+        return _Schedules(self.settings, {**self.rows, row.name: row})
 
     @property
     def merged(self) -> dict[str, CronRow]:
@@ -281,12 +254,13 @@ class _Entries:
         merged = self.merged
         if name in merged:
             return merged[name]
-        near = difflib.get_close_matches(name, merged, n=3) if isinstance(name, str) else []
-        hint = f"did you mean {', '.join(map(repr, near))}?" if near else "belay_cron list shows them all"
-        raise InvalidCron(f"there is no schedule {name!r:.80}; {hint}")
+        matches = difflib.get_close_matches(name, merged, n=3) if isinstance(name, str) else []
+        suggestions = " or ".join(map(repr, matches))
+        hint = f"Did you mean {suggestions}?" if matches else "Run 'belay_cron list' to see all schedules."
+        raise InvalidCron(f"Unknown schedule {name!r:.80}. {hint}")
 
     def describe(self, entry: CronRow, last_slots: Mapping[str, datetime]) -> Schedule:
-        problem, next_run = _state(entry)
+        problem, next_run = _evaluate(entry)
         return Schedule(
             name=entry.name,
             expression=entry.expression,
@@ -310,20 +284,20 @@ class _Entries:
         return "row over settings" if name in self.settings else "row"
 
 
-def _state(entry: CronRow) -> tuple[str | None, datetime | None]:
-    """What is wrong with an entry, and its next slot."""
+def _evaluate(entry: CronRow) -> tuple[str | None, datetime | None]:
+    """Return a schedule's error message and its next slot. Either can be ``None``."""
     now = _now()
     try:
         schedule = parse_schedule(entry.expression, entry.timezone)
         build_job(entry, now)
     except BelayError as error:
         return str(error), None
-    except Exception as error:  # a callable key of the job; a listing shows the others
+    except Exception as error:  # A job's key callable failed. The other schedules must still be listed.
         return f"{type(error).__name__}: {error}", None
     return None, None if entry.paused else next(schedule.after(now), None)
 
 
-def _checked(
+def _build_row(
     name: str,
     expression: str,
     kind: str | JobFunction[..., Any],
@@ -334,21 +308,18 @@ def _checked(
     paused: bool | None,
     options: dict[str, Any],
 ) -> CronRow:
-    """A caller's entry as the row to write."""
-    try:
-        check_name(f"name={name!r:.80}", name)
-    except ConfigurationError as error:
-        raise InvalidCron(str(error)) from error
+    """Validate the arguments of ``put()`` and return the row to store."""
+    check_name("Schedule name", name, InvalidCron)
     parse_schedule(expression, timezone)
     if catch_up is not None and catch_up not in CATCH_UP:
-        raise InvalidCron(f"catch_up={catch_up!r:.40}: allowed are {', '.join(CATCH_UP)}")
+        raise InvalidCron(f"catch_up must be one of {', '.join(map(repr, CATCH_UP))}, got {catch_up!r:.40}.")
     if paused is None:
-        known = _Entries.read().merged.get(name)
-        paused = known is not None and known.paused
+        existing = _Schedules.read().merged.get(name)
+        paused = existing is not None and existing.paused
     row = CronRow(
         name=name,
         expression=expression,
-        kind=_kind(kind),
+        kind=_resolve_kind(kind),
         input=_json_input(kind, input),
         opts=options,
         paused=bool(paused),
@@ -358,35 +329,33 @@ def _checked(
     return _as_stored(row)
 
 
-def _kind(kind: str | JobFunction[..., Any]) -> str:
+def _resolve_kind(kind: str | JobFunction[..., Any]) -> str:
     if isinstance(kind, str):
         return registry.get(kind).kind
     if not isinstance(kind, JobFunction):
-        raise InvalidCron(f"kind={kind!r:.60}: give a job, or its kind")
+        raise InvalidCron(f"kind must be a job function or a string, got {kind!r:.60}.")
     if kind.options != kind.definition.options:
-        raise InvalidCron(f"{kind.kind}.using(): give a schedule's options to the schedule itself")
+        raise InvalidCron(f"Cannot schedule {kind.kind}.using(). Pass the options to the schedule instead.")
     return kind.kind
 
 
 def _json_input(kind: str | JobFunction[..., Any], input: Mapping[str, Any] | None) -> dict[str, Any]:
-    given = {} if input is None else input
-    if not isinstance(given, Mapping):
-        raise InvalidInput(f"is a {type(given).__name__}; give the job's arguments by name", path="input")
+    arguments = {} if input is None else enqueue.check_mapping(input)
     if isinstance(kind, str):
-        return dict(given)
-    return kind.definition.codec.encode((), given, max_depth=conf.get().max_depth)
+        return dict(arguments)
+    return kind.definition.codec.encode((), arguments, max_depth=conf.get().max_depth)
 
 
 def _as_stored(row: CronRow) -> CronRow:
-    """The row with its input as the job would hold it: checked, encrypted where the kind says so."""
+    """Return the row with its input validated and, if the job requires it, encrypted."""
     return replace(row, input=build_job(row, _now()).input)
 
 
 def _comparable(row: CronRow) -> CronRow:
-    """What a row says, whenever it was written.
+    """Normalize a row so that equivalent schedules compare equal.
 
-    An input is encrypted to other bytes each time, so it is opened; one under a key that is no longer the
-    first stays as it is, and is written again.
+    The input is decrypted because encryption produces different bytes each time. An input encrypted with
+    an older key is left as is, so that it compares unequal and is rewritten with the current key.
     """
     value = row.input
     if is_encrypted(value):
@@ -396,26 +365,26 @@ def _comparable(row: CronRow) -> CronRow:
 
 
 def _as_json(value: JSON) -> JSON:
-    """A value as the table gives it back."""
+    """Return a value as it would be read back from a JSON column."""
     return loads(json_text(value).encode())
 
 
 def _set_paused(name: str, *, paused: bool) -> Schedule:
-    entries = _Entries.read()
+    entries = _Schedules.read()
     entry = entries.find(name)
     if entry.paused != paused:
         _write_paused(entries, entry, paused=paused)
     return get(name)
 
 
-def _write_paused(entries: _Entries, entry: CronRow, *, paused: bool) -> None:
+def _write_paused(entries: _Schedules, entry: CronRow, *, paused: bool) -> None:
     storage, now = _storage(), _now()
     if entry.name in entries.rows:
         change = storage.pause_cron if paused else storage.resume_cron
         if not change(entry.name, now=now):
-            raise InvalidCron(f"schedule {entry.name!r:.80} was deleted meanwhile")
+            raise InvalidCron(f"Schedule {entry.name!r:.80} was deleted while it was being updated.")
         return
-    # Zone and catch-up stay the settings'.
+    # None keeps the time zone and catch-up policy from the settings.
     row = replace(_as_stored(entry), paused=paused, timezone=None, catch_up=None)
     storage.put_cron(row, now=now)
 
@@ -432,14 +401,12 @@ def _now() -> datetime:
     return conf.clock().now()
 
 
-# The last one, since it hides Python's own ``list``.
+# Defined last because it shadows the builtin.
 def list() -> Sequence[Schedule]:
-    """Every entry of settings and rows, by name; broken ones say what is wrong."""
-    entries, last_slots = _Entries.read(), _last_slots()
+    """Return all schedules, including invalid ones, ordered by name."""
+    entries, last_slots = _Schedules.read(), _last_slots()
     return tuple(entries.describe(entry, last_slots) for _, entry in sorted(entries.merged.items()))
 
-
-# -- async twins --------------------------------------------------------------------------
 
 acheck = twin(check)
 adelete = twin(delete)

@@ -1,14 +1,13 @@
-"""Django signals of jobs, sent with ``send_robust``; their arguments are only ever added to.
+"""Django signals for job events. ``sender`` is the job's kind, and exceptions in receivers are logged.
 
-``job_enqueued``: ``sender`` is the kind, ``job_ids`` the new rows' ids, ``queue``.
-Sent at the call: the rows vanish again when the caller's transaction rolls back. For children it is
-sent in the worker, while their parent runs; not for jobs that the clock or ``on_failure`` enqueues.
+- ``job_enqueued(job_ids, queue)`` is sent when jobs are inserted, except by a schedule or ``on_failure``. On
+  PostgreSQL, the transaction may still be rolled back. For child jobs, the parent's worker sends it.
+- ``job_started(job)`` is sent before each attempt.
+- ``job_finished(job, state, outcome, duration_s)`` is sent by the process that has just stored an outcome.
+- ``lease_lost(job)`` is sent when an attempt is stopped because it lost its lease.
 
-``job_started``, ``job_finished``: ``sender`` is the kind, ``job`` the row as claimed;
-``job_finished`` adds ``state``, ``outcome`` and ``duration_s``. It is sent after the outcome is stored,
-by the process that stored it. For a reclaim or a cancellation outside an attempt, ``job`` is the stored row.
-
-``lease_lost``: ``sender`` is the kind, ``job`` the row as claimed.
+``job`` is the row as it was claimed, or the stored row for a reclaim or a cancellation outside an attempt.
+Future versions may add arguments but will not remove any.
 """
 
 from django.dispatch import Signal

@@ -1,7 +1,7 @@
-"""A job's events as they come: iterators that end when the job has ended and all was read.
+"""Iterate over a job's events as they are emitted.
 
-They poll, faster while events come; a result hint ends the last wait early. Nothing is
-lost at the end: the state is read before the events, and a job ends after its last event.
+The iterators poll, more often while events are arriving, until the job has finished and all its events
+have been read.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ __all__ = ["Page", "apages", "astream_events", "pages", "stream_events"]
 
 FIRST_POLL_S = 0.02
 LAST_POLL_S = 0.5
-#: Shorter streams are not worth a connection to listen on.
-HINTS_AFTER_S = 1.0
+#: A stream opens a connection for notifications only after this many seconds.
+LISTEN_AFTER_S = 1.0
 
-#: Events of one read. Each may have MAX_SIGNAL_BYTES, and a process may hold many streams.
+#: Events per read. Kept small because each can be MAX_SIGNAL_BYTES long and a process may have many streams.
 PAGE = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """What one read gave: new events, the job's state before it, whether nothing can follow."""
+    """The new events from one poll, the job's state just before it, and whether the stream is complete."""
 
     events: list[Event]
     state: State
@@ -47,23 +47,21 @@ class Page:
 def stream_events(
     job: JobHandle | int, *, after: int = 0, timeout: float | None = None, poll: float = LAST_POLL_S
 ) -> Iterator[Event]:
-    """A job's events from the one after ``after`` on, as they come.
+    """Yield a job's events as they are emitted, until the job has finished.
 
-    Ends when the job has ended and every event was given. A job that is retried later
-    goes on with its numbers: stream again from the last one. Inside ``atomic()`` it needs
-    READ COMMITTED, PostgreSQL's default, to see what comes.
+    If the job is retried later, its sequence numbers continue, so you can resume from the last one. Inside
+    ``atomic()``, new events are visible only at READ COMMITTED, PostgreSQL's default isolation level.
 
     Args:
-        after: The ``seq`` of the last event that you have.
-        timeout: Seconds in all; ``None`` goes on for as long as the job does.
-        poll: The longest wait between two reads, in seconds.
+        job: The job's handle or ID.
+        after: The ``seq`` of the last event that you have already received.
+        timeout: The time limit for the whole stream in seconds, or ``None`` for no limit.
+        poll: The maximum interval between polls, in seconds.
 
     Raises:
-        ResultTimeout: The job has not ended in time; it goes on.
-        JobNotFound: The job is gone.
-        InvalidInput: An argument does not fit.
-
-    Contract: §3 ``belay_events``, §9.1; rule 37.
+        ResultTimeout: The job did not finish in time.
+        JobNotFound: The job does not exist.
+        InvalidInput: An argument is invalid.
     """
     return _events(pages(job, after=after, timeout=timeout, poll=poll))
 
@@ -71,9 +69,9 @@ def stream_events(
 async def astream_events(
     job: JobHandle | int, *, after: int = 0, timeout: float | None = None, poll: float = LAST_POLL_S
 ) -> AsyncIterator[Event]:
-    """As :func:`stream_events`, holding no thread between two reads."""
-    async with aclosing(apages(job, after=after, timeout=timeout, poll=poll)) as found:
-        async for page in found:
+    """Async variant of ``stream_events()``. It does not occupy a thread between polls."""
+    async with aclosing(apages(job, after=after, timeout=timeout, poll=poll)) as stream:
+        async for page in stream:
             for event in page.events:
                 yield event
 
@@ -81,35 +79,35 @@ async def astream_events(
 def pages(
     job: JobHandle | int, *, after: int = 0, timeout: float | None = None, poll: float = LAST_POLL_S
 ) -> Generator[Page, None, None]:
-    """As :func:`stream_events`, one read at a time, empty ones too: for who has to show a sign of life."""
-    return _pages(_Reader(job, after), _Pace(timeout, poll))
+    """Stream like ``stream_events()``, but yield a ``Page`` per poll. Empty pages allow for keep-alives."""
+    return _pages(_Reader(job, after), _PollInterval(timeout, poll))
 
 
 def apages(
     job: JobHandle | int, *, after: int = 0, timeout: float | None = None, poll: float = LAST_POLL_S
 ) -> AsyncGenerator[Page, None]:
-    """As :func:`pages`."""
-    return _apages(_Reader(job, after), _Pace(timeout, poll))
+    """Async variant of ``pages()``."""
+    return _apages(_Reader(job, after), _PollInterval(timeout, poll))
 
 
-def _events(found: Generator[Page, None, None]) -> Iterator[Event]:
-    with closing(found):
-        for page in found:
+def _events(stream: Generator[Page, None, None]) -> Iterator[Event]:
+    with closing(stream):
+        for page in stream:
             yield from page.events
 
 
-def _pages(reader: _Reader, pace: _Pace) -> Generator[Page, None, None]:
-    with ResultHint(reader.job_id, after_s=HINTS_AFTER_S) as hint:
+def _pages(reader: _Reader, interval: _PollInterval) -> Generator[Page, None, None]:
+    with ResultHint(reader.job_id, after_s=LISTEN_AFTER_S) as waiter:
         while True:
             page = reader.read()
             yield page
             if page.is_last:
                 return
             if len(page.events) < PAGE:
-                hint.wait(pace.next_s(page, reader.job_id))
+                waiter.wait(interval.next_delay(page, reader.job_id))
 
 
-async def _apages(reader: _Reader, pace: _Pace) -> AsyncGenerator[Page, None]:
+async def _apages(reader: _Reader, interval: _PollInterval) -> AsyncGenerator[Page, None]:
     read = sync_to_async(reader.read)
     while True:
         page = await read()
@@ -117,21 +115,21 @@ async def _apages(reader: _Reader, pace: _Pace) -> AsyncGenerator[Page, None]:
         if page.is_last:
             return
         if len(page.events) < PAGE:
-            await asyncio.sleep(pace.next_s(page, reader.job_id))
+            await asyncio.sleep(interval.next_delay(page, reader.job_id))
 
 
 class _Reader:
-    """Reads on from the last event it gave."""
+    """A cursor over a job's events."""
 
     def __init__(self, job: JobHandle | int, after: int) -> None:
         self.job_id = control.check_id(job.id if isinstance(job, JobHandle) else job)
         if type(after) is not int or not 0 <= after < 2**63:
-            raise InvalidInput(f"is {after!r:.60}; give the seq of an event, or 0", path="after")
+            raise InvalidInput(f"must be an event's sequence number or 0, got {after!r:.60}.", path="after")
         self._after = after
 
     @releasing_connections()
     def read(self) -> Page:
-        """The state first: what ends between the two reads is seen to have ended by the next one."""
+        # Read the state first, so that no event is lost if the job finishes between the two queries.
         storage = storage_for_client().storage
         state = storage.get_standing(self.job_id).state
         events = storage.list_events(self.job_id, after=self._after, limit=PAGE)
@@ -140,26 +138,26 @@ class _Reader:
         return Page(events, state, is_terminal(state) and len(events) < PAGE)
 
 
-class _Pace:
-    """The waits between reads: short after an event, doubling to ``poll``, within the timeout."""
+class _PollInterval:
+    """The delay between polls. It resets after each event and otherwise doubles, up to ``poll``."""
 
     def __init__(self, timeout: float | None, poll: float) -> None:
         limit = check_seconds("timeout", timeout)
         self._timeout = limit
         self._deadline = None if limit is None else time.monotonic() + limit
-        self._most = check_seconds("poll", poll, least=0.001) or LAST_POLL_S
-        self._pause = self._first = min(FIRST_POLL_S, self._most)
+        self._max_delay = check_seconds("poll", poll, least=0.001) or LAST_POLL_S
+        self._delay = self._min_delay = min(FIRST_POLL_S, self._max_delay)
 
-    def next_s(self, page: Page, job_id: int) -> float:
-        """Raises ``ResultTimeout`` where the time is over."""
-        self._pause = self._first if page.events else min(self._pause * 2, self._most)
+    def next_delay(self, page: Page, job_id: int) -> float:
+        """Return the next delay in seconds, or raise ``ResultTimeout`` if the deadline has passed."""
+        self._delay = self._min_delay if page.events else min(self._delay * 2, self._max_delay)
         if self._deadline is None:
-            return self._pause
-        left = self._deadline - time.monotonic()
-        if left <= 0:
+            return self._delay
+        remaining = self._deadline - time.monotonic()
+        if remaining <= 0:
             raise ResultTimeout(
-                f"job {job_id} had not ended after {self._timeout:g} s of its stream; it goes on. "
-                "Stream again from the last event",
+                f"Job {job_id} did not finish within {self._timeout:g} s. "
+                "Start a new stream after the last event to keep following it.",
                 job_id=job_id,
             )
-        return min(self._pause, left)
+        return min(self._delay, remaining)

@@ -1,0 +1,1 @@
+"""The implementation behind the public modules. It never imports ``jobs``, ``handles`` or ``client``."""

@@ -1,4 +1,4 @@
-"""Async twins: the same call for async code, in the thread that Django keeps for it."""
+"""Build the ``a``-prefixed async variants of public functions."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ T = TypeVar("T")
 
 
 def twin(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """The async twin of a function."""
+    """Return a coroutine function that calls ``function`` through ``sync_to_async()``."""
 
     @wraps(function)
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
         return await sync_to_async(function)(*args, **kwargs)
 
-    _describe(call, function)
+    _set_name_and_doc(call, function)
     return call
 
 
 def twin_of_iterator(function: Callable[P, Iterator[T]], *, batch: int) -> Callable[P, AsyncIterator[T]]:
-    """The async twin of a generator, which goes on by ``batch`` answers each time it is in the thread."""
+    """Return an async generator function that fetches ``batch`` items from ``function`` per thread switch."""
 
     @wraps(function)
     async def call(*args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
-        answers = function(*args, **kwargs)
-        while found := await sync_to_async(_take)(answers, batch):
-            for answer in found:
-                yield answer
+        iterator = function(*args, **kwargs)
+        while items := await sync_to_async(_take)(iterator, batch):
+            for item in items:
+                yield item
 
-    _describe(call, function)
+    _set_name_and_doc(call, function)
     return call
 
 
-def _take(answers: Iterator[T], count: int) -> list[T]:
-    return list(islice(answers, count))
+def _take(iterator: Iterator[T], count: int) -> list[T]:
+    return list(islice(iterator, count))
 
 
-def _describe(call: Callable[..., Any], function: Callable[..., Any]) -> None:
+def _set_name_and_doc(call: Callable[..., Any], function: Callable[..., Any]) -> None:
     call.__name__ = call.__qualname__ = f"a{function.__name__}"
-    call.__doc__ = f"As :func:`{function.__name__}`."
+    call.__doc__ = f"Async variant of ``{function.__name__}()``."

@@ -1,4 +1,4 @@
-"""What one job of a chunk kind takes: read from the annotation of the function's items."""
+"""Derive the arguments of a single chunk job from the annotation of its function's items parameter."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from django_belay.exceptions import ConfigurationError
 
 @dataclass(frozen=True, slots=True)
 class ChunkItems:
-    """How the jobs of a chunk are enqueued, and what its function gets them as."""
+    """The input codec and item class of a chunk function."""
 
     codec: InputCodec
     item_type: Callable[..., Any] | None
@@ -24,22 +24,19 @@ class ChunkItems:
 
 
 def chunk_items(function: Callable[..., Any], *, where: str, context: str) -> ChunkItems:
-    """Read ``(ctx, items)`` or ``(items)``.
+    """Inspect a chunk function, which must be synchronous and take ``(ctx, items)`` or ``(items)``.
 
-    ``items: list[Page]``, ``Page`` being a dataclass, makes each job take its fields by name.
-    Without an annotation, or with ``list[dict[str, …]]``, a job takes any arguments by name.
-
-    Raises:
-        ConfigurationError: The function takes something else, or is async.
+    If ``items`` is annotated as a list of a dataclass, each job takes that class's fields as arguments.
+    Without an annotation, or with a list of dictionaries, a job takes any keyword arguments.
     """
     if inspect.iscoroutinefunction(function):
-        raise ConfigurationError(f"{where}: chunk= is for ordinary functions; leave async out")
+        raise ConfigurationError(f"{where}: a chunk function cannot be async.")
     names = list(read_signature(function).parameters)
     takes_context = bool(names) and names[0] == context
     if len(names) != 1 + takes_context:
         raise ConfigurationError(
-            f"{where}: with chunk= it is called as (ctx, items) or (items), and it takes "
-            f"({', '.join(names)}); what one job takes is the dataclass of the items: items: list[Page]"
+            f"{where}: a chunk function must take (ctx, items) or (items), got ({', '.join(names)}). "
+            "Declare the arguments of each job in a dataclass, as in items: list[Page]."
         )
     item_type = _item_type(function, names[-1], where)
     codec = (
@@ -58,21 +55,21 @@ def _item_type(function: Callable[..., Any], name: str, where: str) -> type | No
         annotation = resolve_annotation(function, parameter)
     except (NameError, TypeError) as error:
         raise ConfigurationError(
-            f"{where}: the annotation of {name} cannot be resolved: {error}. "
-            "Define the items' class above the function, and import types at the module's level"
+            f"{where}: the annotation of {name!r} cannot be resolved: {error}. "
+            "Define the item class above the function, and import types at module level."
         ) from error
-    found = typing.get_args(annotation)
-    if typing.get_origin(annotation) in (list, Sequence) and len(found) == 1:
-        if dataclasses.is_dataclass(found[0]) and isinstance(found[0], type):
-            return found[0]
-        if (typing.get_origin(found[0]) or found[0]) in (dict, Any):
+    type_args = typing.get_args(annotation)
+    if typing.get_origin(annotation) in (list, Sequence) and len(type_args) == 1:
+        if dataclasses.is_dataclass(type_args[0]) and isinstance(type_args[0], type):
+            return type_args[0]
+        if (typing.get_origin(type_args[0]) or type_args[0]) in (dict, Any):
             return None
     elif annotation is list:
         return None
     raise ConfigurationError(
-        f"{where}: {name} is {annotation!r}; give list[Page] of a dataclass, or list[dict[str, Any]]"
+        f"{where}: {name!r} must be a list of a dataclass or list[dict[str, Any]], got {annotation!r}."
     )
 
 
 def _anything(**fields: Any) -> None:
-    """Takes what a job without a dataclass takes."""
+    """Provide the signature for chunk jobs that accept any keyword arguments."""

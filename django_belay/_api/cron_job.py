@@ -1,9 +1,4 @@
-"""From a cron entry to its job: what the settings, a row or a caller of ``schedules`` gave, checked.
-
-An entry travels as a :class:`~django_belay.storage.base.CronRow`, from wherever it comes.
-
-Contract: §3 ``belay_crons``, §8.5; rules 2, 35.
-"""
+"""Validate schedules and build their jobs (§8.5). Schedules from every source are ``CronRow`` objects."""
 
 from __future__ import annotations
 
@@ -13,7 +8,7 @@ from datetime import datetime
 from typing import Any
 
 from django_belay import conf
-from django_belay._api.enqueue import row_maker
+from django_belay._api.enqueue import build_foreign_job, row_maker
 from django_belay._options import check_name, merge
 from django_belay.contract.encryption import is_encrypted, plain
 from django_belay.contract.job import NewJob
@@ -22,13 +17,12 @@ from django_belay.exceptions import ConfigurationError, InvalidCron
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import CronRow
 
-#: What ``belay_crons.opts`` may hold: what every SDK writes alike (rule 2). The rest of an
-#: entry's options are those of its kind.
+#: The options that every SDK accepts in ``belay_crons.opts``. All others come from the job's definition.
 OPTIONS = ("queue", "priority", "max_attempts", "partition_key", "meta")
 
 
 def settings_entries() -> dict[str, CronRow]:
-    """The entries of ``CRONS``, by name."""
+    """Return the schedules in ``BELAY["CRONS"]``, keyed by name."""
     return {
         cron.name: CronRow(
             name=cron.name,
@@ -45,14 +39,14 @@ def settings_entries() -> dict[str, CronRow]:
 
 
 def build_job(entry: CronRow, now: datetime) -> NewJob:
-    """The job of an entry, without its slot.
+    """Build the job that a schedule enqueues, without assigning it a slot.
 
-    A kind that is not registered here is another SDK's; its jobs are written as the row says.
+    An unregistered kind is assumed to belong to another SDK, and its input is used unchanged.
 
     Raises:
-        InvalidCron: Kind or options do not fit.
-        InvalidInput: The input does not fit the kind's signature, or cannot be stored.
-        PayloadTooLarge: It is over ``MAX_INPUT_BYTES``.
+        InvalidCron: The kind or options are invalid.
+        InvalidInput: The input does not match the job's signature or cannot be stored.
+        PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
     """
     try:
         check_name("kind", entry.kind)
@@ -62,37 +56,33 @@ def build_job(entry: CronRow, now: datetime) -> NewJob:
         raise InvalidCron(str(error)) from error
     value = entry.input
     if not isinstance(value, dict):
-        raise InvalidCron(f"the input is a {type(value).__name__}; an input is a JSON object")
+        raise InvalidCron(f"The schedule's input must be a JSON object, got {type(value).__name__}.")
     if definition is None:
-        return row_maker(entry.kind, options, now=now).make(value, _dump(value))
+        return build_foreign_job(entry.kind, value, options, now)
     if is_encrypted(value):
         return _build_encrypted(definition, replace(options, encrypted=False), value, now)
     definition.codec.decode(value)
     rows = row_maker(definition.kind, options, now=now, decode=definition.codec.decode)
-    return rows.make(value, _dump(value))
+    return rows.make(value, dump_jsonb(value, path="input", max_depth=conf.get().max_depth))
 
 
 def _build_encrypted(
     definition: JobDefinition, options: JobOptions, value: dict[str, Any], now: datetime
 ) -> NewJob:
-    """The input stays as it is; it is only opened where a callable key asks for its arguments."""
+    """Build a job from an already encrypted input, decrypting it only to call a key callable."""
 
-    def decode(sealed: dict[str, Any]) -> Mapping[str, Any]:
-        return definition.codec.decode(plain(sealed, conf.get().encryption_keys))
+    def decode(encrypted: dict[str, Any]) -> Mapping[str, Any]:
+        return definition.codec.decode(plain(encrypted, conf.get().encryption_keys))
 
-    # Its JSON was measured before it was encrypted.
+    # The input's size was checked before it was encrypted.
     return row_maker(definition.kind, options, now=now, decode=decode).make(value, b"")
 
 
 def _options(entry: CronRow, definition: JobDefinition | None) -> JobOptions:
     if not isinstance(entry.opts, Mapping):
-        raise InvalidCron(f"the options are a {type(entry.opts).__name__}; they are a JSON object")
-    given = {name: value for name, value in entry.opts.items() if value is not None}
-    if callable(given.get("partition_key")):
-        raise InvalidCron("partition_key: give a text; a row holds no callable, @job may have one")
+        raise InvalidCron(f"The schedule's options must be a JSON object, got {type(entry.opts).__name__}.")
+    overrides = {name: value for name, value in entry.opts.items() if value is not None}
+    if callable(overrides.get("partition_key")):
+        raise InvalidCron("A schedule's partition_key must be a string. Set a callable in @job instead.")
     base = JobOptions() if definition is None else definition.options
-    return merge(base, given, where="a cron entry", allowed=OPTIONS)
-
-
-def _dump(value: dict[str, Any]) -> bytes:
-    return dump_jsonb(value, path="input", max_depth=conf.get().max_depth)
+    return merge(base, overrides, where="Schedule", allowed=OPTIONS)

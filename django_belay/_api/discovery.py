@@ -52,14 +52,16 @@ def import_tasks_modules() -> None:
 
 def find_undiscovered() -> list[str]:
     """Return the modules that define jobs and were not imported by ``django.setup()``."""
-    found = {definition.function.__module__ for definition in registry} - _startup_modules
+    undiscovered = {definition.function.__module__ for definition in registry} - _startup_modules
     for app in apps.get_app_configs():
         path = Path(app.path)
         if app.name != "django_belay" and {"site-packages", "dist-packages"}.isdisjoint(path.parts):
             modules = _modules(app.name, path)
-            found.update(name for name, file in modules if name not in sys.modules and _defines_jobs(file))
-    found.update(name for name in import_errors if name not in sys.modules)
-    return sorted(name for name in found if not any(map(_is_ignored, name.split("."))))
+            undiscovered.update(
+                name for name, file in modules if name not in sys.modules and _defines_jobs(file)
+            )
+    undiscovered.update(name for name in import_errors if name not in sys.modules)
+    return sorted(name for name in undiscovered if not any(map(_is_ignored, name.split("."))))
 
 
 def _modules(package: str, directory: Path) -> Iterator[tuple[str, Path]]:
@@ -79,7 +81,7 @@ def _modules(package: str, directory: Path) -> Iterator[tuple[str, Path]]:
 
 
 def _is_ignored(name: str) -> bool:
-    """Jobs that tests define run in the test process."""
+    """Return whether a module holds tests or migrations, which workers do not need to import."""
     is_test = name in ("test", "tests", "conftest") or name.startswith(("test_", "tests_"))
     return is_test or name.endswith(("_test", "_tests")) or name == "migrations"
 

@@ -1,31 +1,48 @@
-"""From a job's arguments and options to a row, and the insert with the caller's transaction."""
+"""Build job rows from arguments and options, and insert them in the caller's transaction."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any
 
 from django_belay import conf
 from django_belay.contract.job import NewJob
+from django_belay.contract.json_value import dump_jsonb
 from django_belay.db import Insertion, storage_for_client
 from django_belay.engine.rows import Decode, RowMaker, inserting
+from django_belay.exceptions import InvalidInput
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import Inserted
 
 
 def row_maker(kind: str, options: JobOptions, *, now: datetime, decode: Decode = dict) -> RowMaker:
-    """A maker of rows that holds them to the settings."""
+    """Return a row builder that applies the project's settings."""
     return RowMaker(
         kind, options, limits=conf.get(), meta_sources=conf.meta_sources(), now=now, decode=decode
     )
 
 
+def check_mapping(value: object, path: str = "input") -> Mapping[str, Any]:
+    if not isinstance(value, Mapping):
+        raise InvalidInput(f"must be a dictionary of job arguments, got {type(value).__name__}.", path=path)
+    return value
+
+
+def build_foreign_job(
+    kind: str, input: Mapping[str, Any], options: JobOptions, now: datetime, path: str = "input"
+) -> NewJob:
+    """Build a row from a JSON input without validating it against a function's signature."""
+    value = dict(input)
+    data = dump_jsonb(value, path=path, max_depth=conf.get().max_depth)
+    return row_maker(kind, options, now=now).make(value, data, path=path)
+
+
 class CallMaker:
-    """Makes rows of calls of a registered job: arguments in, rows out."""
+    """Builds rows for a registered job function from Python arguments."""
 
     def __init__(self, definition: JobDefinition, options: JobOptions, now: datetime) -> None:
         self._codec = definition.codec
@@ -33,21 +50,17 @@ class CallMaker:
         self._rows = row_maker(definition.kind, options, now=now, decode=definition.codec.decode)
 
     def make(self, args: Sequence[Any], kwargs: Mapping[str, Any], path: str = "input") -> NewJob:
-        """The row of a call.
-
-        Raises:
-            InvalidInput: The arguments do not fit the signature, or cannot be stored.
-            PayloadTooLarge: The input is over ``MAX_INPUT_BYTES``.
-        """
+        """Validate the arguments and return the row to insert. ``path`` prefixes error messages."""
         value, data = self._codec.encode_json(args, kwargs, path=path, max_depth=self._max_depth)
         return self._rows.make(value, data, path=path)
 
-
-# -- inserting -------------------------------------------------------------------
+    def make_many(self, inputs: Iterable[Mapping[str, Any]]) -> Iterator[NewJob]:
+        for index, kwargs in enumerate(inputs):
+            path = f"inputs[{index}]"
+            yield self.make((), check_mapping(kwargs, path), path)
 
 
 def insert_one(job: NewJob, now: datetime) -> Insertion:
-    """Insert a row with the caller's transaction, or on its own."""
     return insert_many([job], now)
 
 
@@ -62,7 +75,7 @@ def insert_many(
 
     Args:
         workflow_id: Insert the rows as the members of this new workflow.
-        then: Called with the results once the rows are inserted, instead of :func:`announce`.
+        then: Called with the results once the rows are inserted, instead of sending ``job_enqueued``.
     """
     if not jobs:
         return Insertion([])
@@ -77,10 +90,10 @@ def insert_many(
 
 
 def announce(jobs: Sequence[NewJob], inserted: Sequence[Inserted]) -> None:
-    """Send ``job_enqueued`` for the rows that were inserted, once a kind and queue."""
+    """Send ``job_enqueued`` for the newly inserted rows, once per kind and queue."""
     if not job_enqueued.receivers:
         return
-    pairs = [(job, answer.job_id) for job, answer in zip(jobs, inserted, strict=True) if not answer.duplicate]
+    pairs = [(job, result.job_id) for job, result in zip(jobs, inserted, strict=True) if not result.duplicate]
     for kind, queue in Counter((job.kind, job.queue) for job, _ in pairs):
         ids = [job_id for job, job_id in pairs if (job.kind, job.queue) == (kind, queue)]
         job_enqueued.send_robust(sender=kind, job_ids=ids, queue=queue)

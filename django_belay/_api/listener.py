@@ -1,9 +1,8 @@
-"""Result hints for the waits of this process: one LISTEN connection however many wait (rule 11).
+"""Wake callers that are waiting for a job to finish, using one listening connection per process.
 
-Whichever waiting thread finds the connection free reads it, for all. Waits of async code have no
-thread to do so: one reads for all of them while there is any. The connection is made for the
-first wait that lasts, and closed with the last one.
-Hints only wake a wait early; every wait polls all the same (§9).
+The waiting threads take turns reading the connection on behalf of all waiters. A background thread reads
+for async waiters. The connection opens with the first long wait and closes with the last. Notifications
+only shorten the delay between polls, so losing one is harmless (§9).
 """
 
 from __future__ import annotations
@@ -23,35 +22,35 @@ from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.storage.base import Listener
 
-#: A registration outlives the polls of a wait that goes on; it is renewed at half of this.
-REGISTERED_S = 60.0
-#: How long the reader of async waits reads before it looks whether there are any left.
-READ_S = 5.0
+#: How long a waiter stays registered for notifications. It renews the registration halfway through.
+REGISTRATION_TTL_S = 60.0
+#: How often the background thread checks whether any async waiters remain.
+READ_TIMEOUT_S = 5.0
 
 
 class Flag(Protocol):
-    """Tells a wait to poll now."""
+    """An event that makes a waiter poll immediately."""
 
     def set(self) -> None:
-        """From any thread."""
+        """Set the event. This is safe to call from any thread."""
 
 
-class Wait(Protocol):
-    """Who waits for a job's end."""
+class Waiter(Protocol):
+    """A caller that is waiting for a job to finish."""
 
     job_id: int
 
     @property
-    def look(self) -> Flag: ...
+    def wakeup(self) -> Flag: ...
 
 
 class ResultHint:
-    """One wait's sleeping between its polls: plain at first, ended by hints once the wait lasts."""
+    """Sleeps between polls of a job. After ``after_s`` seconds, notifications can end a sleep early."""
 
     def __init__(self, job_id: int, *, after_s: float) -> None:
         self.job_id = job_id
-        self.look = threading.Event()  # poll now: the job has ended, or it may have
-        self._hints_at = time.monotonic() + after_s
+        self.wakeup = threading.Event()  # Set when the job may have finished.
+        self._listen_at = time.monotonic() + after_s
         self._register_at: float | None = None
 
     def __enter__(self) -> ResultHint:
@@ -59,35 +58,35 @@ class ResultHint:
 
     def __exit__(self, *_: object) -> None:
         if self._register_at is not None:
-            _hub.leave(self)
+            _shared_listener.leave(self)
 
     def wait(self, timeout_s: float) -> None:
-        """Sleep at most so long before the next poll."""
+        """Sleep until the next poll, for at most ``timeout_s`` seconds."""
         now = time.monotonic()
-        if self._register_at is None and now >= self._hints_at and _may_register():
-            _hub.join(self)
+        if self._register_at is None and now >= self._listen_at and _may_register():
+            _shared_listener.join(self)
             self._register_at = now
         if self._register_at is None:
             time.sleep(timeout_s)
         elif now >= self._register_at:
-            # The job may have ended before anybody knew of the wait: poll at once.
+            # Return without sleeping, because the job may have finished before the registration.
             self._register()
         else:
-            _hub.wait(self, timeout_s)
-            self.look.clear()
+            _shared_listener.wait(self, timeout_s)
+            self.wakeup.clear()
 
     def _register(self) -> None:
         _register(self.job_id)
-        self._register_at = time.monotonic() + REGISTERED_S / 2
+        self._register_at = time.monotonic() + REGISTRATION_TTL_S / 2
 
 
 class AsyncResultHint:
-    """As :class:`ResultHint`, in a coroutine; it holds no thread."""
+    """Async variant of ``ResultWaiter``. It does not occupy a thread while sleeping."""
 
     def __init__(self, job_id: int, *, after_s: float) -> None:
         self.job_id = job_id
-        self.look = _LoopFlag()
-        self._hints_at = time.monotonic() + after_s
+        self.wakeup = _LoopFlag()
+        self._listen_at = time.monotonic() + after_s
         self._register_at: float | None = None
 
     async def __aenter__(self) -> AsyncResultHint:
@@ -98,28 +97,28 @@ class AsyncResultHint:
             _reader.leave(self)
 
     async def wait(self, timeout_s: float) -> None:
-        """Sleep at most so long before the next poll."""
+        """Sleep until the next poll, for at most ``timeout_s`` seconds."""
         now = time.monotonic()
-        if self._register_at is None and now >= self._hints_at and await sync_to_async(_may_register)():
+        if self._register_at is None and now >= self._listen_at and await sync_to_async(_may_register)():
             _reader.join(self)
             self._register_at = now
         if self._register_at is not None and now >= self._register_at:
-            # The job may have ended before anybody knew of the wait: poll at once.
+            # Return without sleeping, because the job may have finished before the registration.
             await sync_to_async(_register)(self.job_id)
-            self._register_at = time.monotonic() + REGISTERED_S / 2
+            self._register_at = time.monotonic() + REGISTRATION_TTL_S / 2
             return
-        await self.look.wait(timeout_s)
+        await self.wakeup.wait(timeout_s)
 
 
 class _LoopFlag:
-    """An event of the running loop that any thread may set."""
+    """An asyncio event that can be set from any thread."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._event = asyncio.Event()
 
     def set(self) -> None:
-        with suppress(RuntimeError):  # the loop is closed: nobody waits any more
+        with suppress(RuntimeError):  # The loop is closed, so the waiter is gone.
             self._loop.call_soon_threadsafe(self._event.set)
 
     async def wait(self, timeout_s: float) -> None:
@@ -131,127 +130,132 @@ class _LoopFlag:
 @releasing_connections()
 def _register(job_id: int) -> None:
     now = conf.clock().now()
-    until = now + timedelta(seconds=REGISTERED_S)
+    until = now + timedelta(seconds=REGISTRATION_TTL_S)
     storage_for_client().storage.register_waiter(job_id, until=until, now=now)
 
 
 @releasing_connections()
 def _may_register() -> bool:
-    """Not inside a transaction, whose rows nobody else sees, nor where nobody sends hints."""
-    found = storage_for_client()
-    return found.storage.capabilities.hints and not found.session.is_joined()
+    """Return whether notifications are enabled and no open transaction would hide a registration."""
+    client = storage_for_client()
+    return client.storage.capabilities.hints and not client.session.is_joined()
 
 
-class _Hub:
-    """The listener that the waits of a process share."""
+class _SharedListener:
+    """The notification listener that all waiters in a process share."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # of the two below
-        self._waits: list[Wait] = []
+        self._lock = threading.Lock()  # Guards _waiters and _listener.
+        self._waiters: list[Waiter] = []
         self._listener: Listener | None = None
         self._reading = threading.Lock()
 
-    def join(self, wait: Wait) -> None:
+    def join(self, waiter: Waiter) -> None:
         with self._lock:
             if self._listener is None:
                 self._listener = storage_for_client().storage.listener()
-            self._waits.append(wait)
+            self._waiters.append(waiter)
 
-    def leave(self, wait: Wait) -> None:
+    def leave(self, waiter: Waiter) -> None:
         with self._lock:
-            self._waits.remove(wait)
-            is_last = not self._waits
+            self._waiters.remove(waiter)
+            is_last = not self._waiters
             listener = self._listener
             if is_last:
                 self._listener = None
         if not is_last:
-            self._hand_over(wait)  # this one may have been told to read on
+            self._hand_over(waiter)  # The departing waiter may have been chosen as the next reader.
         elif listener is not None:
             self._close(listener)
 
     def _close(self, listener: Listener) -> None:
         listener.close()
         with self._reading:
-            listener.wait(0.0)  # the reader's side closes the connection
+            listener.wait(0.0)  # The connection is only closed by the next read.
 
-    def wait(self, wait: ResultHint, timeout_s: float) -> None:
-        """Return when the wait should poll: told to, the connection is new, or the time is over."""
+    def wait(self, waiter: ResultHint, timeout_s: float) -> None:
+        """Block until the waiter is woken, the listener connects, or the timeout expires."""
         if not self._reading.acquire(blocking=False):
-            wait.look.wait(timeout_s)
+            waiter.wakeup.wait(timeout_s)
             return
         try:
-            self._read(wait, time.monotonic() + timeout_s)
+            self._read(waiter, time.monotonic() + timeout_s)
         finally:
             self._reading.release()
-            self._hand_over(wait)
+            self._hand_over(waiter)
 
-    def _read(self, wait: ResultHint, until: float) -> None:
-        while not wait.look.is_set() and (left := until - time.monotonic()) > 0:
+    def _read(self, waiter: ResultHint, until: float) -> None:
+        while not waiter.wakeup.is_set() and (remaining := until - time.monotonic()) > 0:
             listener = self._listener
-            if listener is None:  # nobody sends hints now: a journal that no process serves
-                wait.look.wait(left)
+            if listener is None:  # No notifications are available, as when the journal has no owner.
+                waiter.wakeup.wait(remaining)
                 return
-            hints = listener.wait(left)
-            if hints is None:
-                return  # connected just now: hints before that are lost
-            self._spread({hint.job_id for hint in hints if isinstance(hint, Ended)})
+            notifications = listener.wait(remaining)
+            if notifications is None:
+                return  # The listener has just connected and may have missed notifications.
+            self._wake({event.job_id for event in notifications if isinstance(event, Ended)})
 
-    def _spread(self, ended: set[int]) -> None:
+    def _wake(self, finished_ids: set[int]) -> None:
         with self._lock:
-            for wait in self._waits:
-                if wait.job_id in ended:
-                    wait.look.set()
+            for waiter in self._waiters:
+                if waiter.job_id in finished_ids:
+                    waiter.wakeup.set()
 
-    def _hand_over(self, reader: Wait) -> None:
-        """Let another wait poll and read on: this one may be over."""
+    def _hand_over(self, reader: Waiter) -> None:
+        """Wake another waiting thread to take over reading, since the current reader may not return."""
         with self._lock:
             successor = next(
-                (wait for wait in self._waits if wait is not reader and isinstance(wait, ResultHint)), None
+                (
+                    waiter
+                    for waiter in self._waiters
+                    if waiter is not reader and isinstance(waiter, ResultHint)
+                ),
+                None,
             )
         if successor is not None:
-            successor.look.set()
+            successor.wakeup.set()
 
 
-_hub = _Hub()
+_shared_listener = _SharedListener()
 
 
-class _Reader:
-    """Reads for the waits of async code, in a thread of its own while there are any."""
+class _BackgroundReader:
+    """Runs a thread that reads notifications for as long as there are async waiters."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._count = 0
-        self._own: ResultHint | None = None
+        self._thread_waiter: ResultHint | None = None
 
-    def join(self, wait: AsyncResultHint) -> None:
-        """Read for one wait more."""
-        _hub.join(wait)
+    def join(self, waiter: AsyncResultHint) -> None:
+        """Add a waiter, and start the thread if it is the first."""
+        _shared_listener.join(waiter)
         with self._lock:
             self._count += 1
-            if self._own is None:
-                self._own = ResultHint(0, after_s=0.0)
-                _hub.join(self._own)
+            if self._thread_waiter is None:
+                self._thread_waiter = ResultHint(0, after_s=0.0)
+                _shared_listener.join(self._thread_waiter)
                 threading.Thread(
-                    target=self._read, args=(self._own,), name="belay-hints", daemon=True
+                    target=self._read, args=(self._thread_waiter,), name="belay-hints", daemon=True
                 ).start()
 
-    def leave(self, wait: AsyncResultHint) -> None:
-        """One wait is over; with the last one the reading ends."""
+    def leave(self, waiter: AsyncResultHint) -> None:
+        """Remove a waiter, and stop the thread if it was the last."""
         with self._lock:
             self._count -= 1
-            own = self._own
-            if not self._count and own is not None:
-                self._own = None
-                own.look.set()
-        _hub.leave(wait)
+            thread_waiter = self._thread_waiter
+            if not self._count and thread_waiter is not None:
+                self._thread_waiter = None
+                thread_waiter.wakeup.set()
+        _shared_listener.leave(waiter)
 
-    def _read(self, own: ResultHint) -> None:
+    def _read(self, thread_waiter: ResultHint) -> None:
         try:
-            while self._own is own:
-                _hub.wait(own, READ_S)
-                own.look.clear()
+            while self._thread_waiter is thread_waiter:
+                _shared_listener.wait(thread_waiter, READ_TIMEOUT_S)
+                thread_waiter.wakeup.clear()
         finally:
-            _hub.leave(own)
+            _shared_listener.leave(thread_waiter)
 
 
-_reader = _Reader()
+_reader = _BackgroundReader()

@@ -1,4 +1,4 @@
-"""Replays through the caller's connections, in transactions that are rolled back."""
+"""Replay a job on the caller's connections, in transactions that are rolled back."""
 
 from __future__ import annotations
 
@@ -18,20 +18,18 @@ from django_belay.registry import registry
 
 
 def replay(job_id: int) -> Replay:
-    """Run today's code of a job against its recorded journal, and say where the two part ways.
+    """Run a job's current code against its step history and report where they diverge.
 
-    Nothing is written: a step, wait, spawn or sleep that is not in the journal ends the replay before
-    it happens, events and debits are dropped, and every Django database is in a transaction that is
-    rolled back. What the code does elsewhere between its steps, such as a request to another
-    service, it does here, too. The calling thread runs the code; a job with ``isolation="process"`` gets no
-    process of its own.
+    The replay stops before any step, wait, spawn or sleep that was not recorded. Events and debits are
+    discarded, and changes to Django databases are rolled back. Other side effects outside steps, such as
+    HTTP requests, do happen. The code runs in the calling thread, even with ``isolation="process"``.
 
     Raises:
-        JobNotFound: No job has this id.
-        UnknownKind: No job of its kind is registered here.
-        NotReplayable: A chunk job has no journal.
-        PayloadErased: Its input and its steps' values are there no more.
-        ForeignReservedStep: Another SDK has begun the job; it is the one to finish it.
+        JobNotFound: The job does not exist.
+        UnknownKind: The job's kind is not registered.
+        NotReplayable: The job is a chunk job, which has no step history.
+        PayloadErased: The job's input and step values were erased.
+        ForeignReservedStep: Another SDK started the job.
     """
     job = get_row(check_id(job_id))
     refuse_erased(job.id, job.input)
@@ -47,7 +45,7 @@ def replay(job_id: int) -> Replay:
 
 @contextmanager
 def _rolled_back() -> Iterator[None]:
-    """A transaction on every database, none of which commits."""
+    """Open a transaction on every database and roll them all back on exit."""
     with ExitStack() as stack:
         for alias in connections:
             stack.enter_context(transaction.atomic(using=alias))

@@ -1,4 +1,4 @@
-"""Waiting for a job's end: polls, woken early by hints (§9, §10)."""
+"""Wait for a job's result by polling. Notifications shorten the delay between polls (§9, §10)."""
 
 from __future__ import annotations
 
@@ -19,102 +19,96 @@ from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFoun
 
 FIRST_POLL_S = 0.005
 LAST_POLL_S = 0.2
-#: Shorter waits are not worth a connection to listen on.
+#: A waiter opens a connection for notifications only after this many seconds.
 HINTS_AFTER_S = 0.1
-_DRAIN = "Run it first, by django_belay.testing.drain()"
+_DRAIN_HINT = "Call django_belay.testing.drain() first to run the job."
 
 
 def await_result(job_id: int, *, timeout: float | None = None) -> JSON:
-    """Wait until a job has ended and return its result, decoded.
+    """Wait for a job to finish and return its result.
 
     Args:
-        timeout: Seconds to wait at most; ``None`` waits for as long as it takes.
+        job_id: The job's ID.
+        timeout: The maximum number of seconds to wait, or ``None`` to wait indefinitely.
 
     Raises:
-        JobFailed, JobCancelled, BudgetExceeded: How the job ended instead.
-        ResultTimeout: It has not ended in time; it goes on.
-        JobNotFound: It is gone.
-        ConfigurationError: Inside the caller's transaction, an endless wait, or any for a job that
-            was enqueued in it; in a test's, an endless wait for a job that only the test sees.
+        JobFailed: The job failed.
+        JobCancelled: The job was cancelled.
+        BudgetExceeded: The job failed because it exceeded its budget.
+        ResultTimeout: The job did not finish in time. It is not cancelled.
+        JobNotFound: The job does not exist.
+        ConfigurationError: The wait might never end. Either the current transaction enqueued or changed
+            the job, or there is no timeout inside a transaction or for a job that only a test can see.
     """
     check_id(job_id)
     if timeout is None:
         refuse_endless_wait()
-    has_looked = False
-    with ResultHint(job_id, after_s=HINTS_AFTER_S) as hint:
-        for pause in pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
-            job = _look(job_id)
+    with ResultHint(job_id, after_s=HINTS_AFTER_S) as waiter:
+        for index, delay in enumerate(pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
+            job = _poll(job_id)
             if is_terminal(job.state):
-                return _result_of(job)
-            if not has_looked:
-                _refuse_own(job_id)
+                return _result_or_raise(job)
+            if index == 0:
+                _reject_uncommitted_job(job_id)
                 if timeout is None:
                     refuse_tests_own(job_id)
-                has_looked = True
-            hint.wait(pause)
-    raise _too_late(job_id, timeout)
+            waiter.wait(delay)
+    raise _timeout_error(job_id, timeout)
 
 
 async def aawait_result(job_id: int, *, timeout: float | None = None) -> JSON:
-    """As :func:`await_result`; holds no thread while it waits."""
+    """Async variant of ``await_result()``. It does not occupy a thread while waiting."""
     check_id(job_id)
     if timeout is None:
         await sync_to_async(refuse_endless_wait)()
-    has_looked = False
-    async with AsyncResultHint(job_id, after_s=HINTS_AFTER_S) as hint:
-        for pause in pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
-            job = await sync_to_async(_look)(job_id)
+    async with AsyncResultHint(job_id, after_s=HINTS_AFTER_S) as waiter:
+        for index, delay in enumerate(pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
+            job = await sync_to_async(_poll)(job_id)
             if is_terminal(job.state):
-                return _result_of(job)
-            if not has_looked:
-                await sync_to_async(_refuse_own)(job_id)
-                has_looked = True
-            await hint.wait(pause)
-    raise await sync_to_async(_too_late)(job_id, timeout)
+                return _result_or_raise(job)
+            if index == 0:
+                await sync_to_async(_reject_uncommitted_job)(job_id)
+            await waiter.wait(delay)
+    raise await sync_to_async(_timeout_error)(job_id, timeout)
 
 
 @releasing_connections()
-def _look(job_id: int) -> Job:
+def _poll(job_id: int) -> Job:
     try:
         return get_row(job_id)
     except JobNotFound:
-        _refuse_own(job_id)
+        _reject_uncommitted_job(job_id)
         raise
 
 
 @releasing_connections()
 def refuse_endless_wait() -> None:
-    """Raises ``ConfigurationError`` inside the caller's transaction, of which no worker sees anything."""
     if storage_for_client().session.is_in_callers_transaction():
         raise ConfigurationError(
-            "waiting for a result without a timeout inside a transaction: no worker sees a job that was "
-            "enqueued in it before it commits. Wait after the atomic() block, or give a timeout"
+            "Cannot wait for a result without a timeout inside a transaction, because workers cannot see "
+            "uncommitted jobs. Wait after the atomic() block, or pass a timeout."
         )
 
 
 @releasing_connections()
-def _refuse_own(job_id: int) -> None:
-    found = storage_for_client()
-    if not found.session.is_in_callers_transaction():
-        return
-    if found.is_uncommitted(job_id):
+def _reject_uncommitted_job(job_id: int) -> None:
+    client = storage_for_client()
+    if client.session.is_in_callers_transaction() and client.is_uncommitted(job_id):
         raise ConfigurationError(
-            f"waiting for the result of job {job_id} inside the transaction that enqueued or changed it: no worker "
-            "can end it before that commits. Wait after the atomic() block"
+            f"Cannot wait for job {job_id} inside the transaction that enqueued or changed it, because no "
+            "worker can finish the job before the commit. Wait after the atomic() block."
         )
 
 
 @releasing_connections()
 def refuse_tests_own(job_id: int) -> None:
-    """Raises ``ConfigurationError`` where only a ``TestCase`` sees the job."""
     if storage_for_client().is_tests_own(job_id):
         raise ConfigurationError(
-            f"waiting without a timeout for job {job_id}, which this test has enqueued: no worker sees "
-            f"it. {_DRAIN}"
+            f"Cannot wait for job {job_id} without a timeout because only this test sees it. {_DRAIN_HINT}"
         )
 
 
-def _result_of(job: Job) -> JSON:
+def _result_or_raise(job: Job) -> JSON:
     if job.state == "succeeded":
         return envelope.decode(job.result)
     raise job_error(
@@ -123,42 +117,33 @@ def _result_of(job: Job) -> JSON:
 
 
 @releasing_connections()
-def _too_late(job_id: int, timeout: float | None) -> ResultTimeout:
-    advice = (
-        _DRAIN
-        if storage_for_client().is_tests_own(job_id)
-        else "Ask again, or see that a worker serves its queue"
-    )
-    return ResultTimeout(
-        f"job {job_id} had not ended after {timeout:g} s; it goes on. {advice}", job_id=job_id
-    )
+def _timeout_error(job_id: int, timeout: float | None) -> ResultTimeout:
+    is_test_job = storage_for_client().is_tests_own(job_id)
+    hint = _DRAIN_HINT if is_test_job else "Wait longer, or check that a worker is processing its queue."
+    return ResultTimeout(f"Job {job_id} did not finish within {timeout:g} s. {hint}", job_id=job_id)
 
 
 def check_seconds(name: str, value: float | None, *, least: float = 0.0) -> float | None:
-    """Seconds of at least ``least``, or ``None``.
-
-    Raises:
-        InvalidInput: It is neither.
-    """
+    """Validate an optional number of seconds and return it as a float."""
     if value is None:
         return None
     if isinstance(value, bool) or not isinstance(value, int | float) or not value >= least:
-        raise InvalidInput(f"is {value!r:.60}; give seconds from {least:g} on, or None", path=name)
+        raise InvalidInput(f"must be None or at least {least:g} seconds, got {value!r:.60}.", path=name)
     return float(value)
 
 
 def pauses(timeout: float | None, *, first_s: float, last_s: float) -> Iterator[float]:
-    """How long to wait after each poll: ``first_s`` doubling to ``last_s``; ends after ``timeout``.
+    """Yield the delay after each poll, doubling from ``first_s`` to ``last_s``, until ``timeout`` expires.
 
-    The last pause is 0, so that the caller polls once more at the deadline.
+    The final delay is 0, so that the caller polls once more at the deadline.
     """
     limit = check_seconds("timeout", timeout)
     deadline = None if limit is None else time.monotonic() + limit
-    pause = first_s
+    delay = first_s
     while True:
-        left = None if deadline is None else deadline - time.monotonic()
-        if left is not None and left <= 0:
+        remaining = None if deadline is None else deadline - time.monotonic()
+        if remaining is not None and remaining <= 0:
             yield 0.0
             return
-        yield pause if left is None else min(pause, left)
-        pause = min(pause * 2, last_s)
+        yield delay if remaining is None else min(delay, remaining)
+        delay = min(delay * 2, last_s)

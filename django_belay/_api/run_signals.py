@@ -23,7 +23,7 @@ task_listeners: dict[str, Callable[[Job, State, bytes | None], None]] = {}
 
 
 def signal_hooks() -> Hooks:
-    """Hooks that send ``job_started``, ``job_finished``, ``lease_lost``, and ``job_enqueued`` of children."""
+    """Return engine hooks that send the signals in ``django_belay.signals``."""
     return Hooks(
         job_started=_started,
         job_finished=_finished,

@@ -1,4 +1,4 @@
-"""Instants as a project's code gives and takes them."""
+"""Convert datetimes according to the project's ``USE_TZ`` setting."""
 
 from __future__ import annotations
 
@@ -7,17 +7,16 @@ from datetime import datetime
 from django.conf import settings
 from django.utils.timezone import get_default_timezone, is_naive, make_aware, make_naive
 
-
-def zoned(instant: datetime) -> datetime | None:
-    """The instant with its time zone; without ``USE_TZ`` a naive one is local time, as ``timezone.now()`` is.
-
-    ``None`` for one whose zone nobody can know.
-    """
-    if not is_naive(instant):
-        return instant
-    return None if settings.USE_TZ else make_aware(instant, get_default_timezone())
+MUST_BE_AWARE = "must be an aware datetime. Use django.utils.timezone.now() or make_aware()."
 
 
-def as_projects(instant: datetime) -> datetime:
-    """An aware instant as ``timezone.now()`` would give it: without ``USE_TZ`` naive, in local time."""
-    return instant if settings.USE_TZ else make_naive(instant, get_default_timezone())
+def zoned(value: datetime) -> datetime | None:
+    """Return ``value`` as an aware datetime, or ``None`` if it is naive and ``USE_TZ`` is on."""
+    if not is_naive(value):
+        return value
+    return None if settings.USE_TZ else make_aware(value, get_default_timezone())
+
+
+def as_projects(value: datetime) -> datetime:
+    """Convert an aware datetime to naive local time if ``USE_TZ`` is off, to match ``timezone.now()``."""
+    return value if settings.USE_TZ else make_naive(value, get_default_timezone())

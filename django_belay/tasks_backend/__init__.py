@@ -1,7 +1,7 @@
-"""The backend of ``django.tasks``: tasks are jobs.
+"""A ``django.tasks`` backend that runs tasks as jobs.
 
-``TASKS = {"default": {"BACKEND": "django_belay.tasks_backend.BelayBackend"}}``. Imports no
-model: ``@task`` builds the backend when the decorated module is imported.
+Set ``TASKS = {"default": {"BACKEND": "django_belay.tasks_backend.BelayBackend"}}`` to use it. This module
+imports no models, because ``@task`` creates the backend at import time.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from django.conf import settings
 from django.core import checks
 
 from django_belay import client, conf
-from django_belay._api import enqueue as _enqueue
+from django_belay._api import enqueue
 from django_belay._api.timezones import as_projects
 from django_belay._options import merge
 from django_belay.contract.job import JSON
@@ -36,6 +36,7 @@ from django_belay.tasks_backend._compat import (
     TaskResultMismatch,
     TaskResultStatus,
     check_backport_version,
+    task_backends,
     task_exception,
     task_signals,
     to_json,
@@ -45,24 +46,24 @@ from django_belay.tasks_backend._run import BelayTaskContext, UnstorableResult, 
 
 __all__ = ["BelayBackend", "BelayTask", "BelayTaskContext", "UnstorableResult"]
 
-#: Options of ``@task`` and ``.using()`` that travel with each job.
+#: Options of ``@task`` and ``.using()`` that are stored with each job.
 ROW_OPTIONS = ("max_attempts", "unique", "budget", "meta", "partition_key", "encrypted")
 
-#: Options of ``@task`` that are read from the code when the job runs.
+#: Options of ``@task`` that workers read from the task's definition.
 CODE_OPTIONS = ("backoff", "retry_on", "give_up_on", "timeout", "expires", "on_failure")
 
-#: What ``TASKS[alias]["OPTIONS"]`` may hold: defaults for every task of the backend.
+#: Options for which ``TASKS[alias]["OPTIONS"]`` can set a default.
 BACKEND_OPTIONS = ("max_attempts", "backoff", "timeout", "expires", "encrypted")
 
-_OF_DJANGO = ("priority", "queue_name", "run_after", "backend")
+_DJANGO_OPTIONS = ("priority", "queue_name", "run_after", "backend")
 _ID = re.compile(r"[1-9][0-9]{0,18}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BelayTask(Task):  # type: ignore[type-arg]  # generic in stubs alone
-    """A task with the options of a job; ``None`` is "as the backend's options or ``BELAY`` say"."""
+class BelayTask(Task):  # type: ignore[type-arg]  # Generic only in the stubs.
+    """A task that also accepts options of ``@job``. Defaults come from ``OPTIONS``, then from ``BELAY``."""
 
-    # Left out of the hash, since some of them have none; still compared.
+    # Some values are unhashable, so these fields are compared but not hashed.
     max_attempts: int | None = field(default=None, hash=False)
     unique: str | Unique | None = field(default=None, hash=False)
     budget: Budget | None = field(default=None, hash=False)
@@ -89,26 +90,30 @@ class BelayTask(Task):  # type: ignore[type-arg]  # generic in stubs alone
             raise task_exception(TaskResultMismatch, str(error)) from None
 
     async def aget_result(self, result_id: str) -> AnyResult:
-        """See :meth:`get_result`."""
+        """Async variant of ``get_result()``."""
         try:
             return await Task.aget_result(self, result_id)
         except TaskResultMismatch as error:
             raise task_exception(TaskResultMismatch, str(error)) from None
 
     def using(self, **options: Any) -> BelayTask:
-        """The same task with other options: Django's, and those that travel with the job."""
+        """Return a copy of the task with different options.
+
+        This accepts Django's options, and ``max_attempts``, ``unique``, ``budget``, ``meta``,
+        ``partition_key`` and ``encrypted``. Any other option raises ``TypeError``.
+        """
         for name in options:
-            if name not in (*_OF_DJANGO, *ROW_OPTIONS):
-                why = "is read from the code: set it in @task" if name in CODE_OPTIONS else "is not known"
-                raise TypeError(f"{self.module_path}.using(): {name!r} {why}")
+            if name not in (*_DJANGO_OPTIONS, *ROW_OPTIONS):
+                hint = " Set it in @task." if name in CODE_OPTIONS else ""
+                raise TypeError(f"{self.module_path}.using() does not accept the option {name!r}.{hint}")
         return replace(self, **{name: value for name, value in options.items() if value is not None})
 
 
 class BelayBackend(BaseTaskBackend):
-    """Tasks of ``django.tasks`` as jobs in the storage of ``BELAY``.
+    """Stores tasks as jobs in the storage backend that ``BELAY`` configures.
 
-    Enqueueing joins the caller's transaction. A task's dotted path is its job's kind; its
-    arguments are ``{"args": […], "kwargs": {…}}``.
+    The job's kind is the task's dotted path, and its input is ``{"args": [...], "kwargs": {...}}``.
+    ``OPTIONS`` can set the default ``max_attempts``, ``backoff``, ``timeout``, ``expires`` and ``encrypted``.
     """
 
     task_class = BelayTask
@@ -118,37 +123,33 @@ class BelayBackend(BaseTaskBackend):
     supports_priority = True
 
     def validate_task(self, task: AnyTask) -> None:
-        """Refuse a task that could not run, and make its function known to workers.
-
-        Raises:
-            InvalidTask: Says what does not fit.
-        """
+        """Validate a task and register its function as a job. Raise ``InvalidTask`` if it is invalid."""
         try:
             super().validate_task(task)
-            register(task, self._options(task))
+            register(task, self._options(task), _get_backend_class)
         except (ConfigurationError, InvalidTask) as error:
             raise task_exception(InvalidTask, str(error)) from error
 
-    def enqueue(  # type: ignore[override]  # the stub has parameters that no call of it can bind
+    def enqueue(  # type: ignore[override]  # No call can bind the stub's type parameters.
         self, task: AnyTask, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> AnyResult:
-        """Enqueue in the caller's transaction: a rollback removes it, workers see it after commit.
+        """Enqueue a task in the current transaction and return its ``TaskResult``.
 
-        Returns:
-            The result; of the job that is there already where ``unique`` has found one.
+        If the task's unique key is in use, the result refers to the existing job.
 
         Raises:
-            InvalidTask: The task does not fit this backend.
-            TypeError, InvalidInput, PayloadTooLarge: The arguments cannot be stored.
+            InvalidTask: The task is invalid for this backend.
+            TypeError: An argument is not JSON-serializable.
+            EnqueueError: The arguments are too large or cannot be stored.
         """
         self.validate_task(task)
-        given: dict[str, Any] = {"args": to_json(list(args)), "kwargs": to_json(dict(kwargs))}
+        arguments: dict[str, Any] = {"args": to_json(list(args)), "kwargs": to_json(dict(kwargs))}
         now = conf.clock().now()
         options = self._options(task)
         options = replace(options, meta={**options.meta, META_BACKEND: self.alias})
-        job = _enqueue.CallMaker(registry.get(task.module_path), options, now).make((), given)
+        job = enqueue.CallMaker(registry.get(task.module_path), options, now).make((), arguments)
 
-        @cache  # the one that the signal has is the one returned
+        @cache  # The signal's receivers and the caller get the same object.
         def result(job_id: int) -> AnyResult:
             return TaskResult(
                 task=task,
@@ -158,7 +159,7 @@ class BelayBackend(BaseTaskBackend):
                 started_at=None,
                 finished_at=None,
                 last_attempted_at=None,
-                **given,
+                **arguments,
                 backend=self.alias,
                 errors=[],
                 worker_ids=[],
@@ -166,51 +167,48 @@ class BelayBackend(BaseTaskBackend):
 
         returned: list[AnyResult] = []
 
-        def announce(inserted: Sequence[Inserted]) -> None:
+        def send_signals(inserted: Sequence[Inserted]) -> None:
             if not inserted[0].duplicate:
                 for signal in task_signals("task_enqueued"):
                     signal.send(sender=type(self), task_result=result(inserted[0].job_id))
-            elif returned:  # on the journal only the commit tells that there is another
-                held = self.get_result(str(inserted[0].job_id))
-                amend(returned[0], **{one.name: getattr(held, one.name) for one in fields(held)})
-            _enqueue.announce([job], inserted)
+            elif returned:  # The journal backend detects duplicates only after the commit.
+                existing = self.get_result(str(inserted[0].job_id))
+                amend(returned[0], **{f.name: getattr(existing, f.name) for f in fields(existing)})
+            enqueue.announce([job], inserted)
 
-        (answer,) = _enqueue.insert_many([job], now, then=announce).answers
-        returned.append(self.get_result(str(answer.job_id)) if answer.duplicate else result(answer.job_id))
+        (row,) = enqueue.insert_many([job], now, then=send_signals).answers
+        returned.append(self.get_result(str(row.job_id)) if row.duplicate else result(row.job_id))
         return returned[0]
 
     def get_result(self, result_id: str) -> AnyResult:
-        """The result of a task as it stands now.
+        """Return a task's current result.
 
         Raises:
-            TaskResultDoesNotExist: No job has this id, or it is no task that this process knows.
+            TaskResultDoesNotExist: The job does not exist or is not a registered task.
         """
         row = _find_row(result_id)
         task = find_task(row.kind)
         if task is None:
             raise task_exception(
-                TaskResultDoesNotExist,
-                f"job {row.id} is of the kind {row.kind!r}, which is no task of this process",
+                TaskResultDoesNotExist, f"Job {row.id} has kind {row.kind!r}, which is not a registered task."
             )
         return result_of(row, task, steps=client.get_steps(row.id) if row.attempt else ())
 
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
-        """What is wrong with ``TASKS[alias]``."""
+        """Run the system checks for this backend's entry in ``TASKS``."""
         return [*super().check(**kwargs), *self._check_options(), *self._check_queues()]
 
-    # -- options ---------------------------------------------------------------------
-
     def _options(self, task: AnyTask) -> JobOptions:
-        """A task's options over the backend's, as a job's."""
-        given = {name: getattr(task, name, None) for name in (*ROW_OPTIONS, *CODE_OPTIONS)}
-        given = {name: value for name, value in given.items() if value is not None}
-        given |= {
+        """Return the job options for a task, with the backend's options as defaults."""
+        options = {name: getattr(task, name, None) for name in (*ROW_OPTIONS, *CODE_OPTIONS)}
+        options = {name: value for name, value in options.items() if value is not None}
+        options |= {
             "queue": task.queue_name,
             "priority": flip_priority(int(task.priority)),
             "run_after": task.run_after,
         }
         return merge(
-            self._defaults(), given, where=f"task {task.module_path}", allowed=(*given, *ROW_OPTIONS)
+            self._defaults(), options, where=f"Task {task.module_path}", allowed=(*options, *ROW_OPTIONS)
         )
 
     def _defaults(self) -> JobOptions:
@@ -223,17 +221,24 @@ class BelayBackend(BaseTaskBackend):
             self._defaults()
         except ConfigurationError as error:
             yield checks.Error(
-                f"{error}.", hint=f"Known options are {', '.join(BACKEND_OPTIONS)}.", id="belay.E019"
+                str(error), hint=f"Valid options are {', '.join(BACKEND_OPTIONS)}.", id="belay.E019"
             )
 
     def _check_queues(self) -> Iterator[checks.CheckMessage]:
-        found, _ = conf.read(getattr(settings, "BELAY", {}))
-        for queue in sorted(self.queues - set(found.queues)):
+        config, _ = conf.read(getattr(settings, "BELAY", {}))
+        for queue in sorted(self.queues - set(config.queues)):
             yield checks.Warning(
-                f'TASKS["{self.alias}"]["QUEUES"] has {queue!r}, which BELAY["QUEUES"] does not have.',
-                hint=f'Add it to BELAY["QUEUES"], or see that a worker runs with --queue {queue}.',
+                f'Queue {queue!r} is in TASKS["{self.alias}"]["QUEUES"] but not in BELAY["QUEUES"].',
+                hint=f'Add it to BELAY["QUEUES"], or run a worker with --queue {queue}.',
                 id="belay.W005",
             )
+
+
+def _get_backend_class(alias: str) -> type[BaseTaskBackend]:
+    try:
+        return type(task_backends[alias])
+    except Exception:  # The alias was removed from TASKS. The exception class varies between versions.
+        return BelayBackend
 
 
 def _find_row(result_id: str) -> Any:

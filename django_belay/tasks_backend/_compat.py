@@ -39,8 +39,7 @@ else:
         check_backport_version()
     except ModuleNotFoundError as error:
         raise ImportError(
-            "Django before 6.0 has no django.tasks; install the package django-tasks: "
-            "pip install django-tasks"
+            "django.tasks requires Django 6.0 or later. Install the backport: pip install django-tasks"
         ) from error
     from django_tasks import exceptions as _exceptions
     from django_tasks import task_backends
@@ -50,10 +49,10 @@ else:
     from django_tasks.signals import task_enqueued, task_finished, task_started
     from django_tasks.utils import normalize_json
 
-    # Releases up to 0.12 say InvalidTaskError.
+    # The class is named InvalidTaskError in releases up to 0.12.
     InvalidTask = getattr(_exceptions, "InvalidTask", None) or _exceptions.InvalidTaskError
 
-if TYPE_CHECKING:  # generic for type checkers alone
+if TYPE_CHECKING:  # These classes are generic only in the stubs.
     AnyTask: TypeAlias = Task[..., Any]
     AnyResult: TypeAlias = TaskResult[..., Any]
 else:

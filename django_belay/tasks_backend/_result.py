@@ -1,4 +1,4 @@
-"""From a job's row to the ``TaskResult`` of django.tasks."""
+"""Convert job rows to the ``TaskResult`` objects of ``django.tasks``."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from django_belay.contract.names import ATTEMPT_STEP
 from django_belay.contract.state import State
 from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskError, TaskResult, TaskResultStatus
 
-#: In ``meta``: the alias under ``TASKS`` that the task was enqueued through.
+#: The ``meta`` key that holds the ``TASKS`` alias through which a task was enqueued.
 META_BACKEND = "task_backend"
 
 UNKNOWN_WORKER = "unknown"
-#: Attempts that a result names the workers of; a row may say billions.
-MOST_ATTEMPTS = 10_000
+#: Limits the length of ``worker_ids``, because a row's attempt number can be in the billions.
+MAX_WORKER_IDS = 10_000
 
 _STATUS: Mapping[State, TaskResultStatus] = {
     "ready": TaskResultStatus.READY,
@@ -35,39 +35,35 @@ _STATUS: Mapping[State, TaskResultStatus] = {
     "cancelled": TaskResultStatus.FAILED,
 }
 
-_ERRORS = "django_belay.exceptions"
+_EXCEPTIONS_MODULE = "django_belay.exceptions"
 
 
-class _NamedError(TaskError):
-    """An error whose class is looked for among what this process has imported: a row holds its name."""
+class _StoredTaskError(TaskError):
+    """A ``TaskError`` that never imports a module, because its class path comes from an untrusted row."""
 
     __slots__ = ()
 
     @property
     def exception_class(self) -> type[BaseException]:
-        """Django's own imports whatever module the name begins with."""
         module, _, name = self.exception_class_path.rpartition(".")
-        found = vars(sys.modules[module]).get(name) if module in sys.modules else None
-        if isinstance(found, type) and issubclass(found, BaseException):
-            return found
-        raise ValueError(
-            f"{self.exception_class_path!r} is no exception of a module that this process has imported"
-        )
+        cls = vars(sys.modules[module]).get(name) if module in sys.modules else None
+        if isinstance(cls, type) and issubclass(cls, BaseException):
+            return cls
+        raise ValueError(f"{self.exception_class_path!r} is not an exception class in an imported module.")
 
 
 def flip_priority(priority: int) -> int:
-    """Django's priority as the contract's, and back: Django runs larger ones first, the contract smaller."""
+    """Convert between task priorities (higher runs first) and job priorities (lower runs first)."""
     return -priority
 
 
 def status_of(state: State) -> TaskResultStatus:
-    """What Django calls a state."""
-    # A state that another SDK made up has surely not ended here.
+    """Return the task status for a job state. An unknown state from another SDK counts as ready."""
     return _STATUS.get(state, TaskResultStatus.READY)
 
 
 def result_of(job: Job, task: AnyTask, *, steps: Sequence[Step] = ()) -> AnyResult:
-    """The result of a row; ``steps`` are its journaled ones, for the workers it had."""
+    """Build the ``TaskResult`` for a job. The recorded ``steps`` identify the worker of each attempt."""
     attempts = {step.name: step for step in steps if step.name.startswith(ATTEMPT_STEP)}
     args, kwargs = arguments_of(job)
     result: AnyResult = TaskResult(
@@ -75,9 +71,9 @@ def result_of(job: Job, task: AnyTask, *, steps: Sequence[Step] = ()) -> AnyResu
         id=str(job.id),
         status=status_of(job.state),
         enqueued_at=as_projects(job.inserted_at),
-        started_at=_as_projects(job.started_at),
-        finished_at=_as_projects(job.finished_at),
-        last_attempted_at=_as_projects(_last_attempt(job, attempts)),
+        started_at=_project_time(job.started_at),
+        finished_at=_project_time(job.finished_at),
+        last_attempted_at=_project_time(_last_attempt(job, attempts)),
         args=args,
         kwargs=kwargs,
         backend=backend_of(job) or task.backend,
@@ -90,13 +86,13 @@ def result_of(job: Job, task: AnyTask, *, steps: Sequence[Step] = ()) -> AnyResu
 
 
 def amend(result: AnyResult, **changes: Any) -> None:
-    """Change fields of a result, which is frozen: Django's own backends do the same."""
+    """Set fields on a frozen ``TaskResult``, as Django's own backends do."""
     for name, value in changes.items():
         object.__setattr__(result, name, value)
 
 
 def arguments_of(job: Job) -> tuple[list[Any], dict[str, Any]]:
-    """The task's arguments; none where the row was not written by this backend."""
+    """Return the task's ``args`` and ``kwargs``, which are empty if the input has a different format."""
     value = plain(job.input, conf.get().encryption_keys)
     if not isinstance(value, dict):
         return [], {}
@@ -105,52 +101,49 @@ def arguments_of(job: Job) -> tuple[list[Any], dict[str, Any]]:
 
 
 def backend_of(job: Job) -> str | None:
-    """The alias that the task was enqueued through."""
+    """Return the ``TASKS`` alias through which the job was enqueued."""
     alias = job.meta.get(META_BACKEND) if isinstance(job.meta, dict) else None
     return alias if isinstance(alias, str) else None
 
 
 def worker_id(leased_by: str) -> str:
-    """The process in a lease's name, without its claim round."""
+    """Return the worker process's ID by removing the claim round from ``leased_by``."""
     return leased_by.rpartition(":")[0] or leased_by
 
 
 def error_of(path: str, text: str) -> TaskError:
-    """An error in Django's form; builtins have their module in the path."""
-    return _NamedError(
-        exception_class_path=path if "." in path else f"builtins.{path}",
-        traceback=text,
-    )
+    """Return a ``TaskError``. A class path without a module refers to a builtin."""
+    return _StoredTaskError(exception_class_path=path if "." in path else f"builtins.{path}", traceback=text)
 
 
 def named_error(name: str, text: str) -> TaskError:
-    """An error that no exception of the task's stands for; ``name`` is one of this package's."""
-    return error_of(f"{_ERRORS}.{name}", text)
+    """Return a ``TaskError`` for the class ``name`` in ``django_belay.exceptions``."""
+    return error_of(f"{_EXCEPTIONS_MODULE}.{name}", text)
 
 
 def _as_enqueued(task: AnyTask, job: Job) -> AnyTask:
-    """The task with the row's queue and priority.
+    """Return a copy of the task with the job's queue, priority, start time and backend.
 
-    Not checked again: an operator may have moved the job to where no task may be enqueued.
+    Validation is skipped, because an operator may have moved the job to a queue that tasks cannot use.
     """
     changes = {
         "queue_name": job.queue,
         "priority": flip_priority(job.priority),
-        "run_after": _as_projects(_run_after(job)),
+        "run_after": _project_time(_run_after(job)),
         "backend": backend_of(job) or task.backend,
     }
     copied = object.__new__(type(task))
-    for one in fields(task):
-        object.__setattr__(copied, one.name, changes.get(one.name, getattr(task, one.name)))
+    for field in fields(task):
+        object.__setattr__(copied, field.name, changes.get(field.name, getattr(task, field.name)))
     return copied
 
 
-def _as_projects(instant: datetime | None) -> datetime | None:
-    return None if instant is None else as_projects(instant)
+def _project_time(timestamp: datetime | None) -> datetime | None:
+    return None if timestamp is None else as_projects(timestamp)
 
 
 def _run_after(job: Job) -> datetime | None:
-    """What the task was enqueued with, as far as the row still tells: a retry or a snooze overwrites it."""
+    """Return the task's original ``run_after``, or ``None`` once a retry or snooze may have replaced it."""
     is_scheduled = job.ready_at is not None and job.ready_at > job.inserted_at
     return job.ready_at if is_scheduled and job.started_at is None else None
 
@@ -161,12 +154,12 @@ def _last_attempt(job: Job, attempts: Mapping[str, Step]) -> datetime | None:
 
 
 def _worker_ids(job: Job, attempts: Mapping[str, Step]) -> list[str]:
-    """One for each attempt, since Django counts attempts by them."""
-    numbers = range(max(1, job.attempt - MOST_ATTEMPTS + 1), job.attempt + 1)
-    found = [_worker(attempts.get(f"{ATTEMPT_STEP}{number}")) for number in numbers]
-    if found and job.leased_by is not None:
-        found[-1] = worker_id(job.leased_by)
-    return found
+    """Return one worker ID per attempt, because Django derives the attempt count from this list."""
+    numbers = range(max(1, job.attempt - MAX_WORKER_IDS + 1), job.attempt + 1)
+    ids = [_worker(attempts.get(f"{ATTEMPT_STEP}{number}")) for number in numbers]
+    if ids and job.leased_by is not None:
+        ids[-1] = worker_id(job.leased_by)
+    return ids
 
 
 def _worker(step: Step | None) -> str:
@@ -176,11 +169,9 @@ def _worker(step: Step | None) -> str:
 
 
 def _errors(entries: Any) -> list[TaskError]:
-    return (
-        list(_read_errors(entry for entry in entries if isinstance(entry, dict)))
-        if isinstance(entries, list)
-        else []
-    )
+    if not isinstance(entries, list):
+        return []
+    return list(_read_errors(entry for entry in entries if isinstance(entry, dict)))
 
 
 def _read_errors(entries: Iterable[dict[str, Any]]) -> Iterable[TaskError]:
@@ -192,7 +183,7 @@ def _read_errors(entries: Iterable[dict[str, Any]]) -> Iterable[TaskError]:
         elif "reason" in entry:
             yield named_error("JobCancelled", text)
         elif text == "lease_expired":
-            yield named_error("LeaseLost", "the worker was lost: its lease expired")
+            yield named_error("LeaseLost", "The job's lease expired before its worker finished the attempt.")
         elif text == "budget_exceeded":
             yield named_error("BudgetExceeded", detail)
         elif text:

@@ -1,14 +1,11 @@
-"""Tasks of django.tasks as jobs: what the registry holds of them, and how they run.
-
-A task is known once its ``@task`` has been executed. Nothing is imported by a name that a
-row holds.
-"""
+"""Register ``django.tasks`` tasks as jobs and run them in workers."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from django_belay import conf
@@ -27,16 +24,11 @@ from django_belay.engine.execution.runner import snooze_for_newer_code
 from django_belay.exceptions import StorageError
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import NewStep
-from django_belay.tasks_backend._compat import (
-    AnyResult,
-    AnyTask,
-    BaseTaskBackend,
-    TaskContext,
-    task_backends,
-    task_signals,
-    to_json,
-)
+from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskContext, task_signals, to_json
 from django_belay.tasks_backend._result import amend, result_of, status_of, worker_id
+
+#: Returns the sender of task signals, which is the backend class, for a ``TASKS`` alias.
+GetSender = Callable[[str], type]
 
 _tasks: dict[str, AnyTask] = {}
 _thread = threading.local()
@@ -44,45 +36,39 @@ _thread = threading.local()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BelayTaskContext(TaskContext):  # type: ignore[type-arg, misc]  # stubs: generic, not frozen
-    """Django's context of a task, and the job's own: ``context.job.step(…)``, ``context.job.emit(…)``."""
+    """A ``TaskContext`` whose ``job`` attribute is the ``JobContext``, as in ``context.job.step()``."""
 
     job: JobContext
 
 
 class UnstorableResult(EnvelopeError, TypeError):
-    """A task returned what JSON cannot carry; another attempt would, too."""
+    """A task's return value is not JSON-serializable. The task is not retried."""
 
 
-def register(task: AnyTask, options: JobOptions) -> JobDefinition:
-    """The definition of a task's function under its dotted path; the first task of a function makes it.
-
-    Raises:
-        ConfigurationError: The path is the kind of another job.
-    """
+def register(task: AnyTask, options: JobOptions, get_sender: GetSender) -> None:
+    """Register a task's function under its dotted path, unless the function is already registered."""
     path = task.module_path
-    known = _tasks.get(path)
-    if known is None or known.func is not task.func:
-        function = _function_of(task)
+    existing = _tasks.get(path)
+    if existing is None or existing.func is not task.func:
+        function = _make_job_function(task, get_sender)
         registry.register(
             JobDefinition(
                 kind=path, function=function, codec=InputCodec.for_function(function), options=options
             )
         )
         _tasks[path] = task
-        task_listeners[path] = _task_finished
-    return registry.get(path)
+        task_listeners[path] = partial(_task_finished, get_sender)
 
 
 def find_task(kind: str) -> AnyTask | None:
-    """The task that was registered under a kind."""
     return _tasks.get(kind)
 
 
-def _function_of(task: AnyTask) -> Callable[..., Any]:
-    def run_task(ctx, args=(), kwargs=None):  # type: ignore[no-untyped-def]  # its signature is the input's form
-        return _run(task, ctx, args, kwargs or {})
+def _make_job_function(task: AnyTask, get_sender: GetSender) -> Callable[..., Any]:
+    def run_task(ctx, args=(), kwargs=None):  # type: ignore[no-untyped-def]  # Defines the input format.
+        return _run(task, get_sender, ctx, args, kwargs or {})
 
-    # Not functools.wraps: the input's form would be taken from the task's function.
+    # With functools.wraps(), the input codec would use the signature of the task's function.
     run_task.__module__ = task.func.__module__
     run_task.__name__ = task.func.__name__
     run_task.__qualname__ = task.func.__qualname__
@@ -91,17 +77,17 @@ def _function_of(task: AnyTask) -> Callable[..., Any]:
     return run_task
 
 
-# -- in a worker -------------------------------------------------------------------
-
-
-def _run(task: AnyTask, ctx: JobContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    result = _running_result(task, ctx)
-    _thread.result = result
+def _run(
+    task: AnyTask, get_sender: GetSender, ctx: JobContext, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Any:
+    with ctx._run.engine():
+        steps = _record_attempt(ctx)
+    result = _thread.result = result_of(ctx.job, task, steps=steps)
     for signal in task_signals("task_started"):
-        signal.send_robust(sender=type(_backend(result.backend)), task_result=result)
+        signal.send_robust(sender=get_sender(result.backend), task_result=result)
     leading = (BelayTaskContext(task_result=result, job=ctx),) if task.takes_context else ()
     try:
-        value = task.call(*leading, *args, **kwargs)  # runs a coroutine to its end
+        value = task.call(*leading, *args, **kwargs)  # This also runs async tasks to completion.
     except TypeError:
         # Checked only now, because a decorator may consume arguments that the signature lacks.
         try:
@@ -112,17 +98,11 @@ def _run(task: AnyTask, ctx: JobContext, args: Sequence[Any], kwargs: Mapping[st
     try:
         return to_json(value)
     except (TypeError, ValueError) as error:
-        raise UnstorableResult(f"the task returned what JSON cannot carry: {error}") from error
+        raise UnstorableResult(f"The task's return value is not JSON-serializable: {error}") from error
 
 
-def _running_result(task: AnyTask, ctx: JobContext) -> AnyResult:
-    with ctx._run.engine():
-        steps = _note_attempt(ctx)
-    return result_of(ctx.job, task, steps=steps)
-
-
-def _note_attempt(ctx: JobContext) -> list[Step]:
-    """Journal which worker has this attempt; the journal, where there were others before."""
+def _record_attempt(ctx: JobContext) -> list[Step]:
+    """Record this attempt's worker as a step. Return the step history if there were earlier attempts."""
     storage = ctx._services.storage
     now = ctx._services.clock.now()
     name = f"{ATTEMPT_STEP}{ctx.attempt}"
@@ -131,14 +111,11 @@ def _note_attempt(ctx: JobContext) -> list[Step]:
         storage.put_step(ctx.id, NewStep(name=name, value=value), now=now)
         return storage.get_steps(ctx.id) if ctx.attempt > 1 else []
     except StorageError as error:
-        ctx.log.warning("its attempt is not noted, and will have no worker id: %s", error)
+        ctx.log.warning("Could not record the worker ID of this attempt: %s", error)
         return []
 
 
-# -- ends ---------------------------------------------------------------------------
-
-
-def _task_finished(job: Job, state: State, value: bytes | None) -> None:
+def _task_finished(get_sender: GetSender, job: Job, state: State, value: bytes | None) -> None:
     """Send ``task_finished`` if the stored state is terminal."""
     result: AnyResult | None = getattr(_thread, "result", None)
     _thread.result = None
@@ -153,15 +130,4 @@ def _task_finished(job: Job, state: State, value: bytes | None) -> None:
         result = result_of(row, _tasks[job.kind], steps=storage.get_steps(job.id) if row.attempt else ())
     amend(result, status=status_of(state))
     for signal in task_signals("task_finished"):
-        signal.send_robust(sender=type(_backend(result.backend)), task_result=result)
-
-
-def _backend(alias: str) -> BaseTaskBackend:
-    """The backend that a task was enqueued through; the worker's settings may know it no more."""
-    from django_belay.tasks_backend import BelayBackend
-
-    try:
-        backend = task_backends[alias]
-    except Exception:  # an alias that is gone, in each version's own exception
-        return BelayBackend(alias, {})
-    return backend
+        signal.send_robust(sender=get_sender(result.backend), task_result=result)

@@ -1,7 +1,4 @@
-"""For the tests of projects that use django_belay: run jobs, move time, ask what was enqueued.
-
-Everything works on the tests' own PostgreSQL; nothing here is a fake storage.
-"""
+"""Test helpers that run jobs, control time and check what was enqueued, using the real storage backend."""
 
 from __future__ import annotations
 
@@ -31,7 +28,7 @@ __all__ = [
     "simulated_time",
 ]
 
-# Loaded at first use: a pytest plugin is imported before Django's settings are there.
+# Imported on first use, because pytest loads the plugin before Django's settings are configured.
 _LAZY = {
     "BelayTestMixin": "_case",
     "Crons": "_crons",

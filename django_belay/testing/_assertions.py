@@ -1,4 +1,4 @@
-"""What was enqueued, as assertions that say what there was instead."""
+"""Assertions about enqueued jobs."""
 
 from __future__ import annotations
 
@@ -30,28 +30,31 @@ def assert_enqueued(
     queue: str | None = None,
     **match: Any,
 ) -> list[JobHandle]:
-    """Assert that a job was enqueued, whatever became of it since.
+    """Assert that a matching job was enqueued, whatever its current state.
 
     Args:
-        job: A function under ``@job``, a task of ``django.tasks``, or a kind.
-        arguments: Arguments to match whose names are ``count`` or ``queue``.
-        count: How many there are, exactly; at least one by default.
-        queue: Only those in this queue.
-        match: Arguments and their values; defaults count. ``mock.ANY`` and the like work.
+        job: A job function, a ``django.tasks`` task, or a kind.
+        arguments: Job arguments to match, for names such as ``count`` and ``queue`` that clash with these.
+        count: The exact number of jobs to expect. By default, at least one is expected.
+        queue: Match only jobs in this queue.
+        **match: Job arguments to match. Default values are included, and ``mock.ANY`` is supported.
 
     Returns:
-        Handles of the jobs that match, oldest first.
+        The handles of the matching jobs, oldest first.
 
     Raises:
-        InvalidInput: The job takes no argument of such a name.
+        InvalidInput: The job has no parameter with one of the given names.
     """
-    wanted = _Wanted.of(job, {**(arguments or {}), **match}, queue)
-    found = wanted.find()
-    if count is None and not found:
-        raise AssertionError(f"no job was enqueued as {wanted}; {_instead()}")
-    if count is not None and len(found) != count:
-        raise AssertionError(f"{len(found)} jobs, not {count}, were enqueued as {wanted}; {_instead()}")
-    return [JobHandle.of_job(row) for row in found]
+    matcher = _JobMatcher.create(job, {**(arguments or {}), **match}, queue)
+    jobs = matcher.find()
+    if count is None and not jobs:
+        raise AssertionError(f"No enqueued job matches {matcher}. {_describe_enqueued()}")
+    if count is not None and len(jobs) != count:
+        noun = "job" if count == 1 else "jobs"
+        raise AssertionError(
+            f"Expected {count} {noun} matching {matcher}, found {len(jobs)}. {_describe_enqueued()}"
+        )
+    return [JobHandle.of_job(row) for row in jobs]
 
 
 def assert_not_enqueued(
@@ -62,51 +65,48 @@ def assert_not_enqueued(
     queue: str | None = None,
     **match: Any,
 ) -> None:
-    """Assert that no such job was enqueued; without arguments, that none was at all.
+    """Assert that no matching job was enqueued. Jobs are matched as in ``assert_enqueued()``.
 
-    Raises:
-        InvalidInput: The job takes no argument of such a name.
+    Without arguments, assert that no job was enqueued at all.
     """
-    wanted = _Wanted.of(job, {**(arguments or {}), **match}, queue)
-    found = wanted.find()
-    if found:
-        raise AssertionError(
-            f"{len(found)} jobs were enqueued as {wanted}: {_listing(found)}" if wanted.kinds
-            else f"jobs were enqueued: {_listing(found)}"
-        )  # fmt: skip
+    matcher = _JobMatcher.create(job, {**(arguments or {}), **match}, queue)
+    jobs = matcher.find()
+    if jobs:
+        criteria = f" matching {matcher}" if matcher.kinds else ""
+        raise AssertionError(f"Expected no jobs{criteria}, found {len(jobs)}:{_format_jobs(jobs)}")
 
 
 @dataclass(frozen=True, slots=True)
-class _Wanted:
+class _JobMatcher:
     kinds: tuple[str, ...]
     arguments: Mapping[str, Any]
     queue: str | None
 
     @classmethod
-    def of(cls, job: object, arguments: Mapping[str, Any], queue: str | None) -> _Wanted:
+    def create(cls, job: object, arguments: Mapping[str, Any], queue: str | None) -> _JobMatcher:
         kinds = _kinds(job)
         if kinds and arguments:
             _check_names(kinds[0], arguments)
         return cls(kinds, arguments, queue)
 
     def find(self) -> list[Job]:
-        """Rows that match, oldest first."""
+        """Return the matching jobs, oldest first."""
         storage = storage_for_client().storage
         rows: list[Job] = []
         for kind in self.kinds or (None,):
             rows += storage.list_jobs(JobFilter(kind=kind, queue=self.queue), limit=_MAX_LISTED)
-        return sorted((row for row in rows if self._fits(row)), key=lambda row: row.id)
+        return sorted((row for row in rows if self._matches(row)), key=lambda row: row.id)
 
-    def _fits(self, row: Job) -> bool:
+    def _matches(self, row: Job) -> bool:
         if not self.arguments:
             return True
-        given = _arguments(row)
-        return all(name in given and value == given[name] for name, value in self.arguments.items())
+        arguments = _arguments(row)
+        return all(name in arguments and value == arguments[name] for name, value in self.arguments.items())
 
     def __str__(self) -> str:
-        shown = ", ".join(f"{name}={value!r:.80}" for name, value in self.arguments.items())
-        place = f" in queue {self.queue!r}" if self.queue is not None else ""
-        return f"{' or '.join(self.kinds) or 'any kind'}({shown}){place}"
+        arguments = ", ".join(f"{name}={value!r:.80}" for name, value in self.arguments.items())
+        in_queue = f" in queue {self.queue!r}" if self.queue is not None else ""
+        return f"{' or '.join(self.kinds) or 'any kind'}({arguments}){in_queue}"
 
 
 def _kinds(job: object) -> tuple[str, ...]:
@@ -114,13 +114,13 @@ def _kinds(job: object) -> tuple[str, ...]:
         return ()
     kind = job if isinstance(job, str) else getattr(job, "kind", None) or getattr(job, "module_path", None)
     if not isinstance(kind, str):
-        raise TypeError(f"{job!r:.80} is no job: give a function under @job, a task, or a kind")
+        raise TypeError(f"Expected a function decorated with @job, a task or a kind, got {job!r:.80}.")
     definition = registry.find(kind)
     return (kind,) if definition is None else (definition.kind, *definition.aliases)
 
 
 def _check_names(kind: str, arguments: Mapping[str, Any]) -> None:
-    """A misspelt argument would match nothing, and ``assert_not_enqueued`` would pass for it."""
+    """Reject unknown argument names, so that a typo cannot make ``assert_not_enqueued()`` pass."""
     definition = registry.find(kind)
     if definition is None:
         return
@@ -135,68 +135,69 @@ def _check_names(kind: str, arguments: Mapping[str, Any]) -> None:
 
 
 def _arguments(row: Job) -> dict[str, Any]:
-    """A row's arguments by name, typed as the job gets them, with the defaults of its code."""
+    """Return a job's decoded arguments by name, including default values."""
     value = plain(row.input, conf.get().encryption_keys)
     definition = registry.find(row.kind)
     if definition is None:
         return value if isinstance(value, dict) else {}
     try:
-        given = definition.codec.decode(value)
+        arguments = definition.codec.decode(value)
     except BelayError:
-        return {}  # the row does not fit the code; the job would fail too
+        return {}  # The input does not match the signature, so the job would fail too.
     task = getattr(definition.function, "task", None)
     if task is not None:
-        return _arguments_of_a_task(task.func, task.takes_context, given)
+        return _task_arguments(task.func, task.takes_context, arguments)
     defaults = (
-        _defaults(definition.function) if definition.item_type is None else _preset(definition.item_type)
+        _defaults(definition.function)
+        if definition.item_type is None
+        else _item_defaults(definition.item_type)
     )
-    return {**{name: defaults[name] for name in definition.codec.parameters if name in defaults}, **given}
+    return {**{name: defaults[name] for name in definition.codec.parameters if name in defaults}, **arguments}
 
 
-def _arguments_of_a_task(
-    function: Callable[..., Any], takes_context: bool, given: Mapping[str, Any]
+def _task_arguments(
+    function: Callable[..., Any], takes_context: bool, arguments: Mapping[str, Any]
 ) -> dict[str, Any]:
-    args = given.get("args", ())
+    args = arguments.get("args", ())
     try:
         bound = read_signature(function).bind(
-            *((None, *args) if takes_context else args), **given.get("kwargs", {})
+            *((None, *args) if takes_context else args), **arguments.get("kwargs", {})
         )
     except TypeError:
-        return dict(given.get("kwargs", {}))
+        return dict(arguments.get("kwargs", {}))
     bound.apply_defaults()
     return dict(bound.arguments)
 
 
 def _defaults(function: Callable[..., Any]) -> dict[str, Any]:
     parameters = read_signature(function).parameters.values()
-    return {one.name: one.default for one in parameters if one.default is not inspect.Parameter.empty}
+    return {param.name: param.default for param in parameters if param.default is not inspect.Parameter.empty}
 
 
-def _preset(item_type: Any) -> dict[str, Any]:
-    """The defaults of a chunk's items, which are a dataclass."""
-    found = {one.name: one.default for one in fields(item_type) if one.default is not MISSING}
-    made = {
-        one.name: one.default_factory() for one in fields(item_type) if one.default_factory is not MISSING
-    }
-    return found | made
+def _item_defaults(item_type: Any) -> dict[str, Any]:
+    """Return the default field values of a chunk job's item dataclass."""
+    values = {f.name: f.default for f in fields(item_type) if f.default is not MISSING}
+    generated = {f.name: f.default_factory() for f in fields(item_type) if f.default_factory is not MISSING}
+    return values | generated
 
 
-def _instead() -> str:
+def _describe_enqueued() -> str:
     rows = storage_for_client().storage.list_jobs(JobFilter(), limit=_MAX_SHOWN + 1)
-    return (
-        f"enqueued were: {_listing(sorted(rows, key=lambda row: row.id))}" if rows else "nothing was enqueued"
-    )
+    rows = sorted(rows, key=lambda row: row.id)
+    return f"Enqueued jobs:{_format_jobs(rows)}" if rows else "No jobs were enqueued."
 
 
-def _listing(rows: list[Job]) -> str:
-    shown = [f"\n  {row.id}: {row.kind}({_shown(row)}) in queue {row.queue!r}, {row.state}" for row in rows]
-    more = "\n  …" if len(shown) > _MAX_SHOWN else ""
-    return "".join(shown[:_MAX_SHOWN]) + more
+def _format_jobs(rows: list[Job]) -> str:
+    lines = [
+        f"\n  {row.id}: {row.kind}({_format_input(row)}) in queue {row.queue!r}, {row.state}" for row in rows
+    ]
+    more = "\n  …" if len(lines) > _MAX_SHOWN else ""
+    return "".join(lines[:_MAX_SHOWN]) + more
 
 
-def _shown(row: Job) -> str:
+def _format_input(row: Job) -> str:
     if is_encrypted(row.input):
-        return "encrypted"  # in the clear it belongs in no log
+        return "encrypted"  # Keep the plaintext out of test logs.
     if not isinstance(row.input, dict):
         return repr(row.input)[:80]
     return ", ".join(f"{name}={value!r:.80}" for name, value in row.input.items())

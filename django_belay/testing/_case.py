@@ -1,4 +1,4 @@
-"""The toolkit as methods of a test case."""
+"""The test helpers as a mixin for Django test cases."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from django_belay.testing.clock import SimClock
 
 
 class BelayTestMixin(unittest.TestCase):
-    """For ``django.test.TestCase`` and ``TransactionTestCase``: ``class Tests(BelayTestMixin, TestCase)``."""
+    """Helpers for ``TestCase`` and ``TransactionTestCase``: ``class Tests(BelayTestMixin, TestCase)``."""
 
     databases: ClassVar[Any]
 
     @classmethod
     def setUpClass(cls) -> None:
-        """On the journal the models are read from a database of their own: let the tests ask it."""
+        """Allow queries to the journal's index database, from which the models are read."""
         alias = index_alias()
         if alias is not None and alias in connections and cls.databases != "__all__":
             cls.databases = {*cls.databases, alias}
         super().setUpClass()
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """After a ``TransactionTestCase`` the tables of jobs are emptied with those of the models."""
+        """Run the test, and include the job tables when a ``TransactionTestCase`` flushes the database."""
         with jobs_flushed():
             return super().__call__(*args, **kwargs)
 
@@ -44,8 +44,8 @@ class BelayTestMixin(unittest.TestCase):
         try:
             return super().run(result)
         finally:
-            if (scratch := sys.modules.get("django_belay.db.temporary_journal")) is not None:
-                scratch.finish_test()
+            if (temporary_journal := sys.modules.get("django_belay.db.temporary_journal")) is not None:
+                temporary_journal.finish_test()
 
     def drain(
         self,
@@ -55,10 +55,10 @@ class BelayTestMixin(unittest.TestCase):
         with_scheduled: bool = False,
         raise_failures: bool = False,
     ) -> DrainReport:
-        """As :func:`django_belay.testing.drain`."""
+        """Run all due jobs. See ``django_belay.testing.drain()``."""
         return drain(queue, limit=limit, with_scheduled=with_scheduled, raise_failures=raise_failures)
 
-    def assertEnqueued(  # noqa: N802 - unittest's way of names
+    def assertEnqueued(  # noqa: N802 - follows unittest's naming
         self,
         job: object,
         arguments: Mapping[str, Any] | None = None,
@@ -68,7 +68,7 @@ class BelayTestMixin(unittest.TestCase):
         queue: str | None = None,
         **match: Any,
     ) -> list[JobHandle]:
-        """As :func:`django_belay.testing.assert_enqueued`."""
+        """Assert that a matching job was enqueued. See ``assert_enqueued()``."""
         return assert_enqueued(job, arguments, count=count, queue=queue, **match)
 
     def assertNotEnqueued(  # noqa: N802
@@ -80,17 +80,17 @@ class BelayTestMixin(unittest.TestCase):
         queue: str | None = None,
         **match: Any,
     ) -> None:
-        """As :func:`django_belay.testing.assert_not_enqueued`."""
+        """Assert that no matching job was enqueued. See ``assert_not_enqueued()``."""
         assert_not_enqueued(job, arguments, queue=queue, **match)
 
     def stop_clock(self, start: datetime | None = None) -> SimClock:
-        """A simulated clock until the end of the test; see :func:`django_belay.testing.simulated_time`."""
+        """Use a simulated clock for the rest of the test, and return it. See ``simulated_time()``."""
         return self.enterContext(simulated_time(start))
 
     def run_inline(self, *, raise_failures: bool = True) -> None:
-        """Inline mode until the end of the test; see :func:`django_belay.testing.run_inline`."""
+        """Run jobs as they are enqueued for the rest of the test. See ``testing.run_inline()``."""
         self.enterContext(run_inline(raise_failures=raise_failures))
 
     def watch_crons(self) -> Crons:
-        """A scheduler of the cron entries; see :class:`django_belay.testing.Crons`."""
+        """Return a scheduler whose ``fire()`` method enqueues the jobs of due schedules."""
         return Crons()

@@ -1,4 +1,4 @@
-"""Cron entries under a test's clock."""
+"""Run schedules in tests."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from django_belay.handles import JobHandle
 
 
 class Crons:
-    """The entries of ``CRONS`` and of ``belay_crons``, seen by a scheduler from now on.
+    """A scheduler that a test triggers manually, for both stored schedules and those in the settings.
 
-    A scheduler fires nothing that was due before its first look, which is made here.
+    Create it before advancing the clock, because it ignores earlier slots.
     """
 
     def __init__(self) -> None:
@@ -18,5 +18,5 @@ class Crons:
         self._scheduler.fire_due()
 
     def fire(self) -> list[JobHandle]:
-        """Enqueue the slots that have come since the last look, as each entry's catch-up policy says."""
+        """Enqueue the jobs that have become due, subject to ``catch_up``, and return their handles."""
         return [JobHandle.of_inserted(fired.inserted) for fired in self._scheduler.fire_due()]

@@ -1,4 +1,4 @@
-"""``drain()``: do in the calling process what a worker would do now."""
+"""Run due jobs in the calling thread, as a worker would."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from django_belay.storage.base import Ack, AckResult, Applied, ClaimRound, Deman
 from django_belay.testing._isolation import job_on_a_tests_connection
 from django_belay.testing.clock import SimClock
 
-#: Jobs that enqueue themselves would go on for ever.
+#: Prevents an endless loop when jobs keep enqueueing more jobs.
 MAX_RUNS = 10_000
 _MAX_LISTED = 10_000
 _READY: tuple[State, ...] = ("ready",)
@@ -43,13 +43,13 @@ _READY: tuple[State, ...] = ("ready",)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainedRun:
-    """One run of one job.
+    """One attempt that ``drain()`` ran.
 
     Attributes:
-        outcome: The contract's word: ``succeeded``, ``retry``, ``failed``, ``cancelled``,
-            ``snooze``, ``await``; ``lost`` for a run that had lost its lease and wrote nothing.
-        state: What the job became; ``None`` for a lost run.
-        error: What the job raised, where it failed or will be tried again.
+        outcome: ``succeeded``, ``retry``, ``failed``, ``cancelled``, ``snooze`` or ``await``. It is ``lost``
+            if the attempt lost its lease and stored nothing.
+        state: The job's state after the attempt, or ``None`` if the lease was lost.
+        error: The exception that caused the failure or retry, if any.
     """
 
     job_id: int
@@ -63,7 +63,7 @@ class DrainedRun:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainReport:
-    """What ``drain()`` did: its runs, one after the other."""
+    """The result of ``drain()``. ``runs`` lists the attempts in the order in which they ran."""
 
     runs: tuple[DrainedRun, ...] = ()
 
@@ -72,17 +72,17 @@ class DrainReport:
 
     @property
     def counts(self) -> Counter[str]:
-        """Runs by outcome; an outcome that did not come counts 0."""
+        """The number of attempts with each outcome. Missing outcomes count as 0."""
         return Counter(run.outcome for run in self.runs)
 
     @property
     def job_ids(self) -> list[int]:
-        """The jobs that ran, each once, in the order of their first runs."""
+        """The distinct IDs of the jobs that ran, in the order in which they first ran."""
         return list(dict.fromkeys(run.job_id for run in self.runs))
 
     @property
     def failures(self) -> list[DrainedRun]:
-        """Runs that failed for good, or will be tried again."""
+        """The attempts that failed, whether or not the job will be retried."""
         return [run for run in self.runs if run.outcome in ("failed", "retry")]
 
     def __repr__(self) -> str:
@@ -98,26 +98,25 @@ def drain(
     with_scheduled: bool = False,
     raise_failures: bool = False,
 ) -> DrainReport:
-    """Run the jobs that are due, one at a time, on the caller's own connection, until none is left.
+    """Run due jobs one at a time in the calling thread until none remain, and return a report.
 
-    Jobs see what the calling test has not committed, and the test sees what they did. What
-    they enqueue runs too, if it is due. Expired leases are taken back and lost wake-ups
-    mended, as a worker's sweeper does. Priorities, limits, rates and pauses hold; each
-    queue in turn gives one job. Timeouts are not enforced: the calling thread runs the job.
+    The jobs use the test's database connection, so they see its uncommitted data. Jobs that they enqueue
+    also run if they are due. As in a worker, expired leases are reclaimed, missed wake-ups are reconciled,
+    and priorities, limits and pauses apply. Queues take turns. Timeouts are not enforced.
 
     Args:
-        queue: This one only; by default every queue.
-        limit: Runs at most.
-        with_scheduled: When nothing is due, go on to the instant at which the next scheduled
-            or retried job is. A simulated clock is moved there, the real one seems to be
-            for jobs in this call. The deadlines of waits move nothing.
-        raise_failures: Raise what the first failing job raised, once its end is written.
+        queue: Run only the jobs in this queue.
+        limit: The maximum number of attempts to run.
+        with_scheduled: Also run future jobs and retries, by skipping ahead to when they are due. A simulated
+            clock is advanced, while the real clock is offset only during this call. Time never skips to
+            the deadline of a wait.
+        raise_failures: Raise the exception of the first failed attempt, after storing its outcome.
 
     Raises:
-        ConfigurationError: Called by a job.
-        RuntimeError: More than 10,000 runs without a ``limit``.
+        ConfigurationError: ``drain()`` was called from a job that it is running.
+        RuntimeError: 10,000 attempts have run and there is no ``limit``.
     """
-    with _only_once():
+    with _prevent_nesting():
         return _Drain(queue, limit=limit, raise_failures=raise_failures).run(with_scheduled=with_scheduled)
 
 
@@ -128,7 +127,7 @@ async def adrain(
     with_scheduled: bool = False,
     raise_failures: bool = False,
 ) -> DrainReport:
-    """As :func:`drain`."""
+    """Async variant of ``drain()``."""
     return await sync_to_async(drain)(
         queue, limit=limit, with_scheduled=with_scheduled, raise_failures=raise_failures
     )
@@ -138,14 +137,14 @@ _thread = threading.local()
 
 
 def is_draining() -> bool:
-    """Whether this thread is inside a ``drain()``."""
+    """Return whether the current thread is inside ``drain()``."""
     return getattr(_thread, "is_draining", False)
 
 
 @contextmanager
-def _only_once() -> Iterator[None]:
+def _prevent_nesting() -> Iterator[None]:
     if is_draining():
-        raise ConfigurationError("drain() was called by a job that drain() runs; call it from the test")
+        raise ConfigurationError("drain() cannot be called from a job. Call it from the test instead.")
     _thread.is_draining = True
     try:
         yield
@@ -154,13 +153,13 @@ def _only_once() -> Iterator[None]:
 
 
 class _Drain:
-    """One call of ``drain()``."""
+    """The state of a single ``drain()`` call."""
 
     def __init__(self, queue: str | None, *, limit: int | None, raise_failures: bool) -> None:
         self._queue = queue
         self._limit = limit
         self._raise_failures = raise_failures
-        self._clock = _ClockAhead(conf.clock())
+        self._clock = _OffsetClock(conf.clock())
         self._storage = storage_for_client().storage
         self._runs: list[DrainedRun] = []
         self._rounds = 0
@@ -171,11 +170,13 @@ class _Drain:
             storage=self._storage,
             clock=self._clock,
             registry=registry,
-            # Middleware sees what it sees in a worker; the connection's guard is around it.
+            # The savepoint is outermost, so the project's middleware behaves as it does in a worker.
             options=replace(
-                options, middleware=(_guarded, *options.middleware), new_argument_wait=timedelta(0)
+                options,
+                middleware=(_savepoint_middleware, *options.middleware),
+                new_argument_wait=timedelta(0),
             ),
-            hooks=replace(signal_hooks(), attempt_failed=self._failed),
+            hooks=replace(signal_hooks(), attempt_failed=self._record_error),
         )
         self._services.queues.apply(self._storage.list_queues())
         self._written: tuple[Ack, AckResult] | None = None
@@ -183,45 +184,43 @@ class _Drain:
         self._sweeper = Sweeper(self._services)
 
     def run(self, *, with_scheduled: bool) -> DrainReport:
-        while self._has_room():
+        while self._is_below_limit():
             self._sweeper.reconcile()
-            if not self._run_due() and not (with_scheduled and self._go_to_next()):
+            if not self._run_due() and not (with_scheduled and self._advance_to_next_job()):
                 break
         return DrainReport(runs=tuple(self._runs))
 
-    def _has_room(self) -> bool:
+    def _is_below_limit(self) -> bool:
         if self._limit is not None:
             return len(self._runs) < self._limit
         if len(self._runs) >= MAX_RUNS:
             raise RuntimeError(
-                f"drain() has run {MAX_RUNS:,} jobs and is not done; jobs that enqueue each other never are. "
-                "Give limit="
+                f"drain() stopped after {MAX_RUNS:,} attempts. Jobs may be enqueueing each other in a loop. "
+                "Pass limit= to set a different maximum."
             )
         return True
 
-    # -- claiming ------------------------------------------------------------------
-
     def _run_due(self) -> bool:
-        """Run what is due until nothing is; whether anything was."""
+        """Run jobs until none is due, and return whether any ran."""
         runs_before = len(self._runs)
-        while self._has_room():
+        while self._is_below_limit():
             before = len(self._runs)
-            for queue in self._served():
-                if self._has_room() and (job := self._claim(queue)) is not None:
+            for queue in self._active_queues():
+                if self._is_below_limit() and (job := self._claim(queue)) is not None:
                     self._run(job)
             if len(self._runs) == before:
                 break
         return len(self._runs) > runs_before
 
-    def _served(self) -> list[QueueInfo]:
-        """The queues that have jobs, as a worker would take them."""
+    def _active_queues(self) -> list[QueueInfo]:
+        """Return the queues to claim from, excluding paused queues."""
         if self._queue is not None:
             names = {self._queue}
         else:
             names = {stats.queue for stats in self._storage.queue_stats(now=self._clock.now())}
-        known = {info.name: info for info in queues.list()}
-        found = [known.get(name) or QueueInfo(name=name) for name in sorted(names)]
-        return [info for info in found if not _is_paused_here(info)]
+        configured = {info.name: info for info in queues.list()}
+        candidates = [configured.get(name) or QueueInfo(name=name) for name in sorted(names)]
+        return [info for info in candidates if not _is_paused_here(info)]
 
     def _claim(self, queue: QueueInfo) -> Job | None:
         now = self._clock.now()
@@ -234,21 +233,19 @@ class _Drain:
         if not queue.effective.limits.is_limited:
             jobs = self._storage.claim(round_, demands=[demand], now=now).jobs
         else:
-            _, most = queue.effective.limit or conf.DEFAULT_LIMIT
+            _, concurrency = queue.effective.limit or conf.DEFAULT_LIMIT
             jobs = self._storage.claim_limited(
-                round_, demand=demand, limits=queue.effective.limits, local_limit=most, now=now
+                round_, demand=demand, limits=queue.effective.limits, local_limit=concurrency, now=now
             )
         return jobs[0] if jobs else None
-
-    # -- running -------------------------------------------------------------------
 
     def _run(self, job: Job) -> None:
         self._error = self._written = None
         self._execute(job, self._clock.now())
-        ack, answer = self._written or (None, None)
+        ack, result = self._written or (None, None)
         outcome = None if ack is None else ack.outcome
         if self._error is None and isinstance(outcome, Failed | Retried):
-            self._error = _told(job, outcome.error)
+            self._error = _error_from_entry(job, outcome.error)
         self._runs.append(
             DrainedRun(
                 job_id=job.id,
@@ -256,11 +253,11 @@ class _Drain:
                 queue=job.queue,
                 attempt=job.attempt,
                 outcome=outcome_name(outcome),
-                state=answer.state if isinstance(answer, Applied) else None,
+                state=result.state if isinstance(result, Applied) else None,
                 error=self._error,
             )
         )
-        self._raise(self._runs[-1])
+        self._raise_if_needed(self._runs[-1])
 
     def _execute(self, job: Job, now: datetime) -> None:
         try:
@@ -281,76 +278,74 @@ class _Drain:
         return [Stored.of(*self._written)]
 
     def _write(self, ack: Ack) -> tuple[Ack, AckResult]:
-        """Write an end; one that the storage refuses is a failure, as in a worker."""
+        """Store an ack. If the storage backend rejects it, fail the job, as a worker does."""
         try:
             return ack, self._storage.ack(ack, now=self._clock.now())
         except Unavailable:
             raise
         except Exception as error:
             self._error = error
-            plain = plain_failure(self._services, ack, error)
-            return plain, self._storage.ack(plain, now=self._clock.now())
+            failure = plain_failure(self._services, ack, error)
+            return failure, self._storage.ack(failure, now=self._clock.now())
 
-    def _failed(self, _job: Job, _outcome: Outcome, error: BaseException) -> None:
+    def _record_error(self, _job: Job, _outcome: Outcome, error: BaseException) -> None:
         if not isinstance(error, Interrupt):
             self._error = error
 
-    def _raise(self, run: DrainedRun) -> None:
+    def _raise_if_needed(self, run: DrainedRun) -> None:
         if run.error is not None and not isinstance(run.error, Exception):
-            raise run.error  # Ctrl-C, or the end of a test such as pytest.fail()
+            raise run.error  # KeyboardInterrupt, or a test outcome such as pytest.fail().
         if self._raise_failures and run.outcome in ("failed", "retry") and run.error is not None:
             raise run.error
 
-    # -- time ------------------------------------------------------------------------
-
-    def _go_to_next(self) -> bool:
-        """Move to the instant at which the next job is due; whether there is one."""
+    def _advance_to_next_job(self) -> bool:
+        """Advance the clock to when the next job is due, and return whether there is such a job."""
         now = self._clock.now()
         scheduled = JobFilter(states=_READY, queue=self._queue)
         ready = self._storage.list_jobs(scheduled, limit=_MAX_LISTED)
         paused = {info.name for info in queues.list() if _is_paused_here(info)}
-        instants = [
+        due_times = [
             job.ready_at
             for job in ready
-            # One that nobody here can run is put back for ever.
+            # Skip unregistered kinds, which would be snoozed forever.
             if job.ready_at is not None
             and job.ready_at > now
             and job.kind in registry
             and job.queue not in paused
         ]
-        if not instants:
+        if not due_times:
             return False
-        self._clock.go_to(min(instants))
+        self._clock.advance_to(min(due_times))
         return True
 
 
-class _ClockAhead:
-    """A clock that may run ahead of another one."""
+class _OffsetClock:
+    """A wrapper that lets ``drain()`` advance either a simulated clock or the real one."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._ahead = timedelta(0)
+        self._offset = timedelta(0)
 
     def now(self) -> datetime:
-        return self._clock.now() + self._ahead
+        return self._clock.now() + self._offset
 
-    def go_to(self, instant: datetime) -> None:
+    def advance_to(self, timestamp: datetime) -> None:
         if isinstance(self._clock, SimClock):
-            self._clock.set(instant)
+            self._clock.set(timestamp)
         else:
-            self._ahead = instant - self._clock.now()
+            self._offset = timestamp - self._clock.now()
 
 
-def _guarded(context: JobContext, call_next: Callable[[JobContext], Any]) -> Any:
+def _savepoint_middleware(context: JobContext, call_next: Callable[[JobContext], Any]) -> Any:
     with job_on_a_tests_connection():
         return call_next(context)
 
 
-def _told(job: Job, entry: dict[str, Any]) -> JobFailed:
-    """The error of a run that ended without an exception: by ``ctx.fail()``."""
-    return JobFailed(f"job {job.id} ({job.kind}) failed: {entry.get('error')}", job_id=job.id, errors=[entry])
+def _error_from_entry(job: Job, entry: dict[str, Any]) -> JobFailed:
+    """Return an exception for an attempt that failed without raising one, as with ``ctx.fail()``."""
+    return JobFailed(f"Job {job.id} ({job.kind}) failed: {entry.get('error')}", job_id=job.id, errors=[entry])
 
 
 def _is_paused_here(info: QueueInfo) -> bool:
-    """Whether the queue is paused for every node, or for this one."""
+    """Return whether the queue is paused on this node or on all nodes."""
     return info.is_paused or conf.get().node_name in info.paused_nodes

@@ -1,4 +1,4 @@
-"""After a test that commits, Django empties the tables of models that it manages; here go those of jobs."""
+"""Empty the job tables after transactional tests. Django only flushes the tables of managed models."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from django.apps import AppConfig
 from django.db import connections
 from django.db.models.signals import post_migrate
 
-#: A connection that a test left in a transaction would block it for ever.
+#: Without the timeout, a transaction that a test left open would block TRUNCATE forever.
 EMPTY = """
 SET lock_timeout = '20s';
 TRUNCATE belay_jobs, belay_steps, belay_events, belay_signals, belay_rate, belay_queues, belay_crons,
@@ -21,22 +21,21 @@ RESET lock_timeout
 
 @contextmanager
 def jobs_flushed() -> Iterator[None]:
-    """Let a ``flush`` in this block empty the tables of jobs, too."""
-    block = object()  # the plugin's stands around that of a test case
-    post_migrate.connect(_empty, dispatch_uid=block)
+    """Make the ``flush`` command also empty the job tables within this block."""
+    uid = object()  # Unique per call, because the pytest plugin and the mixin nest these blocks.
+    post_migrate.connect(_truncate_job_tables, dispatch_uid=uid)
     try:
         yield
     finally:
-        post_migrate.disconnect(dispatch_uid=block)
+        post_migrate.disconnect(dispatch_uid=uid)
 
 
-def _empty(sender: AppConfig, using: str, **given: Any) -> None:
-    is_flush = "plan" not in given  # ``migrate`` sends the same signal, with its plan
+def _truncate_job_tables(sender: AppConfig, using: str, **kwargs: Any) -> None:
+    is_flush = "plan" not in kwargs  # ``migrate`` sends the same signal, with its plan
     if sender.label != "belay" or not is_flush or connections[using].vendor != "postgresql":
         return
     with connections[using].cursor() as cursor:
-        cursor.execute(
-            "SELECT to_regclass('belay_x_queue_pauses') IS NOT NULL"
-        )  # jobs may be in another database
+        # The job tables may be in another database.
+        cursor.execute("SELECT to_regclass('belay_x_queue_pauses') IS NOT NULL")
         if cursor.fetchone() == (True,):
             cursor.execute(EMPTY)

@@ -1,4 +1,4 @@
-"""Inline mode: what is enqueued runs at once, in the calling process."""
+"""Inline mode, in which jobs run as soon as they are enqueued."""
 
 from __future__ import annotations
 
@@ -19,16 +19,14 @@ from django_belay.testing._drain import drain, is_draining
 
 @contextmanager
 def run_inline(*, raise_failures: bool = True) -> Iterator[None]:
-    """Within the block an enqueue is followed by ``drain()`` before it returns.
+    """Return a context manager in which every enqueue calls ``drain()`` before it returns.
 
-    The job is stored, claimed and acknowledged as in production: its input travels as JSON,
-    it runs on the caller's connection and in the caller's transaction; on the journal a rollback
-    takes back what it did, not the job. Jobs that a job enqueues run after it. What is not due yet,
-    or is to be retried later, stays where it is.
+    Jobs are serialized, stored, claimed and acked as in production, but run in the caller's transaction. On
+    the journal backend, a rollback undoes a job's database changes but not the job itself. Jobs enqueued by
+    a job run after it. Future jobs and retries stay in the queue.
 
     Args:
-        raise_failures: ``enqueue()`` raises what the job raised. Otherwise it ends or is
-            retried later, as in production.
+        raise_failures: Whether ``enqueue()`` raises the exception of a failed attempt.
     """
     announce = enqueue.announce
 
@@ -37,25 +35,24 @@ def run_inline(*, raise_failures: bool = True) -> Iterator[None]:
         if not is_draining():
             drain(raise_failures=raise_failures)
 
-    with mock.patch.object(enqueue, "announce", announce_and_run), _inserted_at_once():
+    with mock.patch.object(enqueue, "announce", announce_and_run), _insert_immediately():
         yield
 
 
 @contextmanager
-def _inserted_at_once() -> Iterator[None]:
-    """Let no row wait for the caller's commit, as on the journal: its job would run after the test has looked,
-    and what it raises would reach nobody."""
+def _insert_immediately() -> Iterator[None]:
+    """Make the journal insert jobs before the commit, so that the test sees their effects and exceptions."""
     if conf.get().journal is None:
         yield
         return
     from django_belay.db.journal import JournalClient
 
     def insert_now(
-        client: JournalClient, jobs: Sequence[NewJob], insert: Any, *, now: datetime, then: Then, what: str
+        client: JournalClient, jobs: Sequence[NewJob], insert: Any, *, now: datetime, then: Then, **_: Any
     ) -> Insertion:
-        answers = insert(client.storage.reserve_ids(len(jobs), now=now))
-        then(answers)
-        return Insertion(answers)
+        results = insert(client.storage.reserve_ids(len(jobs), now=now))
+        then(results)
+        return Insertion(results)
 
     with mock.patch.object(JournalClient, "_insert_on_commit", insert_now):
         yield

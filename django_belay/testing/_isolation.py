@@ -1,8 +1,7 @@
-"""What a worker's own connection gives a job, made up for on the connection of a test.
+"""Approximate a worker's autocommit mode for jobs that run inside a test's transaction.
 
-In a worker a job runs in autocommit: a failed statement spoils nothing after it, and
-``on_commit`` callbacks run. In a test's transaction a failed statement aborts the whole
-transaction, and nothing ever commits.
+In a worker, a failed query does not affect later queries, and ``on_commit()`` callbacks run. In a test's
+transaction, a failed query aborts the whole transaction, and nothing ever commits.
 """
 
 from __future__ import annotations
@@ -23,46 +22,45 @@ logger = logging.getLogger("django_belay.testing")
 
 @contextmanager
 def job_on_a_tests_connection() -> Iterator[None]:
-    """Around a job: its failed statement costs its own changes, and its callbacks run.
-
-    A connection that is in no transaction is left alone: there all is as in a worker.
-    """
-    guards = [
-        _Guard(connection) for connection in connections.all(initialized_only=True) if _joined(connection)
+    """Wrap a job in a savepoint in each open transaction, then run its ``on_commit()`` callbacks."""
+    savepoints = [
+        _JobSavepoint(connection)
+        for connection in connections.all(initialized_only=True)
+        if _in_transaction(connection)
     ]
     try:
         yield
     except BaseException:
-        for guard in guards:
-            guard.leave()
+        for savepoint in savepoints:
+            savepoint.close()
         raise
-    broken = [guard.alias for guard in guards if guard.leave()]
+    broken = [savepoint.alias for savepoint in savepoints if savepoint.close()]
     if broken:
         raise TransactionManagementError(
-            f"the job went on after an error of the database {broken[0]!r}. In a worker it could; in a test's "
-            "transaction what it did is lost. Put transaction.atomic() around the statement that may fail, "
-            "or test the job in a TransactionTestCase"
+            f"The job continued after a failed query on the database {broken[0]!r}. That works in a worker, "
+            "but inside a test's transaction the job's changes are lost. Wrap the query in "
+            "transaction.atomic(), or use a TransactionTestCase."
         )
 
 
-class _Guard:
-    """A savepoint before a job, and the callbacks that were registered before it."""
+class _JobSavepoint:
+    """A savepoint around a job that also tracks the job's ``on_commit()`` callbacks."""
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
         self.alias = connection.alias
         self._savepoint: str = connection.savepoint() or ""  # None only outside of atomic blocks
-        self._callbacks = len(connection.run_on_commit)
+        self._first_callback = len(connection.run_on_commit)
 
-    def leave(self) -> bool:
-        """Give the savepoint back; whether the job's changes were lost with a failed statement."""
+    def close(self) -> bool:
+        """Release or roll back the savepoint, and return whether it was rolled back."""
         connection = self._connection
         if not connection.in_atomic_block:
-            return False  # the job closed it, and with it the transaction
+            return False  # The job closed the connection, which ended the transaction.
         if _is_aborted(connection):
             connection.needs_rollback = False
             connection.savepoint_rollback(self._savepoint)
-            del connection.run_on_commit[self._callbacks :]
+            del connection.run_on_commit[self._first_callback :]
             return True
         connection.savepoint_commit(self._savepoint)
         if not CallersTransaction(self.alias).is_in_callers_transaction():
@@ -70,14 +68,14 @@ class _Guard:
         return False
 
     def _run_callbacks(self) -> None:
-        """Those of the job only; the test's own are for ``captureOnCommitCallbacks``."""
-        waiting: list[Any] = self._connection.run_on_commit
-        while len(waiting) > self._callbacks:
-            _, callback, is_robust = waiting.pop(self._callbacks)
+        """Run the job's callbacks, leaving the test's own for ``captureOnCommitCallbacks()``."""
+        callbacks: list[Any] = self._connection.run_on_commit
+        while len(callbacks) > self._first_callback:
+            _, callback, is_robust = callbacks.pop(self._first_callback)
             _call(callback, is_robust)
 
 
-def _joined(connection: BaseDatabaseWrapper) -> bool:
+def _in_transaction(connection: BaseDatabaseWrapper) -> bool:
     return connection.in_atomic_block and not connection.closed_in_transaction
 
 
@@ -95,4 +93,4 @@ def _call(callback: Callable[[], Any], is_robust: bool) -> None:
     except Exception:
         if not is_robust:
             raise
-        logger.exception("the robust on_commit callback %r failed", callback)
+        logger.exception("Error in robust on_commit() callback %r.", callback)

@@ -1,4 +1,4 @@
-"""Time that a test moves, for client and engine alike, and ``BELAY`` changed for a test."""
+"""Simulate time and override ``BELAY`` settings in tests."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ _clocks: list[SimClock] = []
 
 
 class override_belay(override_settings):  # noqa: N801 - reads like override_settings
-    """As ``override_settings``, for single keys of ``BELAY``: the others stay as they are.
+    """Override individual keys of ``BELAY`` and keep the rest, as in ``override_belay(MAX_ATTEMPTS=1)``.
 
-    A context manager, and a decorator of functions and test classes.
+    Like ``override_settings``, this is a context manager and a decorator for functions and test classes.
     """
 
     def __init__(self, **changes: Any) -> None:
@@ -29,7 +29,7 @@ class override_belay(override_settings):  # noqa: N801 - reads like override_set
         self._changes = changes
 
     def enable(self) -> None:
-        # Merged now, not when it was written down: a simulated clock must outlive it.
+        # Merge here rather than in __init__(), to keep a simulated clock that was enabled in between.
         self.options = {"BELAY": self._merged()}
         super().enable()
 
@@ -43,14 +43,13 @@ class override_belay(override_settings):  # noqa: N801 - reads like override_set
 
 @contextmanager
 def simulated_time(start: datetime | None = None) -> Iterator[SimClock]:
-    """Stop the clock of client and engine; ``clock.advance(60)`` moves it.
+    """Return a context manager that freezes django_belay's clock and yields it as a ``SimClock``.
 
-    It moves backoff, sleeps, deadlines, leases, cron slots, rate windows and unique
-    windows, since none of them reads another clock. Django's ``timezone.now()`` goes on.
+    The clock controls retry delays, sleeps, deadlines, leases, schedules, rate limits and uniqueness
+    windows. It does not affect Django's ``timezone.now()``.
 
     Args:
-        start: Where it stands; the real time of the call by default, so that instants which
-            a project computes by ``timezone.now()`` mean the same.
+        start: The initial time. Defaults to now, so that it agrees with ``timezone.now()`` at first.
     """
     clock = SimClock(start or _real_now())
     _clocks.append(clock)
@@ -62,11 +61,11 @@ def simulated_time(start: datetime | None = None) -> Iterator[SimClock]:
 
 
 def current_clock() -> SimClock:
-    """The innermost simulated clock: what ``BELAY["CLOCK"]`` names meanwhile."""
+    """Return the innermost simulated clock. ``simulated_time()`` points ``BELAY["CLOCK"]`` here."""
     if not _clocks:
         raise ConfigurationError(
-            f'BELAY["CLOCK"] is {__name__}.current_clock outside of simulated_time(); leave CLOCK out of the '
-            "settings and use simulated_time() or the fixture belay_clock"
+            f'BELAY["CLOCK"] is set to {__name__}.current_clock outside simulated_time(). Remove the '
+            "setting and use simulated_time() or the belay_clock fixture."
         )
     return _clocks[-1]
 
@@ -75,4 +74,4 @@ def _real_now() -> datetime:
     from django_belay.engine.clock import SystemClock
 
     now = SystemClock().now()
-    return now + timedelta(microseconds=-now.microsecond % 1000)  # the journal knows whole milliseconds
+    return now + timedelta(microseconds=-now.microsecond % 1000)  # The journal stores whole milliseconds.

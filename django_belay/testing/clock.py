@@ -1,4 +1,4 @@
-"""A clock that stands still until a test moves it."""
+"""A simulated clock for tests."""
 
 from __future__ import annotations
 
@@ -9,36 +9,30 @@ START = datetime(2030, 1, 1, 12, 0, tzinfo=UTC)
 
 
 class SimClock:
-    """A simulated clock, safe to share between threads.
-
-    Moves backoff, sleeps, leases, cron slots and rate windows alike, since nothing
-    below the engine reads another clock.
-    """
+    """A thread-safe clock that only moves when a test moves it. See ``simulated_time()``."""
 
     def __init__(self, start: datetime = START) -> None:
         if start.tzinfo is None:
-            raise ValueError(f"start={start!r} has no time zone; pass an aware datetime")
+            raise ValueError(f"start must be an aware datetime, got {start!r}.")
         self._lock = threading.Lock()
         self._now = start.astimezone(UTC)
 
     def now(self) -> datetime:
+        """Return the simulated time in UTC."""
         with self._lock:
             return self._now
 
     def advance(self, by: float | timedelta) -> datetime:
-        """Move forward by seconds or a ``timedelta``; returns the new time.
-
-        A negative amount sets the clock back, as an operator might.
-        """
+        """Move the clock by seconds or a ``timedelta``, which may be negative, and return the new time."""
         delta = by if isinstance(by, timedelta) else timedelta(seconds=by)
         with self._lock:
             self._now += delta
             return self._now
 
     def set(self, instant: datetime) -> None:
-        """Jump to an aware instant."""
+        """Set the clock to an aware datetime."""
         if instant.tzinfo is None:
-            raise ValueError(f"instant={instant!r} has no time zone; pass an aware datetime")
+            raise ValueError(f"The new time must be an aware datetime, got {instant!r}.")
         with self._lock:
             self._now = instant.astimezone(UTC)
 

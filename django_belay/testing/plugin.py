@@ -1,7 +1,7 @@
-"""The pytest plugin: fixtures over :mod:`django_belay.testing`.
+"""The pytest plugin, which provides the helpers in ``django_belay.testing`` as fixtures.
 
-Found by its entry point. Tests ask for the database themselves, by ``django_db``, ``db``
-or ``transactional_db``. Nothing of Django is imported before a fixture is used.
+pytest loads it automatically, and loading it does not import Django. Tests must still request database
+access with ``django_db``, ``db`` or ``transactional_db``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from django_belay.testing import Crons, DrainReport, SimClock
 
 #: Fixtures of pytest-django that let a test use the database.
-_DATABASE = frozenset(
+_DATABASE_FIXTURES = frozenset(
     {"db", "transactional_db", "django_db_reset_sequences", "django_db_serialized_rollback", "live_server"}
 )
 
@@ -25,14 +25,14 @@ _DATABASE = frozenset(
 def belay_own_journal() -> Iterator[None]:
     """Discard what the test wrote to the temporary journal."""
     yield
-    if (scratch := sys.modules.get("django_belay.db.temporary_journal")) is not None:
-        scratch.finish_test()
+    if (temporary_journal := sys.modules.get("django_belay.db.temporary_journal")) is not None:
+        temporary_journal.finish_test()
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_protocol() -> Iterator[None]:
-    """After a test that commits, the tables of jobs are emptied with those of the models."""
-    if not _has_django():
+    """Include the job tables when the database is flushed after a transactional test."""
+    if not _is_django_ready():
         yield
         return
     from django_belay.testing._flush import jobs_flushed
@@ -41,10 +41,10 @@ def pytest_runtest_protocol() -> Iterator[None]:
         yield
 
 
-def _has_django() -> bool:
-    """Whether the tests are those of a Django project that is set up."""
-    found = sys.modules.get("django.apps")
-    return found is not None and found.apps.ready
+def _is_django_ready() -> bool:
+    """Return whether Django has been set up, without importing it."""
+    module = sys.modules.get("django.apps")
+    return module is not None and module.apps.ready
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -52,13 +52,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def allow_index(items: list[pytest.Item]) -> None:
-    """On the journal, tests that may use the database may read the models, whose database is another."""
+    """Give tests with database access permission to query the journal's index database too."""
     alias = _index_alias()
     if alias is None:
         return
     for item in items:
         marker = item.get_closest_marker("django_db")
-        if marker is None and _DATABASE.isdisjoint(getattr(item, "fixturenames", ())):
+        if marker is None and _DATABASE_FIXTURES.isdisjoint(getattr(item, "fixturenames", ())):
             continue
         args, kwargs = ((), {}) if marker is None else (marker.args, marker.kwargs)
         if len(args) < 3 and "databases" not in kwargs:
@@ -67,21 +67,21 @@ def allow_index(items: list[pytest.Item]) -> None:
 
 
 def _index_alias() -> str | None:
-    if not _has_django():
+    if not _is_django_ready():
         return None
     from django.conf import settings
 
     from django_belay import conf
 
-    found, problems = conf.read(getattr(settings, "BELAY", {}))
-    if problems or found.journal is None or found.journal.index_database not in settings.DATABASES:
+    config, problems = conf.read(getattr(settings, "BELAY", {}))
+    if problems or config.journal is None or config.journal.index_database not in settings.DATABASES:
         return None
-    return found.journal.index_database
+    return config.journal.index_database
 
 
 @pytest.fixture
 def belay_drain() -> Callable[..., DrainReport]:
-    """``drain()``: run what is due in the test's own process and transaction."""
+    """Provide ``drain()``, which runs due jobs in the test's thread and transaction."""
     from django_belay.testing import drain
 
     return drain
@@ -89,7 +89,7 @@ def belay_drain() -> Callable[..., DrainReport]:
 
 @pytest.fixture
 def belay_clock() -> Iterator[SimClock]:
-    """A clock of client and engine that stands still; ``belay_clock.advance(60)`` moves it."""
+    """Freeze django_belay's clock. Call ``belay_clock.advance(60)`` to move it."""
     from django_belay.testing import simulated_time
 
     with simulated_time() as clock:
@@ -98,7 +98,7 @@ def belay_clock() -> Iterator[SimClock]:
 
 @pytest.fixture
 def belay_inline() -> Iterator[None]:
-    """Inline mode for the whole test: what is enqueued runs at once, and raises what fails."""
+    """Run jobs as soon as they are enqueued, and raise their exceptions."""
     from django_belay.testing import run_inline
 
     with run_inline():
@@ -107,7 +107,7 @@ def belay_inline() -> Iterator[None]:
 
 @pytest.fixture
 def belay_crons(belay_clock: SimClock) -> Crons:
-    """The cron entries under ``belay_clock``; ``belay_crons.fire()`` enqueues what has come due."""
+    """Provide a scheduler that follows ``belay_clock``. ``belay_crons.fire()`` enqueues the due jobs."""
     from django_belay.testing import Crons
 
     return Crons()
@@ -115,7 +115,7 @@ def belay_crons(belay_clock: SimClock) -> Crons:
 
 @pytest.fixture
 def belay_assert_enqueued() -> Callable[..., object]:
-    """``assert_enqueued(job, **arguments)``."""
+    """Provide the ``assert_enqueued()`` function."""
     from django_belay.testing import assert_enqueued
 
     return assert_enqueued
@@ -123,7 +123,7 @@ def belay_assert_enqueued() -> Callable[..., object]:
 
 @pytest.fixture
 def belay_assert_not_enqueued() -> Callable[..., None]:
-    """``assert_not_enqueued(job, **arguments)``."""
+    """Provide the ``assert_not_enqueued()`` function."""
     from django_belay.testing import assert_not_enqueued
 
     return assert_not_enqueued

@@ -1,7 +1,6 @@
-"""Workflows: jobs that wait for each other, inserted together (§8.3).
+"""Workflows: groups of jobs with dependencies between them (§8.3).
 
-Members with dependencies are inserted as ``held``; the ack that ends the last dependency
-releases them in its own transaction. The batch is in :mod:`django_belay.batches`.
+A member with dependencies stays ``held`` until the transaction that finishes its last dependency.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Node:
-    """A member of a workflow that is being built: give it to ``deps`` of others."""
+    """A workflow member, as returned by ``Workflow.add()``. Pass it in the ``deps`` of other members."""
 
     workflow: Workflow
     name: str
@@ -50,13 +49,13 @@ class Node:
 
 
 class Workflow:
-    """Jobs and what each of them waits for; nothing is written before :meth:`enqueue`.
+    """A graph of jobs to enqueue together. Nothing is stored until you call ``enqueue()``.
+
+    A relative ``run_after`` and a ``unique`` time window are based on the time this object was created.
 
     Args:
-        name: For people: the id starts with it.
-        id: The workflow's id where it should be one of yours; no other workflow may have it.
-
-    Relative ``run_after`` and windows of ``unique`` count from the moment this is made.
+        name: A readable prefix for the generated ID.
+        id: An ID to use instead of a generated one. It must be unique among workflows and batches.
     """
 
     def __init__(self, name: str | None = None, *, id: str | None = None) -> None:
@@ -76,27 +75,24 @@ class Workflow:
         ignore: Collection[str] | str = (),
         **kwargs: Any,
     ) -> Node:
-        """Add a member.
+        """Add a job to the workflow and return its node.
 
         Args:
-            name: Unique in the workflow.
-            job: A job, with ``.using()`` for its options, and its arguments after it; or a
-                ``call()`` or ``call_kind()``, which have theirs.
-            deps: Members that must succeed first, as nodes or names; names may come later.
-            ignore: ``"failed"`` and ``"cancelled"``: ends of a dependency that do not stop
-                this member. Without it a dependency that fails or is cancelled cancels it.
-
-        Returns:
-            The member, to be another's dependency.
+            name: The member's name, which must be unique in the workflow.
+            job: A job function, or the result of ``using()``, ``call()`` or ``call_kind()``.
+            *args: Positional arguments for the job function.
+            deps: The members that must succeed first, as nodes or names. A name can be added later.
+            ignore: ``"failed"``, ``"cancelled"`` or both, to run this member even if a dependency finishes
+                in that state. By default, the member is then cancelled.
+            **kwargs: Keyword arguments for the job function.
 
         Raises:
-            InvalidWorkflow: The name is taken, the member depends on itself, or ``ignore``
-                holds something else.
-            InvalidInput: The arguments do not fit the job.
+            InvalidWorkflow: The name is already in use, or ``deps`` or ``ignore`` is invalid.
+            InvalidInput: The arguments do not match the job's signature.
         """
-        check_text("member", name)
+        check_text("Member name", name)
         if name in self._nodes:
-            raise InvalidWorkflow(f"there are two members {name!r}; names are unique in a workflow")
+            raise InvalidWorkflow(f"The workflow already has a member named {name!r}.")
         node = Node(self, name, self._dep_names(name, deps), check_ignore(name, ignore))
         row = as_call(job, args, kwargs).row(self._now, path=f"{name}.input")
         self._rows.append(
@@ -113,48 +109,45 @@ class Workflow:
         return node
 
     def check(self) -> list[str]:
-        """Names in the order in which they can run.
+        """Validate the workflow and return its member names in dependency order.
 
         Raises:
-            InvalidWorkflow: There is no member, a dependency is none, or they go in a circle.
+            InvalidWorkflow: The workflow is empty, or has an unknown dependency or a cycle.
         """
         if not self._nodes:
-            raise InvalidWorkflow("the workflow has no members; add() some")
+            raise InvalidWorkflow("The workflow has no members. Call add() first.")
         return topological_order({name: node.deps for name, node in self._nodes.items()})
 
     def enqueue(self) -> WorkflowHandle:
-        """Insert all members in one statement, in the caller's transaction.
+        """Enqueue all members atomically, in the current transaction, and return the workflow's handle.
 
         Raises:
-            InvalidWorkflow: As :meth:`check` says; the id is taken; or the unique key of a
-                member is held by a job elsewhere. Nothing was written.
-
-        Contract: §5.1, §8.3.
+            InvalidWorkflow: ``check()`` failed, or the ID or a member's unique key is already in use.
         """
         self.check()
         insert_members(self._rows, workflow_id=self.id)
         return WorkflowHandle(self.id)
 
     async def aenqueue(self) -> WorkflowHandle:
-        """As :meth:`enqueue`."""
+        """Async variant of ``enqueue()``."""
         return await sync_to_async(self.enqueue)()
 
     insert, ainsert = enqueue, aenqueue
 
     def _dep_names(self, name: str, deps: Collection[Node | str] | Node | str) -> tuple[str, ...]:
-        given = (deps,) if isinstance(deps, Node | str) else deps
-        names = dict.fromkeys(self._dep_name(name, dep) for dep in given)
+        dependencies = (deps,) if isinstance(deps, Node | str) else deps
+        names = dict.fromkeys(self._dep_name(name, dep) for dep in dependencies)
         if name in names:
-            raise InvalidWorkflow(f"{name!r} depends on itself")
+            raise InvalidWorkflow(f"Member {name!r} depends on itself.")
         return tuple(names)
 
     def _dep_name(self, name: str, dep: Node | str) -> str:
         if isinstance(dep, str):
             return dep
         if not isinstance(dep, Node):
-            raise InvalidWorkflow(f"{name!r} depends on {dep!r:.60}; give members or their names")
+            raise InvalidWorkflow(f"Dependencies of {name!r} must be nodes or names, got {dep!r:.60}.")
         if dep.workflow is not self:
-            raise InvalidWorkflow(f"{name!r} depends on {dep.name!r}, a member of another workflow")
+            raise InvalidWorkflow(f"Member {name!r} depends on {dep.name!r}, which is in another workflow.")
         return dep.name
 
     def __iter__(self) -> Iterator[Node]:
@@ -168,11 +161,7 @@ class Workflow:
 
 
 def get(workflow_id: str) -> WorkflowHandle:
-    """The handle of a workflow that is there, this SDK's or another's.
-
-    Raises:
-        WorkflowNotFound: No job belongs to this id.
-    """
+    """Return the handle of an existing workflow, enqueued by any SDK, or raise ``WorkflowNotFound``."""
     if not storage_for_client().storage.workflow_states(check_text("id", workflow_id)):
         raise WorkflowNotFound(workflow_id)
     return WorkflowHandle(workflow_id)

@@ -1,4 +1,4 @@
-"""What workflows and batches share: the insert, the status, the handle (§8.3)."""
+"""The insertion code, status and handle that workflows and batches share (§8.3)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from asgiref.sync import sync_to_async
 
 from django_belay import conf
 from django_belay._api import control, enqueue
-from django_belay._api import results as waiting
-from django_belay._api.results import pauses
+from django_belay._api.results import pauses, refuse_endless_wait, refuse_tests_own
 from django_belay._options import check_name
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job, NewJob
@@ -26,7 +25,7 @@ from django_belay.contract.workflow_graph import dependencies_first, retriable
 from django_belay.db import Insertion, storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.deferred import Deferred
-from django_belay.exceptions import ConfigurationError, InvalidWorkflow, ResultTimeout, WorkflowNotFound
+from django_belay.exceptions import InvalidWorkflow, ResultTimeout, WorkflowNotFound
 from django_belay.handles import JobHandle
 from django_belay.storage.base import Controlled, MemberState
 
@@ -34,89 +33,72 @@ FIRST_POLL_S = 0.01
 LAST_POLL_S = 0.5
 
 
-def check_text(what: str, value: object) -> str:
-    """A name of a workflow or of a member.
-
-    Raises:
-        InvalidWorkflow: It is empty, too long, or holds control characters.
-    """
-    try:
-        return check_name(f"{what}={value!r:.60}", value)
-    except ConfigurationError as error:
-        raise InvalidWorkflow(str(error)) from None
+def check_text(label: str, value: object) -> str:
+    return check_name(label, value, InvalidWorkflow)
 
 
 def new_id(name: str | None) -> str:
-    """An id that no other workflow has; it starts with the name, for people to read."""
+    """Return a random workflow ID, prefixed with ``name`` if there is one."""
     unique = uuid4().hex
     return unique if name is None else f"{name}-{unique}"
 
 
-# -- the insert --------------------------------------------------------------------
-
-
 def insert_members(rows: Sequence[NewJob], *, workflow_id: str) -> Insertion:
-    """All rows in one statement, with the caller's transaction; or none.
+    """Insert all members of a workflow atomically, in the caller's transaction.
 
     Raises:
-        InvalidWorkflow: The id is taken, or a member's unique key or slot is held: a workflow
-            without that member would never end, or run beside it. Nothing was written,
-            and the caller's transaction can go on.
-
-    Contract: §5.1, §8.3.
+        InvalidWorkflow: The ID, or a member's unique key or slot, is in use. Skipping that member would
+            leave the workflow incomplete. Nothing is written, and the transaction remains usable.
     """
     _check_keys(rows)
     return enqueue.insert_many(rows, conf.clock().now(), workflow_id=workflow_id)
 
 
 def _check_keys(rows: Sequence[NewJob]) -> None:
-    """Refuse two members with one key now: the journal may find that out after the caller's commit."""
-    taken: dict[tuple[str, bool], str | None] = {}
+    """Reject members that share a unique key. The journal backend might only notice after the commit."""
+    names: dict[tuple[str, bool], str | None] = {}
     for row in rows:
         if row.unique_key is None:
             continue
         key = row.unique_key, row.unique_mode == "incomplete"
-        if key in taken:
+        if key in names:
             raise InvalidWorkflow(
-                f"member {row.wf_name!r} is a duplicate of {taken[key]!r}: both have the unique key "
-                f"{row.unique_key!r}; nothing was inserted. Leave one of them out, or take unique from it"
+                f"Members {names[key]!r} and {row.wf_name!r} have the same unique key {row.unique_key!r}. "
+                "Remove one of them or change its unique option."
             )
-        taken[key] = row.wf_name
-
-
-# -- reading -----------------------------------------------------------------------
+        names[key] = row.wf_name
 
 
 def member_name(job_id: int, name: str | None) -> str:
-    """A foreign member may have no name: then its id stands for it."""
+    """Return a member's name, or ``#<id>`` if another SDK enqueued it without one."""
     return f"#{job_id}" if name is None else name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkflowStatus:
-    """How a workflow stands: the state of each member by its name."""
+    """A snapshot of a workflow. ``states`` maps each member's name to its state."""
 
     workflow_id: str
     states: Mapping[str, State]
 
     @property
     def counts(self) -> dict[State, int]:
-        """How many members are in each state; states of none are left out."""
+        """The number of members in each state, omitting states with no members."""
         return dict(Counter(self.states.values()))
 
     @property
     def total(self) -> int:
-        """How many members there are."""
+        """The number of members."""
         return len(self.states)
 
     @property
     def done(self) -> int:
-        """How many have ended, in whatever way."""
+        """The number of members that have succeeded, failed or been cancelled."""
         return sum(is_terminal(state) for state in self.states.values())
 
     @property
     def is_finished(self) -> bool:
-        """Whether every member has ended."""
+        """Whether every member has finished."""
         return self.done == self.total
 
     @property
@@ -126,10 +108,10 @@ class WorkflowStatus:
 
 
 class WorkflowHandle:
-    """A workflow by its id: what became of it, and what can be done to it.
+    """A reference to an enqueued workflow, with methods to inspect and control it.
 
-    Attributes:
-        id: The workflow's id; ``wf:<id>`` is a signal scope that all members read.
+    Methods that read or change members raise ``WorkflowNotFound`` if the workflow does not exist. Inside
+    ``atomic()``, changes return a ``Deferred`` unless ``join`` is true, as in ``django_belay.client``.
     """
 
     __slots__ = ("id",)
@@ -139,86 +121,68 @@ class WorkflowHandle:
 
     @property
     def scope(self) -> str:
-        """The signal scope of the workflow (§8.1)."""
+        """The signal scope that all members read, ``wf:<id>`` (§8.1)."""
         return workflow_scope(self.id)
 
     def status(self) -> WorkflowStatus:
-        """The state of each member now.
-
-        Raises:
-            WorkflowNotFound: No job belongs to this id.
-        """
-        states = {member_name(one.job_id, one.name): one.state for one in self._states()}
+        """Return the current state of each member."""
+        states = {member_name(row.job_id, row.name): row.state for row in self._states()}
         return WorkflowStatus(workflow_id=self.id, states=states)
 
     def wait(self, timeout: float | None = None) -> WorkflowStatus:
-        """Wait until every member has ended.
+        """Wait for every member to finish and return the workflow's status.
 
         Args:
-            timeout: Seconds to wait at most; ``None`` waits for as long as it takes.
+            timeout: The maximum number of seconds to wait, or ``None`` to wait indefinitely.
 
         Raises:
-            ResultTimeout: Some have not ended in time; they go on.
-            WorkflowNotFound: No job belongs to this id.
-            ConfigurationError: An endless wait inside the caller's transaction, or for what only a test sees.
+            ResultTimeout: The workflow did not finish in time. It is not cancelled.
+            ConfigurationError: There is no timeout inside a transaction or for jobs only a test can see.
         """
         if timeout is None:
-            waiting.refuse_endless_wait()
-            if self._is_open():
-                waiting.refuse_tests_own(self._states()[-1].job_id)
-        for pause in pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
-            if not self._is_open():
+            refuse_endless_wait()
+            if self._is_unfinished():
+                refuse_tests_own(self._states()[-1].job_id)
+        for delay in pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
+            if not self._is_unfinished():
                 return self.status()
-            time.sleep(pause)
-        raise self._too_late(timeout)
+            time.sleep(delay)
+        raise self._timeout_error(timeout)
 
     async def await_end(self, timeout: float | None = None) -> WorkflowStatus:
-        """As :meth:`wait`, without holding a thread; ``await handle`` is the same without a timeout."""
+        """Async variant of ``wait()``. ``await handle`` is a shortcut for calling it without a timeout."""
         if timeout is None:
-            await sync_to_async(waiting.refuse_endless_wait)()
-        for pause in pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
-            if not await sync_to_async(self._is_open)():
+            await sync_to_async(refuse_endless_wait)()
+        for delay in pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
+            if not await sync_to_async(self._is_unfinished)():
                 return await self.astatus()
-            await asyncio.sleep(pause)
-        raise await sync_to_async(self._too_late)(timeout)
+            await asyncio.sleep(delay)
+        raise await sync_to_async(self._timeout_error)(timeout)
 
     def __await__(self) -> Any:
         return self.await_end().__await__()
 
     def jobs(self) -> list[JobHandle]:
-        """The members' handles, by id; ``handle.job.wf_name`` is a member's name."""
+        """Return the members' handles, ordered by ID. A member's name is ``handle.job.wf_name``."""
         return [JobHandle.of_job(row) for row in self._rows()]
 
     def job(self, name: str) -> JobHandle:
-        """The handle of the member of a name.
-
-        Raises:
-            WorkflowNotFound: No job belongs to this id.
-            InvalidWorkflow: It has no member of this name.
-        """
-        found = [one for one in self._states() if member_name(one.job_id, one.name) == name]
-        if not found:
-            raise InvalidWorkflow(f"workflow {self.id!r} has no member {name!r}")
-        return JobHandle(found[-1].job_id, state=found[-1].state)
+        """Return the handle of the named member, or raise ``InvalidWorkflow`` if there is none."""
+        matches = [row for row in self._states() if member_name(row.job_id, row.name) == name]
+        if not matches:
+            raise InvalidWorkflow(f"Workflow {self.id!r} has no member {name!r}.")
+        return JobHandle(matches[-1].job_id, state=matches[-1].state)
 
     def results(self) -> dict[str, JSON]:
-        """The decoded result of each member that has succeeded so far, by its name."""
-        return {
-            member_name(row.id, row.wf_name): envelope.decode(row.result)
-            for row in self._rows()
-            if row.state == "succeeded"
-        }
-
-    # -- changing ------------------------------------------------------------------
+        """Return the results of the members that have succeeded so far, keyed by name."""
+        return self._read_results()
 
     def cancel(
         self, reason: str = "", *, join: bool = False
     ) -> list[Controlled] | Deferred[list[Controlled]]:
-        """Cancel every member that has not ended; those that run stop at their next step.
+        """Cancel all unfinished members and return a ``Controlled`` for each.
 
-        Inside ``atomic()`` it happens after the commit, as cancelling a job does.
-
-        Contract: §8.6; rules 10, 19.
+        Running members stop at their next step. ``reason`` is recorded in the members' ``errors``.
         """
         control.check_text("reason", reason)
         return control.after_commit(
@@ -228,19 +192,13 @@ class WorkflowHandle:
     def retry_failed(
         self, *, cancelled: bool = False, join: bool = False
     ) -> list[Controlled] | Deferred[list[Controlled]]:
-        """Run again what failed, and what settlement cancelled because of it.
+        """Retry the failed members and the dependents that were cancelled because of them.
 
-        Members with dependencies wait for them again. What somebody cancelled stays so, and
-        what depends on it, too.
-
-        Args:
-            cancelled: Also run again what somebody cancelled.
+        Retried members wait for their dependencies again. Explicitly cancelled members and their dependents
+        stay cancelled, unless you pass ``cancelled=True``.
 
         Returns:
-            An answer for each member that failed or was cancelled with it, dependencies
-            first; ``reason`` says why one was left alone. Inside ``atomic()`` a ``Deferred``.
-
-        Contract: §8.6; rules 9, 10, 34.
+            A ``Controlled`` for each selected member, with dependencies first.
         """
         return control.after_commit(
             lambda: self._retry_failed(cancelled), what=f"retrying workflow {self.id!r}", join=join
@@ -249,46 +207,42 @@ class WorkflowHandle:
     def signal(
         self, name: str, payload: JSON = None, *, join: bool = False
     ) -> list[int] | Deferred[list[int]]:
-        """Put a signal into the workflow's inbox, which all members read; see ``client.signal``."""
+        """Send a signal that every member can receive. See ``client.signal()``."""
         return control.signal(self.scope, name, payload, join=join)
 
-    # -- async twins ---------------------------------------------------------------
-
     async def astatus(self) -> WorkflowStatus:
-        """As :meth:`status`."""
+        """Async variant of ``status()``."""
         return await sync_to_async(self.status)()
 
     async def aresults(self) -> dict[str, JSON]:
-        """As :meth:`results`."""
+        """Async variant of ``results()``."""
         return await sync_to_async(self.results)()
 
     async def ajobs(self) -> list[JobHandle]:
-        """As :meth:`jobs`."""
+        """Async variant of ``jobs()``."""
         return await sync_to_async(self.jobs)()
 
     async def ajob(self, name: str) -> JobHandle:
-        """As :meth:`job`."""
+        """Async variant of ``job()``."""
         return await sync_to_async(self.job)(name)
 
     async def acancel(
         self, reason: str = "", *, join: bool = False
     ) -> list[Controlled] | Deferred[list[Controlled]]:
-        """As :meth:`cancel`."""
+        """Async variant of ``cancel()``."""
         return await sync_to_async(self.cancel)(reason, join=join)
 
     async def aretry_failed(
         self, *, cancelled: bool = False, join: bool = False
     ) -> list[Controlled] | Deferred[list[Controlled]]:
-        """As :meth:`retry_failed`."""
+        """Async variant of ``retry_failed()``."""
         return await sync_to_async(self.retry_failed)(cancelled=cancelled, join=join)
 
     async def asignal(
         self, name: str, payload: JSON = None, *, join: bool = False
     ) -> list[int] | Deferred[list[int]]:
-        """As :meth:`signal`."""
+        """Async variant of ``signal()``."""
         return await sync_to_async(self.signal)(name, payload, join=join)
-
-    # -- plumbing --------------------------------------------------------------------
 
     @releasing_connections()
     def _states(self) -> list[MemberState]:
@@ -303,15 +257,19 @@ class WorkflowHandle:
             raise WorkflowNotFound(self.id)
         return rows
 
+    def _read_results(self, exclude: Collection[str] = ()) -> dict[str, JSON]:
+        rows = [row for row in self._rows() if row.state == "succeeded" and row.wf_name not in exclude]
+        return {member_name(row.id, row.wf_name): envelope.decode(row.result) for row in rows}
+
     @releasing_connections()
-    def _is_open(self) -> bool:
+    def _is_unfinished(self) -> bool:
         return storage_for_client().storage.has_open_member(self.id)
 
     def _cancel(self, reason: str, *, keep: Collection[str] = ()) -> list[Controlled]:
         members = [
             _member(row) for row in self._rows() if row.state in INCOMPLETE and row.wf_name not in keep
         ]
-        # Dependents first: the end of what they wait for would release or doom them otherwise.
+        # Cancel dependents first. Otherwise, cancelling their dependencies would release or doom them.
         ids = dependencies_first(members)[::-1]
         cancelled = storage_for_client().storage.cancel_many(
             ids, reason=reason or "cancelled", now=conf.clock().now()
@@ -320,22 +278,22 @@ class WorkflowHandle:
 
     def _retry_failed(self, cancelled: bool) -> list[Controlled]:
         rows = self._rows()
-        wanted = [row for row in rows if _is_to_retry(row, cancelled)]
-        order = retriable([_member(row) for row in rows], {row.id for row in wanted})
+        selected = [row for row in rows if _should_retry(row, cancelled)]
+        order = retriable([_member(row) for row in rows], {row.id for row in selected})
         retried = storage_for_client().storage.retry_many(order, now=conf.clock().now())
-        left = [
+        skipped = [
             Controlled(job_id=row.id, state=row.state, reason="depends on a member that stays cancelled")
-            for row in wanted
+            for row in selected
             if row.id not in set(order)
         ]
-        return [*retried, *left]
+        return [*retried, *skipped]
 
-    def _too_late(self, timeout: float | None) -> ResultTimeout:
+    def _timeout_error(self, timeout: float | None) -> ResultTimeout:
         states = self._states()
-        open_ids = [one.job_id for one in states if one.state in INCOMPLETE]
+        open_ids = [row.job_id for row in states if row.state in INCOMPLETE]
         return ResultTimeout(
-            f"workflow {self.id!r} had not ended after {timeout:g} s: {len(open_ids)} of {len(states)} members "
-            "go on. Ask again, or see that a worker serves their queues",
+            f"Workflow {self.id!r} did not finish within {timeout:g} s (unfinished members: {len(open_ids)} "
+            f"of {len(states)}). Wait longer, or check that workers are processing their queues.",
             job_id=open_ids[0] if open_ids else states[0].job_id,
         )
 
@@ -359,13 +317,13 @@ def _member(row: Job) -> Member:
     )
 
 
-def _is_to_retry(row: Job, cancelled: bool) -> bool:
+def _should_retry(row: Job, cancelled: bool) -> bool:
     if row.state == "failed":
         return True
     return row.state == "cancelled" and (cancelled or _is_doomed(row))
 
 
 def _is_doomed(row: Job) -> bool:
-    """Whether settlement cancelled it: a cancellation by somebody gives another reason."""
+    """Return whether the job was cancelled automatically because a dependency did not succeed."""
     last = row.errors[-1] if isinstance(row.errors, list) and row.errors else None
     return isinstance(last, dict) and last.get("reason") == DOOMED
