@@ -1,0 +1,83 @@
+# The manual, built by Zensical: "zensical serve" or "zensical build --strict".
+site_name: django_belay
+site_description: Durable background jobs for Django
+
+theme:
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.sections]
+
+nav:
+  - Overview: index.md
+  - Tutorial: tutorial/first-job.md
+  - Writing jobs:
+      - how-to/jobs.md
+      - how-to/steps.md
+      - how-to/signals.md
+      - how-to/workflows.md
+      - how-to/schedules.md
+      - how-to/execution.md
+      - how-to/testing.md
+      - how-to/django-tasks.md
+      - how-to/migrating.md
+  - Running jobs:
+      - how-to/deploy.md
+      - how-to/queues.md
+      - how-to/admin.md
+      - how-to/monitoring.md
+      - how-to/postgresql.md
+      - how-to/journal.md
+      - how-to/journal-recovery.md
+  - Background:
+      - explanation/guarantees.md
+      - explanation/postgresql-or-journal.md
+      - explanation/failure-modes.md
+      - explanation/architecture.md
+  - Reference:
+      - Python API:
+          - reference/api/jobs.md
+          - reference/api/context.md
+          - reference/api/handles.md
+          - reference/api/client.md
+          - reference/api/workflows.md
+          - reference/api/management.md
+          - reference/api/testing.md
+          - reference/api/integrations.md
+      - reference/settings.md
+      - reference/commands.md
+      - reference/errors.md
+      - reference/signals.md
+      - reference/checks.md
+      - reference/platforms.md
+      - reference/store-v2.md
+      - reference/benchmarks.md
+      - reference/soak.md
+      - reference/glossary.md
+
+markdown_extensions:
+  - admonition
+  - def_list
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - tables
+  - toc:
+      permalink: true
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_options:
+              returns_multiple_items: false
+              returns_named_value: false
+            docstring_section_style: list
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            separate_signature: true
+            show_bases: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false

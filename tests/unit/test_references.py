@@ -1,0 +1,42 @@
+"""The tests and source files that the documentation refers to exist."""
+
+import re
+import tomllib
+
+from tests.prerequisites import ROOT
+
+
+def exists(test_id):
+    path, *_, name = test_id.split("::")
+    return (ROOT / path).is_file() and f"def {name}(" in (ROOT / path).read_text(encoding="utf-8")
+
+
+def test_every_failure_mode_names_existing_tests():
+    topics = tomllib.loads((ROOT / "tests/failure_modes.toml").read_text(encoding="utf-8"))
+    tests = [mode["tests"] for modes in topics.values() for mode in modes]
+    assert all(tests)
+    assert [test_id for group in tests for test_id in group if not exists(test_id)] == []
+
+
+def test_every_threat_names_existing_tests():
+    _, _, section = (ROOT / "SECURITY.md").read_text(encoding="utf-8").partition("## Threats and defenses")
+    threats = [line for line in section.splitlines() if line.startswith("| ")][1:]
+    assert threats
+    for threat in threats:
+        paths = re.findall(r"`((?:tests|\.ci)/[\w/.]+)`", threat)
+        assert paths, threat
+        assert [path for path in paths if not (ROOT / path).is_file()] == []
+
+
+def test_architecture_page_names_existing_files():
+    page = (ROOT / "docs/explanation/architecture.md").read_text(encoding="utf-8")
+    paths = set(re.findall(r"`([\w/]+(?:\.py|\.sql|/))`", page)) - {"django_belay/"}
+    assert paths
+    assert [path for path in paths if not (ROOT / "django_belay" / path).exists()] == []
+
+
+def test_source_names_existing_pages():
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "django_belay").rglob("*.py"))
+    pages = set(re.findall(r"docs/[\w/-]+\.md", source))
+    assert pages
+    assert [page for page in pages if not (ROOT / page).exists()] == []
