@@ -32,6 +32,11 @@ _MAX_INT: Final = 2**63
 _UNSTORABLE: Final = re.compile("[\x00\ud800-\udfff]")
 _REPLACEMENT: Final = "\ufffd"
 _ELLIPSIS: Final = "…"
+#: Exception classes that are stored under the import path they had in the first release.
+STORED_CLASS_PATHS = {
+    "django_belay.tasks_backend._run.UnstorableResult": "django_belay._tasks_run.UnstorableResult",
+    "django_belay.storage.journal.rpc.frames.TooMuch": "django_belay.storage.journal.serving.frames.TooMuch",
+}
 
 
 def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str, JSON]:
@@ -145,7 +150,8 @@ def _clean(value: JSON, *, depth: int) -> JSON:
 def _type_name(error: BaseException) -> str:
     kind = type(error)
     module = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
-    return clean_text(f"{module}{kind.__qualname__}", max_bytes=256)
+    path = f"{module}{kind.__qualname__}"
+    return clean_text(STORED_CLASS_PATHS.get(path, path), max_bytes=256)
 
 
 def _safe_message(error: BaseException) -> str:

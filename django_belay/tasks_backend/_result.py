@@ -12,6 +12,7 @@ from django_belay import conf
 from django_belay._api.timezones import as_projects
 from django_belay.contract import envelope
 from django_belay.contract.encryption import plain
+from django_belay.contract.error_entry import STORED_CLASS_PATHS
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import ATTEMPT_STEP
 from django_belay.contract.state import State
@@ -36,6 +37,7 @@ _STATUS: Mapping[State, TaskResultStatus] = {
 }
 
 _EXCEPTIONS_MODULE = "django_belay.exceptions"
+_IMPORT_PATHS = {stored: path for path, stored in STORED_CLASS_PATHS.items()}
 
 
 class _StoredTaskError(TaskError):
@@ -45,7 +47,8 @@ class _StoredTaskError(TaskError):
 
     @property
     def exception_class(self) -> type[BaseException]:
-        module, _, name = self.exception_class_path.rpartition(".")
+        path = _IMPORT_PATHS.get(self.exception_class_path, self.exception_class_path)
+        module, _, name = path.rpartition(".")
         cls = vars(sys.modules[module]).get(name) if module in sys.modules else None
         if isinstance(cls, type) and issubclass(cls, BaseException):
             return cls
