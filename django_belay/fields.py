@@ -1,6 +1,6 @@
-"""Model fields for columns that any SDK writes: an odd value is shown, it never stops a read.
+"""Model fields for columns that other SDKs also write. An unexpected value never makes a read fail.
 
-On the journal's index (SQLite) the same columns are text: instants in UTC, JSON and arrays in one form.
+In the journal's SQLite index, these columns are text, with timestamps in UTC and JSON in a canonical format.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import flat_texts
 from django_belay.contract.json_value import JsonError, json_text, loads
 
-# Python's years, with room for the session's time zone on either side.
+# The range of datetime, with a margin for time zone conversion.
 EARLIEST = datetime(1, 1, 3, tzinfo=UTC)
 LATEST = datetime(9999, 12, 29, tzinfo=UTC)
 EARLIEST_SQL = f"'{EARLIEST.isoformat()}'::timestamptz"
 LATEST_SQL = f"'{LATEST.isoformat()}'::timestamptz"
 
 
-# Only to the type checker has a field parameters; a nullable one needs them said.
+# DateTimeField is generic only in the type stubs, where nullable fields need explicit parameters.
 if TYPE_CHECKING:
     _DateTimeField = models.DateTimeField[Any, Any]
 else:
@@ -44,9 +44,9 @@ else:
 
 
 class InstantField(_DateTimeField):
-    """A ``timestamptz`` that PostgreSQL clamps to what Python's ``datetime`` holds.
+    """A ``timestamptz`` field whose values are clamped to the range of ``datetime`` when read.
 
-    ``infinity`` and the year 294276 come as the last instants, BC as the first.
+    ``infinity`` and years after 9999 are read as ``LATEST``, and BC dates as ``EARLIEST``.
     """
 
     def select_format(self, compiler: Any, sql: str, params: Sequence[Any]) -> Any:
@@ -59,10 +59,10 @@ class InstantField(_DateTimeField):
         return clamped, [*params, *params, *params]
 
     def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
-        """Without ``USE_TZ`` SQLite's texts are taken for local time; the index has UTC."""
+        """Convert the SQLite index's UTC timestamps to local time if ``USE_TZ`` is off."""
         if settings.USE_TZ or connection.vendor != "sqlite" or not isinstance(value, datetime):
             return value
-        if isinstance(expression, TruncBase):  # cut off in local time already
+        if isinstance(expression, TruncBase):  # Already truncated in local time.
             return value
         return timezone.make_naive(value.replace(tzinfo=UTC), timezone.get_default_timezone())
 
@@ -77,7 +77,7 @@ class InstantField(_DateTimeField):
 
 
 class StoredJSONField(models.JSONField):
-    """A ``jsonb`` whose values may be beyond Python's JSON; those come as ``Opaque``."""
+    """A ``jsonb`` field that returns an ``Opaque`` for values that Python cannot parse."""
 
     def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
         if value is None or not isinstance(value, str):
@@ -89,7 +89,7 @@ class StoredJSONField(models.JSONField):
             return Opaque(data, reason=str(error))
 
     def get_db_prep_value(self, value: Any, connection: Any, prepared: bool = False) -> Any:
-        """On SQLite equal values are compared as equal texts: in the form that the index has."""
+        """Use the index's canonical JSON format on SQLite, which compares JSON values as text."""
         if connection.vendor == "sqlite" and self.encoder is None and not hasattr(value, "as_sql"):
             try:
                 return json_text(value)
@@ -98,17 +98,17 @@ class StoredJSONField(models.JSONField):
         return super().get_db_prep_value(value, connection, prepared)
 
     def get_transform(self, name: str) -> Any:
-        found = super().get_transform(name)
-        return _KeyFactory(name) if isinstance(found, KeyTransformFactory) else found
+        transform = super().get_transform(name)
+        return _KeyFactory(name) if isinstance(transform, KeyTransformFactory) else transform
 
     def value_to_string(self, obj: Any) -> Any:
-        """For a fixture: the value itself, as Django's own field gives it."""
+        """Return the value for serialization, converting an ``Opaque`` to JSON."""
         value = super().value_to_string(obj)
         return value.as_json() if isinstance(value, Opaque) else value
 
 
 class _SqliteContainment:
-    """Asks a function that the index's connections have; SQLite has none."""
+    """JSON containment for SQLite, using a function that is registered on the index's connections."""
 
     function: str
 
@@ -135,7 +135,7 @@ class _ContainedBy(_SqliteContainment, ContainedBy):
 
 
 class _StoredKeyTransform(KeyTransform):
-    """A value within a stored document."""
+    """A key transform with its own comparison lookups, which are registered below."""
 
 
 class _KeyFactory(KeyTransformFactory):
@@ -144,7 +144,7 @@ class _KeyFactory(KeyTransformFactory):
 
 
 class _SqliteOrder:
-    """Compares numbers with numbers and texts with texts; to SQLite every text is more than a number."""
+    """A comparison that only matches values of the same type, since SQLite sorts all text after numbers."""
 
     def as_sqlite(self, compiler: Any, connection: Any) -> tuple[str, list[Any]]:
         lookup: Any = self
@@ -169,7 +169,7 @@ for _lookup in (KeyTransformLt, KeyTransformLte, KeyTransformGt, KeyTransformGte
 
 
 class TextArrayField(models.Field):
-    """A ``text[]`` to read; ``ArrayField`` would want another app installed."""
+    """A ``text[]`` field that, unlike ``ArrayField``, does not require ``django.contrib.postgres``."""
 
     def db_type(self, connection: Any) -> str:
         return "text[]" if connection.vendor == "postgresql" else "text"
@@ -180,7 +180,7 @@ class TextArrayField(models.Field):
         return flat_texts(loads(value.encode()) if isinstance(value, str) else value)
 
     def to_python(self, value: Any) -> Any:
-        """From a fixture it comes as :meth:`value_to_string` wrote it."""
+        """Parse the JSON string that :meth:`value_to_string` writes to fixtures."""
         return flat_texts(loads(value.encode())) if isinstance(value, str) else value
 
     def value_to_string(self, obj: Any) -> str:

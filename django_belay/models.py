@@ -1,7 +1,7 @@
-# ruff: noqa: DJ001 - which columns are NULL is the wire contract's decision
-"""The wire tables as read-only models; what changes a row goes through the client.
+# ruff: noqa: DJ001 - the wire contract defines which columns are nullable
+"""Read-only models for the ``belay_*`` tables. Use the client API to make changes.
 
-The models are unmanaged: ``belay_migrate`` and ``migrate`` make the tables (§3).
+The models are unmanaged. ``migrate`` or ``belay_migrate`` creates the tables (§3).
 """
 
 from __future__ import annotations
@@ -29,32 +29,36 @@ from django_belay.storage.base import Controlled
 
 
 class ReadOnlyQuerySet(models.QuerySet[Any]):
-    """Reads; everything that would write raises and names the client's call."""
+    """A queryset whose write methods raise ``ReadOnly``."""
 
-    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
-        raise _refusal(self.model)
+    def _reject_write(self, *_: Any, **__: Any) -> NoReturn:
+        raise _read_only_error(self.model)
 
-    create = get_or_create = update_or_create = update = delete = _refuse
-    bulk_create = bulk_update = _update = _raw_delete = _insert = _refuse
-    acreate = aget_or_create = aupdate_or_create = aupdate = adelete = _refuse
-    abulk_create = abulk_update = _refuse
+    create = get_or_create = update_or_create = update = delete = _reject_write
+    bulk_create = bulk_update = _update = _raw_delete = _insert = _reject_write
+    acreate = aget_or_create = aupdate_or_create = aupdate = adelete = _reject_write
+    abulk_create = abulk_update = _reject_write
 
-    _refuse.alters_data = True  # type: ignore[attr-defined]
+    _reject_write.alters_data = True  # type: ignore[attr-defined]
 
     def dates(self, field_name: str, *args: Any, **kwargs: Any) -> Any:
-        """As Django's, of the instants that Python can hold."""
-        return super(ReadOnlyQuerySet, self._dated(field_name)).dates(field_name, *args, **kwargs)
+        """Return ``QuerySet.dates()``, ignoring timestamps outside the range of ``datetime``."""
+        return super(ReadOnlyQuerySet, self._within_datetime_range(field_name)).dates(
+            field_name, *args, **kwargs
+        )
 
     def datetimes(self, field_name: str, *args: Any, **kwargs: Any) -> Any:
-        """As Django's, of the instants that Python can hold."""
-        return super(ReadOnlyQuerySet, self._dated(field_name)).datetimes(field_name, *args, **kwargs)
+        """Return ``QuerySet.datetimes()``, ignoring timestamps outside the range of ``datetime``."""
+        return super(ReadOnlyQuerySet, self._within_datetime_range(field_name)).datetimes(
+            field_name, *args, **kwargs
+        )
 
-    def _dated(self, field_name: str) -> ReadOnlyQuerySet:
+    def _within_datetime_range(self, field_name: str) -> ReadOnlyQuerySet:
         return self.filter(**{f"{field_name}__range": (EARLIEST, LATEST)})
 
 
 class ReadOnlyModel(models.Model):
-    """A row of a wire table."""
+    """The base class for models that cannot be saved or deleted through the ORM."""
 
     write_instead: ClassVar[str] = "django_belay.client"
 
@@ -64,21 +68,18 @@ class ReadOnlyModel(models.Model):
         abstract = True
 
     def save(self, *_: Any, **__: Any) -> NoReturn:
-        """Raises ``ReadOnly``."""
-        raise _refusal(type(self))
+        """Raise ``ReadOnly``."""
+        raise _read_only_error(type(self))
 
     save_base = asave = delete = adelete = save
 
 
-def _refusal(model: type[Any]) -> ReadOnly:
-    return ReadOnly(
-        f"{model.__name__} rows are read-only here: other processes rely on how they change. "
-        f"Use {model.write_instead}"
-    )
+def _read_only_error(model: type[Any]) -> ReadOnly:
+    return ReadOnly(f"{model.__name__} objects are read-only. Use {model.write_instead} instead.")
 
 
 class JobState(models.TextChoices):
-    """States of a job (§4), labelled for display."""
+    """Job states (§4) and their display labels."""
 
     READY = "ready", pgettext_lazy("job state", "ready")
     RUNNING = "running", pgettext_lazy("job state", "running")
@@ -91,71 +92,71 @@ class JobState(models.TextChoices):
 
 
 class JobQuerySet(ReadOnlyQuerySet):
-    """The sets of jobs that an operator asks for; each narrows the one before."""
+    """Chainable filters for jobs."""
 
     def ready(self, now: datetime | None = None) -> JobQuerySet:
-        """Claimable now."""
+        """Return ready jobs that are due."""
         due = models.Q(ready_at__isnull=True) | models.Q(ready_at__lte=now or _now())
         return self.filter(due, state="ready")
 
     def scheduled(self, now: datetime | None = None) -> JobQuerySet:
-        """Ready, but not before a later instant: scheduled, backing off or snoozing."""
+        """Return ready jobs that are not yet due because they are scheduled, backing off or snoozed."""
         return self.filter(state="ready", ready_at__gt=now or _now())
 
     def running(self) -> JobQuerySet:
-        """Under a lease."""
+        """Return jobs that are leased to a worker."""
         return self.filter(state="running")
 
     def awaiting(self) -> JobQuerySet:
-        """Parked on a signal."""
+        """Return jobs that are waiting for a signal."""
         return self.filter(state="awaiting")
 
     def held(self) -> JobQuerySet:
-        """Waiting for other jobs of their workflow."""
+        """Return jobs that are waiting for their workflow dependencies."""
         return self.filter(state="held")
 
     def paused(self) -> JobQuerySet:
-        """Frozen by an operator."""
+        """Return jobs that an operator has frozen."""
         return self.filter(state="paused")
 
     def succeeded(self) -> JobQuerySet:
-        """Ended well."""
+        """Return jobs that succeeded."""
         return self.filter(state="succeeded")
 
     def failed(self) -> JobQuerySet:
-        """Ended as failed."""
+        """Return jobs that failed permanently."""
         return self.filter(state="failed")
 
     def cancelled(self) -> JobQuerySet:
-        """Ended as cancelled."""
+        """Return jobs that were cancelled."""
         return self.filter(state="cancelled")
 
     def incomplete(self) -> JobQuerySet:
-        """Not ended."""
+        """Return jobs that have not finished."""
         return self.filter(state__in=sorted(INCOMPLETE))
 
     def finished(self) -> JobQuerySet:
-        """Ended, one way or another."""
+        """Return jobs that succeeded, failed or were cancelled."""
         return self.filter(state__in=sorted(TERMINAL))
 
     def for_kind(self, *kinds: Any) -> JobQuerySet:
-        """Of these kinds; job functions are taken for their kind."""
+        """Return jobs of the given kinds, each a string or a job function."""
         return self.filter(kind__in=[getattr(kind, "kind", kind) for kind in kinds])
 
     def for_queue(self, *queues: str) -> JobQuerySet:
-        """In these queues."""
+        """Return jobs in the given queues."""
         return self.filter(queue__in=queues)
 
     def in_workflow(self, workflow_id: str) -> JobQuerySet:
-        """Members of a workflow."""
+        """Return the jobs in a workflow."""
         return self.filter(workflow_id=workflow_id)
 
     def children_of(self, parent_id: int) -> JobQuerySet:
-        """What a job spawned."""
+        """Return the direct children of a job."""
         return self.filter(parent_id=parent_id)
 
     def cancel_requested(self) -> JobQuerySet:
-        """Running jobs that were asked to stop."""
+        """Return running jobs whose cancellation has been requested."""
         return self.running().filter(cancel_requested=True)
 
 
@@ -164,9 +165,9 @@ def _now() -> datetime:
 
 
 class Job(ReadOnlyModel):
-    """A row of ``belay_jobs``."""
+    """A job, stored in ``belay_jobs``."""
 
-    write_instead = "@job functions' enqueue(), this row's retry(), cancel(), signal() and steer(), or django_belay.client"
+    write_instead = "enqueue(), the job's retry(), cancel(), signal() and steer(), or django_belay.client"
 
     id = models.BigAutoField(primary_key=True)
     kind = models.TextField(_("kind"))
@@ -176,10 +177,10 @@ class Job(ReadOnlyModel):
     meta = StoredJSONField(_("meta"), default=dict)
     priority = models.IntegerField(_("priority"), default=0)
     attempt = models.IntegerField(_("attempt"), default=0)
-    max_attempts = models.IntegerField(_("most attempts"), default=20)
+    max_attempts = models.IntegerField(_("max attempts"), default=20)
     partition_key = models.TextField(_("partition key"), null=True)
     ready_at = InstantField(_("ready at"), null=True)
-    lease_until = InstantField(_("lease until"), null=True)
+    lease_until = InstantField(_("lease expires at"), null=True)
     leased_by = models.TextField(_("leased by"), null=True)
     await_scope = models.TextField(_("awaited scope"), null=True)
     await_name = models.TextField(_("awaited signal"), null=True)
@@ -188,7 +189,7 @@ class Job(ReadOnlyModel):
     wf_deps = TextArrayField(_("workflow dependencies"), default=list)
     wf_ignore = TextArrayField(_("ignored outcomes"), default=list)
     cron_name = models.TextField(_("schedule"), null=True)
-    cron_slot = InstantField(_("schedule's slot"), null=True)
+    cron_slot = InstantField(_("scheduled time"), null=True)
     unique_key = models.TextField(_("unique key"), null=True)
     unique_mode = models.TextField(_("unique mode"), null=True)
     parent = models.ForeignKey(
@@ -200,10 +201,10 @@ class Job(ReadOnlyModel):
         db_index=False,
         related_name="children",
     )
-    budget_usd_micros = models.BigIntegerField(_("budget, micro-dollars"), null=True)
-    budget_tokens = models.BigIntegerField(_("budget, tokens"), null=True)
-    spent_usd_micros = models.BigIntegerField(_("spent, micro-dollars"), default=0)
-    spent_tokens = models.BigIntegerField(_("spent, tokens"), default=0)
+    budget_usd_micros = models.BigIntegerField(_("budget (micro-dollars)"), null=True)
+    budget_tokens = models.BigIntegerField(_("budget (tokens)"), null=True)
+    spent_usd_micros = models.BigIntegerField(_("spent (micro-dollars)"), default=0)
+    spent_tokens = models.BigIntegerField(_("spent (tokens)"), default=0)
     result = models.BinaryField(_("result"), null=True)
     errors = StoredJSONField(_("errors"), default=list)
     cancel_requested = models.BooleanField(_("cancellation requested"), default=False)
@@ -238,17 +239,17 @@ class Job(ReadOnlyModel):
 
     @property
     def handle(self) -> JobHandle:
-        """The client's handle of this job."""
+        """A ``JobHandle`` for this job."""
         return JobHandle(self.pk, state=self.state)  # type: ignore[arg-type]
 
     @property
     def decoded_result(self) -> JSON:
-        """The result as JSON; ``Opaque`` where it has no JSON view."""
+        """The decoded result, or an ``Opaque`` if it cannot be represented as JSON."""
         return envelope.decode_or_opaque(self.result)
 
     @property
     def is_finished(self) -> bool:
-        """Whether the job has ended."""
+        """Whether the job has succeeded, failed or been cancelled."""
         return self.state in TERMINAL
 
     @property
@@ -258,7 +259,7 @@ class Job(ReadOnlyModel):
 
     @property
     def spent_usd(self) -> Decimal:
-        """What the steps have cost, in dollars."""
+        """The total cost of the job's steps, in dollars."""
         return to_dollars(self.spent_usd_micros)
 
     def retry(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
@@ -274,11 +275,11 @@ class Job(ReadOnlyModel):
     def signal(
         self, name: str, payload: JSON = None, *, join: bool = False
     ) -> list[int] | Deferred[list[int]]:
-        """Put a signal into the job's inbox; see :func:`django_belay.client.signal`."""
+        """Send a signal to the job; see :func:`django_belay.client.signal`."""
         return control.signal(self.pk, name, payload, join=join)
 
     def steer(self, payload: JSON, *, join: bool = False) -> list[int] | Deferred[list[int]]:
-        """Give the job guidance; see :func:`django_belay.client.steer`."""
+        """Send a steering payload to the job; see :func:`django_belay.client.steer`."""
         return control.steer(self.pk, payload, join=join)
 
     # Templates must not call these.
@@ -289,7 +290,7 @@ class Job(ReadOnlyModel):
 
 
 class Overview(Job):
-    """Nothing of its own: gives the desk's overview its place among the pages of the admin."""
+    """A proxy model that exists only to add the overview page to the admin."""
 
     class Meta:
         proxy = True
@@ -299,7 +300,7 @@ class Overview(Job):
 
 
 class Step(ReadOnlyModel):
-    """A row of ``belay_steps``: a journaled step of a job."""
+    """A recorded step of a job, stored in ``belay_steps``."""
 
     write_instead = "ctx.step() in the job"
 
@@ -312,10 +313,10 @@ class Step(ReadOnlyModel):
         db_index=False,
         related_name="steps",
     )
-    seq = models.IntegerField(_("number"))
+    seq = models.IntegerField(_("sequence number"))
     name = models.TextField(_("name"))
     value = models.BinaryField(_("value"), null=True)
-    usd_micros = models.BigIntegerField(_("cost, micro-dollars"), default=0)
+    usd_micros = models.BigIntegerField(_("cost (micro-dollars)"), default=0)
     tokens = models.BigIntegerField(_("tokens"), default=0)
     inserted_at = InstantField(_("inserted at"), null=True)
 
@@ -332,7 +333,7 @@ class Step(ReadOnlyModel):
 
     @property
     def decoded_value(self) -> JSON:
-        """The value as JSON; ``Opaque`` where it has no JSON view."""
+        """The decoded value, or an ``Opaque`` if it cannot be represented as JSON."""
         return envelope.decode_or_opaque(self.value)
 
     @property
@@ -342,12 +343,12 @@ class Step(ReadOnlyModel):
 
     @property
     def is_reserved(self) -> bool:
-        """Whether the step is an SDK's own."""
+        """Whether this is an internal step, whose name starts with ``$``."""
         return is_reserved(self.name)
 
 
 class Event(ReadOnlyModel):
-    """A row of ``belay_events``: an entry of a job's stream."""
+    """An event emitted by a job, stored in ``belay_events``."""
 
     write_instead = "ctx.emit() in the job"
 
@@ -360,7 +361,7 @@ class Event(ReadOnlyModel):
         db_index=False,
         related_name="events",
     )
-    seq = models.IntegerField(_("number"))
+    seq = models.IntegerField(_("sequence number"))
     payload = StoredJSONField(_("payload"), null=True)
     inserted_at = InstantField(_("inserted at"), null=True)
 
@@ -377,7 +378,7 @@ class Event(ReadOnlyModel):
 
 
 class Signal(ReadOnlyModel):
-    """A row of ``belay_signals``: the latest payload of a name in a scope."""
+    """The latest payload sent for a signal name in a scope, stored in ``belay_signals``."""
 
     write_instead = "django_belay.client.signal()"
 
@@ -400,13 +401,13 @@ class Signal(ReadOnlyModel):
 
 
 class RateWindow(ReadOnlyModel):
-    """A row of ``belay_rate``: what a bucket admitted in one window."""
+    """The usage of a rate limit bucket in one time window, stored in ``belay_rate``."""
 
     write_instead = "ctx.debit() in the job"
 
     pk = models.CompositePrimaryKey("bucket", "window_start")
     bucket = models.TextField(_("bucket"))
-    window_start = models.BigIntegerField(_("start of the window, epoch seconds"))
+    window_start = models.BigIntegerField(_("window start (Unix time)"))
     count = models.IntegerField(_("count"), default=0)
 
     class Meta:
@@ -422,9 +423,9 @@ class RateWindow(ReadOnlyModel):
 
 
 class Queue(ReadOnlyModel):
-    """A row of ``belay_queues``: a queue's options at run time, over the settings."""
+    """A queue's runtime options, stored in ``belay_queues``. They override settings."""
 
-    write_instead = 'BELAY["QUEUES"], or django_belay.queues'
+    write_instead = 'BELAY["QUEUES"] or django_belay.queues'
 
     name = models.TextField(_("name"), primary_key=True)
     opts = StoredJSONField(_("options"), default=dict)
@@ -443,9 +444,9 @@ class Queue(ReadOnlyModel):
 
 
 class Cron(ReadOnlyModel):
-    """A row of ``belay_crons``: a schedule at run time, over the settings."""
+    """A runtime schedule, stored in ``belay_crons``. It overrides one with the same name in settings."""
 
-    write_instead = 'BELAY["CRONS"], or django_belay.schedules'
+    write_instead = 'BELAY["CRONS"] or django_belay.schedules'
 
     name = models.TextField(_("name"), primary_key=True)
     expression = models.TextField(_("expression"))
@@ -469,12 +470,12 @@ class Cron(ReadOnlyModel):
 
 
 class SchemaVersion(ReadOnlyModel):
-    """A row of ``belay_meta``: a wire migration that was applied."""
+    """An applied schema migration, stored in ``belay_meta``."""
 
     write_instead = "manage.py belay_migrate"
 
     version = models.IntegerField(_("version"), primary_key=True)
-    contract_major = models.IntegerField(_("contract"), default=1)
+    contract_major = models.IntegerField(_("contract version"), default=1)
 
     class Meta:
         managed = False

@@ -1,6 +1,6 @@
-"""The operator's desk in the Django admin (see ``docs/how-to/desk.md``).
+"""Django admin pages for jobs, queues and schedules (see ``docs/how-to/admin.md``).
 
-Pages read the models; what changes a job, a queue or a schedule goes through the client.
+The pages read through the models and make all changes through the client API.
 """
 
 from __future__ import annotations

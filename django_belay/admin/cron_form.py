@@ -1,4 +1,4 @@
-"""A schedule, field by field, as :func:`django_belay.schedules.put` takes it."""
+"""The form that builds the arguments for :func:`django_belay.schedules.put`."""
 
 from __future__ import annotations
 
@@ -20,82 +20,80 @@ from django_belay.exceptions import BelayError, InvalidInput, PayloadTooLarge
 from django_belay.registry import registry
 from django_belay.schedules import Schedule
 
-from .actions.forms import JSONText, Offering
-from .base import may
-from .urls import NAMELESS
+from .actions.forms import DatalistInput, JSONTextField
+from .base import has_permission
+from .urls import UNROUTABLE_NAMES
 
 _CATCH_UP: Final = {
-    "latest": _("run the newest of them"),
-    "all": _("run all of them"),
-    "none": _("run none of them"),
+    "latest": _("Run the latest only"),
+    "all": _("Run all"),
+    "none": _("Skip all"),
 }
 
 
 class CronForm(forms.Form):
-    """A schedule that is new, or one that is changed.
+    """A form for changing ``schedule``, or for adding a schedule if it is ``None``.
 
-    Args:
-        schedule: How it stands; ``None`` for a new one.
-
-    What the user may not see of it, and what is encrypted, is not in the form and stays as it is unless it is
-    written anew.
+    Encrypted values and values that the user may not view are not displayed. They are preserved unless the
+    user enters a replacement.
     """
 
     name = forms.CharField(label=_("Name"), widget=forms.TextInput(attrs={"class": "vTextField"}))
     expression = forms.CharField(
         label=_("Expression"),
         help_text=_(
-            "Minute, hour, day of the month, month, day of the week: 0 8 * * 1-5 is eight o'clock from Monday to "
-            "Friday. Or @hourly, @daily, @weekly, @monthly, @yearly."
+            "Minute, hour, day of month, month and day of week. For example, “0 8 * * 1-5” runs at 08:00 "
+            "from Monday to Friday. You can also use @hourly, @daily, @weekly, @monthly or @yearly."
         ),
     )
     timezone = forms.CharField(
-        label=_("Time zone"), required=False, widget=Offering(), help_text=_("UTC if left empty.")
+        label=_("Time zone"), required=False, widget=DatalistInput(), help_text=_("Defaults to UTC.")
     )
-    kind = forms.ChoiceField(label=_("Job"), help_text=_("In parentheses stands what its input holds."))
-    input = JSONText(label=_("Input"), required=False, help_text=_("A JSON object of the job's arguments."))
+    kind = forms.ChoiceField(label=_("Job"), help_text=_("Each job’s arguments are shown in parentheses."))
+    input = JSONTextField(
+        label=_("Input"), required=False, help_text=_("The job’s arguments as a JSON object.")
+    )
     catch_up = forms.ChoiceField(
         label=_("Missed runs"),
         choices=[(name, _CATCH_UP[name]) for name in CATCH_UP],
-        help_text=_("When no worker was there at the time."),
+        help_text=_("How to handle runs that were due while no worker was running."),
     )
-    queue = forms.CharField(label=_("Queue"), required=False, widget=Offering())
+    queue = forms.CharField(label=_("Queue"), required=False, widget=DatalistInput())
     priority = forms.IntegerField(label=_("Priority"), required=False, min_value=-INT4 - 1, max_value=INT4)
     max_attempts = forms.IntegerField(
-        label=_("Most attempts"),
+        label=_("Max attempts"),
         required=False,
         min_value=1,
         max_value=INT4,
-        help_text=_("Queue, priority and attempts are the job's own if left empty."),
+        help_text=_("Leave queue, priority and max attempts blank to use the job’s defaults."),
     )
     partition_key = forms.CharField(label=_("Partition key"), required=False)
-    meta = JSONText(label=_("Meta"), required=False)
+    meta = JSONTextField(label=_("Meta"), required=False)
 
     options = ("queue", "priority", "max_attempts", "partition_key", "meta")
 
     def __init__(self, data: Any = None, *, request: HttpRequest, schedule: Schedule | None = None) -> None:
         self.schedule = schedule
-        self.kept = {} if schedule is None else dict(_hidden(request, schedule))
-        super().__init__(data, initial=None if schedule is None else _initial(schedule, self.kept))
+        self.hidden_values = {} if schedule is None else dict(_hidden_values(request, schedule))
+        super().__init__(data, initial=None if schedule is None else _initial(schedule, self.hidden_values))
         if schedule is not None:
             del self.fields["name"]
-        self.fields["kind"].choices = [("", "—"), *_kinds()]  # type: ignore[attr-defined]
-        self.fields["timezone"].widget.offers = sorted(available_timezones())
-        self.fields["queue"].widget.offers = [queue.name for queue in queues.list()]
-        for name in self.kept:
-            self.fields[name].help_text = _("Not shown here. Left empty it stays as it is.")
+        self.fields["kind"].choices = [("", "—"), *_kind_choices()]  # type: ignore[attr-defined]
+        self.fields["timezone"].widget.suggestions = sorted(available_timezones())
+        self.fields["queue"].widget.suggestions = [queue.name for queue in queues.list()]
+        for name in self.hidden_values:
+            self.fields[name].help_text = _("The current value is hidden. Leave blank to keep it.")
 
     def clean_name(self) -> str:
-        """A name that is free: a new schedule must not take the place of another."""
+        """Reject names that cannot be used in a URL or would overwrite an existing schedule."""
         name: str = self.cleaned_data["name"]
-        if name in NAMELESS:
-            raise forms.ValidationError(_("No page can have this name."))
+        if name in UNROUTABLE_NAMES:
+            raise forms.ValidationError(_("This name cannot be used in a URL."))
         if name in {schedule.name for schedule in schedules.list()}:
-            raise forms.ValidationError(_("There is a schedule of this name already."))
+            raise forms.ValidationError(_("A schedule with this name already exists."))
         return name
 
     def clean_expression(self) -> str:
-        """One that is understood."""
         expression: str = self.cleaned_data["expression"]
         try:
             parse_schedule(expression)
@@ -104,7 +102,7 @@ class CronForm(forms.Form):
         return expression
 
     def clean_timezone(self) -> str:
-        """A zone that is known here; UTC is named, since a row without a zone keeps that of the settings."""
+        """Default to an explicit "UTC", because a row without a time zone inherits the one in settings."""
         zone: str = self.cleaned_data["timezone"] or "UTC"
         try:
             find_zone(zone)
@@ -113,9 +111,9 @@ class CronForm(forms.Form):
         return zone
 
     def clean(self) -> dict[str, Any]:
-        """All of it as the client would take it."""
-        given = super().clean() or {}
-        if not self.errors and self._hands_on(given):
+        """Apply the same validation as ``schedules.put()``."""
+        data = super().clean() or {}
+        if not self.errors and self._reuses_hidden_input(data):
             self.add_error("input", self.fields["input"].error_messages["required"])
         if not self.errors:
             try:
@@ -124,46 +122,46 @@ class CronForm(forms.Form):
                 self.add_error("input", str(error))
             except BelayError as error:
                 self.add_error(None, str(error))
-        return given
+        return data
 
-    def _hands_on(self, given: Mapping[str, Any]) -> bool:
-        """Whether another job would get the input that is not shown: nobody could tell that it does not fit."""
-        is_kept = "input" in self.kept and given["input"] is None
-        return is_kept and given["kind"] != self.initial["kind"]
+    def _reuses_hidden_input(self, data: Mapping[str, Any]) -> bool:
+        """Return whether the job kind changed while keeping a hidden input, which the user cannot verify."""
+        is_kept = "input" in self.hidden_values and data["input"] is None
+        return is_kept and data["kind"] != self.initial["kind"]
 
     def entry(self) -> dict[str, Any]:
-        """What ``schedules.put`` takes."""
-        given = self.cleaned_data
-        name = given["name"] if self.schedule is None else self.schedule.name
+        """Return the keyword arguments for ``schedules.put()``."""
+        data = self.cleaned_data
+        name = data["name"] if self.schedule is None else self.schedule.name
         options = {key: self._value(key) for key in self.options}
         return {
             "name": name,
-            "expression": given["expression"],
-            "kind": given["kind"],
+            "expression": data["expression"],
+            "kind": data["kind"],
             "input": self._value("input") or {},
-            "timezone": given["timezone"],
-            "catch_up": given["catch_up"],
+            "timezone": data["timezone"],
+            "catch_up": data["catch_up"],
             **{key: value for key, value in options.items() if value not in (None, "")},
         }
 
     def _value(self, name: str) -> Any:
         value = self.cleaned_data[name]
-        return self.kept[name] if value is None and name in self.kept else value
+        return self.hidden_values[name] if value is None and name in self.hidden_values else value
 
 
-def _kinds() -> Iterator[tuple[str, str]]:
-    """Kinds that can be scheduled, with what their inputs hold."""
-    for definition in sorted(registry, key=lambda one: one.kind):
+def _kind_choices() -> Iterator[tuple[str, str]]:
+    """Yield a choice for each registered job kind, labeled with its arguments."""
+    for definition in sorted(registry, key=lambda item: item.kind):
         try:
             yield definition.kind, f"{definition.kind} ({definition.codec.describe_arguments()})"
         except BelayError as error:  # an annotation that cannot be resolved
             yield definition.kind, f"{definition.kind} ({error})"
 
 
-def _initial(schedule: Schedule, kept: Mapping[str, Any]) -> dict[str, Any]:
+def _initial(schedule: Schedule, hidden_values: Mapping[str, Any]) -> dict[str, Any]:
     options = schedule.options if isinstance(schedule.options, Mapping) else {}
     definition = registry.find(schedule.kind)  # the row may hold an alias
-    found = {
+    initial = {
         "expression": schedule.expression,
         "timezone": schedule.timezone,
         "kind": schedule.kind if definition is None else definition.kind,
@@ -171,23 +169,23 @@ def _initial(schedule: Schedule, kept: Mapping[str, Any]) -> dict[str, Any]:
         "catch_up": schedule.catch_up,
         **{name: options.get(name) for name in CronForm.options},
     }
-    return {name: value for name, value in found.items() if name not in kept}
+    return {name: value for name, value in initial.items() if name not in hidden_values}
 
 
-def _hidden(request: HttpRequest, schedule: Schedule) -> Iterator[tuple[str, Any]]:
-    """What of a schedule is not to be shown."""
-    with_payloads = may(request, "view_job_payload")
+def _hidden_values(request: HttpRequest, schedule: Schedule) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each field that must be hidden from this user."""
+    with_payloads = has_permission(request, "view_job_payload")
     if not with_payloads or is_encrypted(schedule.input):
         yield "input", schedule.input
     if not with_payloads and isinstance(schedule.options, Mapping) and "meta" in schedule.options:
         yield "meta", schedule.options["meta"]
 
 
-def explain(schedule: Schedule) -> str:
-    """Why a schedule cannot be changed here, where that is so."""
+def get_unregistered_notice(schedule: Schedule) -> str:
+    """Return a notice if the schedule's job is not registered, or an empty string."""
     if schedule.is_registered:
         return ""
     return gettext(
-        "Its job is not registered in this project: another program runs it. Choose a job of this project, "
-        "or leave it as it is."
+        "This schedule’s job is not registered in this project and may be run by another application. To "
+        "save changes, select a registered job."
     )

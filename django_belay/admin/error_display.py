@@ -1,4 +1,4 @@
-"""Entries of a job's ``errors`` in words, whichever SDK wrote them."""
+"""Display of the entries in a job's ``errors`` column, including entries written by other SDKs."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from django.utils.translation import gettext as _
 from django_belay.contract.error_entry import MAX_ENTRIES, OMITTED
 from django_belay.models import Job
 
-from .payload import Payload, legible
+from .payload import Payload, sanitize
 
-#: What the engine itself writes as an error or a reason.
-_KNOWN: Final[dict[str, Callable[[], str]]] = {
-    "lease_expired": lambda: _("The worker was lost: its lease ran out"),
-    "budget_exceeded": lambda: _("Spent more than its budget"),
-    "cancel_requested": lambda: _("Stopped, as it was asked to"),
-    "dependency_failed": lambda: _("Cannot run: a job that it depends on did not succeed"),
-    "cancelled": lambda: _("Was cancelled"),
+#: Descriptions of the error codes and cancel reasons that the engine writes.
+_ENGINE_ERRORS: Final[dict[str, Callable[[], str]]] = {
+    "lease_expired": lambda: _("Worker lost (lease expired)"),
+    "budget_exceeded": lambda: _("Budget exceeded"),
+    "cancel_requested": lambda: _("Cancelled on request"),
+    "dependency_failed": lambda: _("A dependency did not succeed"),
+    "cancelled": lambda: _("Job cancelled"),
 }
 
 
-def entries(job: Job) -> list[dict[str, Any]]:
-    """The errors as objects, the oldest first; what is none becomes the text of one.
+def get_error_entries(job: Job) -> list[dict[str, Any]]:
+    """Return the job's errors as dicts, oldest first. Other values are wrapped as ``{"error": value}``.
 
-    Of more than this SDK keeps, those that it would keep: a page is no place for them all.
+    A list longer than ``MAX_ENTRIES`` is truncated the same way as when this SDK stores errors.
     """
     errors = job.errors if isinstance(job.errors, list) else []
     if len(errors) > MAX_ENTRIES:
@@ -35,44 +35,43 @@ def entries(job: Job) -> list[dict[str, Any]]:
     return [entry if isinstance(entry, dict) else {"error": entry} for entry in errors]
 
 
-def happened(entry: dict[str, Any]) -> str:
-    """What an entry says without any text of the job's own."""
+def describe_error(entry: dict[str, Any]) -> str:
+    """Return a generic description of an error that is safe to show without the payload permission."""
     if type(entry.get(OMITTED)) is int:
-        return format_html(_("Errors left out here: {count}"), count=entry[OMITTED])
+        return format_html(_("Errors omitted: {count}"), count=entry[OMITTED])
     for key in ("error", "reason"):
-        if (known := _KNOWN.get(str(entry.get(key)))) is not None:
+        if (known := _ENGINE_ERRORS.get(str(entry.get(key)))) is not None:
             return known()
     if "error" not in entry and "reason" in entry:
-        return _("Was cancelled")
+        return _("Job cancelled")
     number = entry.get("attempt")
-    if type(number) is not int:  # another SDK's may be any text
+    if type(number) is not int:  # Other SDKs may store arbitrary text here.
         return _("Failed")
     return format_html(_("Attempt {number} failed"), number=number)
 
 
-def said(entry: dict[str, Any]) -> Payload | None:
-    """The error's own text: its first line, and the rest to be unfolded."""
+def get_error_message(entry: dict[str, Any]) -> Payload | None:
+    """Return the error's message as an expandable payload, or ``None`` if it has no message."""
     parts = [entry.get("type"), entry.get("error"), entry.get("detail"), entry.get("reason")]
-    shown = [str(part) for part in parts if part and str(part) not in _KNOWN]
-    text = legible(": ".join(dict.fromkeys(shown)))
+    texts = [str(part) for part in parts if part and str(part) not in _ENGINE_ERRORS]
+    text = sanitize(": ".join(dict.fromkeys(texts)))
     if not text or type(entry.get(OMITTED)) is int:
         return None
     line, _newline, rest = text.partition("\n")
     return Payload(line=line, text=text if rest else "")
 
 
-def trace(entry: dict[str, Any]) -> str:
-    """The traceback; empty without one."""
-    return legible(str(entry.get("traceback") or ""))
+def get_traceback(entry: dict[str, Any]) -> str:
+    return sanitize(str(entry.get("traceback") or ""))
 
 
-def last_words(job: Job, *, with_payloads: bool) -> str:
-    """In one line what went wrong, of a job that ended badly or will try again; what it got over is history."""
-    found = entries(job)
+def summarize_last_error(job: Job, *, with_payloads: bool) -> str:
+    """Return the last error in one line if the job failed, was cancelled or is waiting to be retried."""
+    errors = get_error_entries(job)
     is_backing_off = (
-        job.state == "ready" and job.attempt and found and found[-1].get("attempt") == job.attempt
+        job.state == "ready" and job.attempt and errors and errors[-1].get("attempt") == job.attempt
     )
-    if not found or not (is_backing_off or job.state in ("failed", "cancelled")):
+    if not errors or not (is_backing_off or job.state in ("failed", "cancelled")):
         return ""
-    own = said(found[-1]) if with_payloads else None
-    return own.line if own is not None else happened(found[-1])
+    message = get_error_message(errors[-1]) if with_payloads else None
+    return message.line if message is not None else describe_error(errors[-1])

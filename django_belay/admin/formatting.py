@@ -1,4 +1,4 @@
-"""Numbers, spans, money and tokens as the reader's language writes them; sizes are Django's ``filesizeformat``."""
+"""Localized formatting of numbers, durations, timestamps and status badges."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Final, Self
 from django.utils import formats, timezone
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
-from django.utils.timezone import is_naive, make_aware
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
@@ -20,147 +19,165 @@ from django_belay.contract.money import to_dollars
 from django_belay.contract.wait_record import instant_of
 from django_belay.fields import EARLIEST, LATEST
 from django_belay.models import JobState
+from django_belay.schedules import Schedule
 
 _UNITS: Final = (
-    # Translators: a span of days, as short as it is understood
+    # Translators: Abbreviation of "days".
     (86_400, gettext_lazy("%(count)s d")),
-    # Translators: hours
+    # Translators: Abbreviation of "hours".
     (3_600, gettext_lazy("%(count)s h")),
-    # Translators: minutes
+    # Translators: Abbreviation of "minutes".
     (60, gettext_lazy("%(count)s min")),
-    # Translators: seconds
+    # Translators: Abbreviation of "seconds".
     (1, gettext_lazy("%(count)s s")),
 )
 
 
-class Amount(int):
-    """A number of things within a sentence, which goes by it; with a plus where there may be more."""
+class DisplayCount(int):
+    """A count that works with ``ngettext()`` and renders localized, with a "+" if it is a lower bound."""
 
-    is_more: bool
+    has_more: bool
 
-    def __new__(cls, count: int, *, is_more: bool = False) -> Self:
-        found = super().__new__(cls, count)
-        found.is_more = is_more
-        return found
+    def __new__(cls, count: int, *, has_more: bool = False) -> Self:
+        instance = super().__new__(cls, count)
+        instance.has_more = has_more
+        return instance
 
     def __str__(self) -> str:
-        return f"{number(int(self))}+" if self.is_more else number(int(self))
+        return f"{format_number(int(self))}+" if self.has_more else format_number(int(self))
 
 
-def number(value: float | Decimal, *, places: int = 0) -> str:
-    """A number with its thousands set apart, rounded to so many decimal places."""
+def format_number(value: float | Decimal, *, positions: int = 0) -> str:
+    """Format a number with thousand separators, rounded to ``places`` decimal places."""
     if not isinstance(value, int):
-        value = round(Decimal(value), places)  # Django would cut it
-    return formats.number_format(value, places, force_grouping=True)
+        value = round(Decimal(value), positions)  # number_format() truncates instead of rounding.
+    return formats.number_format(value, positions, force_grouping=True)
 
 
-def span(duration: timedelta | None) -> str:
-    """A duration in its two largest units, such as ``2 h 5 min`` or ``1.4 s``."""
+def format_duration(duration: timedelta | None) -> str:
+    """Format a duration in at most two units, such as ``2 h 5 min`` or ``1.4 s``."""
     if duration is None:
         return ""
     seconds = abs(duration.total_seconds())
     if seconds < 1:
-        # Translators: milliseconds
-        return _("%(count)s ms") % {"count": number(1000 * seconds)}
+        # Translators: Abbreviation of "milliseconds".
+        return _("%(count)s ms") % {"count": format_number(1000 * seconds)}
     if seconds < 60:
-        return _("%(count)s s") % {"count": number(seconds, places=1)}
+        return _("%(count)s s") % {"count": format_number(seconds, positions=1)}
     parts: list[str] = []
-    left = round(seconds)
+    remaining = round(seconds)
     for size, unit in _UNITS:
-        if left >= size and len(parts) < 2:
-            parts.append(unit % {"count": number(left // size)})
-            left %= size
+        if remaining >= size and len(parts) < 2:
+            parts.append(unit % {"count": format_number(remaining // size)})
+            remaining %= size
         elif parts:
             break
     return " ".join(parts)
 
 
-def dollars(micros: int) -> str:
-    """Micro-dollars as money, in cents or as finely as it takes."""
+def format_dollars(micros: int) -> str:
+    """Format micro-dollars as dollars with two decimal places, or up to six for amounts below one cent."""
     amount = to_dollars(micros)
     if not micros or abs(micros) >= 10_000:
-        shown = number(amount, places=2 if micros else 0)
+        text = format_number(amount, positions=2 if micros else 0)
     else:
-        shown = number(amount, places=6).rstrip("0")
-    return _("$%(amount)s") % {"amount": shown}
+        text = format_number(amount, positions=6).rstrip("0")
+    return _("$%(amount)s") % {"amount": text}
 
 
-def spent(micros: int | None) -> str:
-    """The same for what a job has cost; nothing where it was nothing."""
-    return dollars(micros) if micros else ""
+def format_cost(micros: int | None) -> str:
+    """Format a cost in dollars, or return an empty string if there is no cost."""
+    return format_dollars(micros) if micros else ""
 
 
-def tokens(count: int) -> str:
-    """A number of tokens; nothing where there is none."""
-    return ngettext("%(count)s token", "%(count)s tokens", count) % {"count": number(count)} if count else ""
+def format_tokens(count: int) -> str:
+    """Format a token count, or return an empty string for zero."""
+    return (
+        ngettext("%(count)s token", "%(count)s tokens", count) % {"count": format_number(count)}
+        if count
+        else ""
+    )
 
 
-def current() -> datetime:
-    """Now, to be compared with the models' instants: naive where the project's are."""
+def get_now() -> datetime:
+    """Return the current time for comparison with model fields (naive if ``USE_TZ`` is off)."""
     return as_projects(conf.clock().now())
 
 
-def read(text: JSON) -> datetime | None:
-    """The instant that a text within a payload names; ``None`` for anything else."""
-    found = instant_of(text)
-    return None if found is None or not EARLIEST < found < LATEST else as_projects(found)
+def parse_timestamp(text: JSON) -> datetime | None:
+    """Parse a timestamp stored in a payload. Return ``None`` if it is invalid or out of range."""
+    parsed = instant_of(text)
+    return None if parsed is None or not EARLIEST < parsed < LATEST else as_projects(parsed)
 
 
-def is_endless(instant: datetime) -> bool:
-    """Whether it stands for ``infinity``, or for what no calendar holds."""
-    return instant.year >= LATEST.year
+def is_infinite(timestamp: datetime) -> bool:
+    """Return whether the timestamp was clamped from ``infinity`` or a date too late for Python."""
+    return timestamp.year >= LATEST.year
 
 
-def clock_time(instant: datetime | None, now: datetime) -> SafeString | str:
-    """The time of day, with the day where it is not today's."""
-    if instant is None:
+def format_time(timestamp: datetime | None, now: datetime) -> SafeString | str:
+    """Format the time of day, including the date unless it is today."""
+    if timestamp is None:
         return ""
-    if is_endless(instant):
+    if is_infinite(timestamp):
         return _("never")
-    local, today = (timezone.localtime(at) if timezone.is_aware(at) else at for at in (instant, now))
-    text = formats.localize_input(local.time())  # the formats for display leave out the seconds
+    local, today = (timezone.localtime(at) if timezone.is_aware(at) else at for at in (timestamp, now))
+    text = formats.localize_input(local.time())  # The display formats omit seconds.
     if local.date() != today.date():
-        form = "MONTH_DAY_FORMAT" if local.year == today.year else "DATE_FORMAT"
-        text = f"{formats.date_format(local, form)}, {text}"
-    return marked(text, local)
+        format_name = "MONTH_DAY_FORMAT" if local.year == today.year else "DATE_FORMAT"
+        text = f"{formats.date_format(local, format_name)}, {text}"
+    return time_tag(text, local)
 
 
-def marked(text: str, instant: datetime) -> SafeString:
-    """What is said of an instant, with the instant itself for who points at it."""
-    local = timezone.localtime(instant) if timezone.is_aware(instant) else instant
+def time_tag(text: str, timestamp: datetime) -> SafeString:
+    """Wrap ``text`` in a ``<time>`` element whose tooltip is the exact timestamp."""
+    local = timezone.localtime(timestamp) if timezone.is_aware(timestamp) else timestamp
     exact = local.isoformat(sep=" ", timespec="milliseconds")
     return format_html('<time datetime="{}" title="{}">{}</time>', local.isoformat(), exact, text)
 
 
-def with_distance(instant: datetime, now: datetime) -> SafeString | str:
-    """The time, and how far off it is: ``14:03:21 (in 2 h)``."""
-    if is_endless(instant):
+def format_relative(timestamp: datetime | None, now: datetime) -> str:
+    """Format a timestamp relative to ``now``, such as ``5 min ago`` or ``in 2 h``."""
+    if timestamp is None:
+        return ""
+    # Without USE_TZ, model fields hold naive local times.
+    timestamp, now = (timezone.make_aware(at) if timezone.is_naive(at) else at for at in (timestamp, now))
+    text = _("%(duration)s ago") if timestamp <= now else _("in %(duration)s")
+    return text % {"duration": format_duration(now - timestamp)}
+
+
+def format_timestamp(timestamp: datetime, now: datetime) -> SafeString | str:
+    """Format a timestamp as both absolute and relative time, such as ``14:03:21 (in 2 h)``."""
+    if is_infinite(timestamp):
         return _("never")
-    return format_html("{} ({})", clock_time(instant, now), ago(instant, now))
+    return format_html("{} ({})", format_time(timestamp, now), format_relative(timestamp, now))
 
 
-def badge(state: str) -> SafeString:
-    """A job's state as a label: a word first, a colour besides."""
+def state_badge(state: str) -> SafeString:
+    """Render a job state as a colored badge."""
     known = state in JobState.values
     label = JobState(state).label if known else state
     return format_html('<span class="belay-state belay-{}">{}</span>', state if known else "unknown", label)
 
 
-def mark(tone: str, word: str) -> SafeString:
-    """A label of how anything else stands; ``tone`` is its colour."""
-    return format_html('<span class="belay-state belay-tone-{}">{}</span>', tone, word)
+def tone_badge(tone: str, label: str) -> SafeString:
+    """Render a badge in the color of the CSS class ``belay-tone-<tone>``."""
+    return format_html('<span class="belay-state belay-tone-{}">{}</span>', tone, label)
+
+
+def schedule_badge(schedule: Schedule) -> SafeString:
+    if schedule.problem is not None:
+        return format_html('<span class="belay-state belay-failed">{}</span>', _("invalid"))
+    if schedule.paused:
+        return format_html('<span class="belay-state belay-paused">{}</span>', _("paused"))
+    return format_html('<span class="belay-state">{}</span>', _("active"))
+
+
+def schedule_expression(schedule: Schedule) -> SafeString:
+    """Render a schedule's cron expression and time zone."""
+    return format_html("<code>{}</code> {}", schedule.expression, schedule.timezone)
 
 
 def with_problem(text: str, problem: str) -> str:
-    """A text, and after it what is wrong, if anything is."""
+    """Return ``text``, followed by ``problem`` styled as an error if there is one."""
     return format_html('{} <span class="belay-error">{}</span>', text, problem) if problem else text
-
-
-def ago(instant: datetime | None, now: datetime) -> str:
-    """How long ago something was, or in how long it will be."""
-    if instant is None:
-        return ""
-    # Without USE_TZ the models give local time.
-    instant, now = (make_aware(at) if is_naive(at) else at for at in (instant, now))
-    text = span(now - instant)
-    return _("%(span)s ago") % {"span": text} if instant <= now else _("in %(span)s") % {"span": text}

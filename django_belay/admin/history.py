@@ -1,4 +1,4 @@
-"""Who did what: entries in the histories of jobs, queues and schedules."""
+"""Reading and writing the admin log entries of jobs, queues and schedules."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ from django.db.models import Max, QuerySet
 from django.http import HttpRequest
 from django.utils import translation
 
-from .job_query import SKEW
+from .job_query import MAX_SKEW
 
-#: Entries, evenly spread, whose times say where to begin.
+#: Number of evenly spaced log entries sampled to find a starting ID.
 PROBES: Final = 100
 
 
-def entries_since(entries: QuerySet[LogEntry], instant: datetime) -> QuerySet[LogEntry]:
-    """Those of the entries that were made since an instant, and few others.
+def entries_since(entries: QuerySet[LogEntry], timestamp: datetime) -> QuerySet[LogEntry]:
+    """Narrow ``entries`` to those created since ``timestamp``. Some older entries may remain.
 
-    Django has an index neither for what an entry is about nor for its time. But ids rise with time: of a
-    million entries only those are read that are younger than the job in question.
+    ``LogEntry`` has no index on the object or the time. IDs increase over time, so a lower bound on the
+    primary key avoids scanning the whole table.
     """
     newest = LogEntry.objects.aggregate(pk=Max("pk"))["pk"] or 0
     probes = LogEntry.objects.filter(pk__in=range(1, newest, newest // PROBES + 1))
-    earlier = probes.filter(action_time__lt=instant - SKEW).aggregate(pk=Max("pk"))["pk"] or 0
+    earlier = probes.filter(action_time__lt=timestamp - MAX_SKEW).aggregate(pk=Max("pk"))["pk"] or 0
     return entries.filter(pk__gt=earlier)
 
 
-def log(request: HttpRequest, rows: Sequence[Any], say: Callable[[], str]) -> None:
-    """An entry for each row, in the site's language: others will read it."""
+def log_changes(request: HttpRequest, rows: Sequence[Any], get_message: Callable[[], str]) -> None:
+    """Add a log entry for each row, in the site's default language because other users will read it."""
     if not rows:
         return
     with translation.override(settings.LANGUAGE_CODE):
-        said = say()
-    LogEntry.objects.log_actions(request.user.pk, rows, CHANGE, said)  # type: ignore[arg-type]
+        message = get_message()
+    LogEntry.objects.log_actions(request.user.pk, rows, CHANGE, message)  # type: ignore[arg-type]

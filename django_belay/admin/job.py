@@ -1,13 +1,13 @@
-"""The pages of jobs: a list, a job, and what hangs together with it."""
+"""The ``ModelAdmin`` for jobs."""
 
 from __future__ import annotations
 
-from .actions.views import JobActing
-from .base import DeskAdmin
-from .changelist.views import JobList
-from .detail.views import JobPage
-from .graph.views import JobGraphs
+from .actions.views import JobActionsAdmin
+from .base import BelayModelAdmin
+from .changelist.views import JobListAdmin
+from .detail.views import JobDetailAdmin
+from .graph.views import JobGraphAdmin
 
 
-class JobAdmin(JobActing, JobPage, JobGraphs, JobList, DeskAdmin):
-    """Jobs, newest first. Each part of it stands in a module of its own."""
+class JobAdmin(JobActionsAdmin, JobDetailAdmin, JobGraphAdmin, JobListAdmin, BelayModelAdmin):
+    """Admin for jobs, combining the actions, detail page, graphs and changelist."""

@@ -1,7 +1,7 @@
-"""Jobs as the list asks for them, found in bounded time among millions.
+"""Job queries that run in bounded time on tables with millions of rows.
 
-An index gives any mix of state, queue and kind in the order of ids, and others the few jobs of a workflow, a
-schedule or a key. Whatever else is asked is looked for job by job, in a bounded number of them at a time.
+One index returns jobs in ID order for any combination of state, queue and kind. Others find the jobs of a
+workflow, schedule or unique key. All other filters require a scan, which covers a limited number of rows.
 """
 
 from __future__ import annotations
@@ -20,258 +20,257 @@ from django.db.models.expressions import RawSQL
 
 from django_belay.models import Job, JobQuerySet
 
-#: How many neighbouring jobs are looked through at a time.
-REACH: Final = 100_000
-#: The same for jobs that an index picks, each of which is read from a place of its own.
-PICKED: Final = 10_000
-#: More groups than this are no help: then they are looked for job by job.
-GROUPS: Final = 2_000
-#: How far the order of ids may be behind that of instants: clocks differ, a long insert has one instant.
-SKEW: Final = timedelta(minutes=10)
+#: Maximum number of consecutive jobs examined by one scan.
+SCAN_LIMIT: Final = 100_000
+#: The scan limit for jobs preselected by an index, which is lower because each needs a random read.
+INDEXED_SCAN_LIMIT: Final = 10_000
+#: With more groups than this, filters on state, queue and kind fall back to scanning.
+MAX_GROUPS: Final = 2_000
+#: Allowed mismatch between ID order and ``inserted_at`` order, caused by clock skew and long inserts.
+MAX_SKEW: Final = timedelta(minutes=10)
 
 _LAST_ID: Final = 2**63 - 1
 _ALL: Final = Q()
 
 
 class Group(NamedTuple):
-    """What the index of the list begins with."""
+    """A combination of state, queue and kind, the leading columns of the changelist's index."""
 
     state: str
     queue: str
     kind: str
 
 
-class Span(NamedTuple):
-    """Ids between two others, newest first or, going up, oldest first."""
+class IdRange(NamedTuple):
+    """A range of job IDs with exclusive bounds, and the direction in which to scan it."""
 
     after: int = 0
     before: int = _LAST_ID
-    is_up: bool = False
+    ascending: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
-    """What was found in a span.
+class ScanResult:
+    """The matching jobs in an ID range.
 
     Attributes:
-        ids: In the order of the span.
-        is_more: Whether there are more of them.
-        end: The last id that was looked at, where not all were.
+        ids: The job IDs, in scan order.
+        has_more: Whether more jobs matched than were requested.
+        end: The last ID examined, if the scan limit was reached.
     """
 
     ids: Sequence[int]
-    is_more: bool = False
+    has_more: bool = False
     end: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    """What is asked for, by what serves it.
+class QueryPlan:
+    """The filters of a queryset, classified by the index that can serve them.
 
     Attributes:
-        groups: Conditions on state, queue and kind alone.
-        served: The same as one for the database.
-        is_few: Whether an index leads to a few jobs, whatever else is asked.
-        is_scanned: Whether there are conditions that no index serves.
-        since, until: Between which instants the jobs were inserted, if that is known.
+        groups: Predicates on state, queue and kind.
+        group_filter: The same predicates as a ``Q`` object.
+        is_selective: Whether an index narrows the result to a few jobs, regardless of other filters.
+        has_unindexed: Whether any filter has no index.
+        since, until: Bounds on ``inserted_at``, if known.
     """
 
     groups: tuple[Callable[[Group], bool], ...] = ()
-    served: Q = _ALL
-    is_few: bool = False
-    is_scanned: bool = False
+    group_filter: Q = _ALL
+    is_selective: bool = False
+    has_unindexed: bool = False
     since: datetime | None = None
     until: datetime | None = None
 
 
 class Groups:
-    """The states, queues and kinds that there are together, read once; running jobs aside."""
+    """The distinct (state, queue, kind) combinations of non-running jobs, loaded on first use."""
 
     def __init__(self, using: str) -> None:
         self._using = using
 
     @cached_property
-    def found(self) -> Sequence[Group]:
-        """At most one more than :data:`GROUPS`; none on SQLite, whose own indexes do without."""
+    def rows(self) -> Sequence[Group]:
+        """Up to ``MAX_GROUPS + 1`` groups. Empty on SQLite, where queries do not need them."""
         if connections[self._using].vendor != "postgresql":
             return ()
-        return [Group(*row) for row in _run(self._using, "list_groups", limit=GROUPS + 1)]
+        return [Group(*row) for row in _execute(self._using, "list_groups", limit=MAX_GROUPS + 1)]
 
     @property
-    def are_known(self) -> bool:
-        """Whether these are all that there are; ``belay_migrate`` may have to build their index yet."""
-        return 0 < len(self.found) <= GROUPS or connections[self._using].vendor != "postgresql"
+    def is_complete(self) -> bool:
+        """Whether the list is usable: it is within the limit, and ``belay_migrate`` has built the index."""
+        return 0 < len(self.rows) <= MAX_GROUPS or connections[self._using].vendor != "postgresql"
 
-    def of(self, name: str) -> set[str]:
-        """The states, queues or kinds of them."""
-        return {getattr(group, name) for group in self.found}
+    def distinct(self, name: str) -> set[str]:
+        """Return the distinct values of ``"state"``, ``"queue"`` or ``"kind"``."""
+        return {getattr(group, name) for group in self.rows}
 
 
-class ListedJobs(JobQuerySet):
-    """Jobs of the list: a query set that knows what serves its conditions.
+class JobListQuerySet(JobQuerySet):
+    """A job queryset that tracks which of its filters can use an index.
 
-    What is given to :meth:`filter` and :meth:`exclude` is taken to be served by nothing.
+    Conditions passed to :meth:`filter` and :meth:`exclude` are assumed to be unindexed.
     """
 
-    asked = Asked()
+    plan = QueryPlan()
     groups: Groups
 
     @classmethod
-    def all_there_are(cls) -> Self:
-        """Every job."""
-        found = cls(Job)
-        found.groups = Groups(found.db)
-        return found
+    def all_jobs(cls) -> Self:
+        queryset = cls(Job)
+        queryset.groups = Groups(queryset.db)
+        return queryset
 
     def _clone(self) -> Self:
-        found: Self = super()._clone()  # type: ignore[misc]
-        found.asked, found.groups = self.asked, self.groups
-        return found
+        queryset: Self = super()._clone()  # type: ignore[misc]
+        queryset.plan, queryset.groups = self.plan, self.groups
+        return queryset
 
     @property
     def is_on_postgres(self) -> bool:
-        """Whether they stand in PostgreSQL, not in the journal's index."""
+        """Whether the query runs on PostgreSQL rather than on the journal's SQLite index."""
         return connections[self.db].vendor == "postgresql"
 
     @property
-    def are_searched(self) -> bool:
-        """Whether each job has to be looked at to find them."""
-        return self.asked.is_scanned and not self.asked.is_few
-
-    # -- asking ----------------------------------------------------------------------
+    def requires_scan(self) -> bool:
+        """Whether finding the matches requires examining jobs one by one."""
+        return self.plan.has_unindexed and not self.plan.is_selective
 
     def filter(self, *args: Any, **kwargs: Any) -> Self:
-        return self._scanned(super().filter(*args, **kwargs), args, kwargs)
+        return self._mark_unindexed(super().filter(*args, **kwargs), args, kwargs)
 
     def exclude(self, *args: Any, **kwargs: Any) -> Self:
-        return self._scanned(super().exclude(*args, **kwargs), args, kwargs)
+        return self._mark_unindexed(super().exclude(*args, **kwargs), args, kwargs)
 
-    def _scanned(self, found: Self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Self:
+    def _mark_unindexed(self, queryset: Self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Self:
         if any(args) or kwargs:
-            found.asked = replace(self.asked, is_scanned=True)
-        return found
+            queryset.plan = replace(self.plan, has_unindexed=True)
+        return queryset
 
-    def of_groups(self, condition: Q, fits: Callable[[Group], bool]) -> Self:
-        """Narrow by state, queue or kind; ``fits`` says the same as the condition."""
-        found = super().filter(condition)
-        groups = (*self.asked.groups, fits)
-        found.asked = replace(self.asked, groups=groups, served=self.asked.served & condition)
-        return found
+    def filter_groups(self, condition: Q, predicate: Callable[[Group], bool]) -> Self:
+        """Filter by state, queue or kind. ``predicate`` must be equivalent to ``condition``."""
+        queryset = super().filter(condition)
+        groups = (*self.plan.groups, predicate)
+        queryset.plan = replace(self.plan, groups=groups, group_filter=self.plan.group_filter & condition)
+        return queryset
 
-    def few(self, condition: Q) -> Self:
-        """Narrow to a few jobs that an index leads to."""
-        found = super().filter(condition)
-        found.asked = replace(self.asked, is_few=True)
-        return found
+    def filter_selective(self, condition: Q) -> Self:
+        """Filter by an indexed condition that matches few jobs."""
+        queryset = super().filter(condition)
+        queryset.plan = replace(self.plan, is_selective=True)
+        return queryset
 
-    def inserted(self, *, since: datetime | None = None, until: datetime | None = None) -> Self:
-        """Note between which instants the jobs were inserted, so as to look there alone."""
-        found = self._chain()  # type: ignore[attr-defined]
+    def with_insertion_bounds(self, *, since: datetime | None = None, until: datetime | None = None) -> Self:
+        """Record bounds on ``inserted_at`` that narrow the ID range to scan. This does not add a filter."""
+        queryset = self._chain()  # type: ignore[attr-defined]
         if since is not None:
-            found.asked = replace(found.asked, since=max(since, found.asked.since or since))
+            queryset.plan = replace(queryset.plan, since=max(since, queryset.plan.since or since))
         if until is not None:
-            found.asked = replace(found.asked, until=min(until, found.asked.until or until))
-        return found  # type: ignore[no-any-return]
+            queryset.plan = replace(queryset.plan, until=min(until, queryset.plan.until or until))
+        return queryset  # type: ignore[no-any-return]
 
-    # -- finding ---------------------------------------------------------------------
-
-    def look(self, span: Span, limit: int) -> Look:
-        """The first jobs of a span, in a constant number of queries and bounded time."""
-        span = span._replace(before=min(span.before, _LAST_ID))
-        if self.asked.is_few:
-            return _cut(_sorted_ids(self, span, limit + 1), limit)
-        span = self._in_time(span)
-        is_grouped = bool(self.asked.groups) and self.groups.are_known
-        if not self.asked.is_scanned and (is_grouped or not self.asked.groups):
-            return _cut(self._served_ids(span, limit + 1), limit)
+    def scan(self, id_range: IdRange, limit: int) -> ScanResult:
+        """Return up to ``limit`` matching IDs in the range, in bounded time and a fixed number of queries."""
+        id_range = id_range._replace(before=min(id_range.before, _LAST_ID))
+        if self.plan.is_selective:
+            return _to_result(_sorted_ids(self, id_range, limit + 1), limit)
+        id_range = self._narrow_by_time(id_range)
+        is_grouped = bool(self.plan.groups) and self.groups.is_complete
+        if not self.plan.has_unindexed and (is_grouped or not self.plan.groups):
+            return _to_result(self._indexed_ids(id_range, limit + 1), limit)
         if is_grouped:
-            picked = self._served_ids(span, PICKED)
-            within, end = self._among(picked), picked[-1] if len(picked) == PICKED else None
+            candidates = self._indexed_ids(id_range, INDEXED_SCAN_LIMIT)
+            within, end = (
+                self._filter_ids(candidates),
+                candidates[-1] if len(candidates) == INDEXED_SCAN_LIMIT else None,
+            )
         else:
-            end = _first(_within(Job.objects.using(self.db), span)[REACH - 1 : REACH])
-            span = span if end is None else _up_to(span, end)
+            end = next(
+                iter(_ids_in_range(Job.objects.using(self.db), id_range)[SCAN_LIMIT - 1 : SCAN_LIMIT]), None
+            )
+            id_range = id_range if end is None else _up_to(id_range, end)
             within = self
-        found = _cut(list(_within(within, span)[: limit + 1]), limit)
-        return found if found.is_more else replace(found, end=end)
+        result = _to_result(list(_ids_in_range(within, id_range)[: limit + 1]), limit)
+        return result if result.has_more else replace(result, end=end)
 
-    def _among(self, ids: list[int]) -> Self:
-        """Those of many ids, given as one value: as many values they take longer to write than to find."""
-        each = "SELECT unnest(%s::bigint[])" if self.is_on_postgres else "SELECT value FROM json_each(%s)"
-        return self.filter(pk__in=RawSQL(each, [ids if self.is_on_postgres else json.dumps(ids)]))  # noqa: S611
+    def adjacent_ids(self, job_id: int) -> dict[str, int | None]:
+        """Return the IDs of the next newer and next older matching jobs, within the scan limit."""
+        newer = self.scan(IdRange(after=job_id, ascending=True), 1).ids
+        older = self.scan(IdRange(before=job_id), 1).ids
+        return {"newer": next(iter(newer), None), "older": next(iter(older), None)}
 
-    def _served_ids(self, span: Span, limit: int) -> list[int]:
-        served = Job.objects.using(self.db).filter(self.asked.served)
-        if not self.asked.groups or not self.is_on_postgres:
-            return list(_within(served, span)[:limit])
-        groups = [group for group in self.groups.found if all(fits(group) for fits in self.asked.groups)]
-        rows = _run(
+    def _filter_ids(self, ids: list[int]) -> Self:
+        """Filter by IDs passed as one parameter. Binding each separately takes longer than the query."""
+        sql = "SELECT unnest(%s::bigint[])" if self.is_on_postgres else "SELECT value FROM json_each(%s)"
+        return self.filter(pk__in=RawSQL(sql, [ids if self.is_on_postgres else json.dumps(ids)]))  # noqa: S611
+
+    def _indexed_ids(self, id_range: IdRange, limit: int) -> list[int]:
+        jobs = Job.objects.using(self.db).filter(self.plan.group_filter)
+        if not self.plan.groups or not self.is_on_postgres:
+            return list(_ids_in_range(jobs, id_range)[:limit])
+        groups = [
+            group for group in self.groups.rows if all(predicate(group) for predicate in self.plan.groups)
+        ]
+        rows = _execute(
             self.db,
             "list_ids",
-            order="ASC" if span.is_up else "DESC",
+            order="ASC" if id_range.ascending else "DESC",
             states=[group.state for group in groups],
             queues=[group.queue for group in groups],
             kinds=[group.kind for group in groups],
-            after=span.after,
-            before=span.before,
+            after=id_range.after,
+            before=id_range.before,
             limit=limit,
         )
-        running = _sorted_ids(served.filter(state="running"), span, limit)
+        running = _sorted_ids(jobs.filter(state="running"), id_range, limit)
         ids = {job_id for (job_id,) in rows} | set(running)
-        return sorted(ids, reverse=not span.is_up)[:limit]
+        return sorted(ids, reverse=not id_range.ascending)[:limit]
 
-    def _in_time(self, span: Span) -> Span:
-        after, before = span.after, span.before
-        if self.asked.since is not None:
-            after = max(after, _id_at(self.db, self.asked.since - SKEW))
-        if self.asked.until is not None:
-            before = min(before, _id_at(self.db, self.asked.until + SKEW) + 1)
-        return span._replace(after=after, before=before)
-
-
-def _cut(ids: list[int], limit: int) -> Look:
-    return Look(ids[:limit], is_more=len(ids) > limit)
+    def _narrow_by_time(self, id_range: IdRange) -> IdRange:
+        after, before = id_range.after, id_range.before
+        if self.plan.since is not None:
+            after = max(after, _id_at(self.db, self.plan.since - MAX_SKEW))
+        if self.plan.until is not None:
+            before = min(before, _id_at(self.db, self.plan.until + MAX_SKEW) + 1)
+        return id_range._replace(after=after, before=before)
 
 
-def _sorted_ids(few: QuerySet[Any], span: Span, limit: int) -> list[int]:
-    """Ids of a few jobs; said so that PostgreSQL does not look for them through all in the order of ids."""
-    order = F("pk") + 0
-    found = few.filter(pk__gt=span.after, pk__lt=span.before)
-    return list(found.order_by(order if span.is_up else order.desc()).values_list("pk", flat=True)[:limit])
+def _to_result(ids: list[int], limit: int) -> ScanResult:
+    return ScanResult(ids[:limit], has_more=len(ids) > limit)
 
 
-def _within(jobs: QuerySet[Any], span: Span) -> QuerySet[Any, int]:
-    found = jobs.filter(pk__gt=span.after, pk__lt=span.before)
-    return found.order_by("pk" if span.is_up else "-pk").values_list("pk", flat=True)
+def _sorted_ids(jobs: QuerySet[Any], id_range: IdRange, limit: int) -> list[int]:
+    """Return the IDs of a small queryset in scan order."""
+    order = F("pk") + 0  # Prevents PostgreSQL from walking the whole primary key index.
+    queryset = jobs.filter(pk__gt=id_range.after, pk__lt=id_range.before)
+    return list(
+        queryset.order_by(order if id_range.ascending else order.desc()).values_list("pk", flat=True)[:limit]
+    )
 
 
-def _up_to(span: Span, end: int) -> Span:
-    return span._replace(before=end + 1) if span.is_up else span._replace(after=end - 1)
+def _ids_in_range(jobs: QuerySet[Any], id_range: IdRange) -> QuerySet[Any, int]:
+    queryset = jobs.filter(pk__gt=id_range.after, pk__lt=id_range.before)
+    return queryset.order_by("pk" if id_range.ascending else "-pk").values_list("pk", flat=True)
 
 
-def _first(ids: QuerySet[Any, int]) -> int | None:
-    return next(iter(ids), None)
+def _up_to(id_range: IdRange, end: int) -> IdRange:
+    return id_range._replace(before=end + 1) if id_range.ascending else id_range._replace(after=end - 1)
 
 
-def _id_at(using: str, instant: datetime) -> int:
+def _id_at(using: str, timestamp: datetime) -> int:
     field = Job._meta.get_field("inserted_at")
-    [(found,)] = _run(using, "find_id_at", at=field.get_db_prep_value(instant, connections[using]))
-    return int(found)
+    [(job_id,)] = _execute(using, "find_id_at", at=field.get_db_prep_value(timestamp, connections[using]))
+    return int(job_id)
 
 
-def _run(using: str, name: str, *, order: str = "", **params: Any) -> list[tuple[Any, ...]]:
+def _execute(using: str, name: str, *, order: str = "", **params: Any) -> list[tuple[Any, ...]]:
     with connections[using].cursor() as cursor:
-        cursor.execute(_statement(name).replace("{order}", order), params)
+        cursor.execute(_load_sql(name).replace("{order}", order), params)
         rows: list[tuple[Any, ...]] = cursor.fetchall()
         return rows
 
 
 @cache
-def _statement(name: str) -> str:
+def _load_sql(name: str) -> str:
     return files(__package__).joinpath("sql", f"{name}.sql").read_text(encoding="utf-8")
-
-
-def neighbours(listed: ListedJobs, job_id: int) -> dict[str, int | None]:
-    """Ids of the next newer and the next older job of a list, as far as the list itself would look."""
-    newer = listed.look(Span(after=job_id, is_up=True), 1).ids
-    older = listed.look(Span(before=job_id), 1).ids
-    return {"newer": next(iter(newer), None), "older": next(iter(older), None)}

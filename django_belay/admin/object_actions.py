@@ -1,4 +1,4 @@
-"""What is done to one queue or schedule: a question, its answer, an entry in the history."""
+"""The base admin for queues and schedules, and actions that apply to a single one of them."""
 
 from __future__ import annotations
 
@@ -23,79 +23,70 @@ from django_belay.exceptions import BelayError
 from django_belay.inspection.waiting import wait_for_index
 
 from .actions.definitions import Text
-from .base import DeskAdmin, may
-from .history import log
-from .payload import legible
+from .base import BelayModelAdmin, has_permission
+from .history import log_changes
+from .payload import sanitize
 from .urls import link, page_url
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Deed:
-    """Something that is done to what has a name.
+class ObjectAction:
+    """An admin action on a single queue or schedule.
 
     Attributes:
-        name: In its address.
-        label: On its button.
-        permission: Who may, as a codename of the app ``belay``.
-        title: What the page before it and its button say; ``%(name)s`` is what it is done to.
-        says: What will happen.
-        do: Does it with what the form asked for, and says what came of it.
-        logged: What the history says.
-        form: Asks for what it needs.
-        is_end: Whether there may be no page of it any more.
+        name: The identifier used in the URL.
+        label: The button label.
+        permission: The codename of the required permission.
+        title: The confirmation page's title and submit label. ``%(name)s`` is the object's name.
+        description: The explanation on the confirmation page.
+        perform: Called with the object's name and the cleaned form data. Returns a success message.
+        log_message: The message for the admin log.
+        form: The form on the confirmation page.
+        redirect_to_list: Whether to return to the list, because the object may no longer exist.
     """
 
     name: str
     label: Text
     permission: str
     title: Text
-    says: Text
-    do: Callable[[str, dict[str, Any]], str | SafeString]
-    logged: Text
+    description: Text
+    perform: Callable[[str, dict[str, Any]], str | SafeString]
+    log_message: Text
     form: type[forms.Form] = forms.Form
-    is_end: bool = False
+    redirect_to_list: bool = False
 
 
-class NamedAdmin(DeskAdmin):
-    """Pages of what has a name, be it a row or an entry of the settings."""
+class NamedObjectAdmin(BelayModelAdmin):
+    """Base admin for objects that are identified by name and defined in settings or at runtime."""
 
-    deeds: ClassVar[Sequence[Deed]] = ()
+    object_actions: ClassVar[Sequence[ObjectAction]] = ()
     caption: ClassVar[Text]
 
-    # -- what there is, as its kind has it -------------------------------------------------
-
-    def listed(self) -> Iterable[tuple[str, dict[str, str]]]:
-        """All names, each with its facts by their labels."""
+    def get_list_rows(self) -> Iterable[tuple[str, dict[str, str]]]:
+        """Return each object's name and its table cells, keyed by column heading."""
         raise NotImplementedError
 
     def find(self, name: str) -> Any:
-        """What has this name.
-
-        Raises:
-            BelayError: Nothing has.
-        """
+        """Return the object with this name, or raise ``BelayError`` if there is none."""
         raise NotImplementedError
 
-    def edit(self, request: HttpRequest, found: Any, extra: dict[str, Any]) -> HttpResponse:
-        """Its page; who posts to it may change it."""
+    def edit(self, request: HttpRequest, obj: Any, extra: dict[str, Any]) -> HttpResponse:
+        """Display or process the change form. The caller has already checked permissions."""
         raise NotImplementedError
 
-    # -- the pages ---------------------------------------------------------------------------
-
-    def may_change(self, request: HttpRequest) -> bool:
-        """Whether the user may; Django's own permission is for rows that a page writes itself."""
-        return may(request, f"change_{self.opts.model_name}")
+    def can_change(self, request: HttpRequest) -> bool:
+        """Check the change permission. ``has_change_permission()`` is always false, to block ORM writes."""
+        return has_permission(request, f"change_{self.opts.model_name}")
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """All of them, those of the settings, too."""
-        if not self.has_view_permission(request):
-            raise PermissionDenied
-        context = self.framed(
+        """List all objects, including those defined only in settings."""
+        self.require_view_permission(request)
+        context = self.get_page_context(
             request,
             capfirst(str(self.opts.verbose_name_plural)),
             caption=self.caption,
             heading=capfirst(self.opts.verbose_name),
-            rows=[(link(name, self.page_of(name)), facts) for name, facts in self.listed()],
+            rows=[(link(name, self.change_url(name)), cells) for name, cells in self.get_list_rows()],
             may_add=self.has_add_permission(request),
             **(extra_context or {}),
         )
@@ -105,81 +96,84 @@ class NamedAdmin(DeskAdmin):
     def change_view(
         self, request: HttpRequest, object_id: str, form_url: str = "", extra_context: Any = None
     ) -> HttpResponse:
-        """How one is set, and changing it."""
-        if not self.has_view_permission(request):
-            raise PermissionDenied
-        if request.method == "POST" and not self.may_change(request):
+        self.require_view_permission(request)
+        if request.method == "POST" and not self.can_change(request):
             raise PermissionDenied
         try:
-            found = self.find(unquote(object_id))
+            obj = self.find(unquote(object_id))
         except BelayError:
-            gone: HttpResponse = self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
-            return gone
-        return self.edit(request, found, extra_context or {})
+            response: HttpResponse = self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
+            return response
+        return self.edit(request, obj, extra_context or {})
 
     def get_urls(self) -> list[URLPattern]:
-        do = self.admin_site.admin_view(self.do)
+        view = self.admin_site.admin_view(self.action_view)
         name = f"belay_{self.opts.model_name}_do"
-        return [path("<path:object_id>/do/<str:deed>/", do, name=name), *super().get_urls()]
+        return [path("<path:object_id>/do/<str:deed>/", view, name=name), *super().get_urls()]
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
-        """What its name says, also where it has no row; for its history."""
+        """Return an unsaved instance, so that the history view also works for objects without a row."""
         return None if "\0" in object_id else self.model(pk=object_id)
 
     @method_decorator(transaction.non_atomic_requests)
-    def do(self, request: HttpRequest, object_id: str, deed: str) -> HttpResponse:
-        """Ask, and do it once that is confirmed."""
-        found = next((one for one in self.deeds if one.name == deed), None)
-        if found is None:
+    def action_view(self, request: HttpRequest, object_id: str, deed: str) -> HttpResponse:
+        """Display the confirmation page for the action named in the URL, or run it once confirmed."""
+        action = next((item for item in self.object_actions if item.name == deed), None)
+        if action is None:
             raise Http404
-        if not (may(request, found.permission) and self.has_view_permission(request)):
+        if not (has_permission(request, action.permission) and self.has_view_permission(request)):
             raise PermissionDenied
         name = unquote(object_id)
         if request.method != "POST":
-            return HttpResponseRedirect(self.page_of(name))
-        is_sure = "sure" in request.POST
-        form = found.form(request.POST if is_sure else None)
-        if not is_sure or not form.is_valid():
-            return self._ask(request, found, name, form)
-        is_done = self.change(
-            request, name, lambda: found.do(name, form.cleaned_data), logged=lambda: str(found.logged)
+            return HttpResponseRedirect(self.change_url(name))
+        is_confirmed = "sure" in request.POST
+        form = action.form(request.POST if is_confirmed else None)
+        if not is_confirmed or not form.is_valid():
+            return self._confirm(request, action, name, form)
+        is_done = self.apply_change(
+            request,
+            name,
+            lambda: action.perform(name, form.cleaned_data),
+            log_message=lambda: str(action.log_message),
         )
-        is_gone = is_done and found.is_end
-        return HttpResponseRedirect(self.list_url if is_gone else self.page_of(name))
+        is_gone = is_done and action.redirect_to_list
+        return HttpResponseRedirect(self.list_url if is_gone else self.change_url(name))
 
-    def change(
-        self, request: HttpRequest, name: str, work: Callable[[], str], *, logged: Callable[[], str]
+    def apply_change(
+        self, request: HttpRequest, name: str, work: Callable[[], str], *, log_message: Callable[[], str]
     ) -> bool:
-        """Do it, note it in the history, and say what came of it; whether it was done."""
+        """Call ``work``, log the change and show its message or error. Return whether it succeeded."""
         try:
-            said = work()
+            message = work()
         except BelayError as error:
             self.message_user(request, str(error), messages.ERROR)
             return False
-        log(request, [self.model(pk=name)], logged)
-        with suppress(BelayError):  # it is done, whatever the page shows
+        log_changes(request, [self.model(pk=name)], log_message)
+        with suppress(BelayError):  # The change succeeded even if the index is behind.
             wait_for_index()
-        self.message_user(request, said)
+        self.message_user(request, message)
         return True
 
     @property
     def list_url(self) -> str:
-        """Where all of them are."""
         return page_url(f"{self.opts.model_name}_changelist")
 
-    def page_of(self, name: str) -> str:
-        """Where its page is."""
+    def change_url(self, name: str) -> str:
         return page_url(f"{self.opts.model_name}_change", name)
 
-    def offers(self, request: HttpRequest, name: str, deeds: Sequence[str]) -> list[tuple[Text, str]]:
-        """Labels and addresses of those that the user may do."""
+    def get_action_buttons(
+        self, request: HttpRequest, name: str, action_names: Sequence[str]
+    ) -> list[tuple[Text, str]]:
+        """Return the label and URL of each named action that the user has permission to run."""
         return [
-            (deed.label, page_url(f"{self.opts.model_name}_do", name, deed.name))
-            for deed in self.deeds
-            if deed.name in deeds and may(request, deed.permission)
+            (action.label, page_url(f"{self.opts.model_name}_do", name, action.name))
+            for action in self.object_actions
+            if action.name in action_names and has_permission(request, action.permission)
         ]
 
-    def _ask(self, request: HttpRequest, deed: Deed, name: str, form: forms.Form) -> HttpResponse:
-        title = deed.title % {"name": legible(name)}
-        context = self.framed(request, title, deed=deed, form=form, back=self.page_of(name))
+    def _confirm(
+        self, request: HttpRequest, action: ObjectAction, name: str, form: forms.Form
+    ) -> HttpResponse:
+        title = action.title % {"name": sanitize(name)}
+        context = self.get_page_context(request, title, action=action, form=form, back=self.change_url(name))
         return TemplateResponse(request, "django_belay/admin/confirm_one.html", context)

@@ -1,4 +1,4 @@
-"""How the desk shows payloads: decoded, bounded, inert."""
+"""Decoding, truncating and sanitizing payloads for display."""
 
 from __future__ import annotations
 
@@ -17,33 +17,33 @@ from django_belay.contract.envelope import Opaque, decode_or_opaque
 from django_belay.contract.erasure import ERASED
 from django_belay.contract.etf import Limits
 
-from .formatting import number
+from .formatting import format_number
 
-#: Characters of a value that a page shows; the address of the whole value stands beside it.
+#: Maximum characters of a value shown on a page. Longer payloads link to the full value.
 MAX_TEXT: Final = 20_000
-#: Characters of a value in a line.
+#: Maximum characters in a one-line preview.
 MAX_LINE: Final = 100
-#: Bytes of a value that is read together with others.
+#: Maximum size of a value that is loaded as part of a list.
 MAX_BYTES: Final = 8_192
-#: What such a value may hold: a few compressed bytes may stand for a million terms.
+#: Decoding limits for listed values, since a few compressed bytes can expand to a million terms.
 _LIMITS: Final = Limits(max_inflated_bytes=65_536, max_elements=10_000)
 
-# What would turn the text around it, or hide: control characters, and those that change the direction.
-# The joiners of letters (U+200C and U+200D) belong to texts.
-_UNSEEN = re.compile(
+# Control, invisible and bidirectional characters, which could hide or reorder the surrounding text.
+# U+200C and U+200D are allowed because some scripts need them to join letters.
+_INVISIBLE = re.compile(
     "[\x00-\x08\x0b-\x1f\x7f-\x9f\xad\u061c\u180e\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ud800-\udfff\ufeff\ufff9-\ufffb]"
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Payload:
-    """A value to be shown.
+    """A value prepared for display.
 
     Attributes:
-        line: Its beginning in one line; empty where ``note`` says why there is none.
-        text: All of it over several lines, up to a bound; empty where ``line`` says it all.
-        note: What is left out, and why.
-        url: Where the whole value is, if it is not here.
+        line: A one-line preview. Empty if ``note`` explains why the value is not shown.
+        text: The multi-line text, up to ``MAX_TEXT`` characters. Empty if ``line`` is complete.
+        note: An explanation of anything omitted.
+        url: The URL of the full value, if it is not shown in full.
     """
 
     line: str = ""
@@ -53,71 +53,73 @@ class Payload:
 
 
 def decode(data: bytes | memoryview | None) -> Any:
-    """A stored value that is shown together with others; one that takes long to unpack is an ``Opaque``."""
+    """Decode a stored value. Return an ``Opaque`` if it is undecodable or exceeds the decoding limits."""
     return decode_or_opaque(data, limits=_LIMITS)
 
 
-def payload(value: Any, *, url: str = "") -> Payload:
-    """A decoded value for a page; an encrypted one is named, never shown."""
-    if note := _instead(value):
+def build_payload(value: Any, *, url: str = "") -> Payload:
+    """Prepare a decoded value for display. Encrypted values are replaced by a placeholder."""
+    if note := _placeholder(value):
         return Payload(note=note, url=url if isinstance(value, Opaque) else "")
-    line = legible(_dumped(value, indent=None))
+    line = sanitize(_to_json(value, indent=None))
     if len(line) <= MAX_LINE:
         return Payload(line=line)
-    text = whole(value)
+    text = format_full_value(value)
     note = ""
     if len(text) > MAX_TEXT:
-        note = _("The first %(shown)s of %(all)s characters.") % {
-            "shown": number(MAX_TEXT),
-            "all": number(len(text)),
+        note = _("Showing the first %(shown)s of %(all)s characters.") % {
+            "shown": format_number(MAX_TEXT),
+            "all": format_number(len(text)),
         }
     return Payload(line=line[: MAX_LINE - 1] + "…", text=text[:MAX_TEXT], note=note, url=url if note else "")
 
 
-def too_large(size: int, *, url: str) -> Payload:
-    """In place of a value that was not read."""
+def oversized_payload(size: int, *, url: str) -> Payload:
+    """Return a placeholder for a value that was too large to load."""
     return Payload(note=filesizeformat(size), url=url)
 
 
-def whole(value: Any) -> str:
-    """A decoded value over as many lines as it takes; an encrypted one is named."""
-    return _instead(value) or _inert(value if isinstance(value, str) else _dumped(value, indent=2))
+def format_full_value(value: Any) -> str:
+    """Format a decoded value without truncation. Encrypted values are replaced by a placeholder."""
+    return _placeholder(value) or _escape_invisible(
+        value if isinstance(value, str) else _to_json(value, indent=2)
+    )
 
 
-def legible(text: str | None) -> str:
-    """A text in which no character hides or turns others around; the beginning of one without end.
+def sanitize(text: str | None) -> str:
+    """Truncate ``text`` and replace invisible and bidirectional characters with escape sequences.
 
-    An array of texts may hold a NULL, too.
+    ``None`` is accepted because text arrays can contain NULL. The result is not HTML-escaped.
     """
-    shown = "null" if text is None else text
-    return _inert(shown if len(shown) <= MAX_TEXT else f"{shown[:MAX_TEXT]}…")
+    value = "null" if text is None else text
+    return _escape_invisible(value if len(value) <= MAX_TEXT else f"{value[:MAX_TEXT]}…")
 
 
-def _inert(text: str) -> str:
-    return _UNSEEN.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+def _escape_invisible(text: str) -> str:
+    return _INVISIBLE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
-def named(name: str) -> SafeString:
-    """A name that somebody else has chosen, within a sentence."""
-    return format_html('<b dir="auto">{}</b>', legible(name))
+def format_name(name: str) -> SafeString:
+    """Render an untrusted name in bold for use within a sentence."""
+    return format_html('<b dir="auto">{}</b>', sanitize(name))
 
 
-def _instead(value: Any) -> str:
+def _placeholder(value: Any) -> str:
     if is_encrypted(value):
-        return _("Encrypted; the desk does not decrypt.")
+        return _("Encrypted. This value cannot be viewed in the admin.")
     if value == ERASED:
         return _("Erased.")
     if isinstance(value, Opaque):
-        return _("%(size)s without a readable form (%(reason)s): %(bytes)s") % {
+        return _("Cannot decode %(size)s of data (%(reason)s): %(bytes)s") % {
             "size": filesizeformat(len(value.data)),
-            "reason": legible(value.reason),
+            "reason": sanitize(value.reason),
             "bytes": value.preview,
         }
     return ""
 
 
-def _dumped(value: Any, *, indent: int | None) -> str:
+def _to_json(value: Any, *, indent: int | None) -> str:
     try:
         return json.dumps(value, ensure_ascii=False, indent=indent, default=str)
-    except (ValueError, RecursionError) as error:  # an integer of more digits than Python writes
+    except (ValueError, RecursionError) as error:  # For example, an integer with too many digits.
         return f"({error})"

@@ -1,4 +1,4 @@
-"""The pages of queues: how each is set, its limits, and its pauses."""
+"""Admin pages for viewing, pausing and configuring queues."""
 
 from __future__ import annotations
 
@@ -18,195 +18,196 @@ from django_belay.contract.queue_opts import QueueOpts
 from django_belay.db import storage_for_client
 from django_belay.queues import QueueInfo
 
-from .formatting import ago, number, with_problem
-from .object_actions import Deed, NamedAdmin
-from .payload import legible
+from .formatting import format_number, format_relative, with_problem
+from .object_actions import NamedObjectAdmin, ObjectAction
+from .payload import sanitize
 from .queue_form import QueueForm
 from .urls import jobs_url
 
 
 class NodeForm(forms.Form):
-    """Everywhere, or on one node."""
+    """A form for choosing a single node or all nodes."""
 
-    node = forms.ChoiceField(label=gettext_lazy("Where"), required=False)
+    node = forms.ChoiceField(label=gettext_lazy("Node"), required=False)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         known = {row.node for row in storage_for_client().storage.list_nodes()}
         nodes = sorted(known.union(*(info.paused_nodes for info in queues.list())))
-        everywhere = ("", gettext_lazy("on all nodes"))
+        everywhere = ("", gettext_lazy("All nodes"))
         self.fields["node"].choices = [everywhere, *((node, node) for node in nodes)]  # type: ignore[attr-defined]
 
 
-def _pause(name: str, given: dict[str, Any]) -> str:
-    queues.pause(name, node=given["node"] or None)
-    if given["node"]:
-        return _("The queue is paused on %(node)s.") % {"node": given["node"]}
-    return _("The queue is paused.")
+def _pause(name: str, data: dict[str, Any]) -> str:
+    queues.pause(name, node=data["node"] or None)
+    if data["node"]:
+        return _("Queue paused on %(node)s.") % {"node": data["node"]}
+    return _("Queue paused.")
 
 
-def _resume(name: str, given: dict[str, Any]) -> str:
-    info = queues.resume(name, node=given["node"] or None)
+def _resume(name: str, data: dict[str, Any]) -> str:
+    info = queues.resume(name, node=data["node"] or None)
     if info.is_paused:
-        return _("Taken back, but the queue is still paused for all nodes, by the settings or at run time.")
+        return _("The queue is still paused on all nodes, either in settings or at runtime.")
     if info.paused_nodes:
-        return _("The queue goes on, but not on %(nodes)s.") % {"nodes": ", ".join(info.paused_nodes)}
-    return _("The queue goes on.")
+        return _("Queue resumed, but it is still paused on %(nodes)s.") % {
+            "nodes": ", ".join(info.paused_nodes)
+        }
+    return _("Queue resumed.")
 
 
-def _forget(name: str, given: dict[str, Any]) -> str:
+def _reset(name: str, data: dict[str, Any]) -> str:
     queues.delete(name)
-    return _("The queue is as the settings say.")
+    return _("Queue reset to its settings.")
 
 
-class QueueAdmin(NamedAdmin):
-    """All queues that the settings or rows name."""
+class QueueAdmin(NamedObjectAdmin):
+    """Admin for queues, whether defined in settings or at runtime."""
 
-    caption = gettext_lazy("Queues of the settings, and those that were set here")
+    caption = gettext_lazy("Queues defined in settings or at runtime")
 
-    deeds: ClassVar = (
-        Deed(
+    object_actions: ClassVar = (
+        ObjectAction(
             name="pause",
             label=gettext_lazy("Pause"),
             permission="change_queue",
             title=gettext_lazy("Pause queue %(name)s"),
-            says=gettext_lazy(
-                "Workers take no more jobs from it from their next look on, a few seconds from now. Jobs that run "
-                "go on, and new ones wait."
+            description=gettext_lazy(
+                "Workers will stop claiming jobs from this queue within a few seconds. Running jobs will "
+                "continue, and new jobs will wait."
             ),
-            do=_pause,
-            logged=gettext_lazy("Paused."),
+            perform=_pause,
+            log_message=gettext_lazy("Paused."),
             form=NodeForm,
         ),
-        Deed(
+        ObjectAction(
             name="resume",
             label=gettext_lazy("Resume"),
             permission="change_queue",
             title=gettext_lazy("Resume queue %(name)s"),
-            says=gettext_lazy(
-                "Workers take jobs from it again. A pause for all nodes and one for a single node are taken back "
-                "one by one; one that stands in the settings stays."
+            description=gettext_lazy(
+                "Workers will claim jobs from this queue again. Pauses for all nodes and for individual "
+                "nodes must be resumed separately. A queue that is paused in settings stays paused."
             ),
-            do=_resume,
-            logged=gettext_lazy("Resumed."),
+            perform=_resume,
+            log_message=gettext_lazy("Resumed."),
             form=NodeForm,
         ),
-        Deed(
+        ObjectAction(
             name="forget",
-            label=gettext_lazy("Reset to the settings"),
+            label=gettext_lazy("Reset to settings"),
             permission="change_queue",
-            title=gettext_lazy("Set queue %(name)s back to the settings"),
-            says=gettext_lazy("Limits that were set here are forgotten, and so are pauses."),
-            do=_forget,
-            logged=gettext_lazy("Set back to the settings."),
+            title=gettext_lazy("Reset queue %(name)s to its settings"),
+            description=gettext_lazy("All limits and pauses set at runtime will be removed."),
+            perform=_reset,
+            log_message=gettext_lazy("Reset to settings."),
         ),
     )
 
-    def listed(self) -> Iterator[tuple[str, dict[str, str]]]:
+    def get_list_rows(self) -> Iterator[tuple[str, dict[str, str]]]:
         for info in queues.list():
-            yield info.name, _facts(info)
+            yield info.name, _summary(info)
 
     def find(self, name: str) -> QueueInfo:
         return queues.get(name)
 
-    def edit(self, request: HttpRequest, found: QueueInfo, extra: dict[str, Any]) -> HttpResponse:
-        form = QueueForm(request.POST) if request.method == "POST" else QueueForm.of(found.opts or {})
-        if form.is_bound and form.is_valid() and self._save(request, found.name, form):
-            return HttpResponseRedirect(self.page_of(found.name))
-        return self._page(request, found, form, extra)
+    def edit(self, request: HttpRequest, obj: QueueInfo, extra: dict[str, Any]) -> HttpResponse:
+        form = QueueForm(request.POST) if request.method == "POST" else QueueForm.from_options(obj.opts or {})
+        if form.is_bound and form.is_valid() and self._save(request, obj.name, form):
+            return HttpResponseRedirect(self.change_url(obj.name))
+        return self._render(request, obj, form, extra)
 
     def _save(self, request: HttpRequest, name: str, form: QueueForm) -> bool:
         def put() -> str:
             queues.put(name, **form.opts)
             return ngettext(
-                "Saved. Workers take it up within %(count)s second.",
-                "Saved. Workers take it up within %(count)s seconds.",
+                "Queue saved. Workers will apply the change within %(count)s second.",
+                "Queue saved. Workers will apply the change within %(count)s seconds.",
                 round(conf.get().sync_interval),
             ) % {"count": round(conf.get().sync_interval)}
 
-        return self.change(request, name, put, logged=lambda: _("Limits changed."))
+        return self.apply_change(request, name, put, log_message=lambda: _("Limits changed."))
 
-    def _page(
+    def _render(
         self, request: HttpRequest, info: QueueInfo, form: QueueForm, extra: dict[str, Any]
     ) -> HttpResponse:
-        is_set = info.opts is not None
+        has_overrides = info.opts is not None
         paused = info.is_paused or bool(info.paused_nodes)
-        deeds = ["pause", *(["resume"] if paused else []), *(["forget"] if is_set or paused else [])]
-        context = self.framed(
+        action_names = [
+            "pause",
+            *(["resume"] if paused else []),
+            *(["forget"] if has_overrides or paused else []),
+        ]
+        context = self.get_page_context(
             request,
-            _("Queue %(name)s") % {"name": legible(info.name)},
+            _("Queue %(name)s") % {"name": sanitize(info.name)},
             name=info.name,
             jobs_url=jobs_url(queue=info.name),
-            standing=_standing(info),
-            limits=_limits(info.effective),
+            status=_status_badge(info),
+            limits=list(_describe_limits(info.effective)),
             problems=info.problems,
-            updated=ago(info.updated_at, conf.clock().now()) if info.updated_at else "",
-            offers=self.offers(request, info.name, deeds),
-            form=form if self.may_change(request) else None,
-            settings=_limits(_of_settings(info.name)),
+            updated=format_relative(info.updated_at, conf.clock().now()) if info.updated_at else "",
+            action_buttons=self.get_action_buttons(request, info.name, action_names),
+            form=form if self.can_change(request) else None,
+            settings=list(_describe_limits(_options_from_settings(info.name))),
             **extra,
         )
         return TemplateResponse(request, "django_belay/admin/queue.html", context)
 
 
-# -- words ------------------------------------------------------------------------------
-
-
-def _facts(info: QueueInfo) -> dict[str, str]:
+def _summary(info: QueueInfo) -> dict[str, str]:
     return {
-        _("State"): _standing(info),
-        _("Limits in force"): with_problem("; ".join(_limits(info.effective)), "; ".join(info.problems)),
-        _("From"): _("settings") if info.opts is None else _("set here"),
+        _("State"): _status_badge(info),
+        _("Effective limits"): with_problem(
+            "; ".join(_describe_limits(info.effective)), "; ".join(info.problems)
+        ),
+        _("Source"): _("settings") if info.opts is None else _("runtime"),
     }
 
 
-def _standing(info: QueueInfo) -> SafeString:
+def _status_badge(info: QueueInfo) -> SafeString:
     if info.is_paused:
         return format_html('<span class="belay-state belay-paused">{}</span>', _("paused"))
     if info.paused_nodes:
         nodes = _("paused on %(nodes)s") % {"nodes": ", ".join(info.paused_nodes)}
         return format_html('<span class="belay-state belay-paused">{}</span>', nodes)
-    return format_html('<span class="belay-state">{}</span>', _("open"))
+    return format_html('<span class="belay-state">{}</span>', _("active"))
 
 
-def _of_settings(name: str) -> QueueOpts:
-    found = conf.get().queues.get(name)
-    if found is None:
+def _options_from_settings(name: str) -> QueueOpts:
+    queue = conf.get().queues.get(name)
+    if queue is None:
         return QueueOpts(limit=conf.DEFAULT_LIMIT)
-    return QueueOpts(limit=found.limit, limits=found.limits)
+    return QueueOpts(limit=queue.limit, limits=queue.limits)
 
 
-def _limits(opts: QueueOpts) -> list[str]:
-    """A queue's options, a sentence each."""
-    return list(_say(opts))
-
-
-def _say(opts: QueueOpts) -> Iterator[str]:
+def _describe_limits(opts: QueueOpts) -> Iterator[str]:
+    """Yield a short description of each limit that is set."""
     limits = opts.limits
     if opts.limit is not None:
-        least, most = opts.limit
-        if least == most:
-            yield _("%(most)s at a time in a process") % {"most": number(most)}
+        minimum, maximum = opts.limit
+        if minimum == maximum:
+            yield _("Concurrency: %(max)s per process") % {"max": format_number(maximum)}
         else:
-            yield _("%(least)s to %(most)s at a time in a process") % {
-                "least": number(least),
-                "most": number(most),
+            yield _("Concurrency: %(min)s to %(max)s per process") % {
+                "min": format_number(minimum),
+                "max": format_number(maximum),
             }
     if limits.global_limit is not None:
-        yield _("%(most)s at a time everywhere") % {"most": number(limits.global_limit)}
+        yield _("Global concurrency: %(max)s") % {"max": format_number(limits.global_limit)}
     if limits.rate is not None:
         rate = limits.rate
-        facts = {
-            "allowed": number(rate.allowed),
-            "period": number(rate.period_s),
+        params = {
+            "allowed": format_number(rate.allowed),
+            "period": format_number(rate.period_s),
             "resource": rate.resource,
         }
         if rate.resource is None:
-            yield _("%(allowed)s units in %(period)s seconds") % facts
+            yield _("Rate limit: %(allowed)s per %(period)s s") % params
         else:
-            yield _("%(allowed)s units in %(period)s seconds, shared as %(resource)s") % facts
+            yield _("Rate limit: %(allowed)s per %(period)s s (shared resource %(resource)s)") % params
     if limits.partition is not None:
-        yield _("by %(key)s of the %(column)s") % {
+        yield _("Partitioned by %(column)s key %(key)s") % {
             "key": limits.partition.key,
             "column": limits.partition.column,
         }

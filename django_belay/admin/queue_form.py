@@ -1,4 +1,4 @@
-"""The options of a queue, field by field, as :func:`django_belay.queues.put` takes them."""
+"""The form that builds the options for :func:`django_belay.queues.put`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django_belay.contract import queue_opts
 from django_belay.contract.admission import MAX_COUNT
 from django_belay.contract.queue_opts import MAX_LIMIT, MAX_PERIOD_S, QueueOpts
 
-#: Fields by what a finding of the contract's reader is about.
+#: Maps the path of an invalid option to the form field that shows the error.
 _FIELDS: Final[Mapping[tuple[str, ...], str]] = {
     ("limit",): "limit_max",
     ("limit", "min"): "limit_min",
@@ -27,100 +27,109 @@ _FIELDS: Final[Mapping[tuple[str, ...], str]] = {
 }
 
 
-def _number(label: Any, most: int, *, least: int = 1, help_text: Any = "") -> forms.IntegerField:
+def _integer_field(label: Any, maximum: int, *, minimum: int = 1, help_text: Any = "") -> forms.IntegerField:
     return forms.IntegerField(
-        label=label, required=False, min_value=least, max_value=most, help_text=help_text
+        label=label, required=False, min_value=minimum, max_value=maximum, help_text=help_text
     )
 
 
 class QueueForm(forms.Form):
-    """Every option that a row may hold; what is left empty goes back to the settings."""
+    """A form for a queue's runtime options. Blank fields fall back to settings."""
 
-    limit_max = _number(
-        _("Jobs at a time"),
+    limit_max = _integer_field(
+        _("Concurrency"),
         MAX_LIMIT,
-        help_text=_("At most so many in one worker process."),
+        help_text=_("Maximum number of jobs that each worker process runs at once."),
     )
-    limit_min = _number(
-        _("At least"),
+    limit_min = _integer_field(
+        _("Min concurrency"),
         MAX_LIMIT,
-        help_text=_("With this, a process finds out by itself how many between the two it can do well."),
+        help_text=_(
+            "If set, each process adjusts its concurrency automatically between this value and the maximum."
+        ),
     )
-    global_limit = _number(
-        _("Jobs at a time everywhere"),
+    global_limit = _integer_field(
+        _("Global concurrency"),
         MAX_COUNT,
-        help_text=_("Over all processes; with a partition, of each of its values."),
+        help_text=_(
+            "Maximum number of jobs running at once across all workers. Applies per partition if the queue "
+            "is partitioned."
+        ),
     )
-    rate_allowed = _number(_("Units allowed"), MAX_COUNT, least=0, help_text=_("So much in each period."))
-    rate_period = _number(_("Period in seconds"), MAX_PERIOD_S)
-    rate_estimate = _number(
-        _("Units of a job"),
+    rate_allowed = _integer_field(
+        _("Rate limit"), MAX_COUNT, minimum=0, help_text=_("Maximum number of units per period.")
+    )
+    rate_period = _integer_field(_("Rate period (seconds)"), MAX_PERIOD_S)
+    rate_estimate = _integer_field(
+        _("Estimated units per job"),
         MAX_COUNT,
-        least=0,
-        help_text=_("What a job counts until its code says what it really used; 1 if left empty."),
+        minimum=0,
+        help_text=_("Counted against the rate limit until the job reports its actual usage. Defaults to 1."),
     )
     rate_resource = forms.CharField(
-        label=_("Shared as"),
+        label=_("Shared resource"),
         required=False,
-        help_text=_("Queues that give the same name here share one rate."),
+        help_text=_("Queues with the same resource name share one rate limit."),
     )
     partition_column = forms.ChoiceField(
-        label=_("Partitioned by"),
+        label=_("Partition by"),
         required=False,
-        choices=[("", "—"), ("input", _("a key of the input")), ("meta", _("a key of the meta"))],
-        help_text=_("Jobs with different values take turns."),
+        choices=[("", "—"), ("input", _("Input")), ("meta", _("Meta"))],
+        help_text=_(
+            "Jobs are grouped by the value of the partition key, and workers alternate between the groups."
+        ),
     )
-    partition_key = forms.CharField(label=_("Key"), required=False)
+    partition_key = forms.CharField(label=_("Partition key"), required=False)
 
     @classmethod
-    def of(cls, opts: object) -> QueueForm:
-        """The form with what a row holds; a value that does not fit is left out."""
-        return cls(initial=fields_of(queue_opts.parse(opts)[0]))
+    def from_options(cls, opts: object) -> QueueForm:
+        """Return an unbound form populated from stored options, ignoring invalid values."""
+        return cls(initial=_to_initial(queue_opts.parse(opts)[0]))
 
     def clean(self) -> dict[str, Any]:
-        """All of it as the contract reads it."""
-        given = super().clean() or {}
+        """Validate the options with the parser that workers use."""
+        data = super().clean() or {}
         if self.errors:
-            return given
-        if given["limit_min"] is not None and given["limit_max"] is None:
-            self.add_error("limit_max", gettext("Give this, too."))
-            return given
-        self.opts = _opts(given)
+            return data
+        if data["limit_min"] is not None and data["limit_max"] is None:
+            self.add_error("limit_max", gettext("This field is required when min concurrency is set."))
+            return data
+        self.opts = _to_options(data)
         for finding in queue_opts.parse(self.opts)[1]:
             self.add_error(_FIELDS.get(finding.path), f"{finding.message}. {finding.hint}")
-        return given
+        return data
 
 
-def fields_of(opts: QueueOpts) -> dict[str, Any]:
-    """Options as the form's fields."""
+def _to_initial(opts: QueueOpts) -> dict[str, Any]:
+    """Convert queue options to initial form data."""
     limits = opts.limits
-    found: dict[str, Any] = {"global_limit": limits.global_limit}
+    initial: dict[str, Any] = {"global_limit": limits.global_limit}
     if opts.limit is not None:
-        least, most = opts.limit
-        found |= {"limit_max": most, "limit_min": None if least == most else least}
+        minimum, maximum = opts.limit
+        initial |= {"limit_max": maximum, "limit_min": None if minimum == maximum else minimum}
     if limits.rate is not None:
         rate = limits.rate
-        found |= {"rate_allowed": rate.allowed, "rate_period": rate.period_s}
-        found |= {"rate_estimate": rate.estimate, "rate_resource": rate.resource}
+        initial |= {"rate_allowed": rate.allowed, "rate_period": rate.period_s}
+        initial |= {"rate_estimate": rate.estimate, "rate_resource": rate.resource}
     if limits.partition is not None:
-        found |= {"partition_column": limits.partition.column, "partition_key": limits.partition.key}
-    return found
+        initial |= {"partition_column": limits.partition.column, "partition_key": limits.partition.key}
+    return initial
 
 
-def _opts(given: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields as options; what is empty is not said."""
+def _to_options(data: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert cleaned form data to queue options, omitting blank fields."""
     rate = {
-        key: given[f"rate_{key}"]
+        key: data[f"rate_{key}"]
         for key in queue_opts.RATE_KEYS
-        if given[f"rate_{key}"] is not None and given[f"rate_{key}"] != ""
+        if data[f"rate_{key}"] is not None and data[f"rate_{key}"] != ""
     }
-    least, most = given["limit_min"], given["limit_max"]
+    minimum, maximum = data["limit_min"], data["limit_max"]
     opts = {
-        "limit": most if least is None else {"min": least, "max": most},
-        "global_limit": given["global_limit"],
+        "limit": maximum if minimum is None else {"min": minimum, "max": maximum},
+        "global_limit": data["global_limit"],
         "rate": rate or None,
-        "partition": [given["partition_column"], given["partition_key"]]
-        if given["partition_column"] or given["partition_key"]
+        "partition": [data["partition_column"], data["partition_key"]]
+        if data["partition_column"] or data["partition_key"]
         else None,
     }
     return {key: value for key, value in opts.items() if value is not None}

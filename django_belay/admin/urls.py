@@ -1,4 +1,4 @@
-"""Where the pages of the desk are, and links to them."""
+"""Helpers for building admin URLs and links."""
 
 from __future__ import annotations
 
@@ -15,25 +15,27 @@ from django.utils.timezone import localtime
 
 from django_belay.models import Job
 
-from .formatting import badge
-from .payload import legible
+from .formatting import state_badge
+from .payload import sanitize
 
-#: No address has these: browsers take dots for steps up.
-NAMELESS: Final = frozenset({"", ".", ".."})
+#: Names that cannot be a URL path segment, because browsers resolve dots as relative paths.
+UNROUTABLE_NAMES: Final = frozenset({"", ".", ".."})
 
 
 def page_url(page: str, /, *args: Any, **query: Any) -> str:
-    """A page by its name, such as ``job_tree``; for a name that no address has, the list that it stands in."""
-    is_below = page != "job_change" and any(isinstance(arg, int) and arg < 0 for arg in args)
-    if is_below or NAMELESS.intersection(args):  # no SDK gives such ids, but rows may name them
+    """Reverse an admin page such as ``job_tree``, or its changelist if ``args`` cannot appear in a URL."""
+    is_negative = page != "job_change" and any(isinstance(arg, int) and arg < 0 for arg in args)
+    if is_negative or UNROUTABLE_NAMES.intersection(
+        args
+    ):  # No SDK creates such IDs, but rows can reference them.
         page, args = f"{page.partition('_')[0]}_changelist", ()
     url = reverse(f"admin:belay_{page}", args=[quote(arg) for arg in args])
-    given = {key: value for key, value in query.items() if value is not None}
-    return f"{url}?{urlencode(given)}" if given else url
+    params = {key: value for key, value in query.items() if value is not None}
+    return f"{url}?{urlencode(params)}" if params else url
 
 
 def jobs_url(*, finished_since: datetime | None = None, **filters: Any) -> str:
-    """The list of the jobs that its filters leave, such as ``state="failed"``, or lookups of a column."""
+    """Return the URL of the job changelist with filters or field lookups, such as ``state="failed"``."""
     if finished_since is not None:
         date, time = f"{localtime(finished_since):%Y-%m-%d %H:%M:%S}".split()
         filters |= {"finished_at__range__gte_0": date, "finished_at__range__gte_1": time}
@@ -41,36 +43,36 @@ def jobs_url(*, finished_since: datetime | None = None, **filters: Any) -> str:
 
 
 def link(text: object, url: str) -> SafeString:
-    """A link; the text alone where there is no address."""
-    shown = text if isinstance(text, SafeString) else legible(str(text))
-    return format_html('<a href="{}">{}</a>', url, shown) if url else format_html("{}", shown)
+    """Render a link, or only the text if ``url`` is empty."""
+    label = text if isinstance(text, SafeString) else sanitize(str(text))
+    return format_html('<a href="{}">{}</a>', url, label) if url else format_html("{}", label)
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
-    """Addresses on a job's page.
+class JobUrls:
+    """A builder for the URLs and links on a job's detail page.
 
     Attributes:
-        filters: The query string of the list that the reader came from; a job's page keeps it.
-        seen: The models whose pages the reader may see.
+        filters: The changelist query string to preserve.
+        viewable: The names of the models that the user may view.
     """
 
     filters: str = ""
-    seen: frozenset[str] = frozenset({"job"})
+    viewable: frozenset[str] = frozenset({"job"})
 
     def job(self, job_id: int, page: str = "job_change", /, **query: Any) -> str:
-        """A page of a job that leads back to the list."""
+        """Return the URL of a job page, preserving the changelist filters."""
         return page_url(page, job_id, **query, _changelist_filters=self.filters or None)
 
-    def value(self, job_id: int, of: str, name: str = "") -> str:
-        """One payload of a job."""
-        return page_url("job_value", job_id, of=of, name=name or None)
+    def value(self, job_id: int, source: str, name: str = "") -> str:
+        """Return the URL that shows one of the job's payloads in full."""
+        return page_url("job_value", job_id, of=source, name=name or None)
 
     def link(self, text: str, page: str, /, *args: Any, **query: Any) -> SafeString:
-        """A link to a page, for who may see it."""
-        is_seen = page.partition("_")[0] in self.seen
-        return link(text, page_url(page, *args, **query) if is_seen else "")
+        """Render a link, or only the text if the user may not view the page."""
+        can_view = page.partition("_")[0] in self.viewable
+        return link(text, page_url(page, *args, **query) if can_view else "")
 
     def job_link(self, job: Job, text: str) -> SafeString:
-        """A link to a job, with its state."""
-        return format_html("{} {}", self.link(text, "job_change", job.pk), badge(job.state))
+        """Render a link to a job, followed by its state badge."""
+        return format_html("{} {}", self.link(text, "job_change", job.pk), state_badge(job.state))

@@ -18,15 +18,14 @@ from django_belay import conf
 class MigrateSchema(Operation):
     """Bring the belay_* tables up to date, as ``manage.py belay_migrate`` does.
 
-    On databases other than PostgreSQL it does nothing. Backwards it does nothing either:
-    the tables may hold other SDKs' jobs, and dropping them is no migration's business.
+    The operation only affects PostgreSQL. Reversing it keeps the tables, which may hold other SDKs' jobs.
     """
 
     reversible = True
-    atomic = False  # indexes on tables with rows are built concurrently
+    atomic = False  # Indexes on non-empty tables are built concurrently.
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
-        """The state of the models stands in operations of its own."""
+        """Do nothing. Separate operations define the model state."""
 
     def database_forwards(
         self,
@@ -50,7 +49,7 @@ class MigrateSchema(Operation):
         from_state: ProjectState,
         to_state: ProjectState,
     ) -> None:
-        """Nothing: see the class."""
+        """Keep the tables."""
 
     def describe(self) -> str:
         return "Run the belay_* DDL (backwards: keep the tables)"

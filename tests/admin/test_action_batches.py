@@ -38,12 +38,12 @@ Cut = Callable[..., None]
 def cut(monkeypatch: pytest.MonkeyPatch) -> Cut:
     """Makes batches of so many jobs, one a request."""
 
-    def cut_(name: str, piece: int, *, page: int = 500, members: int = 5_000) -> None:
+    def cut_(name: str, batch_size: int, *, page: int = 500, members: int = 5_000) -> None:
         monkeypatch.setattr(progress, "REQUEST_S", 0.0)
-        monkeypatch.setattr(scope, "MEANT", 0)
-        monkeypatch.setattr(progress, "PAGE", page)
-        monkeypatch.setattr(progress, "MEMBERS", members)
-        monkeypatch.setitem(ACTIONS, name, replace(ACTIONS[name], piece=piece))  # type: ignore[arg-type]
+        monkeypatch.setattr(scope, "MAX_PINNED_IDS", 0)
+        monkeypatch.setattr(progress, "PAGE_SIZE", page)
+        monkeypatch.setattr(progress, "MAX_MEMBERS", members)
+        monkeypatch.setitem(ACTIONS, name, replace(ACTIONS[name], batch_size=batch_size))  # type: ignore[arg-type]
 
     return cut_
 
@@ -90,14 +90,14 @@ def test_the_lists_menu_takes_all_that_match(admin_client: Client) -> None:
     assert states([*ids, other.id]) == ["ready"] * 4
 
 
-@pytest.mark.parametrize("piece", [1, 100])
+@pytest.mark.parametrize("batch_size", [1, 100])
 def test_what_no_index_serves_is_looked_for_part_by_part(
-    admin_client: Client, cut: Cut, monkeypatch: pytest.MonkeyPatch, piece: int
+    admin_client: Client, cut: Cut, monkeypatch: pytest.MonkeyPatch, batch_size: int
 ) -> None:
-    monkeypatch.setattr(job_query, "REACH", 2)
-    monkeypatch.setattr(job_query, "PICKED", 2)
+    monkeypatch.setattr(job_query, "SCAN_LIMIT", 2)
+    monkeypatch.setattr(job_query, "INDEXED_SCAN_LIMIT", 2)
     ids = fail_all(9)
-    cut("retry", piece)
+    cut("retry", batch_size)
     page = act(admin_client, "retry", query="errors=yes&q=value%3D0")
     assert "Retry 3 jobs" in text_of(page)
     assert confirm(admin_client, "retry", page) == ["3 jobs were retried."]
@@ -105,8 +105,8 @@ def test_what_no_index_serves_is_looked_for_part_by_part(
 
 
 def test_a_count_that_ended_early_says_so(admin_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scope, "COUNTED", 2)
-    monkeypatch.setattr(scope, "SKIPPED", 1)
+    monkeypatch.setattr(scope, "MAX_COUNTED", 2)
+    monkeypatch.setattr(scope, "MAX_COUNTED_SKIPS", 1)
     ids = [*fail_all(3), *jobs.echo.enqueue_many([{"value": n} for n in range(2)]).ids]
     wait_for_index()
     page = act(admin_client, "retry", query="")
@@ -121,7 +121,7 @@ def test_a_count_that_ended_early_says_so(admin_client: Client, monkeypatch: pyt
 def test_what_was_not_searched_is_left_alone_and_told(
     admin_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scope, "COUNTED", 2)
+    monkeypatch.setattr(scope, "MAX_COUNTED", 2)
     ids = fail_all(5)
     page = act(admin_client, "retry", query="errors=yes")
     assert "Retry 2 jobs" in text_of(page)
@@ -242,7 +242,7 @@ def test_an_outage_half_way_loses_nothing(
     def refuse(ids: Any, given: Any) -> Any:
         raise Unavailable("the database does not answer")
 
-    monkeypatch.setitem(ACTIONS, "retry", replace(action, do=refuse))  # type: ignore[arg-type]
+    monkeypatch.setitem(ACTIONS, "retry", replace(action, perform=refuse))  # type: ignore[arg-type]
     halted = act(admin_client, "retry", run=signed(half))
     assert "the database does not answer" in text_of(halted)
     assert "2 of 4 jobs." in text_of(halted)
@@ -321,11 +321,13 @@ def test_members_that_cannot_run_are_named(admin_client: Client, cut: Cut) -> No
     assert "2 jobs were cancelled again at once" in said[1]
 
 
-@pytest.mark.parametrize("piece", [1, 2, 100])
-def test_no_member_runs_before_its_turn_to_be_cancelled(admin_client: Client, cut: Cut, piece: int) -> None:
+@pytest.mark.parametrize("batch_size", [1, 2, 100])
+def test_no_member_runs_before_its_turn_to_be_cancelled(
+    admin_client: Client, cut: Cut, batch_size: int
+) -> None:
     chain = insert_chain(4, ignore=("cancelled", "failed"), first_has_least=True)
     wait_for_index()
-    cut("cancel", piece)
+    cut("cancel", batch_size)
     page = act(admin_client, "cancel", query="")
     half = act(admin_client, "cancel", run=signed(page))
     assert [job.id for job in claim()] in ([chain[0]], [])

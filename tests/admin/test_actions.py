@@ -15,7 +15,7 @@ from django.utils import timezone, translation
 
 from django_belay import client as belay
 from django_belay.admin.actions.definitions import ACTIONS
-from django_belay.admin.actions.views import actions_for
+from django_belay.admin.actions.views import get_action_buttons
 from django_belay.admin.history import entries_since
 from django_belay.contract.outcome import Succeeded
 from django_belay.inspection.waiting import wait_for_index
@@ -144,7 +144,7 @@ def test_to_run_a_waiting_job_now_is_to_time_it_out(admin_client: Client) -> Non
 def test_a_jobs_page_offers_what_its_user_may(rf: RequestFactory, admin_user: Any) -> None:
     request = rf.get("/")
     request.user = admin_user
-    offers = {offer.name: offer for offer in actions_for(request, Job(pk=1, state="failed"))}
+    offers = {offer.name: offer for offer in get_action_buttons(request, Job(pk=1, state="failed"))}
     assert offers["retry"].is_allowed_in_state
     assert not offers["cancel"].is_allowed_in_state
     assert offers["retry"].url == "/admin/belay/job/act/retry/"

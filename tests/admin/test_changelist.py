@@ -197,8 +197,8 @@ def test_pages_lead_to_all_jobs_and_back(show: Show, query: str) -> None:
 def test_what_no_index_serves_is_searched_piece_by_piece(
     show: Show, monkeypatch: pytest.MonkeyPatch, query: str
 ) -> None:
-    monkeypatch.setattr(job_query, "REACH", 10)
-    monkeypatch.setattr(job_query, "PICKED", 10)
+    monkeypatch.setattr(job_query, "SCAN_LIMIT", 10)
+    monkeypatch.setattr(job_query, "INDEXED_SCAN_LIMIT", 10)
     made = insert(*[{"input": {"n": n % 24}} for n in range(48)])
     first = show(query)
     assert ids(first) == []
@@ -214,7 +214,7 @@ def test_what_no_index_serves_is_searched_piece_by_piece(
 def test_jobs_are_counted_as_far_as_it_is_worth(show: Show, monkeypatch: pytest.MonkeyPatch) -> None:
     insert(*[{}] * 60)
     assert "60 jobs</p>" in show("?kind=shop.send")
-    monkeypatch.setattr(pagination, "COUNTED", 50)
+    monkeypatch.setattr(pagination, "MAX_COUNTED", 50)
     page = show("?kind=shop.send")
     assert "50+ jobs</p>" in page
     assert "Select all 50+ jobs that match" in page
@@ -229,7 +229,7 @@ def test_the_list_does_without_its_index(show: Show) -> None:
 
 
 def test_many_kinds_are_looked_through_job_by_job(show: Show, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(job_query, "GROUPS", 3)
+    monkeypatch.setattr(job_query, "MAX_GROUPS", 3)
     made = insert(*[{"kind": f"tenant-{n}.send"} for n in range(6)])
     assert ids(show("?kind=tenant-1.send")) == [made[1]]
     assert ids(show("?q=tenant-&state=ready")) == made[::-1]
@@ -324,7 +324,7 @@ def test_a_query_string_means_the_jobs_of_all_its_pages(admin_user: User, rf: Re
     request = rf.post("/")
     request.user = admin_user
     pages: Any = admin.site._registry[Job]
-    chosen = pages.selection(request, f"?kind=shop.send&p=older-{made[1]}").queryset
+    chosen = pages.get_selection(request, f"?kind=shop.send&p=older-{made[1]}").queryset
     assert list(chosen.values_list("pk", flat=True)) == made[::-1]
 
 

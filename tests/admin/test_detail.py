@@ -17,7 +17,7 @@ from django.utils import translation
 
 from django_belay import client as belay
 from django_belay import conf, queues, schedules
-from django_belay.admin.detail.queries import EVENTS, STEPS
+from django_belay.admin.detail.queries import EVENTS_PER_PAGE, STEPS_PER_PAGE
 from django_belay.contract import envelope
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.storage.base import NewStep
@@ -326,11 +326,11 @@ def add_journal(job_id: int, steps: int, events: int) -> None:
 
 def test_a_long_journal_comes_in_pages(admin_client: Client, clock: SimClock) -> None:
     job = jobs.echo.enqueue(1)
-    for number in range(STEPS + 5):
+    for number in range(STEPS_PER_PAGE + 5):
         clock.advance(1)
         storage().put_step(job.id, NewStep(name=f"s{number}", value=b"1"), now=clock.now())
     newest = read(admin_client, job.id)
-    assert f"Steps 6 to {STEPS + 5} of {STEPS + 5} Earlier steps" in newest
+    assert f"Steps 6 to {STEPS_PER_PAGE + 5} of {STEPS_PER_PAGE + 5} Earlier steps" in newest
     assert "Step s4 " not in newest
     assert "Step s5 " in newest
     assert " Inserted 0" not in newest.partition("What happened")[2]
@@ -348,12 +348,14 @@ def test_a_large_fan_out_is_told(admin_client: Client) -> None:
 
 def test_many_events_are_folded_and_the_earlier_ones_linked(admin_client: Client, clock: SimClock) -> None:
     job = jobs.echo.enqueue(1)
-    for number in range(2 * EVENTS + 10):
+    for number in range(2 * EVENTS_PER_PAGE + 10):
         clock.advance(1)
         storage().append_event(job.id, {"n": number}, now=clock.now())
     page = read(admin_client, job.id)
-    assert in_order(page, "Earlier events", f"{EVENTS} events", f'{{"n": {2 * EVENTS + 9}}}')
-    first = 2 * EVENTS + 10 - EVENTS + 1
+    assert in_order(
+        page, "Earlier events", f"{EVENTS_PER_PAGE} events", f'{{"n": {2 * EVENTS_PER_PAGE + 9}}}'
+    )
+    first = 2 * EVENTS_PER_PAGE + 10 - EVENTS_PER_PAGE + 1
     earlier = read(admin_client, job.id, events=first)
     assert in_order(earlier, "Back to the steps", "Event 1 ", f"Event {first - 1}")
     assert f"Event {first} " not in earlier

@@ -7,24 +7,30 @@ from decimal import Decimal
 
 from django.utils import translation
 
-from django_belay.admin.formatting import Amount, dollars, number, span, tokens
+from django_belay.admin.formatting import (
+    DisplayCount,
+    format_dollars,
+    format_duration,
+    format_number,
+    format_tokens,
+)
 
 
 def said(language: str) -> list[str]:
     """One of each, in a language."""
     with translation.override(language):
         return [
-            number(1_234_567),
-            number(2.96, places=1),
-            str(Amount(5_000, is_more=True)),
-            span(timedelta(days=2, hours=5, minutes=3)),
-            span(timedelta(hours=2, minutes=5)),
-            span(timedelta(seconds=1.44)),
-            span(timedelta(milliseconds=250)),
-            dollars(1_234_500_000),
-            dollars(2_100),
-            dollars(0),
-            tokens(1_200),
+            format_number(1_234_567),
+            format_number(2.96, places=1),
+            str(DisplayCount(5_000, has_more=True)),
+            format_duration(timedelta(days=2, hours=5, minutes=3)),
+            format_duration(timedelta(hours=2, minutes=5)),
+            format_duration(timedelta(seconds=1.44)),
+            format_duration(timedelta(milliseconds=250)),
+            format_dollars(1_234_500_000),
+            format_dollars(2_100),
+            format_dollars(0),
+            format_tokens(1_200),
         ]
 
 
@@ -43,4 +49,4 @@ def test_in_german() -> None:
 
 
 def test_a_rounded_amount_needs_no_place_that_is_empty() -> None:
-    assert [number(Decimal("0.000001"), places=6), number(99.6)] == ["0.000001", "100"]
+    assert [format_number(Decimal("0.000001"), places=6), format_number(99.6)] == ["0.000001", "100"]

@@ -13,7 +13,7 @@ from django_belay.admin.graph.layout import Layout, arrange
 def crossings(layout: Layout[str]) -> int:
     """Pairs of straight lines between the same two columns that cross."""
     ends = [
-        (layout.places[line.source], layout.places[line.target])
+        (layout.positions[line.source], layout.positions[line.target])
         for line in layout.lines
         if not line.bends and not line.is_back
     ]
@@ -26,14 +26,14 @@ def crossings(layout: Layout[str]) -> int:
 
 def test_what_is_needed_stands_left() -> None:
     layout = arrange("dcba", [("a", "b"), ("a", "c"), ("b", "d"), ("c", "d")])
-    assert {key: place.column for key, place in layout.places.items()} == {"a": 0, "b": 1, "c": 1, "d": 2}
+    assert {key: place.column for key, place in layout.positions.items()} == {"a": 0, "b": 1, "c": 1, "d": 2}
     assert (layout.columns, layout.rows) == (3, 2)
-    assert layout.places["a"].row == layout.places["d"].row == 1  # in the middle of its neighbours
+    assert layout.positions["a"].row == layout.positions["d"].row == 1  # in the middle of its neighbours
 
 
 def test_a_late_start_stands_next_to_what_needs_it() -> None:
     layout = arrange("abcx", [("a", "b"), ("b", "c"), ("x", "c")])
-    assert layout.places["x"].column == 1
+    assert layout.positions["x"].column == 1
 
 
 def test_lines_are_untangled() -> None:
@@ -45,7 +45,7 @@ def test_a_long_line_goes_around_the_nodes_between() -> None:
     layout = arrange("abc", [("a", "b"), ("b", "c"), ("a", "c")])
     (bend,) = next(line.bends for line in layout.lines if (line.source, line.target) == ("a", "c"))
     assert bend.column == 1
-    assert abs(bend.row - layout.places["b"].row) > 0.5
+    assert abs(bend.row - layout.positions["b"].row) > 0.5
 
 
 def test_a_circle_is_closed_by_one_line_that_goes_back() -> None:
@@ -70,7 +70,7 @@ def test_any_graph_is_drawn_without_overlaps(edges: list[tuple[int, int]]) -> No
     layout = arrange(range(15), edges)
     assert layout == arrange(range(15), edges)
     columns: dict[int, list[float]] = {}
-    for place in layout.places.values():
+    for place in layout.positions.values():
         columns.setdefault(place.column, []).append(place.row)
         assert 0.49 <= place.row <= layout.rows - 0.49
         assert 0 <= place.column < layout.columns
@@ -78,7 +78,7 @@ def test_any_graph_is_drawn_without_overlaps(edges: list[tuple[int, int]]) -> No
         rows.sort()
         assert all(lower - upper >= 0.99 for upper, lower in pairwise(rows))
     for line in layout.lines:
-        source, target = layout.places[line.source], layout.places[line.target]
+        source, target = layout.positions[line.source], layout.positions[line.target]
         assert (source.column > target.column) == line.is_back
         step = -1 if line.is_back else 1
         between = range(source.column + step, target.column, step)

@@ -265,6 +265,6 @@ def test_a_storage_that_does_not_answer(viewer: Client, monkeypatch: pytest.Monk
     def away() -> None:
         raise Unavailable("the journal has no owner")
 
-    monkeypatch.setattr("django_belay.admin.overview.views.read_figures", away)
+    monkeypatch.setattr("django_belay.admin.overview.views.read_metrics", away)
     [said] = alarms(viewer)
     assert "the journal has no owner" in said

@@ -1,4 +1,4 @@
-"""What an operator does to jobs, in one table: who may, to which jobs, what it says and what it calls."""
+"""The admin actions on jobs, with their permissions, applicable states and messages."""
 
 from __future__ import annotations
 
@@ -13,42 +13,45 @@ from django.utils.translation import gettext, ngettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_belay import bulk, client, conf
-from django_belay.admin.base import may
-from django_belay.admin.job_query import ListedJobs
+from django_belay.admin.base import has_permission
+from django_belay.admin.job_query import JobListQuerySet
 from django_belay.contract.state import INCOMPLETE, MOVABLE, STATES, TERMINAL, State, sources
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Controlled
 
 from . import replay
-from .forms import CancelForm, ClearForm, Given, MoveForm, NoForm, PayloadForm, SignalForm
-from .tree import count_tree
+from .forms import ActionForm, ActionParams, CancelForm, ClearSignalForm, MoveForm, PayloadForm, SignalForm
+from .results import Result, Skip
+from .tree import describe_descendants
 
 Text: TypeAlias = "str | Promise"
-#: How members of one workflow follow each other, wherever the batches are cut.
+#: The order in which the jobs of a workflow are processed, regardless of batch boundaries.
 Order: TypeAlias = Literal["dependencies first", "dependents first"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Action:
-    """Something that is done to jobs.
+    """An admin action on one or more jobs.
 
     Attributes:
-        name: In addresses and in the list's menu.
-        label: On its button.
-        permission: Who may, as a codename of the app ``belay``.
-        effects: What it does to a job by the job's state; those in other states are left alone.
-        title: What the page before it and its button say, for a ``count`` of jobs: "Cancel" alone may mean either.
-        did: The report after it, for a ``count`` of jobs.
-        do: Does it to jobs by their ids, and says of each what came of it.
-        logged: What the history of a job says.
-        form: Asks for what it needs.
-        note: What else there is to know before.
-        tells: What the note leaves to be counted, of the jobs that will be changed.
-        order: Where it matters which member of a workflow comes first.
-        is_deep: Whether it is done to the children of the jobs, too, and to theirs.
-        piece: How many jobs are done before the clock is looked at: few, where each has a transaction.
-        setting: Where it has to be switched on: the key of ``BELAY``, in small letters.
-        page: Does it to a single job, for a page that shows what came of it; with payloads or without.
+        name: The identifier used in URLs and in the changelist's action menu.
+        label: The button label.
+        permission: The codename of the required permission.
+        effects: A description of the effect for each state. Jobs in other states are skipped.
+        title: The confirmation page's title and submit label. It includes the job ``count``, because a
+            plain "Cancel" button would be ambiguous.
+        success_message: The message shown afterward, pluralized by ``count``.
+        perform: Applies the action to job IDs and returns a result per job.
+        log_message: Returns the message for the admin log.
+        form: The form on the confirmation page.
+        note: Additional text for the confirmation page.
+        describe_impact: Returns confirmation page text computed from the affected jobs.
+        order: The order for jobs in a workflow, if it matters.
+        recursive: Whether the action also applies to the jobs' descendants.
+        batch_size: Jobs processed between deadline checks. Keep it small if each job needs a transaction.
+        setting: The lowercase ``BELAY`` key that enables the action, if any.
+        page: Applies the action to a single job and returns the context for a result page. Its second
+            argument is whether to include payloads.
     """
 
     name: str
@@ -56,55 +59,54 @@ class Action:
     permission: str
     effects: Mapping[State, Text]
     title: Any
-    did: Any
-    do: Callable[[Sequence[int], Given], Iterable[Controlled]]
-    logged: Callable[[Given], str]
-    form: type[NoForm] = NoForm
+    success_message: Any
+    perform: Callable[[Sequence[int], ActionParams], Iterable[Result]]
+    log_message: Callable[[ActionParams], str]
+    form: type[ActionForm] = ActionForm
     note: Text = ""
-    tells: Callable[[ListedJobs], str] | None = None
+    describe_impact: Callable[[JobListQuerySet], str] | None = None
     order: Order | None = None
-    is_deep: bool = False
-    piece: int = 10
+    recursive: bool = False
+    batch_size: int = 10
     setting: str = ""
     page: Callable[[int, bool], dict[str, Any]] | None = None
 
     def is_allowed(self, request: HttpRequest) -> bool:
-        """Whether the user may do it, and whether it is there at all."""
-        is_on = not self.setting or getattr(conf.get(), self.setting)
-        return is_on and may(request, self.permission)
+        """Return whether the action is enabled and the user has permission to run it."""
+        is_enabled = not self.setting or getattr(conf.get(), self.setting)
+        return is_enabled and has_permission(request, self.permission)
 
 
 def _effects(states: Iterable[State], effect: Text) -> dict[State, Text]:
-    """The same for each of these states, in the order in which states are named everywhere."""
+    """Map each of ``states`` to ``effect``, in the order of ``STATES``."""
     wanted = frozenset(states)
     return {state: effect for state in STATES if state in wanted}
 
 
-def _each(ids: Sequence[int], change: Callable[[int], Any]) -> Iterator[Controlled]:
-    """Do it to one job after the other; one that is gone stops no other."""
+def _apply_each(ids: Sequence[int], change: Callable[[int], Any]) -> Iterator[Result]:
+    """Call ``change`` for each job ID and yield the results, continuing past missing jobs."""
     for job_id in ids:
         try:
-            answer = change(job_id)
+            result = change(job_id)
         except JobNotFound:
-            answer = Controlled.missing(job_id)
-        yield answer if isinstance(answer, Controlled) else Controlled(job_id=job_id, state=None)
+            result = Controlled.missing(job_id)
+        yield result if isinstance(result, Controlled | Skip) else Controlled(job_id=job_id, state=None)
 
 
-def _clear(job_id: int, name: str) -> Controlled:
-    is_cleared = client.clear_signal(job_id, name)
-    return Controlled(job_id=job_id, state=None, reason=None if is_cleared else "no signal")
+def _clear(job_id: int, name: str) -> Skip | None:
+    return None if client.clear_signal(job_id, name) else Skip(job_id, "no_signal")
 
 
-def _cancelled(given: Given) -> str:
-    return gettext("Cancelled. Reason: %(reason)s") % given if given["reason"] else gettext("Cancelled.")
+def _cancel_log_message(params: ActionParams) -> str:
+    return gettext("Cancelled. Reason: %(reason)s") % params if params["reason"] else gettext("Cancelled.")
 
 
-def _moved(given: Given) -> str:
-    if given["priority"] is None:
-        return gettext("Moved to queue %(queue)s.") % given
-    if not given["queue"]:
-        return gettext("Given priority %(priority)s.") % given
-    return gettext("Moved to queue %(queue)s with priority %(priority)s.") % given
+def _move_log_message(params: ActionParams) -> str:
+    if params["priority"] is None:
+        return gettext("Moved to queue %(queue)s.") % params
+    if not params["queue"]:
+        return gettext("Changed priority to %(priority)s.") % params
+    return gettext("Moved to queue %(queue)s with priority %(priority)s.") % params
 
 
 _ALL: Final = (
@@ -113,124 +115,137 @@ _ALL: Final = (
         label=_("Retry"),
         permission="retry_job",
         effects=_effects(
-            sources("retry"), _("run again, with at least one more attempt; finished steps are kept")
+            sources("retry"), _("Runs again with at least one more attempt. Completed steps are kept.")
         ),
         title=ngettext_lazy("Retry %(count)s job", "Retry %(count)s jobs", "count"),
-        did=ngettext_lazy("%(count)s job was retried.", "%(count)s jobs were retried.", "count"),
-        do=lambda ids, given: bulk.retry(bulk.where(ids=ids)),
-        logged=lambda given: gettext("Retried."),
-        note=_("A member of a workflow waits again for the members that it depends on."),
+        success_message=ngettext_lazy("%(count)s job was retried.", "%(count)s jobs were retried.", "count"),
+        perform=lambda ids, params: bulk.retry(bulk.where(ids=ids)),
+        log_message=lambda params: gettext("Retried."),
+        note=_("Jobs in a workflow will wait for their dependencies again."),
         order="dependencies first",
-        piece=100,
+        batch_size=100,
     ),
     Action(
         name="run_now",
         label=_("Run now"),
         permission="reschedule_job",
         effects={
-            "ready": _("due at once, whatever time it was scheduled for"),
-            "awaiting": _("its wait is timed out: it goes on as if nobody had answered"),
+            "ready": _("Becomes due immediately, regardless of its scheduled time."),
+            "awaiting": _("Stops waiting and continues as if the wait had timed out."),
         },
         title=ngettext_lazy("Run %(count)s job now", "Run %(count)s jobs now", "count"),
-        did=ngettext_lazy("%(count)s job is due now.", "%(count)s jobs are due now.", "count"),
-        do=lambda ids, given: _each(ids, lambda job_id: client.reschedule(job_id, timedelta(0))),
-        logged=lambda given: gettext("Made due at once."),
+        success_message=ngettext_lazy("%(count)s job is due now.", "%(count)s jobs are due now.", "count"),
+        perform=lambda ids, params: _apply_each(ids, lambda job_id: client.reschedule(job_id, timedelta(0))),
+        log_message=lambda params: gettext("Rescheduled to run now."),
     ),
     Action(
         name="cancel",
         label=_("Cancel"),
         permission="cancel_job",
         effects={
-            **_effects(sources("cancel"), _("cancelled at once")),
-            "running": _("asked to stop, which it does at its next step"),
+            **_effects(sources("cancel"), _("Cancelled immediately.")),
+            "running": _("Stops at its next step."),
         },
         title=ngettext_lazy("Cancel %(count)s job", "Cancel %(count)s jobs", "count"),
-        did=ngettext_lazy("%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"),
-        do=lambda ids, given: bulk.cancel(bulk.where(ids=ids), reason=given["reason"]),
-        logged=_cancelled,
+        success_message=ngettext_lazy(
+            "%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"
+        ),
+        perform=lambda ids, params: bulk.cancel(bulk.where(ids=ids), reason=params["reason"]),
+        log_message=_cancel_log_message,
         form=CancelForm,
-        note=_("Members of a workflow that depend on a cancelled one are cancelled with it."),
+        note=_("Workflow jobs that depend on a cancelled job are also cancelled."),
         order="dependents first",
-        piece=100,
+        batch_size=100,
     ),
     Action(
         name="cancel_tree",
-        label=_("Cancel with all that it started"),
+        label=_("Cancel with descendants"),
         permission="cancel_job",
         effects={
-            **_effects(sources("cancel"), _("cancelled at once, with its children and theirs")),
-            "running": _("asked to stop at its next step, with its children and theirs"),
-            **_effects(TERMINAL, _("has ended; its children and theirs are cancelled")),
+            **_effects(sources("cancel"), _("Cancelled immediately, along with its descendants.")),
+            "running": _("Stops at its next step. Its descendants are also cancelled."),
+            **_effects(TERMINAL, _("Already finished. Its descendants are cancelled.")),
         },
         title=ngettext_lazy(
-            "Cancel %(count)s job and all that it started",
-            "Cancel %(count)s jobs and all that they started",
+            "Cancel %(count)s job and its descendants",
+            "Cancel %(count)s jobs and their descendants",
             "count",
         ),
-        did=ngettext_lazy("%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"),
-        do=lambda ids, given: bulk.cancel(bulk.where(ids=ids), reason=given["reason"]),
-        logged=_cancelled,
+        success_message=ngettext_lazy(
+            "%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"
+        ),
+        perform=lambda ids, params: bulk.cancel(bulk.where(ids=ids), reason=params["reason"]),
+        log_message=_cancel_log_message,
         form=CancelForm,
-        note=_("If it is interrupted, begin it again at the same jobs, though they have ended by then."),
-        tells=count_tree,
+        note=_(
+            "If this action is interrupted, run it again on the same jobs, even if they are already "
+            "cancelled."
+        ),
+        describe_impact=describe_descendants,
         order="dependents first",
-        is_deep=True,
+        recursive=True,
     ),
     Action(
         name="signal",
-        label=_("Send a signal"),
+        label=_("Send signal"),
         permission="signal_job",
         effects={
-            **_effects(INCOMPLETE, _("finds the signal when it asks for it")),
-            "awaiting": _("goes on with it at once if it waits for this name, else finds it later"),
+            **_effects(INCOMPLETE, _("Receives the signal when it next checks for it.")),
+            "awaiting": _(
+                "Resumes immediately if it is waiting for this signal. Otherwise, the signal is stored for "
+                "later."
+            ),
         },
         title=ngettext_lazy("Send a signal to %(count)s job", "Send a signal to %(count)s jobs", "count"),
-        did=ngettext_lazy(
+        success_message=ngettext_lazy(
             "The signal was sent to %(count)s job.", "The signal was sent to %(count)s jobs.", "count"
         ),
-        do=lambda ids, given: _each(
-            ids, lambda job_id: client.signal(job_id, given["name"], given["payload"])
+        perform=lambda ids, params: _apply_each(
+            ids, lambda job_id: client.signal(job_id, params["name"], params["payload"])
         ),
-        logged=lambda given: gettext("Signal %(name)s sent.") % given,
+        log_message=lambda params: gettext("Signal %(name)s sent.") % params,
         form=SignalForm,
-        note=_("Where a signal of this name is there already, its payload is replaced."),
+        note=_("If a signal with this name already exists, its payload is replaced."),
     ),
     Action(
         name="clear_signal",
-        label=_("Clear a signal"),
+        label=_("Clear signal"),
         permission="signal_job",
-        effects=_effects(INCOMPLETE, _("no longer finds the signal; what it has read already stays read")),
-        title=ngettext_lazy("Clear a signal of %(count)s job", "Clear a signal of %(count)s jobs", "count"),
-        did=ngettext_lazy(
-            "The signal of %(count)s job was cleared.", "The signals of %(count)s jobs were cleared.", "count"
+        effects=_effects(
+            INCOMPLETE, _("The signal is removed. Steps that have already read it are not affected.")
         ),
-        do=lambda ids, given: _each(ids, lambda job_id: _clear(job_id, given["name"])),
-        logged=lambda given: gettext("Signal %(name)s cleared.") % given,
-        form=ClearForm,
+        title=ngettext_lazy("Clear a signal for %(count)s job", "Clear a signal for %(count)s jobs", "count"),
+        success_message=ngettext_lazy(
+            "The signal was cleared for %(count)s job.", "The signal was cleared for %(count)s jobs.", "count"
+        ),
+        perform=lambda ids, params: _apply_each(ids, lambda job_id: _clear(job_id, params["name"])),
+        log_message=lambda params: gettext("Signal %(name)s cleared.") % params,
+        form=ClearSignalForm,
     ),
     Action(
         name="steer",
         label=_("Steer"),
         permission="steer_job",
-        effects=_effects(INCOMPLETE, _("finds the guidance when its code next asks for it")),
+        effects=_effects(INCOMPLETE, _("Receives the steering payload when it next checks for one.")),
         title=ngettext_lazy("Steer %(count)s job", "Steer %(count)s jobs", "count"),
-        did=ngettext_lazy("%(count)s job was steered.", "%(count)s jobs were steered.", "count"),
-        do=lambda ids, given: _each(ids, lambda job_id: client.steer(job_id, given["payload"])),
-        logged=lambda given: gettext("Steered."),
+        success_message=ngettext_lazy("%(count)s job was steered.", "%(count)s jobs were steered.", "count"),
+        perform=lambda ids, params: _apply_each(ids, lambda job_id: client.steer(job_id, params["payload"])),
+        log_message=lambda params: gettext("Steered."),
         form=PayloadForm,
-        note=_("Only a job whose code calls ctx.steering() takes notice. Earlier guidance is replaced."),
+        note=_("Only jobs that call ctx.steering() are affected. Any previous steering payload is replaced."),
     ),
     Action(
         name="move",
         label=_("Move"),
         permission="move_job",
-        effects=_effects(MOVABLE, _("gets another queue or priority, and keeps the rest")),
+        effects=_effects(MOVABLE, _("Only the queue or priority changes.")),
         title=ngettext_lazy("Move %(count)s job", "Move %(count)s jobs", "count"),
-        did=ngettext_lazy("%(count)s job was moved.", "%(count)s jobs were moved.", "count"),
-        do=lambda ids, given: _each(
-            ids, lambda job_id: client.move(job_id, queue=given["queue"] or None, priority=given["priority"])
+        success_message=ngettext_lazy("%(count)s job was moved.", "%(count)s jobs were moved.", "count"),
+        perform=lambda ids, params: _apply_each(
+            ids,
+            lambda job_id: client.move(job_id, queue=params["queue"] or None, priority=params["priority"]),
         ),
-        logged=_moved,
+        log_message=_move_log_message,
         form=MoveForm,
     ),
     Action(
@@ -238,42 +253,44 @@ _ALL: Final = (
         label=_("Freeze"),
         permission="freeze_job",
         effects={
-            "ready": _("does not run until it is unfrozen"),
-            "awaiting": _("does not go on until it is unfrozen, whatever signal comes"),
+            "ready": _("Does not run until it is unfrozen."),
+            "awaiting": _("Does not resume until it is unfrozen, even if a signal arrives."),
         },
         title=ngettext_lazy("Freeze %(count)s job", "Freeze %(count)s jobs", "count"),
-        did=ngettext_lazy("%(count)s job was frozen.", "%(count)s jobs were frozen.", "count"),
-        do=lambda ids, given: _each(ids, client.freeze),
-        logged=lambda given: gettext("Frozen."),
+        success_message=ngettext_lazy("%(count)s job was frozen.", "%(count)s jobs were frozen.", "count"),
+        perform=lambda ids, params: _apply_each(ids, client.freeze),
+        log_message=lambda params: gettext("Frozen."),
     ),
     Action(
         name="unfreeze",
         label=_("Unfreeze"),
         permission="freeze_job",
-        effects=_effects(sources("unfreeze"), _("goes on where it was: ready, or waiting for its signal")),
+        effects=_effects(sources("unfreeze"), _("Becomes ready again, or continues waiting for its signal.")),
         title=ngettext_lazy("Unfreeze %(count)s job", "Unfreeze %(count)s jobs", "count"),
-        did=ngettext_lazy("%(count)s job was unfrozen.", "%(count)s jobs were unfrozen.", "count"),
-        do=lambda ids, given: _each(ids, client.unfreeze),
-        logged=lambda given: gettext("Unfrozen."),
+        success_message=ngettext_lazy(
+            "%(count)s job was unfrozen.", "%(count)s jobs were unfrozen.", "count"
+        ),
+        perform=lambda ids, params: _apply_each(ids, client.unfreeze),
+        log_message=lambda params: gettext("Unfrozen."),
     ),
     Action(
         name="replay",
         label=_("Replay"),
         permission="replay_job",
-        effects=_effects(STATES, _("its code of today runs against its record; nothing is written")),
+        effects=_effects(STATES, _("The current code runs against the recorded steps. Nothing is saved.")),
         title=ngettext_lazy("Replay %(count)s job", "Replay %(count)s jobs", "count"),
-        did=ngettext_lazy(
-            "%(count)s job was replayed, and its code agrees with its record.",
-            "%(count)s jobs were replayed, and their code agrees with their records.",
+        success_message=ngettext_lazy(
+            "%(count)s job was replayed and matched its step history.",
+            "%(count)s jobs were replayed and matched their step history.",
             "count",
         ),
-        do=lambda ids, given: _each(ids, replay.compare),
-        logged=lambda given: gettext("Replayed."),
+        perform=lambda ids, params: _apply_each(ids, replay.compare),
+        log_message=lambda params: gettext("Replayed."),
         note=_(
-            "It runs in a process of its own, in transactions that are rolled back. What the code does "
-            "elsewhere between its steps, such as a request to another service, it does now, too."
+            "The replay runs in a separate process, and its database transactions are rolled back. Other "
+            "side effects outside of steps, such as HTTP requests, will happen again."
         ),
-        piece=1,
+        batch_size=1,
         setting="admin_replay",
         page=replay.describe,
     ),
@@ -282,19 +299,20 @@ _ALL: Final = (
         label=_("Erase payload"),
         permission="erase_payload",
         effects=_effects(
-            TERMINAL, _("input, meta, result, step values, events, signals and error texts are overwritten")
+            TERMINAL,
+            _("The input, meta, result, step values, events, signals and error messages are overwritten."),
         ),
         title=ngettext_lazy(
             "Erase the payload of %(count)s job", "Erase the payloads of %(count)s jobs", "count"
         ),
-        did=ngettext_lazy(
+        success_message=ngettext_lazy(
             "The payload of %(count)s job was erased.", "The payloads of %(count)s jobs were erased.", "count"
         ),
-        do=lambda ids, given: _each(ids, client.erase_payload),
-        logged=lambda given: gettext("Payload erased."),
-        note=_("This cannot be taken back. Backups and the server's logs keep what they have."),
+        perform=lambda ids, params: _apply_each(ids, client.erase_payload),
+        log_message=lambda params: gettext("Payload erased."),
+        note=_("This cannot be undone. Backups and server logs are not affected."),
     ),
 )
 
-#: By name, in the order of menus.
+#: All actions by name, in menu order.
 ACTIONS: Final[Mapping[str, Action]] = {action.name: action for action in _ALL}

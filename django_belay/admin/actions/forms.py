@@ -1,4 +1,4 @@
-"""What an action on jobs asks for before it begins."""
+"""Forms shown on the confirmation pages of job actions."""
 
 from __future__ import annotations
 
@@ -16,97 +16,81 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import queues
 from django_belay._api.control import MAX_TEXT, check_payload
-from django_belay.admin.base import may
-from django_belay.admin.job_query import ListedJobs, Span
+from django_belay.admin.base import has_permission
+from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.job import JSON
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.exceptions import EnqueueError
 from django_belay.models import Job, Signal
 
-#: What was given to an action; it travels as JSON in the page.
-Given: TypeAlias = dict[str, Any]
+#: An action's cleaned form data. It must be JSON-serializable to be carried between requests.
+ActionParams: TypeAlias = dict[str, Any]
 
-#: Jobs that are looked through for names to offer, and names that are offered.
-LOOKED_AT: Final = 1_000
-OFFERED: Final = 20
+#: Limits on the jobs examined for signal names, and on the names listed in the help text.
+MAX_SCANNED_JOBS: Final = 1_000
+MAX_LISTED_NAMES: Final = 20
 
 _INT4: Final = 2**31
 
 
-class NoForm(forms.Form):
-    """Asks for nothing.
+class ActionForm(forms.Form):
+    """The base form for actions, with no fields. ``jobs`` holds the jobs that the action can change."""
 
-    Args:
-        jobs: Those that the action can change.
-    """
-
-    def __init__(self, data: Any = None, *, request: HttpRequest, jobs: ListedJobs) -> None:
+    def __init__(self, data: Any = None, *, request: HttpRequest, jobs: JobListQuerySet) -> None:
         super().__init__(data)
         self.request = request
         self.jobs = jobs
 
-    def given(self) -> Given:
-        """The answers, once the form is valid."""
-        return dict(self.cleaned_data)
 
+class DatalistInput(forms.TextInput):
+    """A text input with a ``<datalist>`` of suggestions."""
 
-class Offering(forms.TextInput):
-    """A text with a list of what it may well be."""
-
-    offers: Iterable[str] = ()
+    suggestions: Iterable[str] = ()
 
     def render(self, name: str, value: Any, attrs: Any = None, renderer: Any = None) -> SafeString:
-        """The field and its list."""
         list_id = f"{(attrs or {}).get('id', name)}_list"
         field = super().render(name, value, {**(attrs or {}), "list": list_id}, renderer)
-        options = format_html_join("", '<option value="{}"></option>', ((offer,) for offer in self.offers))
+        options = format_html_join("", '<option value="{}"></option>', ((item,) for item in self.suggestions))
         return format_html('{}<datalist id="{}">{}</datalist>', field, list_id, options)
 
 
-class JSONText(forms.JSONField):
-    """JSON, where an empty field means that there is none."""
+class JSONTextField(forms.JSONField):
+    """A JSON field that displays ``None`` as blank and redisplays input exactly as it was typed."""
 
     widget = forms.Textarea(attrs={"class": "vLargeTextField", "rows": 4, "spellcheck": "false"})
 
     def to_python(self, value: Any) -> Any:
-        """The value; what Python does not read, such as 5,000 digits, is as invalid as what is no JSON."""
+        """Parse the JSON, also rejecting values that Python cannot load, such as a 5,000-digit integer."""
         try:
             return super().to_python(value)
         except (ValueError, RecursionError) as error:
             raise forms.ValidationError(self.error_messages["invalid"], code="invalid") from error
 
     def bound_data(self, data: Any, initial: Any) -> Any:
-        """The text as it was typed."""
         return None if data is None else InvalidJSONInput(data)
 
     def prepare_value(self, value: Any) -> Any:
-        """The text of the field."""
         return "" if value is None else super().prepare_value(value)
 
 
-class CancelForm(NoForm):
-    """Why."""
-
+class CancelForm(ActionForm):
     reason = forms.CharField(
         label=_("Reason"),
         required=False,
         max_length=MAX_TEXT,
-        help_text=_("Stands in the job's errors and in its history."),
+        help_text=_("Recorded in the job’s errors and history."),
         widget=forms.TextInput(attrs={"class": "vTextField"}),
     )
 
 
-class PayloadForm(NoForm):
-    """A payload, as JSON."""
-
-    payload = JSONText(
+class PayloadForm(ActionForm):
+    payload = JSONTextField(
         label=_("Payload"),
         required=False,
-        help_text=_("JSON: a text stands in double quotes. Left empty it is null."),
+        help_text=_("Enter a JSON value, with strings in double quotes. Leave blank for null."),
     )
 
     def clean_payload(self) -> JSON:
-        """As the client would take it."""
         payload: JSON = self.cleaned_data["payload"]
         try:
             check_payload(payload)
@@ -115,110 +99,106 @@ class PayloadForm(NoForm):
         return payload
 
 
-class _Named(NoForm):
-    """The name of a signal, offered from what is there."""
+class _SignalNameForm(ActionForm):
+    """A base form with a signal name field that suggests names."""
 
-    name = forms.CharField(label=_("Name"), strip=False, widget=Offering(attrs={"class": "vTextField"}))
+    name = forms.CharField(label=_("Name"), strip=False, widget=DatalistInput(attrs={"class": "vTextField"}))
 
-    nothing = _("There is none.")
+    empty_help_text: Any
 
     def __init__(self, data: Any = None, **options: Any) -> None:
         super().__init__(data, **options)
-        found = self.names()
+        counts = self.names()
         field = self.fields["name"]
-        field.widget.offers = found
-        field.help_text = _listed(found) or self.nothing
-        if len(found) == 1:
-            field.initial = next(iter(found))
+        field.widget.suggestions = counts
+        field.help_text = _describe_signals(counts) or self.empty_help_text
+        if len(counts) == 1:
+            field.initial = next(iter(counts))
 
     def names(self) -> Mapping[str, int]:
-        """Names, and for how many jobs."""
+        """Return the signal names to suggest, with the number of jobs for each."""
         raise NotImplementedError
 
     def clean_name(self) -> str:
-        """A name that is no engine's."""
         name: str = self.cleaned_data["name"]
         try:
             check_signal_key("name", name)
         except EnqueueError as error:
             raise forms.ValidationError(str(error)) from error
-        if is_reserved(name) and not self.is_ours(name):
-            raise forms.ValidationError(_("Names that start with $ belong to the engine."))
+        if is_reserved(name) and not self.allows_reserved(name):
+            raise forms.ValidationError(_("Names starting with “$” are reserved."))
         return name
 
-    def is_ours(self, name: str) -> bool:
-        """Whether a reserved name may be given here."""
+    def allows_reserved(self, name: str) -> bool:
+        """Return whether the form accepts this reserved signal name."""
         return False
 
 
-class SignalForm(_Named, PayloadForm):
-    """The signal to send; names that the jobs wait for are offered."""
+class SignalForm(_SignalNameForm, PayloadForm):
+    """A form for sending a signal. It suggests the signals that the jobs are waiting for."""
 
-    nothing = _("None of these jobs waits for a signal now.")
+    empty_help_text = _("None of the selected jobs is waiting for a signal.")
     field_order = ("name", "payload")
 
     def names(self) -> Mapping[str, int]:
-        """What the jobs wait for."""
-        waiting = self.jobs.of_groups(Q(state="awaiting"), lambda group: group.state == "awaiting")
-        found = (
-            Job.objects.filter(pk__in=waiting.look(Span(), LOOKED_AT).ids)
+        waiting = self.jobs.filter_groups(Q(state="awaiting"), lambda group: group.state == "awaiting")
+        counts = (
+            Job.objects.filter(pk__in=waiting.scan(IdRange(), MAX_SCANNED_JOBS).ids)
             .order_by()
             .values_list("await_name")
             .annotate(jobs=Count("pk"))
             .order_by("-jobs", "await_name")
         )
-        return {name: jobs for name, jobs in found if name and not is_reserved(name)}
+        return {name: jobs for name, jobs in counts if name and not is_reserved(name)}
 
 
-class ClearForm(_Named):
-    """The signal to remove; those that are there are offered."""
+class ClearSignalForm(_SignalNameForm):
+    """A form for clearing a signal. It suggests the signals that the jobs have received."""
 
-    nothing = _("None of these jobs has a signal.")
+    empty_help_text = _("None of the selected jobs has a signal.")
 
     def names(self) -> Mapping[str, int]:
-        """What is in the jobs' inboxes."""
-        ids = self.jobs.look(Span(), LOOKED_AT).ids
-        found = (
+        ids = self.jobs.scan(IdRange(), MAX_SCANNED_JOBS).ids
+        counts = (
             Signal.objects.filter(scope__in=[job_scope(pk) for pk in ids])
             .order_by()
             .values_list("name")
             .annotate(jobs=Count("scope"))
             .order_by("-jobs", "name")
         )
-        return {name: jobs for name, jobs in found if not is_reserved(name) or self.is_ours(name)}
+        return {name: jobs for name, jobs in counts if not is_reserved(name) or self.allows_reserved(name)}
 
-    def is_ours(self, name: str) -> bool:
-        """Guidance that no longer holds may be removed by whoever may give it."""
-        return name == STEER_SIGNAL and may(self.request, "steer_job")
+    def allows_reserved(self, name: str) -> bool:
+        """Allow users who can steer jobs to clear the steering signal."""
+        return name == STEER_SIGNAL and has_permission(self.request, "steer_job")
 
 
-class MoveForm(NoForm):
-    """Where to."""
-
+class MoveForm(ActionForm):
     queue = forms.ChoiceField(label=_("Queue"), required=False)
     priority = forms.IntegerField(
         label=_("Priority"),
         required=False,
         min_value=-_INT4,
         max_value=_INT4 - 1,
-        help_text=_("A smaller number runs first. Left empty it stays as it is."),
+        help_text=_("Jobs with lower numbers run first. Leave blank to keep the current priority."),
     )
 
     def __init__(self, data: Any = None, **options: Any) -> None:
         super().__init__(data, **options)
         known = [queue.name for queue in queues.list()]
-        self.fields["queue"].choices = [("", _("as it is")), *((name, name) for name in known)]  # type: ignore[attr-defined]
+        self.fields["queue"].choices = [("", _("No change")), *((name, name) for name in known)]  # type: ignore[attr-defined]
 
     def clean(self) -> dict[str, Any]:
-        """One of the two at least."""
-        found = super().clean() or {}
-        if not self.errors and not found["queue"] and found["priority"] is None:
-            raise forms.ValidationError(_("Give a queue, a priority, or both."))
-        return found
+        data = super().clean() or {}
+        if not self.errors and not data["queue"] and data["priority"] is None:
+            raise forms.ValidationError(_("Enter a queue, a priority, or both."))
+        return data
 
 
-def _listed(names: Mapping[str, int]) -> str:
-    shown = [f"{name} ({jobs})" for name, jobs in list(names.items())[:OFFERED]]
-    if len(names) > OFFERED:
-        shown.append("…")
-    return gettext("For these jobs: %(names)s") % {"names": ", ".join(shown)} if shown else ""
+def _describe_signals(names: Mapping[str, int]) -> str:
+    labels = [f"{name} ({jobs})" for name, jobs in list(names.items())[:MAX_LISTED_NAMES]]
+    if len(names) > MAX_LISTED_NAMES:
+        labels.append("…")
+    return (
+        gettext("Signals for the selected jobs: %(names)s") % {"names": ", ".join(labels)} if labels else ""
+    )

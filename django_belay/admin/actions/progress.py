@@ -1,7 +1,7 @@
-"""An action on its way through its jobs, a bounded batch a request.
+"""Running an action in batches across several short requests.
 
-Everything that the next request needs stands signed in the page: whatever ends the way, a closed tab or a
-restarted server, what was done stays done, and the page goes on with the rest.
+The progress is signed and embedded in the page, so the server keeps no state. If the tab is closed or the
+server restarts, completed batches stay applied, and resubmitting the page continues with the rest.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Final
 from django.core import signing
 from django.db.models import F, Q, QuerySet
 
-from django_belay.admin.job_query import ListedJobs, Span
+from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.settlement import Member
 from django_belay.contract.state import TERMINAL
 from django_belay.contract.workflow_graph import dependencies_first
@@ -26,220 +26,231 @@ from django_belay.models import Job
 from django_belay.storage.base import Controlled
 
 from .definitions import Action
-from .forms import Given
-from .replay import PARTED
+from .forms import ActionParams
+from .results import Result, Skip, SkipCode, get_skip
 
 Log = Callable[[list[Job]], object]
 
-#: How long a request goes on taking new pieces.
+#: Seconds after which a request stops starting new batches.
 REQUEST_S: Final = 1.0
-#: Jobs that are read at once.
-PAGE: Final = 500
-#: Members that are held in memory together, unless one workflow has more.
-MEMBERS: Final = 5_000
-_KNOWN: Final = ("pk", "kind", "state", "workflow_id", "inserted_at", "finished_at")
-#: Skipped jobs that are named for each reason.
-NAMED: Final = 5
+#: Number of jobs loaded per query.
+PAGE_SIZE: Final = 500
+#: Maximum number of workflow jobs held in memory, unless a single workflow is larger.
+MAX_MEMBERS: Final = 5_000
+_FIELDS: Final = ("pk", "kind", "state", "workflow_id", "inserted_at", "finished_at")
+#: Maximum number of job IDs reported per skip reason.
+MAX_REPORTED_IDS: Final = 5
 
 
 @dataclass(slots=True, kw_only=True)
-class Skipped:
-    """Jobs that were left alone for one reason, and the first of them; ``is_more`` if not all were counted."""
+class SkippedJobs:
+    """The count and first few IDs of jobs skipped for one reason. ``has_more`` marks a partial count."""
 
+    code: SkipCode
+    detail: str = ""
     count: int = 0
-    is_more: bool = False
+    has_more: bool = False
     ids: list[int] = field(default_factory=list)
 
 
 @dataclass(slots=True, kw_only=True)
-class Family:
-    """Jobs whose children follow; those up to ``after`` have been dealt with."""
+class ChildCursor:
+    """A position among the children of ``parents``. Children with IDs up to ``after`` are processed."""
 
     parents: list[int]
     after: int = 0
 
 
 @dataclass(slots=True, kw_only=True)
-class Run:
-    """An action, its jobs, and how far it has come.
+class ActionRun:
+    """The job selection and progress of a running action.
 
     Attributes:
-        ids: The jobs that were chosen one by one; ``None`` for all that ``query`` means.
-        query: The list's query string; ``None`` where it did not begin there.
-        meant: The jobs that the query found, where they are few: it may find others by now.
-        newest: The newest job when it was asked for: later ones are not meant.
-        asked_at: That instant in ISO form.
-        total: How many jobs it is for, as far as they were counted.
-        is_more: Whether there are more than that.
-        given: What the form asked for; ``None`` until it is confirmed.
-        cursor: Every job up to this id has been dealt with.
-        ahead: Ids beyond it that have been, too: a workflow's members come together.
-        passed: How many were dealt with.
-        done: How many were changed; with their trees that may be more.
-        requested: Running jobs that were asked to stop.
-        skipped: Those that were left alone, by reason.
-        below: Where an action that goes down the trees of its jobs has come to; the last is the next.
+        ids: The individually selected jobs, or ``None`` for all jobs that match ``query``.
+        query: The changelist query string, or ``None`` if the action was started elsewhere.
+        pinned_ids: The original matches of ``query``, if there were few. It may match other jobs later.
+        max_id: The highest job ID when the action was requested. Newer jobs are excluded.
+        requested_at: When the action was requested, in ISO 8601 format.
+        total: The number of jobs to process.
+        has_more: Whether ``total`` is only a lower bound.
+        params: The cleaned form data, or ``None`` until the action is confirmed.
+        cursor: The ID up to which all jobs have been processed.
+        ahead: Processed IDs above ``cursor``. These arise because a workflow's jobs are processed together.
+        processed: The number of jobs processed.
+        done: The number of jobs changed, including descendants.
+        requested: The number of running jobs whose cancellation was requested.
+        skipped: The skipped jobs, grouped by reason.
+        tree_stack: The stack of positions that a recursive action has yet to finish.
     """
 
     action: str
     ids: list[int] | None = None
     query: str | None = None
-    meant: list[int] | None = None
-    newest: int = 0
-    asked_at: str = ""
+    pinned_ids: list[int] | None = None
+    max_id: int = 0
+    requested_at: str = ""
     total: int = 0
-    is_more: bool = False
-    given: Given | None = None
+    has_more: bool = False
+    params: ActionParams | None = None
     cursor: int = 0
     ahead: list[int] = field(default_factory=list)
-    passed: int = 0
+    processed: int = 0
     done: int = 0
     requested: int = 0
-    skipped: dict[str, Skipped] = field(default_factory=dict)
-    below: list[Family] = field(default_factory=list)
+    skipped: list[SkippedJobs] = field(default_factory=list)
+    tree_stack: list[ChildCursor] = field(default_factory=list)
 
-    def signed(self, user_id: object) -> str:
-        """As text for a page of this user."""
-        facts = asdict(self)
-        # Neighbours mostly: as distances they take next to no room.
-        facts["ahead"] = [after - before for before, after in zip([0, *self.ahead], self.ahead, strict=False)]
-        return signing.dumps(facts, salt=_salt(user_id), compress=True)
+    def to_token(self, user_id: object) -> str:
+        """Serialize the run as a signed token that is valid only for this user."""
+        data = asdict(self)
+        # The IDs are mostly consecutive, so their differences compress well.
+        data["ahead"] = [after - before for before, after in zip([0, *self.ahead], self.ahead, strict=False)]
+        return signing.dumps(data, salt=_salt(user_id), compress=True)
 
     @classmethod
-    def read(cls, text: str, user_id: object) -> Run:
-        """The run that a page holds.
+    def from_token(cls, text: str, user_id: object) -> ActionRun:
+        """Load a run from a signed token.
 
         Raises:
-            BadSignature: This site gave it to nobody, to somebody else, or before an upgrade.
+            BadSignature: The token is invalid, belongs to another user or was created by another version.
         """
-        facts = signing.loads(text, salt=_salt(user_id))
-        if facts.keys() != cls.__dataclass_fields__.keys():
-            raise signing.BadSignature("made by another version")
-        run = cls(**facts)
-        run.skipped = {reason: Skipped(**found) for reason, found in run.skipped.items()}  # type: ignore[arg-type]
-        run.below = [Family(**found) for found in run.below]  # type: ignore[arg-type]
+        data = signing.loads(text, salt=_salt(user_id))
+        if data.keys() != cls.__dataclass_fields__.keys():
+            raise signing.BadSignature("The token was created by another version of django_belay.")
+        run = cls(**data)
+        run.skipped = [SkippedJobs(**entry) for entry in run.skipped]  # type: ignore[arg-type]
+        run.tree_stack = [ChildCursor(**entry) for entry in run.tree_stack]  # type: ignore[arg-type]
         last = 0
-        run.ahead = [last := last + distance for distance in run.ahead]
+        run.ahead = [last := last + delta for delta in run.ahead]
         return run
 
-    def means(self, job: Job) -> bool:
-        """Whether a job that matches did so when the question was asked; one that was chosen always does."""
+    def includes(self, job: Job) -> bool:
+        """Return whether the job was selected by ID, or already matched when the action was requested."""
         if self.ids is not None:
             return True
-        asked_at = datetime.fromisoformat(self.asked_at)
-        # An id alone does not say it: a transaction may commit after a later one.
-        return job.inserted_at <= asked_at and not (
-            job.state in TERMINAL and job.finished_at is not None and job.finished_at > asked_at
+        requested_at = datetime.fromisoformat(self.requested_at)
+        # Comparing IDs is not enough, because transactions can commit out of ID order.
+        return job.inserted_at <= requested_at and not (
+            job.state in TERMINAL and job.finished_at is not None and job.finished_at > requested_at
         )
 
-    def skip(self, reason: str, job_id: int | None = None, *, count: int = 1, is_more: bool = False) -> None:
-        """Note jobs that are left alone."""
-        found = self.skipped.setdefault(reason, Skipped())
-        found.count += count
-        found.is_more |= is_more
-        if job_id is not None and len(found.ids) < NAMED:
-            found.ids.append(job_id)
+    def skip(
+        self,
+        code: SkipCode,
+        detail: str = "",
+        *,
+        job_id: int | None = None,
+        count: int = 1,
+        has_more: bool = False,
+    ) -> None:
+        """Record that ``count`` jobs were skipped."""
+        entry = next((item for item in self.skipped if (item.code, item.detail) == (code, detail)), None)
+        if entry is None:
+            entry = SkippedJobs(code=code, detail=detail)
+            self.skipped.append(entry)
+        entry.count += count
+        entry.has_more |= has_more
+        if job_id is not None and len(entry.ids) < MAX_REPORTED_IDS:
+            entry.ids.append(job_id)
 
 
 def _salt(user_id: object) -> str:
     return f"django_belay.admin.actions.progress:{user_id}"
 
 
-def advance(run: Run, action: Action, jobs: ListedJobs, log: Log) -> bool:
-    """Go on for about a second; whether there is more to do.
+def advance(run: ActionRun, action: Action, jobs: JobListQuerySet, log: Log) -> bool:
+    """Process jobs for about ``REQUEST_S`` seconds and return whether any remain.
 
     Args:
-        jobs: All that match and that the action can change.
-        log: Takes those that were changed.
+        jobs: The selected jobs that the action can change.
+        log: Called with each batch of changed jobs.
     """
-    until = time.monotonic() + REQUEST_S
-    if not _go_down(run, action, log, until):
+    deadline = time.monotonic() + REQUEST_S
+    if not _process_descendants(run, action, log, deadline):
         return True
-    while run.passed < run.total or run.is_more:
+    while run.processed < run.total or run.has_more:
         page, last = _next_page(run, jobs)
         rest = iter(page if action.order is None else _in_order(run, action, jobs, page))
-        while piece := list(islice(rest, action.piece)):
-            log(_do(run, action, piece))
-            _pass(run, page, piece)
-            if action.is_deep:
-                run.below.append(Family(parents=[job.pk for job in piece]))
-            if not _go_down(run, action, log, until):
+        while batch := list(islice(rest, action.batch_size)):
+            log(_process_batch(run, action, batch))
+            _mark_processed(run, page, batch)
+            if action.recursive:
+                run.tree_stack.append(ChildCursor(parents=[job.pk for job in batch]))
+            if not _process_descendants(run, action, log, deadline):
                 return True
-            if time.monotonic() >= until:
-                return run.passed < run.total or run.is_more
+            if time.monotonic() >= deadline:
+                return run.processed < run.total or run.has_more
         if all(job.pk <= run.cursor or job.pk in run.ahead for job in page):
             if last is None:
                 return False
-            _pass_up_to(run, last)
-        if time.monotonic() >= until:
+            _advance_cursor(run, last)
+        if time.monotonic() >= deadline:
             return True
     return False
 
 
-def _next_page(run: Run, jobs: ListedJobs) -> tuple[list[Job], int | None]:
-    """The next jobs by id, and up to which these are all; ``None`` where no more follow.
+def _next_page(run: ActionRun, jobs: JobListQuerySet) -> tuple[list[Job], int | None]:
+    """Return the next unprocessed jobs and the last ID scanned, which is ``None`` on the final page.
 
-    Without those that were dealt with before their turn. There may be none: where no index helps, a part of
-    all jobs is looked through at a time.
+    An earlier page can be empty, because an unindexed filter scans only part of the table at a time.
     """
-    found = jobs.look(Span(after=run.cursor, before=run.newest + 1, is_up=True), PAGE)
+    result = jobs.scan(IdRange(after=run.cursor, before=run.max_id + 1, ascending=True), PAGE_SIZE)
     ahead = set(run.ahead)
-    rows = _rows(run, Job.objects.filter(pk__in=found.ids)) if found.ids else []
-    return [job for job in rows if job.pk not in ahead], found.ids[-1] if found.is_more else found.end
+    rows = _load_jobs(run, Job.objects.filter(pk__in=result.ids)) if result.ids else []
+    return [job for job in rows if job.pk not in ahead], result.ids[-1] if result.has_more else result.end
 
 
-def _rows(run: Run, jobs: QuerySet[Any]) -> list[Job]:
-    """What has to be known of jobs, by id; without those that came after the question."""
-    return [job for job in jobs.only(*_KNOWN).order_by("pk") if run.means(job)]
+def _load_jobs(run: ActionRun, jobs: QuerySet[Any]) -> list[Job]:
+    """Load the jobs in ID order, excluding those that matched only after the action was requested."""
+    return [job for job in jobs.only(*_FIELDS).order_by("pk") if run.includes(job)]
 
 
-def _pass(run: Run, page: Sequence[Job], piece: Sequence[Job]) -> None:
-    """Note jobs as dealt with; the cursor moves up to the first of the page that is not."""
-    run.passed += len(piece)
-    passed = {*run.ahead, *(job.pk for job in piece)}
+def _mark_processed(run: ActionRun, page: Sequence[Job], batch: Sequence[Job]) -> None:
+    """Mark a batch as processed and advance the cursor until it reaches an unprocessed job."""
+    run.processed += len(batch)
+    processed = {*run.ahead, *(job.pk for job in batch)}
     for job in page:
-        if job.pk not in passed:
+        if job.pk not in processed:
             break
         run.cursor = job.pk
-    run.ahead = sorted(pk for pk in passed if pk > run.cursor)
+    run.ahead = sorted(pk for pk in processed if pk > run.cursor)
 
 
-def _pass_up_to(run: Run, job_id: int) -> None:
+def _advance_cursor(run: ActionRun, job_id: int) -> None:
     run.cursor = max(run.cursor, job_id)
     run.ahead = [pk for pk in run.ahead if pk > run.cursor]
 
 
-# -- workflows --------------------------------------------------------------------------
+def _in_order(run: ActionRun, action: Action, jobs: JobListQuerySet, page: Sequence[Job]) -> list[Job]:
+    """Return the page plus the other selected jobs of its workflows, in the order the action requires.
 
-
-def _in_order(run: Run, action: Action, jobs: ListedJobs, page: Sequence[Job]) -> list[Job]:
-    """The page, and with each of its workflows all members that were chosen, in the action's order.
-
-    So it does not matter where batches are cut: a member that is retried before what it depends on would be
-    cancelled again; one that lives with the end of what it depends on would run before its turn to be cancelled.
+    This makes the result independent of batch boundaries. A job retried before its dependency would be
+    cancelled again, and a job that ignores cancelled dependencies could start before it is cancelled itself.
     """
-    alone = [job for job in page if job.workflow_id is None]
+    standalone = [job for job in page if job.workflow_id is None]
     workflow_ids = list(dict.fromkeys(job.workflow_id for job in page if job.workflow_id is not None))
-    members = _read_members(run, jobs, workflow_ids, limit=MEMBERS)
-    if len(members) == MEMBERS:
-        # One workflow at a time, however large; the others stay for the next page.
+    members = _read_members(run, jobs, workflow_ids, limit=MAX_MEMBERS)
+    if len(members) == MAX_MEMBERS:
+        # Load one whole workflow, however large, and leave the others for the next page.
         workflow_ids = workflow_ids[:1]
         members = _read_members(run, jobs, workflow_ids, limit=None)
     ahead = set(run.ahead)
-    found = {job.pk: job for job in members if job.pk not in ahead and run.means(job)}
-    ordered = [found[pk] for pk in _order(action, found.values())]
-    # Whoever changed since the page was read says so when its turn comes.
-    changed = [job for job in page if job.workflow_id in workflow_ids and job.pk not in found]
-    return [*alone, *ordered, *changed]
+    by_id = {job.pk: job for job in members if job.pk not in ahead and run.includes(job)}
+    ordered = [by_id[pk] for pk in _order(action, by_id.values())]
+    # Keep jobs that changed since the page was loaded, so that they are reported too.
+    changed = [job for job in page if job.workflow_id in workflow_ids and job.pk not in by_id]
+    return [*standalone, *ordered, *changed]
 
 
 def _read_members(
-    run: Run, jobs: ListedJobs, workflow_ids: Sequence[str | None], *, limit: int | None
+    run: ActionRun, jobs: JobListQuerySet, workflow_ids: Sequence[str | None], *, limit: int | None
 ) -> list[Job]:
     if not workflow_ids:
         return []
-    members = jobs.few(Q(workflow_id__in=workflow_ids)).filter(pk__gt=run.cursor, pk__lte=run.newest)
-    return list(members.only(*_KNOWN, "wf_name", "wf_deps").order_by("workflow_id", "pk")[:limit])
+    members = jobs.filter_selective(Q(workflow_id__in=workflow_ids)).filter(
+        pk__gt=run.cursor, pk__lte=run.max_id
+    )
+    return list(members.only(*_FIELDS, "wf_name", "wf_deps").order_by("workflow_id", "pk")[:limit])
 
 
 def _order(action: Action, jobs: Iterable[Job]) -> Iterator[int]:
@@ -253,70 +264,66 @@ def _member(job: Job) -> Member:
     return Member(job_id=job.pk, name=job.wf_name, state=state, deps=tuple(job.wf_deps))
 
 
-# -- trees ------------------------------------------------------------------------------
+def _process_descendants(run: ActionRun, action: Action, log: Log, deadline: float) -> bool:
+    """Apply the action to descendants until the deadline, and return whether all were processed.
 
-
-def _go_down(run: Run, action: Action, log: Log, until: float) -> bool:
-    """Do it to what the jobs started, and what that started, while there is time; whether that was all.
-
-    Parents come before their children, which would wake them by their end.
+    Parents are processed first, because a child that finishes would wake its parent.
     """
-    while run.below:
+    while run.tree_stack:
         wait_for_index()
-        family = run.below[-1]
-        # A child is younger than its parent: rows that say otherwise might lead round in a circle.
-        children = Q(parent_id__in=family.parents, parent_id__lt=F("pk"))
-        ids = ListedJobs.all_there_are().few(children).look(Span(after=family.after, is_up=True), PAGE).ids
+        cursor = run.tree_stack[-1]
+        # A child always has a higher ID than its parent. Requiring this guards against cycles in bad data.
+        children = Q(parent_id__in=cursor.parents, parent_id__lt=F("pk"))
+        ids = (
+            JobListQuerySet.all_jobs()
+            .filter_selective(children)
+            .scan(IdRange(after=cursor.after, ascending=True), PAGE_SIZE)
+            .ids
+        )
         if ids:
-            if left := list(Job.objects.incomplete().filter(pk__in=ids).only(*_KNOWN).order_by("pk")):
-                log(_do(run, action, left))
-            family.after = ids[-1]
+            if unfinished := list(Job.objects.incomplete().filter(pk__in=ids).only(*_FIELDS).order_by("pk")):
+                log(_process_batch(run, action, unfinished))
+            cursor.after = ids[-1]
             parents = Job.objects.filter(parent_id__in=ids).order_by().values_list("parent_id", flat=True)
-            if found := list(parents.distinct()):
-                run.below.append(Family(parents=found))
+            if parent_ids := list(parents.distinct()):
+                run.tree_stack.append(ChildCursor(parents=parent_ids))
         else:
-            # Only now: a running parent may have started more until it was asked to stop.
-            run.below.pop()
-        if time.monotonic() >= until:
+            # Pop only after an empty scan, since a running parent may have spawned more children.
+            run.tree_stack.pop()
+        if time.monotonic() >= deadline:
             break
-    return not run.below
+    return not run.tree_stack
 
 
-# -- doing ------------------------------------------------------------------------------
-
-
-def _do(run: Run, action: Action, piece: Sequence[Job]) -> list[Job]:
-    """Do it to these jobs and note what came of it; those that were changed."""
-    answers = _ask(action, [job.pk for job in piece], run.given or {})
-    chosen = {job.pk: job for job in piece}
+def _process_batch(run: ActionRun, action: Action, batch: Sequence[Job]) -> list[Job]:
+    """Apply the action to a batch, record the results in ``run`` and return the jobs to log."""
+    results = _call_action(action, [job.pk for job in batch], run.params or {})
+    by_id = {job.pk: job for job in batch}
     changed = []
-    for answer in answers:
-        if answer.reason is not None:
-            if answer.job_id in chosen:
-                run.skip(_reason(answer.reason), answer.job_id)
-            if answer.reason == PARTED:
-                changed.append(answer.job_id)
-        elif action.name == "retry" and answer.state == "cancelled":
-            run.skip("doomed", answer.job_id)
+    for result in results:
+        if (skip := get_skip(result)) is not None:
+            if skip.job_id in by_id:
+                run.skip(skip.code, skip.detail, job_id=skip.job_id)
+            if skip.code == "replay_diverged":  # The replay did run, so it is logged.
+                changed.append(skip.job_id)
+            continue
+        assert isinstance(result, Controlled)
+        if action.name == "retry" and result.state == "cancelled":
+            run.skip("dependency_failed", job_id=result.job_id)
         else:
-            run.done += not answer.requested
-            run.requested += answer.requested
-            changed.append(answer.job_id)
-    for pk in chosen.keys() - {answer.job_id for answer in answers}:
-        run.skip("not found", pk)
-    return [chosen[pk] if pk in chosen else Job(pk=pk) for pk in changed]
+            run.done += not result.requested
+            run.requested += result.requested
+            changed.append(result.job_id)
+    for pk in by_id.keys() - {result.job_id for result in results}:
+        run.skip("not_found", job_id=pk)
+    return [by_id[pk] if pk in by_id else Job(pk=pk) for pk in changed]
 
 
-def _ask(action: Action, ids: Sequence[int], given: Given) -> list[Controlled]:
-    """The answers for these jobs; one that is in conflict stops no other."""
+def _call_action(action: Action, ids: Sequence[int], params: ActionParams) -> list[Result]:
+    """Call the action for ``ids``. On a conflict, retry each job separately so that the others succeed."""
     try:
-        return list(action.do(ids, given))
+        return list(action.perform(ids, params))
     except Conflict as error:
         if len(ids) == 1:
-            return [Controlled(job_id=ids[0], state=None, reason=str(error))]
-        return [answer for pk in ids for answer in _ask(action, [pk], given)]
-
-
-def _reason(said: str) -> str:
-    """A reason for many jobs, where the storage names another one in it."""
-    return "key held" if said.startswith("key held") else said
+            return [Skip(ids[0], "other", str(error))]
+        return [result for pk in ids for result in _call_action(action, [pk], params)]

@@ -1,67 +1,68 @@
-"""Replays asked for in the admin: whether they agree, and for one job where they do not."""
+"""The replay action, which checks a job's current code against its step history."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Any
 
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_belay.management.output import printable
 from django_belay.management.processes.replay import REFUSED, replay_apart
-from django_belay.storage.base import Controlled
 
-#: Why a job counts as none that agrees, though it was replayed.
-PARTED: Final = "parts ways"
+from .results import Skip
 
-_ENDINGS = {
-    "done": gettext_lazy("The code came to its end."),
-    "blocked": gettext_lazy("The code came to the end of the record."),
+_OUTCOME_MESSAGES = {
+    "done": gettext_lazy("The code ran to completion."),
+    "blocked": gettext_lazy("The code reached the end of the step history."),
     "raised": gettext_lazy("The code raised an exception."),
     "cancelled": gettext_lazy("The code cancelled the job."),
-    "failed": gettext_lazy("The code gave the job up."),
-    "snoozed": gettext_lazy("The code put the job off."),
+    "failed": gettext_lazy("The code failed the job."),
+    "snoozed": gettext_lazy("The code snoozed the job."),
 }
 
 
-def compare(job_id: int) -> Controlled:
-    """Replay a job, and say whether code and record agree."""
-    facts = replay_apart(job_id)
-    if REFUSED in facts:
-        return Controlled(job_id=job_id, state=None, reason=str(facts[REFUSED]))
-    return Controlled(job_id=job_id, state=None, reason=None if facts["agrees"] else PARTED)
+def compare(job_id: int) -> Skip | None:
+    """Replay a job. Return ``None`` if it matches its step history, or else the reason to report."""
+    report = replay_apart(job_id)
+    if REFUSED in report:
+        return Skip(job_id, "other", str(report[REFUSED]))
+    return None if report["agrees"] else Skip(job_id, "replay_diverged")
 
 
 def describe(job_id: int, with_payload: bool) -> dict[str, Any]:
-    """Replay a job, and say where code and record part ways; for its page."""
-    facts: Mapping[str, Any] = replay_apart(job_id)
-    if REFUSED in facts:
-        return {"refused": facts[REFUSED]}
+    """Replay a job and return the context for the result page."""
+    report: Mapping[str, Any] = replay_apart(job_id)
+    if REFUSED in report:
+        return {"error": report[REFUSED]}
     return {
-        "agrees": facts["agrees"],
-        "ending": _ENDINGS[facts["ending"]],
-        "rows": list(_rows(facts, with_payload=with_payload)),
-        "trace": facts["trace"] if with_payload else None,
+        "matches": report["agrees"],
+        "outcome": _OUTCOME_MESSAGES[report["ending"]],
+        "rows": list(_rows(report, with_payload=with_payload)),
+        "trace": report["trace"] if with_payload else None,
     }
 
 
-def _rows(facts: Mapping[str, Any], *, with_payload: bool) -> Iterator[tuple[str, str]]:
-    """What there is to say, each with its heading."""
-    if blocked := facts["blocked"]:
+def _rows(report: Mapping[str, Any], *, with_payload: bool) -> Iterator[tuple[str, str]]:
+    """Yield the (heading, text) rows of the result table."""
+    if blocked := report["blocked"]:
         yield _("Stopped at"), f"{blocked['on']} {blocked['name']}: {blocked['detail']}"
-    yield _("Steps read"), ", ".join(facts["read"]) or _("none")
-    if facts["unread"]:
-        yield _("Recorded, but not asked for"), ", ".join(facts["unread"])
-    if facts["out_of_order"]:
-        yield _("Recorded there, and read instead"), " / ".join(facts["out_of_order"])
-    if facts["repeated"]:
-        yield _("Asked for twice"), ", ".join(facts["repeated"])
-    if facts["misfit"]:
-        yield _("Does not fit"), facts["misfit"]
-    if facts["matches"] is not None:
-        yield _("Result"), _("as recorded") if facts["matches"] else _("another than recorded")
-    if with_payload and facts["ending"] == "done":
-        yield _("Value"), printable(facts["value"])
-    if with_payload and facts["error"]:
-        yield _("Error"), facts["error"]
+    yield _("Replayed steps"), ", ".join(report["read"]) or _("none")
+    if report["unread"]:
+        yield _("Unused recorded steps"), ", ".join(report["unread"])
+    if report["out_of_order"]:
+        yield _("Out of order (recorded / requested)"), " / ".join(report["out_of_order"])
+    if report["repeated"]:
+        yield _("Repeated steps"), ", ".join(report["repeated"])
+    if report["misfit"]:
+        yield _("Outcome mismatch"), report["misfit"]
+    if report["matches"] is not None:
+        yield (
+            _("Result"),
+            _("matches the recorded result") if report["matches"] else _("differs from the recorded result"),
+        )
+    if with_payload and report["ending"] == "done":
+        yield _("Value"), printable(report["value"])
+    if with_payload and report["error"]:
+        yield _("Error"), report["error"]

@@ -1,89 +1,85 @@
-"""What an action did, in sentences: done, and skipped with the reasons."""
+"""Messages that report how many jobs an action changed or skipped."""
 
 from __future__ import annotations
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext, ngettext_lazy
 
-from django_belay.admin.formatting import Amount
+from django_belay.admin.formatting import DisplayCount
 from django_belay.models import JobState
 
 from .definitions import Action
-from .progress import Run, Skipped
-from .replay import PARTED
+from .progress import ActionRun, SkippedJobs
 
-_REASONS = {
-    "key held": ngettext_lazy(
-        "%(count)s job was skipped, since another job holds its unique key: %(ids)s.",
-        "%(count)s jobs were skipped, since other jobs hold their unique keys: %(ids)s.",
+_SKIP_MESSAGES = {
+    "key_held": ngettext_lazy(
+        "%(count)s job was skipped because another job holds its unique key: %(ids)s.",
+        "%(count)s jobs were skipped because other jobs hold their unique keys: %(ids)s.",
         "count",
     ),
-    "not found": ngettext_lazy(
-        "%(count)s job was skipped, since it is gone.",
-        "%(count)s jobs were skipped, since they are gone.",
+    "not_found": ngettext_lazy(
+        "%(count)s job was skipped because it no longer exists.",
+        "%(count)s jobs were skipped because they no longer exist.",
         "count",
     ),
-    "doomed": ngettext_lazy(
-        "%(count)s job was cancelled again at once, since one that it depends on has failed or was cancelled: %(ids)s.",
-        "%(count)s jobs were cancelled again at once, since ones that they depend on have failed or were cancelled: %(ids)s.",
+    "dependency_failed": ngettext_lazy(
+        "%(count)s job was cancelled again because a dependency failed or was cancelled: %(ids)s.",
+        "%(count)s jobs were cancelled again because a dependency failed or was cancelled: %(ids)s.",
         "count",
     ),
-    "no signal": ngettext_lazy(
-        "%(count)s job was skipped, since it has no such signal.",
-        "%(count)s jobs were skipped, since they have no such signal.",
+    "no_signal": ngettext_lazy(
+        "%(count)s job was skipped because it has no such signal.",
+        "%(count)s jobs were skipped because they have no such signal.",
         "count",
     ),
-    PARTED: ngettext_lazy(
-        "The code of %(count)s job parts ways with its record: %(ids)s. Replay it from its page to see where.",
-        "The code of %(count)s jobs parts ways with their records: %(ids)s. Replay one from its page to see where.",
+    "replay_diverged": ngettext_lazy(
+        "%(count)s job diverged from its step history: %(ids)s. Replay it from its own page for details.",
+        "%(count)s jobs diverged from their step history: %(ids)s. Replay a job from its own page for "
+        "details.",
         "count",
     ),
-    "changed": ngettext_lazy(
-        "%(count)s job was skipped, since its state changed before its turn came.",
-        "%(count)s jobs were skipped, since their states changed before their turn came.",
+    "state_changed": ngettext_lazy(
+        "%(count)s job was skipped because its state changed in the meantime.",
+        "%(count)s jobs were skipped because their state changed in the meantime.",
+        "count",
+    ),
+    "wrong_state": ngettext_lazy(
+        "%(count)s job was skipped because its state is “%(state)s”.",
+        "%(count)s jobs were skipped because their state is “%(state)s”.",
+        "count",
+    ),
+    "other": ngettext_lazy(
+        "%(count)s job was skipped: %(reason)s (%(ids)s).",
+        "%(count)s jobs were skipped: %(reason)s (%(ids)s).",
         "count",
     ),
 }
-_IN_STATE = ngettext_lazy(
-    "%(count)s job was skipped, since its state is “%(state)s”.",
-    "%(count)s jobs were skipped, since their state is “%(state)s”.",
-    "count",
-)
-_OTHERWISE = ngettext_lazy(
-    "%(count)s job was skipped: %(reason)s (%(ids)s).",
-    "%(count)s jobs were skipped: %(reason)s (%(ids)s).",
-    "count",
-)
 
 
-def sentences(run: Run, action: Action) -> list[str]:
-    """What came of a run: first what was changed, then what was skipped and why."""
+def build_messages(run: ActionRun, action: Action) -> list[str]:
+    """Return one message about the changed jobs, followed by one for each skip reason."""
     changed = []
     if run.done or not run.requested:
-        changed.append(action.did % {"count": Amount(run.done)})
+        changed.append(action.success_message % {"count": DisplayCount(run.done)})
     if run.requested:
-        asked = ngettext(
-            "%(count)s running job was asked to stop.",
-            "%(count)s running jobs were asked to stop.",
+        message = ngettext(
+            "Cancellation was requested for %(count)s running job.",
+            "Cancellation was requested for %(count)s running jobs.",
             run.requested,
         )
-        changed.append(asked % {"count": Amount(run.requested)})
-    return [" ".join(changed), *(_skipped(reason, skipped) for reason, skipped in run.skipped.items())]
+        changed.append(message % {"count": DisplayCount(run.requested)})
+    return [" ".join(changed), *map(_describe_skipped, run.skipped)]
 
 
-def _skipped(reason: str, skipped: Skipped) -> str:
-    facts = {
-        "count": Amount(skipped.count, is_more=skipped.is_more),
-        "reason": reason,
-        "ids": _named(skipped),
+def _describe_skipped(skipped: SkippedJobs) -> str:
+    return _SKIP_MESSAGES[skipped.code] % {
+        "count": DisplayCount(skipped.count, has_more=skipped.has_more),
+        "ids": _format_ids(skipped),
+        "reason": skipped.detail.removesuffix("."),
+        "state": dict(JobState.choices).get(skipped.detail, skipped.detail),
     }
-    if reason.startswith("state is "):
-        state = reason.removeprefix("state is ")
-        label = JobState(state).label if state in JobState.values else state
-        return _IN_STATE % {**facts, "state": label}
-    return _REASONS.get(reason, _OTHERWISE) % facts
 
 
-def _named(skipped: Skipped) -> str:
+def _format_ids(skipped: SkippedJobs) -> str:
     ids = ", ".join(map(str, skipped.ids))
     return ids if skipped.count <= len(skipped.ids) else _("%(ids)s and others") % {"ids": ids}

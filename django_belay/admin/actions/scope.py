@@ -1,100 +1,96 @@
-"""Which jobs an action is for, and how they stand before it."""
+"""Selecting and counting the jobs that an action applies to."""
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from django.db.models import Count, Q
 
-from django_belay.admin.formatting import current
-from django_belay.admin.job_query import ListedJobs, Span
+from django_belay.admin.formatting import get_now
+from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.state import STATES
 from django_belay.models import Job
 
 from .definitions import Action
-from .progress import Run
+from .progress import ActionRun
 
-#: How far the jobs that will be changed are counted, and those that will be skipped.
-COUNTED: Final = 100_000
-SKIPPED: Final = 10_000
-#: How long either is counted, where no index helps.
-COUNTING_S: Final = 1.0
-#: So many jobs are meant by their ids, whatever their query finds later.
-MEANT: Final = 1_000
-#: Jobs that are counted together.
-BATCH: Final = 10_000
+#: Counting stops at these numbers of jobs to change and jobs to skip.
+MAX_COUNTED: Final = 100_000
+MAX_COUNTED_SKIPS: Final = 10_000
+#: Time limit for each count, which matters for unindexed filters.
+COUNT_TIMEOUT_S: Final = 1.0
+#: Selections up to this size are pinned by ID, so jobs that match the query later are not affected.
+MAX_PINNED_IDS: Final = 1_000
+#: Number of jobs counted per query.
+BATCH_SIZE: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
-    """Jobs by state, as far as they were counted.
+class StateCounts:
+    """Job counts by state, which may be partial.
 
     Attributes:
-        by_state: In the order in which states are named everywhere.
-        newest: Some of their ids, newest first.
-        is_more: Whether there may be more of them.
-        oldest: Down to which id they were counted.
+        by_state: The counts, in the order of ``STATES``.
+        newest: The IDs of the newest counted jobs, in descending order.
+        has_more: Whether counting stopped early.
+        oldest: The ID at which counting stopped.
     """
 
     by_state: Mapping[str, int]
     newest: Sequence[int]
-    is_more: bool
+    has_more: bool
     oldest: int
 
     @property
     def total(self) -> int:
-        """All of them."""
         return sum(self.by_state.values())
 
 
-def begin(action: Action, *, ids: list[int] | None, query: str | None) -> Run:
-    """A run for the jobs as they are now."""
+def create_run(action: Action, *, ids: list[int] | None, query: str | None) -> ActionRun:
+    """Create a run that is limited to the jobs that exist now."""
     newest = Job.objects.order_by("-pk").values_list("pk", flat=True).first()
-    return Run(action=action.name, ids=ids, query=query, newest=newest or 0, asked_at=current().isoformat())
+    return ActionRun(
+        action=action.name, ids=ids, query=query, max_id=newest or 0, requested_at=get_now().isoformat()
+    )
 
 
-def chosen(ids: Iterable[int]) -> ListedJobs:
-    """Jobs that were chosen one by one."""
-    return ListedJobs.all_there_are().few(Q(pk__in=list(ids)))
+def select_by_ids(ids: Iterable[int]) -> JobListQuerySet:
+    return JobListQuerySet.all_jobs().filter_selective(Q(pk__in=list(ids)))
 
 
-def in_states(jobs: ListedJobs, states: Collection[str]) -> ListedJobs:
-    """Those in one of these states."""
-    return jobs.of_groups(Q(state__in=sorted(states)), lambda group: group.state in states)
-
-
-def to_change(action: Action, jobs: ListedJobs) -> ListedJobs:
-    """Those that the action can change."""
-    return in_states(jobs, action.effects.keys())
-
-
-def to_skip(action: Action, jobs: ListedJobs) -> ListedJobs:
-    """Those that it leaves alone, in states of other SDKs, too."""
+def to_change(action: Action, jobs: JobListQuerySet) -> JobListQuerySet:
+    """Return the jobs in states that the action applies to."""
     states = action.effects.keys()
-    return jobs.of_groups(~Q(state__in=sorted(states)), lambda group: group.state not in states)
+    return jobs.filter_groups(Q(state__in=sorted(states)), lambda group: group.state in states)
 
 
-def count(jobs: ListedJobs, run: Run, *, most: int) -> Standing:
-    """How jobs stand, newest first, up to so many of them and for a bounded time."""
-    until = time.monotonic() + COUNTING_S
-    found: Counter[str] = Counter()
+def to_skip(action: Action, jobs: JobListQuerySet) -> JobListQuerySet:
+    """Return the jobs in states that the action skips, including states known only to other SDKs."""
+    states = action.effects.keys()
+    return jobs.filter_groups(~Q(state__in=sorted(states)), lambda group: group.state not in states)
+
+
+def count_by_state(jobs: JobListQuerySet, run: ActionRun, *, limit: int) -> StateCounts:
+    """Count jobs by state, newest first, stopping at ``limit`` jobs or after ``COUNT_TIMEOUT_S``."""
+    deadline = time.monotonic() + COUNT_TIMEOUT_S
+    counts: Counter[str] = Counter()
     newest: Sequence[int] = ()
-    before, is_more = run.newest + 1, True
-    while is_more and found.total() < most and time.monotonic() < until:
-        look = jobs.look(Span(before=before), min(BATCH, most))
-        newest = [*newest, *look.ids[: BATCH - len(newest)]]
-        rows = Job.objects.filter(pk__in=look.ids).order_by().values_list("state").annotate(Count("pk"))
-        found.update(dict(rows) if look.ids else {})
-        is_more = look.is_more or look.end is not None
-        before = look.ids[-1] if look.is_more else look.end or before
-    order = [*STATES, *sorted(found.keys() - set(STATES))]
-    return Standing(
-        by_state={state: found[state] for state in order if state in found},
+    before, has_more = run.max_id + 1, True
+    while has_more and counts.total() < limit and time.monotonic() < deadline:
+        result = jobs.scan(IdRange(before=before), min(BATCH_SIZE, limit))
+        newest = [*newest, *result.ids[: BATCH_SIZE - len(newest)]]
+        rows = Job.objects.filter(pk__in=result.ids).order_by().values_list("state").annotate(Count("pk"))
+        counts.update(dict(rows) if result.ids else {})
+        has_more = result.has_more or result.end is not None
+        before = result.ids[-1] if result.has_more else result.end or before
+    order = [*STATES, *sorted(counts.keys() - set(STATES))]
+    return StateCounts(
+        by_state={state: counts[state] for state in order if state in counts},
         newest=newest,
-        is_more=is_more,
+        has_more=has_more,
         oldest=before,
     )

@@ -1,4 +1,4 @@
-"""How many jobs hang on others, before they are cancelled with them."""
+"""Counting descendants for the confirmation page of "Cancel with descendants"."""
 
 from __future__ import annotations
 
@@ -7,34 +7,34 @@ from typing import Final
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay.admin.formatting import Amount
-from django_belay.admin.job_query import ListedJobs, Span
+from django_belay.admin.formatting import DisplayCount
+from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.state import INCOMPLETE
 from django_belay.models import Job
 
-#: Generations, and jobs of one, that are looked at.
-GENERATIONS: Final = 20
-LOOKED_AT: Final = 10_000
+#: Limits on the depth of the count and on the number of jobs per level.
+MAX_DEPTH: Final = 20
+MAX_PER_LEVEL: Final = 10_000
 
 
-def count_tree(jobs: ListedJobs) -> str:
-    """How many of the jobs' descendants have not ended."""
-    level = list(jobs.look(Span(), LOOKED_AT + 1).ids)
-    seen, found = set(level), 0
-    for _generation in range(GENERATIONS):
+def describe_descendants(jobs: JobListQuerySet) -> str:
+    """Return a message with the number of unfinished descendants of ``jobs``."""
+    level = list(jobs.scan(IdRange(), MAX_PER_LEVEL + 1).ids)
+    seen, count = set(level), 0
+    for _generation in range(MAX_DEPTH):
         if not level:
             return ngettext(
-                "%(count)s job that they started, or that those started, has not ended.",
-                "%(count)s jobs that they started, or that those started, have not ended.",
-                found,
-            ) % {"count": Amount(found)}
-        if len(level) > LOOKED_AT:
+                "The selected jobs have %(count)s unfinished descendant.",
+                "The selected jobs have %(count)s unfinished descendants.",
+                count,
+            ) % {"count": DisplayCount(count)}
+        if len(level) > MAX_PER_LEVEL:
             break
         children = Job.objects.filter(parent_id__in=level).order_by().values_list("pk", "state")
-        fresh = {pk: state for pk, state in children[: LOOKED_AT + 1] if pk not in seen}
-        found += sum(state in INCOMPLETE for state in fresh.values())
-        seen.update(fresh)
-        level = list(fresh)
-    return _("More than %(count)s jobs hang together here; those that have not ended are all cancelled.") % {
-        "count": Amount(LOOKED_AT)
-    }
+        unseen = {pk: state for pk, state in children[: MAX_PER_LEVEL + 1] if pk not in seen}
+        count += sum(state in INCOMPLETE for state in unseen.values())
+        seen.update(unseen)
+        level = list(unseen)
+    return _(
+        "These job trees contain more than %(count)s jobs. All unfinished jobs in them will be cancelled."
+    ) % {"count": DisplayCount(MAX_PER_LEVEL)}

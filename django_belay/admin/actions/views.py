@@ -1,4 +1,4 @@
-"""Doing something to jobs, from the list or from a job's page: ask first, do it in batches, report."""
+"""Views that confirm a job action, run it in batches and report the result."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay.admin.base import may
-from django_belay.admin.changelist.views import JobList
-from django_belay.admin.formatting import Amount, badge
-from django_belay.admin.history import log
-from django_belay.admin.job_query import ListedJobs
-from django_belay.admin.payload import legible
+from django_belay.admin.base import has_permission
+from django_belay.admin.changelist.views import JobListAdmin
+from django_belay.admin.formatting import DisplayCount, state_badge
+from django_belay.admin.history import log_changes
+from django_belay.admin.job_query import JobListQuerySet
+from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import page_url
 from django_belay.contract.state import State
 from django_belay.exceptions import BelayError
@@ -35,16 +35,16 @@ from django_belay.models import Job
 
 from . import scope
 from .definitions import ACTIONS, Action, Text
-from .forms import NoForm
-from .progress import Run, advance
-from .report import sentences
+from .forms import ActionForm
+from .progress import ActionRun, advance
+from .report import build_messages
 
-#: Jobs that a question names.
-NAMED = 10
+#: Maximum number of jobs listed on the confirmation page.
+MAX_LISTED_JOBS = 10
 
 
-class Offer(NamedTuple):
-    """An action as a job's page shows it."""
+class ActionButton(NamedTuple):
+    """An action button on the job detail page."""
 
     name: str
     label: str
@@ -52,13 +52,13 @@ class Offer(NamedTuple):
     is_allowed_in_state: bool
 
 
-def actions_for(request: HttpRequest, job: Job) -> list[Offer]:
-    """What the user may do to a job: for each a button that posts ``ids`` to its address."""
+def get_action_buttons(request: HttpRequest, job: Job) -> list[ActionButton]:
+    """Return a button for each action that the user may run. Each button posts ``ids`` to its URL."""
     return [
-        Offer(
+        ActionButton(
             action.name,
             str(action.label),
-            reverse("admin:belay_job_act", args=[action.name]),  # quoted it would be another name
+            reverse("admin:belay_job_act", args=[action.name]),  # page_url() would escape underscores.
             job.state in action.effects,
         )
         for action in ACTIONS.values()
@@ -66,45 +66,47 @@ def actions_for(request: HttpRequest, job: Job) -> list[Offer]:
     ]
 
 
-def _from_menu(action: Action) -> Callable[..., HttpResponse]:
-    """An action as Django's list has it in its menu."""
+def _as_admin_action(action: Action) -> Callable[..., HttpResponse]:
+    """Wrap an action as a Django admin action that displays the confirmation page."""
 
-    def ask(admin: JobActing, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse:
+    def confirm(admin: JobActionsAdmin, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse:
         is_all = request.POST.get("select_across") == "1"
-        ids = None if is_all else _ids(request.POST.getlist(ACTION_CHECKBOX_NAME))
-        return admin.ask(request, action, scope.begin(action, ids=ids, query=request.GET.urlencode()))
+        ids = None if is_all else _parse_ids(request.POST.getlist(ACTION_CHECKBOX_NAME))
+        return admin.confirm(
+            request, action, scope.create_run(action, ids=ids, query=request.GET.urlencode())
+        )
 
-    ask.__name__ = action.name
-    ask.short_description = action.label  # type: ignore[attr-defined]
-    return ask
+    confirm.__name__ = action.name
+    confirm.short_description = action.label  # type: ignore[attr-defined]
+    return confirm
 
 
-class JobActing(JobList):
-    """The actions on jobs."""
+class JobActionsAdmin(JobListAdmin):
+    """The part of ``JobAdmin`` that provides actions."""
 
-    actions = [_from_menu(action) for action in ACTIONS.values()]
+    actions = [_as_admin_action(action) for action in ACTIONS.values()]
 
     def get_actions(self, request: HttpRequest, action_location: Any = None) -> dict[str, Any]:
-        """Those that the user may do."""
-        found = super().get_actions(request, action_location)
+        """Return only the actions that the user may run."""
+        actions = super().get_actions(request, action_location)
         return {
             name: action
-            for name, action in found.items()
+            for name, action in actions.items()
             if name not in ACTIONS or ACTIONS[name].is_allowed(request)
         }
 
-    def response_action(self, request: HttpRequest, queryset: Any, *where: Any, **named: Any) -> Any:
-        """What was chosen in the menu; Django itself would fail at ids that are none."""
-        _ids(request.POST.getlist(ACTION_CHECKBOX_NAME))
-        return super().response_action(request, queryset, *where, **named)
+    def response_action(self, request: HttpRequest, queryset: Any, *args: Any, **kwargs: Any) -> Any:
+        """Validate the selected IDs first, because malformed IDs cause a server error in Django."""
+        _parse_ids(request.POST.getlist(ACTION_CHECKBOX_NAME))
+        return super().response_action(request, queryset, *args, **kwargs)
 
     def get_urls(self) -> list[URLPattern]:
-        act = self.admin_site.admin_view(self.act)
-        return [path("act/<str:name>/", act, name="belay_job_act"), *super().get_urls()]
+        action_view = self.admin_site.admin_view(self.action_view)
+        return [path("act/<str:name>/", action_view, name="belay_job_act"), *super().get_urls()]
 
     @method_decorator(transaction.non_atomic_requests)
-    def act(self, request: HttpRequest, name: str) -> HttpResponse:
-        """Ask for what was chosen, do it, go on with it: each is a POST to the same address."""
+    def action_view(self, request: HttpRequest, name: str) -> HttpResponse:
+        """Handle the POST requests that confirm, start and continue an action."""
         if name not in ACTIONS:
             raise Http404
         action = ACTIONS[name]
@@ -113,133 +115,140 @@ class JobActing(JobList):
         if request.method != "POST":
             return HttpResponseRedirect(page_url("job_changelist"))
         if "run" in request.POST:
-            return self._go_on(request, action)
-        ids = _ids(request.POST.getlist("ids")) or None
+            return self._continue_run(request, action)
+        ids = _parse_ids(request.POST.getlist("ids")) or None
         query = request.POST.get("query")
         if ids is None and query is None:
-            raise BadRequest("neither ids nor a query")
-        return self.ask(request, action, scope.begin(action, ids=ids, query=query))
+            raise BadRequest("Either 'ids' or 'query' is required.")
+        return self.confirm(request, action, scope.create_run(action, ids=ids, query=query))
 
-    # -- asking ------------------------------------------------------------------------
-
-    def ask(self, request: HttpRequest, action: Action, run: Run, form: NoForm | None = None) -> HttpResponse:
-        """The page that says what will happen, and to how many jobs."""
-        jobs = self._jobs(request, run)
+    def confirm(
+        self, request: HttpRequest, action: Action, run: ActionRun, form: ActionForm | None = None
+    ) -> HttpResponse:
+        """Display the confirmation page, with the job count and the action's effect for each state."""
+        jobs = self._selected_jobs(request, run)
         to_change = scope.to_change(action, jobs)
-        changed = scope.count(to_change, run, most=scope.COUNTED)
-        skipped = scope.count(scope.to_skip(action, jobs), run, most=scope.SKIPPED)
-        is_cut = changed.is_more and jobs.are_searched
-        # To look at every job there is may take long: those that were counted are meant.
-        run.cursor = changed.oldest - 1 if is_cut else 0
-        changed = replace(changed, is_more=changed.is_more and not is_cut)
-        run.total, run.is_more, run.skipped = changed.total, changed.is_more, {}
-        is_known = run.ids is None and not changed.is_more and changed.total <= scope.MEANT
-        run.meant = list(changed.newest) if is_known else None
+        changed = scope.count_by_state(to_change, run, limit=scope.MAX_COUNTED)
+        skipped = scope.count_by_state(scope.to_skip(action, jobs), run, limit=scope.MAX_COUNTED_SKIPS)
+        is_truncated = changed.has_more and jobs.requires_scan
+        # Scanning the whole table could be slow, so limit the action to the jobs that were counted.
+        run.cursor = changed.oldest - 1 if is_truncated else 0
+        changed = replace(changed, has_more=changed.has_more and not is_truncated)
+        run.total, run.has_more, run.skipped = changed.total, changed.has_more, []
+        can_pin = run.ids is None and not changed.has_more and changed.total <= scope.MAX_PINNED_IDS
+        run.pinned_ids = list(changed.newest) if can_pin else None
         for state, count in skipped.by_state.items():
-            run.skip(f"state is {state}", count=count, is_more=skipped.is_more)
-        named = Job.objects.filter(pk__in=changed.newest[:NAMED]).only("pk", "kind", "state")
+            run.skip("wrong_state", state, count=count, has_more=skipped.has_more)
+        preview = Job.objects.filter(pk__in=changed.newest[:MAX_LISTED_JOBS]).only("pk", "kind", "state")
         context = {
             "title": _title(action, run),
             "action": action,
             "form": form or action.form(request=request, jobs=to_change),
-            "run": run.signed(request.user.pk),
-            "may_begin": run.total or run.is_more,
-            "searched_from": changed.oldest if is_cut else None,
-            "told": action.tells(to_change) if action.tells is not None else "",
-            "effects": [*_effects(changed, action.effects), *_effects(skipped, {})],
-            "heading": _("These jobs") if run.total <= NAMED else _("The newest of them"),
-            "named": [(job.pk, legible(str(job)), badge(job.state)) for job in named.order_by("-pk")],
-            "back": _back(run),
+            "run": run.to_token(request.user.pk),
+            "can_start": run.total or run.has_more,
+            "searched_from": changed.oldest if is_truncated else None,
+            "impact": action.describe_impact(to_change) if action.describe_impact is not None else "",
+            "effects": [*_effect_rows(changed, action.effects), *_effect_rows(skipped, {})],
+            "heading": _("Selected jobs") if run.total <= MAX_LISTED_JOBS else _("Most recent selected jobs"),
+            "preview": [
+                (job.pk, sanitize(str(job)), state_badge(job.state)) for job in preview.order_by("-pk")
+            ],
+            "back": _return_url(run),
         }
-        return self._page(request, "confirm", context)
+        return self._render(request, "confirm", context)
 
-    # -- doing -------------------------------------------------------------------------
-
-    def _go_on(self, request: HttpRequest, action: Action) -> HttpResponse:
+    def _continue_run(self, request: HttpRequest, action: Action) -> HttpResponse:
         try:
-            run = Run.read(request.POST["run"], request.user.pk)
+            run = ActionRun.read(request.POST["run"], request.user.pk)
         except BadSignature:
-            self.message_user(request, _("That page was out of date. Choose the jobs again."), messages.ERROR)
+            self.message_user(request, _("The page has expired. Select the jobs again."), messages.ERROR)
             return HttpResponseRedirect(page_url("job_changelist"))
         if run.action != action.name:
             raise PermissionDenied
-        meant = self._jobs(request, run) if run.meant is None else scope.chosen(run.meant)
-        jobs = scope.to_change(action, meant)
-        if run.given is None:
+        selected = (
+            self._selected_jobs(request, run)
+            if run.pinned_ids is None
+            else scope.select_by_ids(run.pinned_ids)
+        )
+        jobs = scope.to_change(action, selected)
+        if run.params is None:
             form = action.form(request.POST, request=request, jobs=jobs)
             if not form.is_valid():
-                return self.ask(request, action, run, form)
-            run.given = form.given()
+                return self.confirm(request, action, run, form)
+            run.params = dict(form.cleaned_data)
         if action.page is not None and run.ids is not None and len(run.ids) == 1:
-            return self._show(request, action, run)
+            return self._render_result(request, action, run)
         problem = ""
         try:
-            is_left = advance(run, action, jobs, lambda done: _log(request, action, run, done))
+            has_remaining = advance(run, action, jobs, lambda done: _log(request, action, run, done))
         except BelayError as error:
-            is_left, problem = True, str(error)
-        if is_left:
-            return self._progress(request, action, run, problem)
+            has_remaining, problem = True, str(error)
+        if has_remaining:
+            return self._render_progress(request, action, run, problem)
         return self._report(request, action, run)
 
-    def _show(self, request: HttpRequest, action: Action, run: Run) -> HttpResponse:
-        """What came of it for one job, as a page."""
+    def _render_result(self, request: HttpRequest, action: Action, run: ActionRun) -> HttpResponse:
+        """Run the action on a single job and display its result page."""
         assert action.page is not None
         assert run.ids is not None
-        found = action.page(run.ids[0], may(request, "view_job_payload"))
+        result = action.page(run.ids[0], has_permission(request, "view_job_payload"))
         _log(request, action, run, [Job(pk=run.ids[0])])
-        return self._page(request, action.name, {"title": action.label, "back": _back(run), **found})
+        return self._render(request, action.name, {"title": action.label, "back": _return_url(run), **result})
 
-    def _progress(self, request: HttpRequest, action: Action, run: Run, problem: str) -> HttpResponse:
+    def _render_progress(
+        self, request: HttpRequest, action: Action, run: ActionRun, problem: str
+    ) -> HttpResponse:
         context = {
             "title": _title(action, run),
             "action": action,
-            "run": run.signed(request.user.pk),
-            "progress": _progress(run),
-            "passed": run.passed,
-            "total": None if run.is_more or run.below else max(run.total, run.passed),
-            "said": list(sentences(run, action)),
+            "run": run.to_token(request.user.pk),
+            "progress": _progress_message(run),
+            "processed": run.processed,
+            "total": None if run.has_more or run.tree_stack else max(run.total, run.processed),
+            "results": list(build_messages(run, action)),
             "problem": problem,
-            "back": _back(run),
+            "back": _return_url(run),
         }
-        return self._page(request, "run", context)
+        return self._render(request, "run", context)
 
-    def _report(self, request: HttpRequest, action: Action, run: Run) -> HttpResponse:
-        if not run.is_more and run.passed < run.total:
-            run.skip("changed", count=run.total - run.passed)
-        with suppress(BelayError):  # it is done, whatever the page shows
+    def _report(self, request: HttpRequest, action: Action, run: ActionRun) -> HttpResponse:
+        if not run.has_more and run.processed < run.total:
+            run.skip("state_changed", count=run.total - run.processed)
+        with suppress(BelayError):  # The action succeeded even if the index is behind.
             wait_for_index()
-        said, *skipped = sentences(run, action)
-        self.message_user(request, said, messages.SUCCESS if run.done or run.requested else messages.WARNING)
+        summary, *skipped = build_messages(run, action)
+        self.message_user(
+            request, summary, messages.SUCCESS if run.done or run.requested else messages.WARNING
+        )
         if skipped:
             self.message_user(request, " ".join(skipped), messages.WARNING)
         if "X-Belay-Run" in request.headers:
             return HttpResponse(status=204)
-        return HttpResponseRedirect(_back(run))
+        return HttpResponseRedirect(_return_url(run))
 
-    # -- parts -------------------------------------------------------------------------
-
-    def _jobs(self, request: HttpRequest, run: Run) -> ListedJobs:
-        """What the run's ids or query string mean now."""
+    def _selected_jobs(self, request: HttpRequest, run: ActionRun) -> JobListQuerySet:
+        """Return the jobs that currently match the run's IDs or query string."""
         if run.ids is not None:
-            return scope.chosen(run.ids)
+            return scope.select_by_ids(run.ids)
         try:
-            return self.selection(request, run.query or "").queryset
+            return self.get_selection(request, run.query or "").queryset
         except IncorrectLookupParameters as error:
-            raise BadRequest("no query string of the list") from error
+            raise BadRequest("'query' is not a valid changelist query string.") from error
 
-    def _page(self, request: HttpRequest, name: str, context: dict[str, Any]) -> HttpResponse:
-        return TemplateResponse(request, f"django_belay/admin/{name}.html", self.framed(request, **context))
+    def _render(self, request: HttpRequest, name: str, context: dict[str, Any]) -> HttpResponse:
+        return TemplateResponse(
+            request, f"django_belay/admin/{name}.html", self.get_page_context(request, **context)
+        )
 
 
-def _ids(texts: Sequence[str]) -> list[int]:
-    """Ids of a form's fields."""
+def _parse_ids(texts: Sequence[str]) -> list[int]:
     if not all(text.isascii() and text.isdigit() and len(text) < 20 and int(text) < 2**63 for text in texts):
-        raise BadRequest("ids are whole numbers below 2**63")
+        raise BadRequest("Job IDs must be non-negative integers below 2**63.")
     return [int(text) for text in texts]
 
 
-def _back(run: Run) -> str:
-    """Where the action was begun."""
+def _return_url(run: ActionRun) -> str:
+    """Return the URL of the page from which the action was started."""
     if run.query is not None:
         return page_url("job_changelist") + (f"?{run.query}" if run.query else "")
     assert run.ids
@@ -248,41 +257,42 @@ def _back(run: Run) -> str:
     return page_url("job_changelist")
 
 
-def _title(action: Action, run: Run) -> str:
-    """What is done to how many jobs."""
-    return str(action.title % {"count": Amount(run.total, is_more=run.is_more)})
+def _title(action: Action, run: ActionRun) -> str:
+    return str(action.title % {"count": DisplayCount(run.total, has_more=run.has_more)})
 
 
-def _effects(standing: scope.Standing, effects: Mapping[State, Text]) -> Iterator[tuple[str, str, Text]]:
-    """What happens to the jobs of each state."""
-    otherwise = _("skipped: it can only be done in other states")
-    for state, count in standing.by_state.items():
-        effect = effects.get(state, otherwise)  # type: ignore[call-overload]
-        yield badge(state), str(Amount(count, is_more=standing.is_more)), effect
+def _effect_rows(counts: scope.StateCounts, effects: Mapping[State, Text]) -> Iterator[tuple[str, str, Text]]:
+    """Yield a (state badge, count, effect) row for each state."""
+    default = _("Skipped. The action does not apply to this state.")
+    for state, count in counts.by_state.items():
+        effect = effects.get(state, default)  # type: ignore[call-overload]
+        yield state_badge(state), str(DisplayCount(count, has_more=counts.has_more)), effect
 
 
-def _progress(run: Run) -> str:
-    passed = Amount(run.passed)
-    if run.below:
+def _progress_message(run: ActionRun) -> str:
+    processed = DisplayCount(run.processed)
+    if run.tree_stack:
         return ngettext(
-            "%(passed)s job so far, and now what it started.",
-            "%(passed)s jobs so far, and now what they started.",
-            run.passed,
-        ) % {"passed": passed}
-    if run.is_more:
-        return ngettext("%(passed)s job so far.", "%(passed)s jobs so far.", run.passed) % {"passed": passed}
-    return _("%(passed)s of %(total)s jobs.") % {
-        "passed": passed,
-        "total": Amount(max(run.total, run.passed)),
+            "Processed %(processed)s job. Now processing descendants.",
+            "Processed %(processed)s jobs. Now processing descendants.",
+            run.processed,
+        ) % {"processed": processed}
+    if run.has_more:
+        return ngettext(
+            "Processed %(processed)s job so far.", "Processed %(processed)s jobs so far.", run.processed
+        ) % {"processed": processed}
+    return _("Jobs processed: %(processed)s of %(total)s.") % {
+        "processed": processed,
+        "total": DisplayCount(max(run.total, run.processed)),
     }
 
 
-def _log(request: HttpRequest, action: Action, run: Run, done: list[Job]) -> None:
-    log(request, _named(done), lambda: action.logged(run.given or {}))
+def _log(request: HttpRequest, action: Action, run: ActionRun, done: list[Job]) -> None:
+    log_changes(request, _load_kinds(done), lambda: action.log_message(run.params or {}))
 
 
-def _named(jobs: list[Job]) -> list[Job]:
-    """The jobs with their kinds, which their names are made of."""
+def _load_kinds(jobs: list[Job]) -> list[Job]:
+    """Fill in any missing ``kind``, which the admin log needs for ``str(job)``."""
     unnamed = [job.pk for job in jobs if not job.kind]
     kinds = dict(Job.objects.filter(pk__in=unnamed).values_list("pk", "kind")) if unnamed else {}
     for job in jobs:

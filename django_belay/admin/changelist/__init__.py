@@ -1,0 +1,1 @@
+"""The job changelist, with filters, search and pagination designed for very large tables."""

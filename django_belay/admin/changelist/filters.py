@@ -1,4 +1,4 @@
-"""The filters beside the job list."""
+"""Sidebar filters for the job changelist."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ from django.utils.translation import pgettext_lazy
 from rangefilter.filters import DateTimeRangeFilter
 
 from django_belay import conf
-from django_belay.admin.job_query import ListedJobs
-from django_belay.admin.payload import legible
+from django_belay.admin.job_query import JobListQuerySet
+from django_belay.admin.payload import sanitize
 from django_belay.contract.state import INCOMPLETE
 from django_belay.models import Cron, JobState
 from django_belay.registry import registry
 
 Choice = tuple[str, "str | Promise"]
 
-#: Kinds to choose from; the search finds the others.
-MOST_KINDS: Final = 200
+#: Maximum number of kinds listed. Other kinds can be found with the search box.
+MAX_KINDS: Final = 200
 
 
-class ListedFilter(admin.ListFilter):
-    """A filter with one parameter; how it narrows the jobs says what serves it."""
+class JobListFilter(admin.ListFilter):
+    """The base class for job filters with a single query parameter."""
 
     parameter: ClassVar[str]
-    #: Whether it is unfolded before anybody touches it.
+    #: Whether the filter is expanded by default.
     is_open: ClassVar[bool] = False
 
     def __init__(self, request: HttpRequest, params: dict[str, Any], model: Any, model_admin: Any) -> None:
         super().__init__(request, params, model, model_admin)
-        given = [params.pop(name)[-1] for name in self.expected_parameters() if name in params]
-        self.value: str = given[0] if given else ""
+        submitted = [params.pop(name)[-1] for name in self.expected_parameters() if name in params]
+        self.value: str = submitted[0] if submitted else ""
 
     def has_output(self) -> bool:
         return True
@@ -49,19 +49,19 @@ class ListedFilter(admin.ListFilter):
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         return self.narrow(queryset, self.value) if self.value else queryset
 
-    def narrow(self, jobs: ListedJobs, value: str) -> ListedJobs:
-        """The jobs that the value means."""
+    def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
+        """Filter ``jobs`` by ``value``, using the queryset method that matches the available index."""
         raise NotImplementedError
 
 
-class ChoiceFilter(ListedFilter):
+class ChoiceFilter(JobListFilter):
     """A filter with a link for each value."""
 
     template = "django_belay/admin/job_list_choices.html"
-    everything: str | Promise = _("All")
+    all_label: str | Promise = _("All")
 
-    def offered(self, jobs: ListedJobs) -> Iterable[Choice]:
-        """The values to choose from; the chosen one is added if it is not among them."""
+    def get_options(self, jobs: JobListQuerySet) -> Iterable[Choice]:
+        """Return the (value, label) choices. The selected value is added automatically if missing."""
         raise NotImplementedError
 
     def choices(self, changelist: Any) -> Iterator[Any]:
@@ -69,104 +69,95 @@ class ChoiceFilter(ListedFilter):
         yield {
             "selected": not self.value,
             "query_string": changelist.get_query_string(remove=remove),
-            "display": self.everything,
+            "display": self.all_label,
         }
-        offered = list(self.offered(changelist.root_queryset))
-        if self.value and self.value not in dict(offered):
-            offered.append((self.value, self.value))
-        for value, label in offered:
+        options = list(self.get_options(changelist.root_queryset))
+        if self.value and self.value not in dict(options):
+            options.append((self.value, self.value))
+        for value, label in options:
             yield {
                 "selected": value == self.value,
                 "query_string": changelist.get_query_string({self.parameter: value}, remove),
-                "display": legible(str(label)),
+                "display": sanitize(str(label)),
             }
 
 
 class StateFilter(ChoiceFilter):
-    """By state; also the jobs that are ready later, and those that have not ended."""
+    """A filter by state, with additional choices for scheduled and unfinished jobs."""
 
     title = _("state")
     parameter = "state"
     is_open = True
 
-    def offered(self, jobs: ListedJobs) -> Iterable[Choice]:
+    def get_options(self, jobs: JobListQuerySet) -> Iterable[Choice]:
         return [
             *JobState.choices,
-            ("scheduled", pgettext_lazy("jobs", "scheduled for later")),
-            ("unfinished", pgettext_lazy("jobs", "not ended")),
+            ("scheduled", pgettext_lazy("jobs", "scheduled")),
+            ("unfinished", pgettext_lazy("jobs", "unfinished")),
         ]
 
-    def narrow(self, jobs: ListedJobs, value: str) -> ListedJobs:
+    def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
         if value == "unfinished":
-            return jobs.of_groups(Q(state__in=sorted(INCOMPLETE)), lambda group: group.state in INCOMPLETE)
+            return jobs.filter_groups(
+                Q(state__in=sorted(INCOMPLETE)), lambda group: group.state in INCOMPLETE
+            )
         if value == "scheduled":
-            ready = jobs.of_groups(Q(state="ready"), lambda group: group.state == "ready")
+            ready = jobs.filter_groups(Q(state="ready"), lambda group: group.state == "ready")
             return ready.filter(ready_at__gt=conf.clock().now())
-        return jobs.of_groups(Q(state=value), lambda group: group.state == value)
+        return jobs.filter_groups(Q(state=value), lambda group: group.state == value)
 
 
 class QueueFilter(ChoiceFilter):
-    """By queue."""
-
     title = _("queue")
     parameter = "queue"
     is_open = True
 
-    def offered(self, jobs: ListedJobs) -> Iterable[Choice]:
-        return [(name, name) for name in sorted({*conf.get().queues, *jobs.groups.of("queue")})]
+    def get_options(self, jobs: JobListQuerySet) -> Iterable[Choice]:
+        return [(name, name) for name in sorted({*conf.get().queues, *jobs.groups.distinct("queue")})]
 
-    def narrow(self, jobs: ListedJobs, value: str) -> ListedJobs:
-        return jobs.of_groups(Q(queue=value), lambda group: group.queue == value)
+    def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
+        return jobs.filter_groups(Q(queue=value), lambda group: group.queue == value)
 
 
 class KindFilter(ChoiceFilter):
-    """By kind."""
-
     title = _("kind")
     parameter = "kind"
 
-    def offered(self, jobs: ListedJobs) -> Iterable[Choice]:
-        names = jobs.groups.of("kind") or {definition.kind for definition in registry}
-        return [(name, name) for name in sorted(names)[:MOST_KINDS]]
+    def get_options(self, jobs: JobListQuerySet) -> Iterable[Choice]:
+        names = jobs.groups.distinct("kind") or {definition.kind for definition in registry}
+        return [(name, name) for name in sorted(names)[:MAX_KINDS]]
 
-    def narrow(self, jobs: ListedJobs, value: str) -> ListedJobs:
-        return jobs.of_groups(Q(kind=value), lambda group: group.kind == value)
+    def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
+        return jobs.filter_groups(Q(kind=value), lambda group: group.kind == value)
 
 
 class CronFilter(ChoiceFilter):
-    """By the schedule that made them."""
-
     title = _("schedule")
     parameter = "cron"
 
-    def offered(self, jobs: ListedJobs) -> Iterable[Choice]:
+    def get_options(self, jobs: JobListQuerySet) -> Iterable[Choice]:
         names = {*conf.get().crons, *Cron.objects.values_list("name", flat=True)}
         return [(name, name) for name in sorted(names)]
 
-    def narrow(self, jobs: ListedJobs, value: str) -> ListedJobs:
-        return jobs.few(Q(cron_name=value))
+    def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
+        return jobs.filter_selective(Q(cron_name=value))
 
 
 class ErrorFilter(ChoiceFilter):
-    """By whether an attempt has failed."""
-
     title = _("errors")
     parameter = "errors"
 
-    def offered(self, jobs: ListedJobs) -> Iterable[Choice]:
+    def get_options(self, jobs: JobListQuerySet) -> Iterable[Choice]:
         return [("yes", _("With errors"))]
 
-    def narrow(self, jobs: ListedJobs, value: str) -> ListedJobs:
+    def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
         if value != "yes":
             raise IncorrectLookupParameters(f"errors={value}")
         return jobs.exclude(errors=[])
 
 
-# -- typed in ------------------------------------------------------------------------------
-
-
 class Field(NamedTuple):
-    """An input of a filter's form."""
+    """An input in a filter's form. ``kind`` is the HTML input type."""
 
     name: str
     label: str | Promise
@@ -174,45 +165,47 @@ class Field(NamedTuple):
     value: str
 
 
-class WorkflowFilter(ListedFilter):
-    """By workflow, whose id is typed in."""
+class WorkflowFilter(JobListFilter):
+    """A filter with a text input for a workflow ID."""
 
     title = _("workflow")
     parameter = "workflow"
     template = "django_belay/admin/job_list_form.html"
 
     def choices(self, changelist: Any) -> Iterator[Any]:
-        yield _form(changelist, [[Field(self.parameter, _("Workflow's id"), "text", self.value)]], self)
+        yield _form_context(changelist, [[Field(self.parameter, _("Workflow ID"), "text", self.value)]], self)
 
-    def narrow(self, jobs: ListedJobs, value: str) -> ListedJobs:
-        return jobs.few(Q(workflow_id=value))
+    def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
+        return jobs.filter_selective(Q(workflow_id=value))
 
 
 class ParentFilter(WorkflowFilter):
-    """By the job that spawned them."""
+    """A filter with a text input for a parent job ID."""
 
     title = _("parent")
     parameter = "parent"
 
     def choices(self, changelist: Any) -> Iterator[Any]:
-        yield _form(changelist, [[Field(self.parameter, _("Parent's id"), "text", self.value)]], self)
+        yield _form_context(
+            changelist, [[Field(self.parameter, _("Parent job ID"), "text", self.value)]], self
+        )
 
-    def narrow(self, jobs: ListedJobs, value: str) -> ListedJobs:
+    def narrow(self, jobs: JobListQuerySet, value: str) -> JobListQuerySet:
         if not (value.isascii() and value.isdigit() and len(value) < 19):
             raise IncorrectLookupParameters(f"parent={value}")
-        return jobs.few(Q(parent_id=int(value)))
+        return jobs.filter_selective(Q(parent_id=int(value)))
 
 
-class InstantFilter(DateTimeRangeFilter):  # type: ignore[misc]
-    """By the range of an instant; a date alone means all of its day."""
+class TimestampFilter(DateTimeRangeFilter):  # type: ignore[misc]
+    """A filter by timestamp range. A date without a time covers the whole day."""
 
     template = "django_belay/admin/job_list_form.html"
     used_parameters: dict[str, Any]
-    given: dict[str, str]
+    submitted: dict[str, str]
     titles: ClassVar = {
-        "inserted_at": _("insertion"),
-        "started_at": _("start"),
-        "finished_at": _("end"),
+        "inserted_at": _("enqueue time"),
+        "started_at": _("start time"),
+        "finished_at": _("finish time"),
         "ready_at": _("due time"),
     }
 
@@ -222,18 +215,18 @@ class InstantFilter(DateTimeRangeFilter):  # type: ignore[misc]
 
     @property
     def is_open(self) -> bool:
-        """Whether it is unfolded before anybody touches it."""
+        """Whether the filter is expanded by default."""
         return bool(self.used_parameters)
 
     def get_form(self, request: HttpRequest) -> Any:
-        given = {name: values[-1] for name, values in self.used_parameters.items()}
-        self.given = dict(given)
+        submitted = {name: values[-1] for name, values in self.used_parameters.items()}
+        self.submitted = dict(submitted)
         for side, time in ((self.lookup_kwarg_gte, "00:00"), (self.lookup_kwarg_lte, "23:59:59.999999")):
-            if given.get(f"{side}_0"):
-                given[f"{side}_1"] = given.get(f"{side}_1") or time
+            if submitted.get(f"{side}_0"):
+                submitted[f"{side}_1"] = submitted.get(f"{side}_1") or time
             else:
-                given.pop(f"{side}_1", None)
-        self.used_parameters = given
+                submitted.pop(f"{side}_1", None)
+        self.used_parameters = submitted
         return super().get_form(request)
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
@@ -241,59 +234,62 @@ class InstantFilter(DateTimeRangeFilter):  # type: ignore[misc]
             return queryset
         if not self.form.is_valid():
             raise IncorrectLookupParameters(self.form.errors)
-        between = self._make_query_filter(request, self.form.cleaned_data)
-        if not all(1 < at.year < 9999 for at in between.values()):
-            raise IncorrectLookupParameters(between)
-        return self._where(queryset.filter(**between), between)
+        bounds = self._make_query_filter(request, self.form.cleaned_data)
+        if not all(1 < at.year < 9999 for at in bounds.values()):
+            raise IncorrectLookupParameters(bounds)
+        return self._bound_scan(queryset.filter(**bounds), bounds)
 
-    def _where(self, jobs: ListedJobs, between: dict[str, datetime]) -> ListedJobs:
-        """Jobs start and finish after they are inserted; ready they may be made for any instant."""
+    def _bound_scan(self, jobs: JobListQuerySet, bounds: dict[str, datetime]) -> JobListQuerySet:
+        """Derive bounds on ``inserted_at`` from the filter, to narrow the scan.
+
+        A job starts and finishes after it is inserted, but ``ready_at`` can be any time.
+        """
         if self.field_path == "ready_at":
             return jobs
-        until = between.get(f"{self.field_path}__lte")
-        since = between.get("inserted_at__gte")
-        return jobs.inserted(since=since, until=until)
+        until = bounds.get(f"{self.field_path}__lte")
+        since = bounds.get("inserted_at__gte")
+        return jobs.with_insertion_bounds(since=since, until=until)
 
     def choices(self, changelist: Any) -> Iterator[Any]:
         sides = ((self.lookup_kwarg_gte, _("From")), (self.lookup_kwarg_lte, _("To")))
         rows = [
             [
-                Field(f"{name}_0", label, "date", self.given.get(f"{name}_0", "")),
-                Field(f"{name}_1", _("time"), "time", self.given.get(f"{name}_1", "")),
+                Field(f"{name}_0", label, "date", self.submitted.get(f"{name}_0", "")),
+                Field(f"{name}_1", _("time"), "time", self.submitted.get(f"{name}_1", "")),
             ]
             for name, label in sides
         ]
-        yield _form(changelist, rows, self)
+        yield _form_context(changelist, rows, self)
 
 
-def _form(changelist: Any, rows: list[list[Field]], of: Any) -> dict[str, Any]:
-    """A form that keeps the other filters; it is sent without a script, too."""
-    own = of.expected_parameters()
+def _form_context(changelist: Any, rows: list[list[Field]], spec: Any) -> dict[str, Any]:
+    """Return the context for a filter form that preserves the other filters and needs no JavaScript."""
+    own_params = spec.expected_parameters()
     others = [
         (name, value)
         for name, values in changelist.filter_params.items()
-        if name not in own
+        if name not in own_params
         for value in values
     ]
     is_used = any(field.value for row in rows for field in row)
     return {
         "rows": rows,
-        "others": others,
-        "without": changelist.get_query_string(remove=own) if is_used else "",
+        "hidden_params": others,
+        "clear_url": changelist.get_query_string(remove=own_params) if is_used else "",
     }
 
 
-#: In the order of the page.
+#: In display order.
 FILTERS: Final = (
     StateFilter,
     QueueFilter,
     KindFilter,
     CronFilter,
     ErrorFilter,
-    ("inserted_at", InstantFilter),
-    ("started_at", InstantFilter),
-    ("finished_at", InstantFilter),
-    ("ready_at", InstantFilter),
+    ("inserted_at", TimestampFilter),
+    ("started_at", TimestampFilter),
+    ("finished_at", TimestampFilter),
+    ("ready_at", TimestampFilter),
     WorkflowFilter,
     ParentFilter,
 )

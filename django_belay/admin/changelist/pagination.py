@@ -1,4 +1,4 @@
-"""The pages of the job list: from one id to the next, without page numbers and without counting all."""
+"""Keyset pagination for the job changelist, which avoids offsets and full counts."""
 
 from __future__ import annotations
 
@@ -9,83 +9,81 @@ from typing import Final
 from django.contrib.admin.views.main import PAGE_VAR, ChangeList
 from django.http import HttpRequest
 
-from django_belay.admin.formatting import Amount
-from django_belay.admin.job_query import ListedJobs, Look, Span
+from django_belay.admin.formatting import DisplayCount
+from django_belay.admin.job_query import IdRange, JobListQuerySet, ScanResult
 
-#: How far jobs are counted.
-COUNTED: Final = 1_000
+#: Counting stops at this number of jobs.
+MAX_COUNTED: Final = 1_000
 
-_PLACE: Final = re.compile(r"(older|newer)-(\d{1,18})")
+_CURSOR: Final = re.compile(r"(older|newer)-(\d{1,18})")
 
 
-class Matching(ChangeList):
-    """What a query string of the list means: ``queryset`` has all of it, whichever page it shows."""
+class FilterOnlyChangeList(ChangeList):
+    """A changelist that only builds the filtered ``queryset`` and loads no results."""
 
-    queryset: ListedJobs
+    queryset: JobListQuerySet
 
     def get_results(self, request: HttpRequest) -> None:
-        """Read nothing."""
         self.result_count, self.result_list = 0, []
 
 
-class JobChangeList(Matching):
-    """A page of jobs, newest first, and what leads to the next.
+class JobChangeList(FilterOnlyChangeList):
+    """A page of jobs, newest first.
 
     Attributes:
-        count: How many jobs match; ``None`` but on the first page.
-        newer, older: Query strings of the neighbouring pages, empty where there is none.
-        end: The job up to which was searched, where it was not all of them.
+        count: The number of matching jobs. Set only on the first page.
+        newer, older: The query strings of the adjacent pages, or empty if there is no such page.
+        end: The last job ID examined, if the scan limit was reached.
     """
 
-    count: Amount | None = None
+    count: DisplayCount | None = None
     newer = older = ""
     end: int | None = None
 
     def get_results(self, request: HttpRequest) -> None:
-        """Read one page."""
         size = self.list_per_page
-        place = _PLACE.fullmatch(request.GET.get(PAGE_VAR, ""))
+        cursor = _CURSOR.fullmatch(request.GET.get(PAGE_VAR, ""))
         ids: Sequence[int]
-        if place is not None and place[1] == "newer":
-            ids = self._go_up(int(place[2]), size)
-        elif place is not None:
-            ids = self._go_down(Span(before=int(place[2])), size)
-            self.newer = self._page("newer", ids[0] if ids else int(place[2]) - 1)
+        if cursor is not None and cursor[1] == "newer":
+            ids = self._newer_page(int(cursor[2]), size)
+        elif cursor is not None:
+            ids = self._older_page(IdRange(before=int(cursor[2])), size)
+            self.newer = self._page_query("newer", ids[0] if ids else int(cursor[2]) - 1)
         else:
-            ids = self._first(size)
+            ids = self._first_page(size)
         self.result_list = self.model_admin.rows(request, ids)  # type: ignore[attr-defined]
         self.result_count = self.full_result_count = len(ids) if self.count is None else int(self.count)
         self.show_full_result_count = False
         self.show_admin_actions = bool(ids)
         self.can_show_all = self.multi_page = False
 
-    def _first(self, size: int) -> Sequence[int]:
-        found = self.queryset.look(Span(), max(COUNTED, size))
-        self.count = Amount(len(found.ids), is_more=found.is_more or found.end is not None)
-        return self._shown(found, size)
+    def _first_page(self, size: int) -> Sequence[int]:
+        result = self.queryset.scan(IdRange(), max(MAX_COUNTED, size))
+        self.count = DisplayCount(len(result.ids), has_more=result.has_more or result.end is not None)
+        return self._paginate(result, size)
 
-    def _go_down(self, span: Span, size: int) -> Sequence[int]:
-        return self._shown(self.queryset.look(span, size), size)
+    def _older_page(self, span: IdRange, size: int) -> Sequence[int]:
+        return self._paginate(self.queryset.scan(span, size), size)
 
-    def _shown(self, found: Look, size: int) -> Sequence[int]:
-        ids = found.ids[:size]
-        if found.is_more or len(found.ids) > size:
-            self.older = self._page("older", ids[-1])
-        elif found.end is not None:
-            self.end, self.older = found.end, self._page("older", found.end)
+    def _paginate(self, result: ScanResult, size: int) -> Sequence[int]:
+        ids = result.ids[:size]
+        if result.has_more or len(result.ids) > size:
+            self.older = self._page_query("older", ids[-1])
+        elif result.end is not None:
+            self.end, self.older = result.end, self._page_query("older", result.end)
         return ids
 
-    def _go_up(self, after: int, size: int) -> Sequence[int]:
-        found = self.queryset.look(Span(after=after, is_up=True), size)
-        if not found.is_more and found.end is None:
-            return self._first(size)  # what is left is less than a page
-        ids = found.ids[::-1]
-        self.older = self._page("older", ids[-1] if ids else after + 1)
-        if found.is_more:
-            self.newer = self._page("newer", ids[0])
+    def _newer_page(self, after: int, size: int) -> Sequence[int]:
+        result = self.queryset.scan(IdRange(after=after, ascending=True), size)
+        if not result.has_more and result.end is None:
+            return self._first_page(size)  # At most one page of newer jobs remains.
+        ids = result.ids[::-1]
+        self.older = self._page_query("older", ids[-1] if ids else after + 1)
+        if result.has_more:
+            self.newer = self._page_query("newer", ids[0])
         else:
-            self.end = found.end
-            self.newer = self._page("newer", found.end or 0)
+            self.end = result.end
+            self.newer = self._page_query("newer", result.end or 0)
         return ids
 
     @property
@@ -93,5 +91,5 @@ class JobChangeList(Matching):
         """The query string of the first page."""
         return self.get_query_string()
 
-    def _page(self, way: str, job_id: int) -> str:
-        return self.get_query_string({PAGE_VAR: f"{way}-{job_id}"})
+    def _page_query(self, direction: str, job_id: int) -> str:
+        return self.get_query_string({PAGE_VAR: f"{direction}-{job_id}"})

@@ -1,7 +1,7 @@
-"""What the search box of the job list understands.
+"""Search for the job changelist.
 
-A job's id, a unique key or a workflow's id, if there is such a job; else words that must all fit: the beginning
-of a kind, or ``name=value`` for a value in the input or the metadata.
+The text is first tried as a job ID, unique key or workflow ID. If no job matches, it is split into terms that
+must all match. A term is a kind prefix, or ``name=value`` for a value in the input or metadata.
 """
 
 from __future__ import annotations
@@ -14,108 +14,101 @@ from django.db.models import Q
 from django.db.models.fields.json import KeyTransform
 from django.utils.text import smart_split, unescape_string_literal
 
-from django_belay.admin.job_query import ListedJobs
+from django_belay.admin.job_query import JobListQuerySet
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, check_json, loads
 from django_belay.exceptions import InvalidInput
 
-#: Words of a search; each is a condition of its own, and nothing that somebody types has more.
-MOST_WORDS: Final = 20
+#: Each term adds a condition to the query, so a search with more terms than this returns nothing.
+MAX_TERMS: Final = 20
 
 _PAYLOADS: Final = ("input", "meta")
 _LAST_CHARACTER: Final = "\U0010ffff"
 
 
-def search(jobs: ListedJobs, text: str, *, may_read: bool) -> ListedJobs:
-    """The jobs that a text means.
-
-    Args:
-        may_read: Whether to look into inputs and metadata; without it nothing is found there.
-    """
+def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQuerySet:
+    """Filter ``jobs`` by the search text. ``name=value`` terms match nothing unless ``with_payloads``."""
     text = text.strip()
     if not text:
         return jobs
     if "\0" in text:
-        return jobs.few(Q(pk__in=()))
-    by_name = _by_name(text)
-    if ListedJobs.all_there_are().few(by_name).exists():
-        return jobs.few(by_name)
-    words = list(smart_split(text))
-    if len(words) > MOST_WORDS:
-        return jobs.few(Q(pk__in=()))
-    for number, word in enumerate(words):
-        name, equals, value = word.partition("=")
+        return jobs.filter_selective(Q(pk__in=()))
+    by_identifier = _match_identifier(text)
+    if JobListQuerySet.all_jobs().filter_selective(by_identifier).exists():
+        return jobs.filter_selective(by_identifier)
+    terms = list(smart_split(text))
+    if len(terms) > MAX_TERMS:
+        return jobs.filter_selective(Q(pk__in=()))
+    for number, term in enumerate(terms):
+        name, equals, value = term.partition("=")
         if not (name and equals):
-            jobs = _of_kind(jobs, word)
-        elif may_read:
-            jobs = _with_value(jobs, name, _values(value), number)
+            jobs = _filter_kind(jobs, term)
+        elif with_payloads:
+            jobs = _filter_value(jobs, name, _parse_values(value), number)
         else:
-            return jobs.few(Q(pk__in=()))
+            return jobs.filter_selective(Q(pk__in=()))
     return jobs
 
 
-def _by_name(text: str) -> Q:
-    found = Q(unique_key=text) | Q(workflow_id=text)
+def _match_identifier(text: str) -> Q:
+    condition = Q(unique_key=text) | Q(workflow_id=text)
     digits = text.removeprefix("#")
     is_id = digits.isascii() and digits.isdigit() and len(digits) < 19
-    return found | Q(pk=int(digits)) if is_id else found
+    return condition | Q(pk=int(digits)) if is_id else condition
 
 
-def _of_kind(jobs: ListedJobs, start: str) -> ListedJobs:
-    # The range is for SQLite, whose LIKE takes A for a, and whose index it can use.
-    between = Q(kind__gte=start, kind__lt=start + _LAST_CHARACTER)
-    condition = Q(kind__startswith=start) if jobs.is_on_postgres else between
-    return jobs.of_groups(condition, lambda group: group.kind.startswith(start))
+def _filter_kind(jobs: JobListQuerySet, prefix: str) -> JobListQuerySet:
+    # Use a range on SQLite, where LIKE is case-insensitive and cannot use the index.
+    between = Q(kind__gte=prefix, kind__lt=prefix + _LAST_CHARACTER)
+    condition = Q(kind__startswith=prefix) if jobs.is_on_postgres else between
+    return jobs.filter_groups(condition, lambda group: group.kind.startswith(prefix))
 
 
-# -- values ------------------------------------------------------------------------------
-
-
-def _values(text: str) -> Sequence[Any]:
-    """What a value may be in JSON: ``42`` is the number or the text, ``"42"`` the text alone."""
+def _parse_values(text: str) -> Sequence[Any]:
+    """Return the JSON values to match. ``42`` matches a number or a string, and ``"42"`` only a string."""
     if text[:1] in ("'", '"') and text[-1:] == text[:1] and len(text) > 1:
         return [unescape_string_literal(text)]
     try:
         value = loads(text.encode("utf-8", "surrogatepass"))
         check_json(value)
-    except (JsonError, InvalidInput):  # no JSON, or none that a payload can hold
+    except (JsonError, InvalidInput):  # Not JSON, or not valid in a payload.
         return [text]
     return [value, text]
 
 
-def _with_value(jobs: ListedJobs, name: str, values: Sequence[Any], number: int) -> ListedJobs:
-    condition, places = Q(), {}
-    for place, path in enumerate(_paths(name)):
-        alias = f"searched_{number}_{place}"
-        places[alias] = path
+def _filter_value(jobs: JobListQuerySet, name: str, values: Sequence[Any], number: int) -> JobListQuerySet:
+    condition, aliases = Q(), {}
+    for index, path in enumerate(_paths(name)):
+        alias = f"searched_{number}_{index}"
+        aliases[alias] = path
         for value in values:
             condition |= Q(**{alias: value})
-    found: ListedJobs = jobs.alias(**places).filter(condition)
-    return found
+    matches: JobListQuerySet = jobs.alias(**aliases).filter(condition)
+    return matches
 
 
 class _Key(KeyTransform):
-    """A member by its name, which may be digits: Django takes these for a place in an array."""
+    """A JSON key lookup that allows numeric keys, which Django would treat as array indexes."""
 
     def as_postgresql(self, compiler: Any, connection: Any) -> Any:
         column, params, names = self.preprocess_lhs(compiler, connection)
         return f"({column} #> %s)", (*params, names)
 
     def as_sqlite(self, compiler: Any, connection: Any, **_: Any) -> Any:
-        _column, _params, (first, *more) = self.preprocess_lhs(compiler, connection)
+        _column, _params, (first, *rest) = self.preprocess_lhs(compiler, connection)
         parts = (
-            f"[{name}]" if name.isascii() and name.isdigit() else f".{json.dumps(name)}" for name in more
+            f"[{name}]" if name.isascii() and name.isdigit() else f".{json.dumps(name)}" for name in rest
         )
         sql, params = super().as_sqlite(compiler, connection)
         return sql, (f"$.{json.dumps(first)}{''.join(parts)}",) * len(params)
 
 
 def _paths(name: str) -> Iterator[_Key]:
-    """Where a name may stand: ``order.id`` is a key of its own, or ``id`` in ``order``."""
+    """Yield the JSON paths that a name can refer to. ``order.id`` is either a literal or a nested key."""
     for column in _PAYLOADS:
         yield _Key(name, column)
-        first, *more = name.split(".")
-        if 0 < len(more) < MAX_INPUT_DEPTH:
+        first, *rest = name.split(".")
+        if 0 < len(rest) < MAX_INPUT_DEPTH:
             path = _Key(first, column)
-            for key in more:
+            for key in rest:
                 path = _Key(key, path)
             yield path

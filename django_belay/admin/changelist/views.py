@@ -1,4 +1,4 @@
-"""The list of jobs: what is shown of each."""
+"""The job changelist and its columns."""
 
 from __future__ import annotations
 
@@ -18,35 +18,44 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
-from django_belay.admin.base import DeskAdmin, may
-from django_belay.admin.error_display import happened, said
-from django_belay.admin.formatting import ago, badge, current, is_endless, marked, span, spent, tokens
-from django_belay.admin.job_query import ListedJobs
-from django_belay.admin.payload import legible
+from django_belay.admin.base import BelayModelAdmin, has_permission
+from django_belay.admin.error_display import describe_error, get_error_message
+from django_belay.admin.formatting import (
+    format_cost,
+    format_duration,
+    format_relative,
+    format_tokens,
+    get_now,
+    is_infinite,
+    state_badge,
+    time_tag,
+)
+from django_belay.admin.job_query import JobListQuerySet
+from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.models import Job
 
 from .filters import FILTERS
-from .pagination import JobChangeList, Matching
+from .pagination import FilterOnlyChangeList, JobChangeList
 from .search import search
 
-#: What the rows show; the payloads of fifty jobs may be megabytes.
-SHOWN: Final = (
+#: The fields loaded for each row. Payloads are excluded because a page of them can be megabytes.
+LIST_FIELDS: Final = (
     "id", "kind", "queue", "state", "attempt", "max_attempts", "inserted_at", "ready_at", "started_at",
     "finished_at", "lease_until", "cancel_requested", "workflow_id", "wf_name", "parent_id", "cron_name",
     "spent_usd_micros", "spent_tokens",
 )  # fmt: skip
-#: Conditions that stop the query at values that they do not take, where others find nothing.
-_FAILING: Final = re.compile(
+#: Lookups that raise an error for invalid values instead of matching nothing.
+_UNSAFE_LOOKUPS: Final = re.compile(
     r"^wf_(deps|ignore)|^result(?!__isnull$)|^parent__(?!exact$)|__-?\d{10}"
     r"|__(in|range|i?regex|(iso_)?year|has_(any_)?keys)(__(?!gte_|lte_)|$)"
 )
-#: What is told of the newest error.
-LAST: Final = ("type", "error", "reason")
+#: The keys loaded from each job's last error.
+ERROR_KEYS: Final = ("type", "error", "reason")
 
 
 class LastError(Func):
-    """A member of the newest entry of ``errors`` as text, cut."""
+    """An expression for one key of the last entry in ``errors``, truncated to 500 characters."""
 
     output_field = TextField()
     arity = 1
@@ -60,9 +69,10 @@ class LastError(Func):
         )
 
 
-class JobList(DeskAdmin):
-    """Jobs, newest first."""
+class JobListAdmin(BelayModelAdmin):
+    """The part of ``JobAdmin`` that provides the changelist."""
 
+    # These names also appear in the CSS classes that Django generates, such as "field-what".
     list_display = ("number", "standing", "what", "tries", "time")
     list_display_links = ("number",)
     list_filter = FILTERS
@@ -72,52 +82,48 @@ class JobList(DeskAdmin):
     ordering = ("-id",)
     search_fields = ("id",)
     search_help_text = _(
-        "A job's id, a unique key, a workflow's id, the beginning of a kind, or name=value for a value in the "
-        "input or the metadata."
+        "Search by job ID, unique key, workflow ID or kind prefix. Use name=value to search the input and "
+        "metadata."
     )
     change_list_template = "django_belay/admin/job_list.html"
 
-    # -- which jobs ----------------------------------------------------------------------
-
-    def get_queryset(self, request: HttpRequest) -> ListedJobs:
-        found: ListedJobs = ListedJobs.all_there_are().order_by("-pk")
-        return found
+    def get_queryset(self, request: HttpRequest) -> JobListQuerySet:
+        queryset: JobListQuerySet = JobListQuerySet.all_jobs().order_by("-pk")
+        return queryset
 
     def get_search_results(
         self, request: HttpRequest, queryset: Any, search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        return search(queryset, search_term, may_read=may(request, "view_job_payload")), False
+        return search(queryset, search_term, with_payloads=has_permission(request, "view_job_payload")), False
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
-        """Django takes any column in the address: a payload could be guessed letter by letter.
+        """Reject lookups that could cause a database error or reveal payloads without permission.
 
-        Nor may it name what the database would fail at.
+        Django allows filtering on any field in the URL, which would let a user guess a payload bit by bit.
         """
-        if "\0" in value or _FAILING.search(lookup):
+        if "\0" in value or _UNSAFE_LOOKUPS.search(lookup):
             return False
         column, _within, rest = lookup.partition("__")
         is_payload = column in ("input", "meta", "result") or (
             column == "errors" and rest not in ("", "exact")
         )
-        if is_payload and not may(request, "view_job_payload"):
+        if is_payload and not has_permission(request, "view_job_payload"):
             return False
         return super().lookup_allowed(lookup, value, request)
 
-    def selection(self, request: HttpRequest, query: str) -> Matching:
-        """What the list shows for a query string; its ``queryset`` has the jobs of all pages.
+    def get_selection(self, request: HttpRequest, query: str) -> FilterOnlyChangeList:
+        """Return a changelist whose ``queryset`` holds all jobs that match a query string, on any page.
 
         Raises:
-            IncorrectLookupParameters: The list would refuse it, too.
-            DisallowedModelAdminLookup: The same.
+            IncorrectLookupParameters: A filter is invalid.
+            DisallowedModelAdminLookup: A lookup is not allowed.
         """
-        asked = copy(request)
-        asked.GET = QueryDict(query.removeprefix("?"))
-        return Matching(
-            asked, self.model, self.get_list_display(asked), (), self.get_list_filter(asked), None,
-            self.get_search_fields(asked), False, self.list_per_page, 0, (), self, (), None,
+        list_request = copy(request)
+        list_request.GET = QueryDict(query.removeprefix("?"))
+        return FilterOnlyChangeList(
+            list_request, self.model, self.get_list_display(list_request), (), self.get_list_filter(list_request), None,
+            self.get_search_fields(list_request), False, self.list_per_page, 0, (), self, (), None,
         )  # fmt: skip
-
-    # -- the page ------------------------------------------------------------------------
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[JobChangeList]:
         return JobChangeList
@@ -126,20 +132,18 @@ class JobList(DeskAdmin):
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
         if ERROR_FLAG in request.GET:
-            warning = gettext("The filters were not understood: these are all jobs.")
+            warning = gettext("The filters are invalid. Showing all jobs.")
             self.message_user(request, warning, messages.WARNING, fail_silently=True)
         title = capfirst(self.opts.verbose_name_plural)
         return super().changelist_view(request, {"title": title, **(extra_context or {})})
 
     def rows(self, request: HttpRequest, ids: Sequence[int]) -> list[Job]:
-        """The jobs of a page in the order of their ids; those that are gone are left out."""
-        jobs = Job.objects.filter(pk__in=ids).only(*SHOWN)
-        if may(request, "view_job_payload"):
-            jobs = jobs.annotate(**{f"last_{name}": LastError("errors", part=name) for name in LAST})
-        found = {job.pk: job for job in jobs.order_by()} if ids else {}
-        return [found[job_id] for job_id in ids if job_id in found]
-
-    # -- columns -------------------------------------------------------------------------
+        """Load the jobs in the order of ``ids``, omitting any that no longer exist."""
+        jobs = Job.objects.filter(pk__in=ids).only(*LIST_FIELDS)
+        if has_permission(request, "view_job_payload"):
+            jobs = jobs.annotate(**{f"last_{name}": LastError("errors", part=name) for name in ERROR_KEYS})
+        by_id = {job.pk: job for job in jobs.order_by()} if ids else {}
+        return [by_id[job_id] for job_id in ids if job_id in by_id]
 
     @admin.display(description=_("job"))
     def number(self, job: Job) -> str:
@@ -147,67 +151,73 @@ class JobList(DeskAdmin):
 
     @admin.display(description=_("state"))
     def standing(self, job: Job) -> SafeString:
-        return badge(job.state)
+        return state_badge(job.state)
 
     @admin.display(description=_("kind and queue"))
     def what(self, job: Job) -> SafeString:
-        """What runs, where, of which workflow, parent or schedule, and what last went wrong."""
-        queue, of = legible(job.queue), _belonging(job)
-        where = format_html("{} · {}", queue, of) if of else queue
-        return format_html("{}{}", _two_lines(legible(job.kind), where), _last_error(job))
+        """Display the job's kind, queue, origin (workflow, parent or schedule) and last error."""
+        queue, origin = sanitize(job.queue), _origin(job)
+        subtitle = format_html("{} · {}", queue, origin) if origin else queue
+        return format_html("{}{}", _two_lines(sanitize(job.kind), subtitle), _last_error(job))
 
     @admin.display(description=pgettext_lazy("of a job", "attempt"))
     def tries(self, job: Job) -> SafeString:
-        """Which attempt of how many, and what the job has cost."""
-        cost = spent(job.spent_usd_micros) or tokens(job.spent_tokens)
+        """Display the job's attempt count and cost."""
+        cost = format_cost(job.spent_usd_micros) or format_tokens(job.spent_tokens)
         return _two_lines(f"{job.attempt}/{job.max_attempts}", cost)
 
     @admin.display(description=pgettext_lazy("of a job", "time"))
     def time(self, job: Job) -> SafeString:
-        """Since when it stands as it does, or when it ended and how long it took."""
-        now = current()
-        text, instant, more = _said_of_time(job, now)
-        return _two_lines(marked(text, instant), more)
+        """Display how long the job has been waiting or running, or when it finished and how long it took."""
+        now = get_now()
+        text, timestamp, note = _describe_time(job, now)
+        return _two_lines(time_tag(text, timestamp), note)
 
 
-def _said_of_time(job: Job, now: datetime) -> tuple[str, datetime, str]:
-    """What is to be said of a job's time, the instant that it is about, and more."""
+def _describe_time(job: Job, now: datetime) -> tuple[str, datetime, str]:
+    """Return the time column's main text, the timestamp that it refers to, and a secondary line."""
     if job.finished_at is not None:
-        took = span(job.finished_at - job.started_at) if job.started_at else ""
+        duration = format_duration(job.finished_at - job.started_at) if job.started_at else ""
         return (
-            ago(job.finished_at, now),
+            format_relative(job.finished_at, now),
             job.finished_at,
-            gettext("took %(span)s") % {"span": took} if took else "",
+            gettext("took %(duration)s") % {"duration": duration} if duration else "",
         )
     if job.state == "running":
         since = job.started_at or job.inserted_at
-        more = gettext("asked to stop") if job.cancel_requested else ""
+        note = gettext("cancellation requested") if job.cancel_requested else ""
         if job.lease_until is not None and job.lease_until < now:
-            more = gettext("its worker is silent")
-        return gettext("running for %(span)s") % {"span": span(now - since)}, since, more
+            note = gettext("lease expired")
+        return gettext("running for %(duration)s") % {"duration": format_duration(now - since)}, since, note
     if job.state == "ready" and job.ready_at is not None and job.ready_at > now:
-        return gettext("never") if is_endless(job.ready_at) else ago(job.ready_at, now), job.ready_at, ""
+        return (
+            gettext("never") if is_infinite(job.ready_at) else format_relative(job.ready_at, now),
+            job.ready_at,
+            "",
+        )
     since = (job.ready_at if job.state == "ready" else job.started_at) or job.inserted_at
-    return gettext("waiting for %(span)s") % {"span": span(now - since)}, since, ""
+    return gettext("waiting for %(duration)s") % {"duration": format_duration(now - since)}, since, ""
 
 
 def _last_error(job: Any) -> SafeString | str:
-    """The first line of the newest error, for whom it was read."""
-    parts = {name: getattr(job, f"last_{name}", None) for name in LAST}
+    """Render the first line of the last error. It is only loaded for users who may view payloads."""
+    parts = {name: getattr(job, f"last_{name}", None) for name in ERROR_KEYS}
     entry = {name: text for name, text in parts.items() if text}
     if not entry:
         return ""
-    told = said(entry)
-    line = told.line if told else happened(entry)
-    return format_html('<span class="belay-error" title="{}">{}</span>', told.text if told else "", line)
+    message = get_error_message(entry)
+    line = message.line if message else describe_error(entry)
+    return format_html(
+        '<span class="belay-error" title="{}">{}</span>', message.text if message else "", line
+    )
 
 
-def _belonging(job: Job) -> SafeString | str:
+def _origin(job: Job) -> SafeString | str:
     if job.workflow_id:
         return link(job.wf_name or job.workflow_id, page_url("job_workflow", id=job.workflow_id))
     if job.parent_id:
         return link(gettext("child of %(id)s") % {"id": job.parent_id}, page_url("job_tree", job.parent_id))
-    return legible(job.cron_name or "")
+    return sanitize(job.cron_name or "")
 
 
 def _two_lines(first: SafeString | str, second: SafeString | str) -> SafeString:

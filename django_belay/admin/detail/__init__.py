@@ -1,0 +1,1 @@
+"""The job detail page, with its status summary, payloads and timeline."""

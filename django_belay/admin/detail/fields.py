@@ -1,4 +1,4 @@
-"""What a job is and belongs to, as a list of facts with links."""
+"""The summary fields and raw columns on the job detail page."""
 
 from __future__ import annotations
 
@@ -11,76 +11,90 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay.admin.formatting import badge, clock_time, number, spent, with_distance
-from django_belay.admin.payload import legible
-from django_belay.admin.urls import Address
+from django_belay.admin.formatting import (
+    format_cost,
+    format_number,
+    format_time,
+    format_timestamp,
+    state_badge,
+)
+from django_belay.admin.payload import sanitize
+from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import is_reserved
 from django_belay.models import Job
 
-from .queries import ATTENTION, Children
-from .status import cost
+from .queries import STATES_BY_URGENCY, ChildSummary
+from .status import describe_cost
 
-#: Items of a column that is a list.
-NAMED: Final = 100
+#: Maximum number of items shown for an array column. A batch's completion job depends on all of its jobs.
+MAX_ARRAY_ITEMS: Final = 100
 PAYLOADS: Final = frozenset({"input", "meta", "result", "errors"})
 
 
-def facts(job: Job, children: Children, now: datetime, address: Address) -> list[tuple[str, str]]:
-    """Labels and values; what a job does not have is left out."""
-    link = address.link
-    found: list[tuple[str, str]] = [
+def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) -> list[tuple[str, str]]:
+    """Return (label, value) pairs that summarize the job, omitting fields that are not set."""
+    link = urls.link
+    rows: list[tuple[str, str]] = [
         (_("Queue"), link(job.queue, "queue_change", job.queue)),
-        (_("Attempts"), _("%(attempt)s of %(most)s") % {"attempt": job.attempt, "most": job.max_attempts}),
+        (_("Attempts"), _("%(attempt)s of %(max)s") % {"attempt": job.attempt, "max": job.max_attempts}),
     ]
     if job.priority:
-        found.append((_("Priority"), str(job.priority)))
-    if spent := cost(job):
-        found.append((_("Cost"), " · ".join(spent)))
-    found.append((_("Inserted"), with_distance(job.inserted_at, now)))
+        rows.append((_("Priority"), str(job.priority)))
+    if costs := describe_cost(job):
+        rows.append((_("Cost"), " · ".join(costs)))
+    rows.append((_("Enqueued"), format_timestamp(job.inserted_at, now)))
     if job.parent_id is not None:
-        found.append((_("Parent"), _parent(job, address)))
+        rows.append((_("Parent"), _parent(job, urls)))
     if children.total:
-        found.append((_("Children"), _children(job, children, address)))
+        rows.append((_("Child jobs"), _children(job, children, urls)))
     if job.workflow_id:
-        name = format_html("{} · ", legible(job.wf_name)) if job.wf_name else ""
+        name = format_html("{} · ", sanitize(job.wf_name)) if job.wf_name else ""
         workflow = link(job.workflow_id, "job_workflow", id=job.workflow_id)
-        found.append((_("Workflow"), format_html("{}{}", name, workflow)))
+        rows.append((_("Workflow"), format_html("{}{}", name, workflow)))
     if job.cron_name:
         schedule = link(job.cron_name, "cron_change", job.cron_name)
-        found.append((_("Schedule"), format_html("{} {}", schedule, clock_time(job.cron_slot, now))))
-    if job.unique_key and not is_reserved(job.unique_key):  # a child's says no more than its parent
-        found.append((_("Unique key"), legible(job.unique_key)))
+        rows.append((_("Schedule"), format_html("{} {}", schedule, format_time(job.cron_slot, now))))
+    if job.unique_key and not is_reserved(job.unique_key):  # A child's generated key only repeats its parent.
+        rows.append((_("Unique key"), sanitize(job.unique_key)))
     if job.partition_key:
-        found.append((_("Partition"), legible(job.partition_key)))
-    return found
+        rows.append((_("Partition"), sanitize(job.partition_key)))
+    return rows
 
 
-def _parent(job: Job, address: Address) -> str:
+def _parent(job: Job, urls: JobUrls) -> str:
     if job.parent is None:
-        return format_html(_("{id}, which is not there any more"), id=job.parent_id)
-    parent = address.job_link(job.parent, f"{job.parent.kind} {job.parent_id}")
-    return format_html("{} · {}", parent, address.link(_("all its children"), "job_tree", job.parent_id))
+        return format_html(_("{id} (no longer exists)"), id=job.parent_id)
+    parent = urls.job_link(job.parent, f"{job.parent.kind} {job.parent_id}")
+    return format_html("{} · {}", parent, urls.link(_("view job tree"), "job_tree", job.parent_id))
 
 
-def _children(job: Job, children: Children, address: Address) -> str:
-    text = ngettext("%(count)s child", "%(count)s children", children.total)
-    tree = address.link(text % {"count": number(children.total)}, "job_tree", job.pk)
-    return format_html("{} {} {}", tree, tally(children.counts), spent(children.spent_usd_micros))
+def _children(job: Job, children: ChildSummary, urls: JobUrls) -> str:
+    text = ngettext("%(count)s child job", "%(count)s child jobs", children.total)
+    tree = urls.link(text % {"count": format_number(children.total)}, "job_tree", job.pk)
+    return format_html(
+        "{} {} {}", tree, format_state_counts(children.counts), format_cost(children.spent_usd_micros)
+    )
 
 
-def tally(counts: Mapping[str, int]) -> SafeString:
-    """How many jobs are in which state, what asks for a look first."""
-    ranks = {state: rank for rank, state in enumerate(ATTENTION)}
+def format_state_counts(counts: Mapping[str, int]) -> SafeString:
+    """Render the number of jobs in each state, most urgent state first."""
+    ranks = {state: rank for rank, state in enumerate(STATES_BY_URGENCY)}
     ordered = sorted(counts.items(), key=lambda item: ranks.get(item[0], -1))
-    return format_html_join(" ", "{} {}", ((number(count), badge(state)) for state, count in ordered))
+    return format_html_join(
+        " ", "{} {}", ((format_number(count), state_badge(state)) for state, count in ordered)
+    )
 
 
-def columns(job: Job) -> list[tuple[str, str]]:
-    """Every column but the payloads, as it is stored; the job on completion of a batch names each of its jobs."""
-    found = []
+def get_columns(job: Job) -> list[tuple[str, str]]:
+    """Return the name and stored value of every column except the payloads."""
+    rows = []
     for field in Job._meta.concrete_fields:
         if field.name not in PAYLOADS:
             value = getattr(job, field.attname)
-            text = "–" if value is None else legible(str(value[:NAMED] if isinstance(value, list) else value))
-            found.append((field.name, text))
-    return found
+            text = (
+                "–"
+                if value is None
+                else sanitize(str(value[:MAX_ARRAY_ITEMS] if isinstance(value, list) else value))
+            )
+            rows.append((field.name, text))
+    return rows

@@ -1,4 +1,4 @@
-"""One payload of a job in full."""
+"""Loading a single payload for the view that shows it in full."""
 
 from __future__ import annotations
 
@@ -10,55 +10,55 @@ from django.db.models.functions import Cast, Length
 from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext as _
 
-from django_belay.admin.payload import whole
+from django_belay.admin.payload import format_full_value
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
 from django_belay.models import Event, Job, Signal, Step
 
-#: Beyond this a browser is the wrong tool.
+#: Larger values are not sent to the browser.
 MAX_BYTES: Final = 16 * 1_048_576
 
 
 def signal_key(scope: str, name: str) -> str:
-    """A signal as one text; scope and name may both have spaces."""
+    """Join a signal's scope and name into one string. The scope is quoted because both can contain spaces."""
     return f"{quote(scope, safe=':')} {name}"
 
 
-def stored_value(job_id: int, of: str, name: str) -> str | None:
-    """A payload as text; ``None`` where there is none.
+def load_payload_text(job_id: int, source: str, name: str) -> str | None:
+    """Return a payload as text, or ``None`` if it does not exist.
 
     Args:
-        of: ``step``, ``event``, ``signal``, or a column of the job.
-        name: Of the step, the event's number, or a signal's :func:`signal_key`.
+        source: ``"step"``, ``"event"``, ``"signal"`` or the name of a job column.
+        name: The step name, the event number or the :func:`signal_key`.
     """
-    rows, column = _rows(job_id, of, name)
+    rows, column = _locate(job_id, source, name)
     if rows is None:
         return None
     is_binary = column in ("value", "result")
     size = Length(column) if is_binary else Length(Cast(column, TextField()))
-    found = rows.annotate(size=size).values_list("size", flat=True).first()
-    if found is None:
+    length = rows.annotate(size=size).values_list("size", flat=True).first()
+    if length is None:
         return None
-    if found > MAX_BYTES:
-        return _("%(size)s: too much for a page.") % {"size": filesizeformat(found)}
+    if length > MAX_BYTES:
+        return _("This value is too large to display (%(size)s).") % {"size": filesizeformat(length)}
     value = rows.values_list(column, flat=True).first()
     return _text(envelope.decode_or_opaque(value) if is_binary else value)
 
 
-def _rows(job_id: int, of: str, name: str) -> tuple[QuerySet[Any] | None, str]:
+def _locate(job_id: int, source: str, name: str) -> tuple[QuerySet[Any] | None, str]:
     if job_id >= 2**63 or "\0" in name:
         return None, ""
-    if of == "step":
+    if source == "step":
         return Step.objects.filter(job_id=job_id, name=name), "value"
-    if of == "event" and name.isascii() and name.isdigit() and len(name) < 10:
+    if source == "event" and name.isascii() and name.isdigit() and len(name) < 10:
         return Event.objects.filter(job_id=job_id, seq=int(name)), "payload"
-    if of == "signal":
+    if source == "signal":
         scope, _space, signal = name.partition(" ")
         return Signal.objects.filter(scope=unquote(scope), name=signal), "payload"
-    if of in ("input", "meta", "result", "errors"):
-        return Job.objects.filter(pk=job_id), of
+    if source in ("input", "meta", "result", "errors"):
+        return Job.objects.filter(pk=job_id), source
     return None, ""
 
 
 def _text(value: Any) -> str:
-    return whole(value.as_json() if isinstance(value, Opaque) else value)
+    return format_full_value(value.as_json() if isinstance(value, Opaque) else value)

@@ -1,4 +1,4 @@
-"""What a page reads of a job's journal: a bounded part, in a number of queries that does not grow with it."""
+"""Queries for the job detail page. Their number and result size do not grow with the job's history."""
 
 from __future__ import annotations
 
@@ -30,55 +30,63 @@ from django_belay.contract.state import INCOMPLETE
 from django_belay.fields import StoredJSONField
 from django_belay.models import Event, Job, Signal, Step
 
-#: Steps of one page.
-STEPS: Final = 100
-#: Events shown between them; a page of events alone has twice as many.
-EVENTS: Final = 100
-SIGNALS: Final = 50
-CHILDREN: Final = 20
-ACTIONS: Final = 50
+STEPS_PER_PAGE: Final = 100
+#: Maximum number of events shown between steps. The events-only page shows twice as many.
+EVENTS_PER_PAGE: Final = 100
+MAX_SIGNALS: Final = 50
+MAX_CHILDREN: Final = 20
+MAX_LOG_ENTRIES: Final = 50
 
-#: Bytes of an engine's own value: the ids of 50,000 children.
-MAX_RESERVED: Final = 524_288
+#: Maximum size loaded for an internal step's value, enough for the IDs of 50,000 child jobs.
+MAX_INTERNAL_BYTES: Final = 524_288
 
-#: States of children and members, what an operator wants to see first.
-ATTENTION: Final = ("failed", "running", "awaiting", "paused", "held", "ready", "cancelled", "succeeded")
+#: Job states, starting with those most likely to need an operator's attention.
+STATES_BY_URGENCY: Final = (
+    "failed",
+    "running",
+    "awaiting",
+    "paused",
+    "held",
+    "ready",
+    "cancelled",
+    "succeeded",
+)
 
 
-def attention_first() -> Case:
-    """Orders jobs by how much they ask for a look."""
-    ranks = [When(state=state, then=Value(rank)) for rank, state in enumerate(ATTENTION)]
+def urgency_order() -> Case:
+    """Return an ``order_by()`` expression that follows ``STATES_BY_URGENCY``."""
+    ranks = [When(state=state, then=Value(rank)) for rank, state in enumerate(STATES_BY_URGENCY)]
     return Case(*ranks, default=Value(-1))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Children:
-    """A job's children: all of them counted, a few by themselves."""
+class ChildSummary:
+    """Totals for all of a job's children, and a sample of the most urgent ones."""
 
     counts: dict[str, int] = field(default_factory=dict)
     spent_usd_micros: int = 0
     first_at: datetime | None = None
-    some: Sequence[Job] = ()
+    sample: Sequence[Job] = ()
 
     @property
     def total(self) -> int:
         return sum(self.counts.values())
 
     @property
-    def open(self) -> int:
+    def pending(self) -> int:
         return sum(count for state, count in self.counts.items() if state in INCOMPLETE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Excerpt:
-    """A page of steps, and whatever else happened in their time.
+class HistoryPage:
+    """A page of a job's steps, with the related events, signals, admin actions and child jobs.
 
     Attributes:
-        steps: Rows with ``size`` and, where it may be shown and is short, ``shown``: the value.
-        before: The step before them, ``None`` at the journal's beginning.
-        back: How many pages there are after this one.
-        total: Steps of the whole journal.
-        events: The newest of that time; ``older_events`` says whether there are more.
+        steps: Step rows with their ``size``. ``content`` holds the value if it is small and may be shown.
+        before: The step preceding this page, or ``None`` on the earliest page.
+        back: The number of later pages.
+        total: The total number of steps that the job has recorded.
+        events: The latest events in this page's time range. ``older_events`` is true if there are more.
     """
 
     steps: Sequence[dict[str, Any]] = ()
@@ -89,44 +97,46 @@ class Excerpt:
     older_events: bool = False
     signals: Sequence[dict[str, Any]] = ()
     actions: Sequence[LogEntry] = ()
-    children: Children = field(default_factory=Children)
+    children: ChildSummary = field(default_factory=ChildSummary)
 
     @property
     def since(self) -> datetime | None:
-        """Where this page's time begins; ``None`` with the job itself."""
+        """The start of this page's time range, or ``None`` on the earliest page."""
         return None if self.before is None else self.before["inserted_at"]
 
     @property
     def until(self) -> datetime | None:
-        """Where it ends; ``None`` with the present."""
+        """The end of this page's time range, or ``None`` on the latest page."""
         return self.steps[-1]["inserted_at"] if self.back and self.steps else None
 
-    def covers(self, instant: datetime | None) -> bool:
-        """Whether something of that instant belongs on this page."""
-        if instant is None:
+    def covers(self, timestamp: datetime | None) -> bool:
+        """Return whether ``timestamp`` is in this page's time range. ``None`` belongs to the latest page."""
+        if timestamp is None:
             return self.until is None
-        return (self.since is None or instant > self.since) and (self.until is None or instant <= self.until)
+        return (self.since is None or timestamp > self.since) and (
+            self.until is None or timestamp <= self.until
+        )
 
 
-def read_excerpt(job: Job, *, back: int, with_payloads: bool) -> Excerpt:
-    """The page of a job's journal that has ``back`` later ones."""
+def read_history_page(job: Job, *, back: int, with_payloads: bool) -> HistoryPage:
+    """Load the page of step history that is ``back`` pages before the latest."""
     total = Step.objects.filter(job_id=job.pk).count()
-    back = min(back, max(0, (total - 1) // STEPS))
-    found = list(_steps(job.pk, with_payloads)[back * STEPS : (back + 1) * STEPS + 1])
-    page = Excerpt(
-        steps=found[:STEPS][::-1],
-        before=found[STEPS] if len(found) > STEPS else None,
+    back = min(back, max(0, (total - 1) // STEPS_PER_PAGE))
+    rows = list(_steps(job.pk, with_payloads)[back * STEPS_PER_PAGE : (back + 1) * STEPS_PER_PAGE + 1])
+    page = HistoryPage(
+        steps=rows[:STEPS_PER_PAGE][::-1],
+        before=rows[STEPS_PER_PAGE] if len(rows) > STEPS_PER_PAGE else None,
         back=back,
         total=total,
     )
-    events = list(_between(_events(job.pk, with_payloads), page)[: EVENTS + 1])
-    return Excerpt(
+    events = list(_between(_events(job.pk, with_payloads), page)[: EVENTS_PER_PAGE + 1])
+    return HistoryPage(
         steps=page.steps,
         before=page.before,
         back=back,
         total=total,
-        events=events[:EVENTS][::-1],
-        older_events=len(events) > EVENTS,
+        events=events[:EVENTS_PER_PAGE][::-1],
+        older_events=len(events) > EVENTS_PER_PAGE,
         signals=_signals(job, with_payloads),
         actions=_actions(job),
         children=read_children(job.pk),
@@ -134,15 +144,14 @@ def read_excerpt(job: Job, *, back: int, with_payloads: bool) -> Excerpt:
 
 
 def read_events(job_id: int, *, before: int | None, with_payloads: bool) -> Sequence[dict[str, Any]]:
-    """Events below a number, newest last; one more than a page has where there are more."""
-    found = _events(job_id, with_payloads)
+    """Return a page of events numbered below ``before``, oldest first, plus one extra if there are more."""
+    rows = _events(job_id, with_payloads)
     if before is not None:
-        found = found.filter(seq__lt=before)
-    return list(found[: 2 * EVENTS + 1])[::-1]
+        rows = rows.filter(seq__lt=before)
+    return list(rows[: 2 * EVENTS_PER_PAGE + 1])[::-1]
 
 
-def read_children(job_id: int) -> Children:
-    """How a job's children stand."""
+def read_children(job_id: int) -> ChildSummary:
     groups = list(
         Job.objects.children_of(job_id)
         .order_by()
@@ -150,68 +159,67 @@ def read_children(job_id: int) -> Children:
         .annotate(count=Count("pk"), spent=Sum("spent_usd_micros"), first_at=Min("inserted_at"))
     )
     if not groups:
-        return Children()
-    some = (
+        return ChildSummary()
+    sample = (
         Job.objects.children_of(job_id)
         .only("id", "kind", "state", "unique_key", "inserted_at", "finished_at")
-        .order_by(attention_first(), "id")[:CHILDREN]
+        .order_by(urgency_order(), "id")[:MAX_CHILDREN]
     )
-    return Children(
+    return ChildSummary(
         counts={group["state"]: group["count"] for group in groups},
         spent_usd_micros=sum(group["spent"] or 0 for group in groups),
         first_at=min(group["first_at"] for group in groups),
-        some=list(some),
+        sample=list(sample),
     )
 
 
 def _steps(job_id: int, with_payloads: bool) -> Any:
-    """Newest first; the engine's own values are read in any case: its instants and ids are no payload."""
-    allowed = Q(size__lte=MAX_RESERVED, name__startswith="$")
+    """Return step rows, newest first. Internal steps are loaded even without the payload permission."""
+    allowed = Q(size__lte=MAX_INTERNAL_BYTES, name__startswith="$")
     if with_payloads:
         allowed |= Q(size__lte=MAX_BYTES)
-    shown = Case(When(allowed, then=F("value")), default=None, output_field=BinaryField())
+    content = Case(When(allowed, then=F("value")), default=None, output_field=BinaryField())
     return (
         Step.objects.filter(job_id=job_id)
         .order_by("-seq", "-name")
         .annotate(size=Length("value"))
-        .annotate(shown=shown)
-        .values("seq", "name", "usd_micros", "tokens", "inserted_at", "size", "shown")
+        .annotate(content=content)
+        .values("seq", "name", "usd_micros", "tokens", "inserted_at", "size", "content")
     )
 
 
 def _events(job_id: int, with_payloads: bool) -> Any:
-    """Newest first."""
-    found = Event.objects.filter(job_id=job_id).order_by("-seq")
-    return _with_payload(found, with_payloads).values("seq", "inserted_at", "size", "shown")
+    rows = Event.objects.filter(job_id=job_id).order_by("-seq")
+    return _with_payload(rows, with_payloads).values("seq", "inserted_at", "size", "content")
 
 
-def _between(events: Any, page: Excerpt) -> Any:
+def _between(events: Any, page: HistoryPage) -> Any:
     if page.until is not None:
         events = events.filter(inserted_at__lte=page.until)
     return events if page.since is None else events.filter(inserted_at__gt=page.since)
 
 
 def _signals(job: Job, with_payloads: bool) -> Sequence[dict[str, Any]]:
-    """The newest payload of each name that the job can read."""
+    """Return the most recent signals in the scopes that the job can read."""
     scopes = read_scopes(job.pk, job.workflow_id, job.await_scope)
-    found = _with_payload(Signal.objects.filter(scope__in=scopes), with_payloads)
+    rows = _with_payload(Signal.objects.filter(scope__in=scopes), with_payloads)
     return list(
-        found.order_by("-inserted_at").values("scope", "name", "inserted_at", "size", "shown")[:SIGNALS]
+        rows.order_by("-inserted_at").values("scope", "name", "inserted_at", "size", "content")[:MAX_SIGNALS]
     )
 
 
 def _with_payload(rows: Any, allowed: bool) -> Any:
-    """``size``, and ``shown`` where the payload is short; both empty for who may not see it."""
+    """Annotate rows with the payload's ``size`` and, if small, ``content``. Hide both unless ``allowed``."""
     if not allowed:
-        nothing = Value(None, output_field=StoredJSONField())
-        return rows.annotate(size=Value(0), shown=nothing)
+        null = Value(None, output_field=StoredJSONField())
+        return rows.annotate(size=Value(0), content=null)
     size = Length(Cast("payload", TextField()))
-    shown = Case(When(size__lte=MAX_BYTES, then=F("payload")), default=None, output_field=StoredJSONField())
-    return rows.annotate(size=size).annotate(shown=shown)
+    content = Case(When(size__lte=MAX_BYTES, then=F("payload")), default=None, output_field=StoredJSONField())
+    return rows.annotate(size=size).annotate(content=content)
 
 
 def _actions(job: Job) -> Sequence[LogEntry]:
-    """What operators did to it from the desk."""
+    """Return the job's most recent admin log entries."""
     entries = LogEntry.objects.filter(content_type=get_content_type_for_model(job), object_id=str(job.pk))
-    found = entries_since(entries, job.inserted_at).select_related("user")
-    return list(found.order_by("-action_time")[:ACTIONS])
+    rows = entries_since(entries, job.inserted_at).select_related("user")
+    return list(rows.order_by("-action_time")[:MAX_LOG_ENTRIES])

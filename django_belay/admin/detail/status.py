@@ -1,4 +1,4 @@
-"""Why a job stands as it does: what it waits for, since when, and what it costs."""
+"""The status summary that explains why a job is in its current state."""
 
 from __future__ import annotations
 
@@ -12,188 +12,196 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay.admin.formatting import ago, dollars, is_endless, number, span, tokens, with_distance
-from django_belay.admin.payload import legible, named
+from django_belay.admin.formatting import (
+    format_dollars,
+    format_duration,
+    format_number,
+    format_relative,
+    format_timestamp,
+    format_tokens,
+    is_infinite,
+)
+from django_belay.admin.payload import format_name, sanitize
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope, sleep_step
 from django_belay.contract.state import INCOMPLETE, STATES
 from django_belay.models import Job
 
-from .queries import Excerpt, attention_first
+from .queries import HistoryPage, urgency_order
 
-#: Dependencies that are looked up by name; of more only the states are counted.
-NAMED: Final = 200
-SHOWN: Final = 20
+#: For a job with more dependencies than this, the whole workflow is counted instead of looking up each name.
+MAX_NAME_LOOKUPS: Final = 200
+MAX_LISTED: Final = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dependencies:
-    """How the members stand that a held job needs.
+    """The status of a held job's dependencies.
 
     Attributes:
-        open: Those that keep it waiting, what asks for a look first.
-        gone: Names without a row: nothing will release the job (rule 33).
+        pending: Dependencies that have not succeeded, most urgent first.
+        missing: Names of dependencies that no longer exist. They keep the job held indefinitely.
     """
 
     counts: Mapping[str, int] = field(default_factory=dict)
-    open: Sequence[Job] = ()
-    gone: Sequence[str] = ()
+    pending: Sequence[Job] = ()
+    missing: Sequence[str] = ()
 
 
 def read_dependencies(job: Job) -> Dependencies:
-    """Two queries, however many there are."""
+    """Load the status of a held job's dependencies in a fixed number of queries."""
     if job.state != "held" or not job.workflow_id or not job.wf_deps:
         return Dependencies()
     members = Job.objects.in_workflow(job.workflow_id).exclude(pk=job.pk)
-    few = len(job.wf_deps) <= NAMED
-    if few:
+    by_name = len(job.wf_deps) <= MAX_NAME_LOOKUPS
+    if by_name:
         members = members.filter(wf_name__in=job.wf_deps)
     counts = members.order_by().values("state").annotate(count=Count("pk"))
-    found = list(
+    pending = list(
         members.exclude(state="succeeded").only("id", "kind", "state", "wf_name")
-        .order_by(attention_first(), "id")[:SHOWN]
+        .order_by(urgency_order(), "id")[:MAX_LISTED]
     )  # fmt: skip
-    gone: list[str] = []
-    if few:
-        there = set(members.values_list("wf_name", flat=True))
-        gone = [name for name in job.wf_deps if name not in there]
-    return Dependencies(counts={group["state"]: group["count"] for group in counts}, open=found, gone=gone)
+    missing: list[str] = []
+    if by_name:
+        existing = set(members.values_list("wf_name", flat=True))
+        missing = [name for name in job.wf_deps if name not in existing]
+    return Dependencies(
+        counts={group["state"]: group["count"] for group in counts}, pending=pending, missing=missing
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
-    """Tells how a job stands, in sentences."""
+class StatusSummary:
+    """A builder for the status messages on the job detail page, with one method per state."""
 
     job: Job
-    excerpt: Excerpt
+    history: HistoryPage
     now: datetime
     queue_is_paused: bool = False
     dependencies: Dependencies = field(default_factory=Dependencies)
 
-    def sentences(self) -> list[str]:
-        """The most important first."""
+    def get_messages(self) -> list[str]:
+        """Return the status messages, most important first."""
         if self.job.state not in STATES:
-            return [_("This state is unknown here; another SDK may know it.")]
+            return [_("Unknown state. It may have been set by another SDK.")]
         return list(getattr(self, f"_{self.job.state}")())
-
-    # -- waiting -------------------------------------------------------------------
 
     def _ready(self) -> Iterator[str]:
         due = self.job.ready_at or self.job.inserted_at
         if due > self.now:
-            yield self._not_yet(due)
+            yield self._describe_delay(due)
         else:
             yield format_html(
-                _("Due since {when}; waits for a worker of the queue {queue}."),
-                when=with_distance(due, self.now),
-                queue=named(self.job.queue),
+                _("Due since {when}. Waiting for a worker on queue {queue}."),
+                when=format_timestamp(due, self.now),
+                queue=format_name(self.job.queue),
             )
         if self.queue_is_paused:
-            yield _("The queue is paused: nothing in it starts.")
+            yield _("The queue is paused, so no jobs will start.")
 
-    def _not_yet(self, due: datetime) -> str:
-        """A failure, a sleep, or whoever enqueued it put the job off."""
-        when = with_distance(due, self.now)
+    def _describe_delay(self, due: datetime) -> str:
+        """Explain whether a job that is not yet due is backing off, sleeping, scheduled or snoozed."""
+        when = format_timestamp(due, self.now)
         last = self._last_error()
         if self.job.attempt and last.get("attempt") == self.job.attempt:
             return format_html(
-                _("Attempt {number} failed; the next one starts at {when}."),
+                _("Attempt {number} failed. The next attempt is scheduled for {when}."),
                 number=self.job.attempt,
                 when=when,
             )
-        newest = self.excerpt.steps[-1]["name"] if self.excerpt.steps and not self.excerpt.back else ""
+        newest = self.history.steps[-1]["name"] if self.history.steps and not self.history.back else ""
         if newest.startswith(sleep_step("")):
-            return format_html(_("Sleeps until {when}."), when=when)
+            return format_html(_("Sleeping until {when}."), when=when)
         if self.job.started_at is None:
             return format_html(_("Scheduled for {when}."), when=when)
-        return format_html(_("Was put back until {when}."), when=when)
+        return format_html(_("Snoozed until {when}."), when=when)
 
     def _awaiting(self) -> Iterator[str]:
         job, until = self.job, self.job.ready_at
         if job.await_name == CHILDREN_SIGNAL:
-            children = self.excerpt.children
+            children = self.history.children
             text = ngettext(
-                "Waits for {open} of its {total} children.", "Waits for {open} of its {total} children.",
+                'Waiting for {pending} of {total} child job.', 'Waiting for {pending} of {total} child jobs.',
                 children.total,
             )  # fmt: skip
-            yield format_html(text, open=number(children.open), total=number(children.total))
+            yield format_html(
+                text, pending=format_number(children.pending), total=format_number(children.total)
+            )
             return
-        name = named(job.await_name or "?")
-        if until is None or is_endless(until):
-            yield format_html(_("Waits for the signal {name}, without a deadline."), name=name)
+        name = format_name(job.await_name or "?")
+        if until is None or is_infinite(until):
+            yield format_html(_("Waiting for signal {name} with no timeout."), name=name)
         elif until > self.now:
             yield format_html(
-                _("Waits for the signal {name} until {when}."), name=name, when=with_distance(until, self.now)
+                _("Waiting for signal {name} until {when}."),
+                name=name,
+                when=format_timestamp(until, self.now),
             )
         else:
             yield format_html(
-                _("The signal {name} did not come by {when}; waits for a worker to go on without it."),
+                _("The wait for signal {name} timed out at {when}. Waiting for a worker to resume the job."),
                 name=name,
-                when=with_distance(until, self.now),
+                when=format_timestamp(until, self.now),
             )
         if job.await_scope and job.await_scope != job_scope(job.pk):
-            yield format_html(_("It looks for it in the inbox {scope}."), scope=named(job.await_scope))
+            yield format_html(_("Signal scope: {scope}."), scope=format_name(job.await_scope))
 
     def _held(self) -> Iterator[str]:
-        needed = self.dependencies
-        if needed.gone:
-            names = ", ".join(legible(name) for name in needed.gone[:SHOWN])
+        dependencies = self.dependencies
+        if dependencies.missing:
+            names = ", ".join(sanitize(name) for name in dependencies.missing[:MAX_LISTED])
             yield format_html(
-                _(
-                    "Needs jobs of its workflow that are not there any more, so nothing will start it: {names}."
-                ),
+                _("This job cannot start because these dependencies no longer exist: {names}."),
                 names=names,
             )
-        left = sum(count for state, count in needed.counts.items() if state in INCOMPLETE)
-        if left or not needed.gone:
+        remaining = sum(count for state, count in dependencies.counts.items() if state in INCOMPLETE)
+        if remaining or not dependencies.missing:
             text = ngettext(
-                "Held until {count} job of its workflow has ended.",
-                "Held until {count} jobs of its workflow have ended.",
-                left,
+                "Waiting for {count} dependency to finish.",
+                "Waiting for {count} dependencies to finish.",
+                remaining,
             )
-            yield format_html(text, count=number(left))
+            yield format_html(text, count=format_number(remaining))
 
     def _paused(self) -> Iterator[str]:
-        yield _("Frozen by an operator; it goes on when it is unfrozen.")
+        yield _("Frozen by an operator. Unfreeze the job to resume it.")
         if self.job.await_name:
-            yield format_html(_("Then it waits for the signal {name}."), name=named(self.job.await_name))
-
-    # -- running -------------------------------------------------------------------
+            yield format_html(
+                _("Once unfrozen, it will wait for signal {name}."), name=format_name(self.job.await_name)
+            )
 
     def _running(self) -> Iterator[str]:
         job = self.job
-        worker = named((job.leased_by or "?").partition(":")[0])
+        worker = format_name((job.leased_by or "?").partition(":")[0])
         if job.lease_until is not None and job.lease_until > self.now:
-            yield format_html(_("Attempt {number} runs on {worker}."), number=job.attempt, worker=worker)
-        else:
-            when = "?" if job.lease_until is None else with_distance(job.lease_until, self.now)
             yield format_html(
-                _(
-                    "Its worker {worker} is silent: the lease ran out at {when}. A sweeper takes the job back."
-                ),
+                _("Attempt {number} is running on {worker}."), number=job.attempt, worker=worker
+            )
+        else:
+            when = "?" if job.lease_until is None else format_timestamp(job.lease_until, self.now)
+            yield format_html(
+                _("The lease held by worker {worker} expired at {when}. The sweeper will reclaim the job."),
                 worker=worker,
                 when=when,
             )
         if job.cancel_requested:
-            yield _("It was asked to stop and will at its next step.")
-        if last := self._last_sign():
-            yield format_html(_("Last sign of life: {ago}."), ago=ago(last, self.now))
+            yield _("Cancellation requested. The job will stop at its next step.")
+        if last := self._last_activity():
+            yield format_html(_("Last activity: {ago}."), ago=format_relative(last, self.now))
 
-    def _last_sign(self) -> datetime | None:
-        rows = [*self.excerpt.steps[-1:], *self.excerpt.events[-1:]]
-        instants = [self.job.started_at, *(row["inserted_at"] for row in rows)]
-        return max((at for at in instants if at is not None), default=None)
-
-    # -- ended ---------------------------------------------------------------------
+    def _last_activity(self) -> datetime | None:
+        rows = [*self.history.steps[-1:], *self.history.events[-1:]]
+        timestamps = [self.job.started_at, *(row["inserted_at"] for row in rows)]
+        return max((at for at in timestamps if at is not None), default=None)
 
     def _succeeded(self) -> Iterator[str]:
         job = self.job
         if job.started_at is None or job.finished_at is None:
-            yield format_html(_("Succeeded at {when}."), when=self._end())
+            yield format_html(_("Succeeded at {when}."), when=self._finish_time())
         else:
             yield format_html(
-                _("Succeeded at {when}, {span} after it was first claimed."),
-                when=self._end(),
-                span=span(job.finished_at - job.started_at),
+                _("Succeeded at {when}, {duration} after it first started."),
+                when=self._finish_time(),
+                duration=format_duration(job.finished_at - job.started_at),
             )
 
     def _failed(self) -> Iterator[str]:
@@ -202,13 +210,13 @@ class Standing:
             "Failed at {when}, after {count} attempts.",
             self.job.attempt,
         )
-        yield format_html(text, when=self._end(), count=self.job.attempt)
+        yield format_html(text, when=self._finish_time(), count=self.job.attempt)
 
     def _cancelled(self) -> Iterator[str]:
-        yield format_html(_("Cancelled at {when}."), when=self._end())
+        yield format_html(_("Cancelled at {when}."), when=self._finish_time())
 
-    def _end(self) -> Any:
-        return "?" if self.job.finished_at is None else with_distance(self.job.finished_at, self.now)
+    def _finish_time(self) -> Any:
+        return "?" if self.job.finished_at is None else format_timestamp(self.job.finished_at, self.now)
 
     def _last_error(self) -> dict[str, Any]:
         errors = self.job.errors
@@ -216,24 +224,26 @@ class Standing:
         return last if isinstance(last, dict) else {}
 
 
-def cost(job: Job) -> list[str]:
-    """What the job has spent, and of which budget; nothing where it has neither."""
-    found = []
+def describe_cost(job: Job) -> list[str]:
+    """Describe the job's dollar and token usage against its budgets, omitting those that are unused."""
+    parts = []
     if job.spent_usd_micros or job.budget_usd_micros is not None:
-        shown = [dollars(micros or 0) for micros in (job.spent_usd_micros, job.budget_usd_micros)]
-        found.append(_of(job.spent_usd_micros, job.budget_usd_micros, *shown))
+        texts = [format_dollars(micros or 0) for micros in (job.spent_usd_micros, job.budget_usd_micros)]
+        parts.append(_format_usage(job.spent_usd_micros, job.budget_usd_micros, *texts))
     if job.spent_tokens or job.budget_tokens is not None:
-        shown = [tokens(count or 0) or number(0) for count in (job.spent_tokens, job.budget_tokens)]
-        found.append(_of(job.spent_tokens, job.budget_tokens, *shown))
-    return found
+        texts = [
+            format_tokens(count or 0) or format_number(0) for count in (job.spent_tokens, job.budget_tokens)
+        ]
+        parts.append(_format_usage(job.spent_tokens, job.budget_tokens, *texts))
+    return parts
 
 
-def _of(spent: int, budget: int | None, spent_text: str, budget_text: str) -> str:
+def _format_usage(spent: int, budget: int | None, spent_text: str, budget_text: str) -> str:
     if budget is None:
         return spent_text
-    share = number(100 * spent / budget if budget else 100)
-    return _("%(spent)s of %(budget)s (%(share)s %%)") % {
+    share = format_number(100 * spent / budget if budget else 100)
+    return _("%(spent)s of %(budget)s (%(percent)s%%)") % {
         "spent": spent_text,
         "budget": budget_text,
-        "share": share,
+        "percent": share,
     }

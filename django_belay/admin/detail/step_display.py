@@ -1,4 +1,4 @@
-"""An SDK's own steps in words: what ``$sleep:nap`` and its like say of the job."""
+"""Readable descriptions of internal steps, such as ``$sleep:nap``."""
 
 from __future__ import annotations
 
@@ -10,94 +10,104 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay.admin.formatting import clock_time, number, read, with_distance
-from django_belay.admin.payload import decode, named
+from django_belay.admin.formatting import format_number, format_time, format_timestamp, parse_timestamp
+from django_belay.admin.payload import decode, format_name
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL
 
-NOTHING: Final = object()
+NO_VALUE: Final = object()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Told:
-    """What a step of an SDK's own says.
+class StepDescription:
+    """The timeline description of an internal step.
 
     Attributes:
-        tone: ``wait`` where the job stopped for something, ``still`` where it only made a note.
-        value: What came with it, to be shown as a payload; ``NOTHING`` without one.
-        parks: Whether the run ended there, so that the next entry belongs to another one.
-        until: When a sleep is over.
-        spawned: The name of a spawn; its children stand with this entry.
+        tone: ``"wait"`` if the job waited at this step, otherwise ``"still"``.
+        value: The payload to display, or ``NO_VALUE``.
+        parks: Whether the job stopped running at this step, so that the next step belongs to a later run.
+        until: The end of a sleep.
+        spawned: The name of a spawn, whose child jobs are listed with this step.
     """
 
     text: str
     tone: str = "still"
-    value: Any = NOTHING
+    value: Any = NO_VALUE
     parks: bool = False
     until: datetime | None = None
     spawned: str | None = None
 
 
-def tell(name: str, data: bytes | None, now: datetime) -> Told:
-    """A reserved step in words; one of another SDK is named and not interpreted (rule 3)."""
-    value: Any = NOTHING if data is None else decode(data)
+def describe_internal_step(name: str, data: bytes | None, now: datetime) -> StepDescription:
+    """Describe an internal step. Other SDKs' internal steps are private, so they are not interpreted."""
+    value: Any = NO_VALUE if data is None else decode(data)
     if data is not None and not envelope.is_etf(bytes(data)):
         kind, _colon, rest = name.removeprefix("$").partition(":")
-        told = _TELLERS[kind](rest, value, now) if kind in _TELLERS else None
-        if told is not None:
-            return told
-    return Told(text=format_html(_("A note of its SDK: {name}"), name=named(name)), value=value)
+        description = _DESCRIBERS[kind](rest, value, now) if kind in _DESCRIBERS else None
+        if description is not None:
+            return description
+    return StepDescription(text=format_html(_("Internal step {name}"), name=format_name(name)), value=value)
 
 
-def _sleep(name: str, value: Any, now: datetime) -> Told | None:
-    until = read(value)
+def _sleep(name: str, value: Any, now: datetime) -> StepDescription | None:
+    until = parse_timestamp(value)
     if until is None:
         return None
     if until <= now:
-        text = format_html(_("Slept until {when}: {name}"), when=clock_time(until, now), name=named(name))
+        text = format_html(
+            _("Slept until {when}: {name}"), when=format_time(until, now), name=format_name(name)
+        )
     else:
-        text = format_html(_("Sleeps until {when}: {name}"), when=with_distance(until, now), name=named(name))
-    return Told(text=text, tone="wait", parks=True, until=until)
+        text = format_html(
+            _("Sleeping until {when}: {name}"), when=format_timestamp(until, now), name=format_name(name)
+        )
+    return StepDescription(text=text, tone="wait", parks=True, until=until)
 
 
-def _spawn(name: str, value: Any, now: datetime) -> Told | None:
+def _spawn(name: str, value: Any, now: datetime) -> StepDescription | None:
     if not isinstance(value, list):
         return None
-    text = ngettext("Spawned {count} child: {name}", "Spawned {count} children: {name}", len(value))
-    return Told(text=format_html(text, count=number(len(value)), name=named(name)), spawned=name)
+    text = ngettext("Spawned {count} child job: {name}", "Spawned {count} child jobs: {name}", len(value))
+    return StepDescription(
+        text=format_html(text, count=format_number(len(value)), name=format_name(name)), spawned=name
+    )
 
 
-def _clear(name: str, value: Any, now: datetime) -> Told | None:
-    text = _("Cleared the signal {name}") if value is True else _("Found no signal {name} to clear")
-    return Told(text=format_html(text, name=named(name.rpartition(":")[0])))
+def _clear(name: str, value: Any, now: datetime) -> StepDescription | None:
+    text = _("Cleared signal {name}") if value is True else _("No signal {name} to clear")
+    return StepDescription(text=format_html(text, name=format_name(name.rpartition(":")[0])))
 
 
-def _await(name: str, value: Any, now: datetime) -> Told | None:
+def _await(name: str, value: Any, now: datetime) -> StepDescription | None:
     if not isinstance(value, dict):
         return None
     if name.endswith(":until"):
         return _park(name.removesuffix(":until").rpartition(":")[0], value, now)
-    signal = named(name.rpartition(":")[0])
+    signal = format_name(name.rpartition(":")[0])
     if value.get("timeout") is True:
-        return Told(text=format_html(_("No signal {name} came in time"), name=signal), tone="wait")
+        return StepDescription(
+            text=format_html(_("Timed out waiting for signal {name}"), name=signal), tone="wait"
+        )
     if "payload" not in value:
         return None
-    return Told(text=format_html(_("Went on with the signal {name}"), name=signal), value=value["payload"])
+    return StepDescription(
+        text=format_html(_("Resumed with signal {name}"), name=signal), value=value["payload"]
+    )
 
 
-def _park(signal: str, value: dict[str, Any], now: datetime) -> Told:
+def _park(signal: str, value: dict[str, Any], now: datetime) -> StepDescription:
     if signal == CHILDREN_SIGNAL:
-        return Told(text=_("Parked until its children have ended"), tone="wait", parks=True)
-    until = read(value.get("until"))
+        return StepDescription(text=_("Started waiting for child jobs"), tone="wait", parks=True)
+    until = parse_timestamp(value.get("until"))
     if until is None:
-        text = format_html(_("Parked until the signal {name} comes"), name=named(signal))
+        text = format_html(_("Started waiting for signal {name}"), name=format_name(signal))
     else:
         text = format_html(
-            _("Parked until the signal {name} comes, or until {when}"),
-            name=named(signal),
-            when=clock_time(until, now),
+            _("Started waiting for signal {name} (timeout at {when})"),
+            name=format_name(signal),
+            when=format_time(until, now),
         )
-    return Told(text=text, tone="wait", parks=True)
+    return StepDescription(text=text, tone="wait", parks=True)
 
 
-_TELLERS = {"sleep": _sleep, "spawn": _spawn, "clear": _clear, "await": _await}
+_DESCRIBERS = {"sleep": _sleep, "spawn": _spawn, "clear": _clear, "await": _await}

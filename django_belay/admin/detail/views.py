@@ -1,4 +1,4 @@
-"""The page of one job: what it is, why it stands as it does, and what happened to it."""
+"""The job detail page."""
 
 from __future__ import annotations
 
@@ -17,34 +17,34 @@ from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
 
 from django_belay import queues
-from django_belay.admin.actions.views import actions_for
-from django_belay.admin.base import may
-from django_belay.admin.changelist.views import JobList
-from django_belay.admin.error_display import last_words
-from django_belay.admin.formatting import badge, current, number
+from django_belay.admin.actions.views import get_action_buttons
+from django_belay.admin.base import has_permission
+from django_belay.admin.changelist.views import JobListAdmin
+from django_belay.admin.error_display import summarize_last_error
+from django_belay.admin.formatting import format_number, get_now, state_badge
 from django_belay.admin.history import entries_since
-from django_belay.admin.job_query import ListedJobs, neighbours
-from django_belay.admin.payload import Payload, decode, legible, payload
-from django_belay.admin.urls import Address
+from django_belay.admin.job_query import JobListQuerySet
+from django_belay.admin.payload import Payload, build_payload, decode, sanitize
+from django_belay.admin.urls import JobUrls
 from django_belay.exceptions import BelayError
 from django_belay.models import Job
 
-from .fields import columns, facts
-from .payload_view import stored_value
-from .queries import EVENTS, STEPS, Excerpt, read_events, read_excerpt
-from .status import Standing, read_dependencies
-from .timeline import Moment, Telling, event_moments, stored, timed
+from .fields import get_columns, get_summary
+from .payload_view import load_payload_text
+from .queries import EVENTS_PER_PAGE, STEPS_PER_PAGE, HistoryPage, read_events, read_history_page
+from .status import StatusSummary, read_dependencies
+from .timeline import Timeline, TimelineEntry, add_times, build_event_entries, build_row_payload
 
-#: A result of at most so many bytes is read with the page.
-MAX_RESULT: Final = 65_536
-#: How often the page of a job that has not ended asks for news.
-FOLLOW_S: Final = 3
+#: Larger results are linked instead of being loaded with the page.
+MAX_RESULT_BYTES: Final = 65_536
+#: Refresh interval for the page of an unfinished job.
+REFRESH_S: Final = 3
 
-_PARENTS = tuple(f"parent__{name}" for name in ("input", "meta", "result", "errors"))
+_PARENT_PAYLOADS = tuple(f"parent__{name}" for name in ("input", "meta", "result", "errors"))
 
 
-class JobPage(JobList):
-    """A job with all that is known of it; payloads by permission."""
+class JobDetailAdmin(JobListAdmin):
+    """The part of ``JobAdmin`` that provides the detail page. Payloads require ``view_job_payload``."""
 
     def get_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view
@@ -61,29 +61,29 @@ class JobPage(JobList):
         form_url: str = "",
         extra_context: dict[str, Any] | None = None,
     ) -> HttpResponse:
-        """The page; nothing is changed here."""
+        """Display the read-only detail page."""
         if request.method not in ("GET", "HEAD"):
             raise PermissionDenied
-        self._require_view(request)
+        self.require_view_permission(request)
         key = unquote(object_id)
         is_id = key.isascii() and key.isdigit() and len(key) < 20
-        job = _find(int(key), may(request, "view_job_payload")) if is_id else None
+        job = _load_job(int(key), has_permission(request, "view_job_payload")) if is_id else None
         if job is None:
-            gone: HttpResponse = self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
-            return gone
-        context = self.framed(
+            response: HttpResponse = self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
+            return response
+        context = self.get_page_context(
             request,
-            f"{legible(job.kind)} {job.pk}",
-            kind=legible(job.kind),
+            f"{sanitize(job.kind)} {job.pk}",
+            kind=sanitize(job.kind),
             **self._context(request, job),
             preserved_filters=self.get_preserved_filters(request),
-            neighbours=neighbours(self._listed(request), job.pk),
+            adjacent=self._filtered_jobs(request).adjacent_ids(job.pk),
             **(extra_context or {}),
         )
         return TemplateResponse(request, "django_belay/admin/job_page.html", context)
 
     def get_paginator(self, request: HttpRequest, queryset: Any, *args: Any, **kwargs: Any) -> Any:
-        """Pages of a job's history, which Django looks for among all entries there are."""
+        """Limit the history view to entries since the job was inserted, to avoid scanning the whole log."""
         if queryset.model is LogEntry:
             assert request.resolver_match is not None
             job = Job.objects.only("inserted_at").get(pk=request.resolver_match.kwargs["object_id"])
@@ -91,99 +91,97 @@ class JobPage(JobList):
         return super().get_paginator(request, queryset, *args, **kwargs)
 
     def progress_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
-        """What of the page changes while the job goes on, alone."""
-        self._require_view(request)
-        job = _find(job_id, may(request, "view_job_payload"))
+        """Return the fragment of the detail page that follow.js refreshes."""
+        self.require_view_permission(request)
+        job = _load_job(job_id, has_permission(request, "view_job_payload"))
         if job is None:
             raise Http404
         request.current_app = self.admin_site.name
         return TemplateResponse(request, "django_belay/admin/job_page_body.html", self._context(request, job))
 
     def value_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
-        """One payload as plain text, as long as it is."""
-        self._require_view(request)
-        if not may(request, "view_job_payload"):
+        """Return a single payload in full as plain text."""
+        self.require_view_permission(request)
+        if not has_permission(request, "view_job_payload"):
             raise PermissionDenied
-        text = stored_value(job_id, request.GET.get("of", ""), request.GET.get("name", ""))
+        text = load_payload_text(job_id, request.GET.get("of", ""), request.GET.get("name", ""))
         if text is None:
             raise Http404
-        # Not to be taken for a page, whatever it looks like and whichever middleware there is.
+        # Browsers must never render the payload as HTML, even without SecurityMiddleware.
         headers = {"X-Content-Type-Options": "nosniff"}
         return HttpResponse(text, content_type="text/plain; charset=utf-8", headers=headers)
 
-    def _listed(self, request: HttpRequest) -> ListedJobs:
-        """The list that the reader came from, as its address says."""
+    def _filtered_jobs(self, request: HttpRequest) -> JobListQuerySet:
+        """Return the jobs that match the preserved changelist filters."""
         try:
-            return self.selection(request, request.GET.get("_changelist_filters", "")).queryset
-        except (IncorrectLookupParameters, SuspiciousOperation):  # somebody wrote it by hand
+            return self.get_selection(request, request.GET.get("_changelist_filters", "")).queryset
+        except (IncorrectLookupParameters, SuspiciousOperation):  # The URL was edited by hand.
             return self.get_queryset(request)
 
-    def _require_view(self, request: HttpRequest) -> None:
-        if not self.has_view_permission(request):
-            raise PermissionDenied
-
-    # -- what stands on it -----------------------------------------------------------
-
     def _context(self, request: HttpRequest, job: Job) -> dict[str, Any]:
-        with_payloads = may(request, "view_job_payload")
-        seen = frozenset(model for model in ("job", "queue", "cron") if may(request, f"view_{model}"))
-        address = Address(request.GET.get("_changelist_filters", ""), seen)
-        now = current()
-        excerpt = read_excerpt(job, back=_number(request, "back") or 0, with_payloads=with_payloads)
-        needed = read_dependencies(job)
-        standing = Standing(
-            job=job, excerpt=excerpt, now=now, queue_is_paused=_is_paused(job), dependencies=needed
+        with_payloads = has_permission(request, "view_job_payload")
+        viewable = frozenset(
+            model for model in ("job", "queue", "cron") if has_permission(request, f"view_{model}")
         )
-        before = _number(request, "events")
+        urls = JobUrls(request.GET.get("_changelist_filters", ""), viewable)
+        now = get_now()
+        history = read_history_page(job, back=_int_param(request, "back") or 0, with_payloads=with_payloads)
+        dependencies = read_dependencies(job)
+        status = StatusSummary(
+            job=job, history=history, now=now, queue_is_paused=_is_paused(job), dependencies=dependencies
+        )
+        before = _int_param(request, "events")
         if before is None:
-            telling = Telling(job=job, excerpt=excerpt, now=now, with_payloads=with_payloads, address=address)
-            moments, pages = telling.moments(), _step_pages(job, excerpt, address)
+            timeline = Timeline(job=job, history=history, now=now, with_payloads=with_payloads, urls=urls)
+            items, pages = timeline.build(), _step_pages(job, history, urls)
         else:
-            moments, pages = _events(job, before, now, with_payloads, address)
-        is_newest = before is None and not excerpt.back
+            items, pages = _events(job, before, now, with_payloads, urls)
+        is_newest = before is None and not history.back
         return {
             "job": job,
-            "badge": badge(job.state),
-            "standing": standing.sentences(),
-            "needed": [address.job_link(member, member.wf_name or member.kind) for member in needed.open],
-            "last_error": last_words(job, with_payloads=with_payloads),
-            "actions": [offer for offer in actions_for(request, job) if offer.is_allowed_in_state],
-            "facts": facts(job, excerpt.children, now, address),
+            "badge": state_badge(job.state),
+            "status": status.get_messages(),
+            "dependencies": [
+                urls.job_link(member, member.wf_name or member.kind) for member in dependencies.pending
+            ],
+            "last_error": summarize_last_error(job, with_payloads=with_payloads),
+            "actions": [button for button in get_action_buttons(request, job) if button.is_allowed_in_state],
+            "summary": get_summary(job, history.children, now, urls),
             "with_payloads": with_payloads,
-            "payloads": _payloads(job, address) if with_payloads else (),
-            "moments": moments,
+            "payloads": _payloads(job, urls) if with_payloads else (),
+            "entries": items,
             "pages": pages,
-            "columns": columns(job),
-            "follow_url": address.job(job.pk, "job_progress") if is_newest and not job.is_finished else "",
-            "follow_s": FOLLOW_S,
+            "columns": get_columns(job),
+            "follow_url": urls.job(job.pk, "job_progress") if is_newest and not job.is_finished else "",
+            "follow_s": REFRESH_S,
         }
 
 
-def _find(job_id: int, with_payloads: bool) -> Job | None:
-    """The row with ``result_size``, and ``result_shown`` where it is short."""
+def _load_job(job_id: int, with_payloads: bool) -> Job | None:
+    """Load the job. If payloads are allowed, annotate ``result_size`` and, if small, ``result_content``."""
     if job_id >= 2**63:
         return None
-    found = Job.objects.select_related("parent").defer("result", *_PARENTS)
+    queryset = Job.objects.select_related("parent").defer("result", *_PARENT_PAYLOADS)
     if with_payloads:
-        is_short = When(result_size__lte=MAX_RESULT, then=F("result"))
-        found = found.annotate(result_size=Length("result"))
-        found = found.annotate(result_shown=Case(is_short, default=None, output_field=BinaryField()))
+        is_short = When(result_size__lte=MAX_RESULT_BYTES, then=F("result"))
+        queryset = queryset.annotate(result_size=Length("result"))
+        queryset = queryset.annotate(result_content=Case(is_short, default=None, output_field=BinaryField()))
     else:
-        found = found.defer("result", "input", "meta", *_PARENTS)
-    job: Job | None = found.filter(pk=job_id).first()
+        queryset = queryset.defer("result", "input", "meta", *_PARENT_PAYLOADS)
+    job: Job | None = queryset.filter(pk=job_id).first()
     return job
 
 
-def _payloads(job: Any, address: Address) -> list[tuple[str, Payload]]:
-    found = []
-    row = {"size": job.result_size, "shown": job.result_shown}
-    result = stored(row, address.value(job.pk, "result"), decode)
+def _payloads(job: Any, urls: JobUrls) -> list[tuple[str, Payload]]:
+    payloads = []
+    row = {"size": job.result_size, "content": job.result_content}
+    result = build_row_payload(row, urls.value(job.pk, "result"), decode)
     if result is not None:
-        found.append((_("Result"), result))
-    found.append((_("Input"), payload(job.input, url=address.value(job.pk, "input"))))
+        payloads.append((_("Result"), result))
+    payloads.append((_("Input"), build_payload(job.input, url=urls.value(job.pk, "input"))))
     if job.meta != {}:
-        found.append((_("Meta"), payload(job.meta, url=address.value(job.pk, "meta"))))
-    return found
+        payloads.append((_("Meta"), build_payload(job.meta, url=urls.value(job.pk, "meta"))))
+    return payloads
 
 
 def _is_paused(job: Job) -> bool:
@@ -191,33 +189,33 @@ def _is_paused(job: Job) -> bool:
         return False
     try:
         return queues.get(job.queue).is_paused
-    except BelayError:  # a name that no queue of ours can have, or a storage that does not answer
+    except BelayError:  # The queue name is invalid or the storage backend is unavailable.
         return False
 
 
-def _step_pages(job: Job, excerpt: Excerpt, address: Address) -> dict[str, Any]:
-    """Where this page of steps stands among the others, and the ways to them."""
-    last = excerpt.total - excerpt.back * STEPS
+def _step_pages(job: Job, history: HistoryPage, urls: JobUrls) -> dict[str, Any]:
+    """Return the pagination context for a page of steps."""
+    last = history.total - history.back * STEPS_PER_PAGE
     return {
-        "first": number(max(1, last - STEPS + 1)),
-        "last": number(last),
-        "total": number(excerpt.total) if excerpt.total > STEPS else None,
-        "older": address.job(job.pk, back=excerpt.back + 1) if excerpt.before is not None else None,
-        "newer": address.job(job.pk, back=excerpt.back - 1 or None) if excerpt.back else None,
+        "first": format_number(max(1, last - STEPS_PER_PAGE + 1)),
+        "last": format_number(last),
+        "total": format_number(history.total) if history.total > STEPS_PER_PAGE else None,
+        "older": urls.job(job.pk, back=history.back + 1) if history.before is not None else None,
+        "newer": urls.job(job.pk, back=history.back - 1 or None) if history.back else None,
     }
 
 
 def _events(
-    job: Job, before: int, now: datetime, with_payloads: bool, address: Address
-) -> tuple[list[Moment], dict[str, Any]]:
-    """A page of events alone, and the ways on from there."""
+    job: Job, before: int, now: datetime, with_payloads: bool, urls: JobUrls
+) -> tuple[list[TimelineEntry], dict[str, Any]]:
+    """Return the timeline entries and pagination context for the events-only page."""
     rows = read_events(job.pk, before=before or None, with_payloads=with_payloads)
-    shown = rows[-2 * EVENTS :]
-    older = address.job(job.pk, events=shown[0]["seq"]) if len(rows) > len(shown) else None
-    moments = timed(event_moments(job.pk, shown, with_payloads, address), now)
-    return moments, {"steps": address.job(job.pk), "older_events": older}
+    page = rows[-2 * EVENTS_PER_PAGE :]
+    older = urls.job(job.pk, events=page[0]["seq"]) if len(rows) > len(page) else None
+    items = add_times(build_event_entries(job.pk, page, with_payloads, urls), now)
+    return items, {"steps": urls.job(job.pk), "older_events": older}
 
 
-def _number(request: HttpRequest, name: str) -> int | None:
+def _int_param(request: HttpRequest, name: str) -> int | None:
     text = request.GET.get(name, "")
     return int(text) if text.isascii() and text.isdigit() and len(text) < 10 else None

@@ -1,0 +1,1 @@
+"""Pages that display a workflow or a job tree as a diagram."""

@@ -1,7 +1,7 @@
-"""Where the nodes and lines of a graph stand in a picture.
+"""A deterministic layered layout for directed graphs.
 
-A layered layout: columns from left to right, each node right of what it needs, ordered so that few lines
-cross. The same input gives the same picture. Circles are drawn with one line going back.
+Each node is placed in a column to the right of its dependencies, and each column is ordered to reduce edge
+crossings. A cycle is drawn with one edge pointing backward.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from typing import Final, Generic, TypeVar
 
 Key = TypeVar("Key", bound=Hashable)
 
-#: How often the order within the columns is looked through; more changes next to nothing.
+#: Number of crossing-reduction passes. More passes make little difference.
 SWEEPS: Final = 8
-#: Bends of long lines that are kept clear of nodes; the longest lines beyond that go straight.
+#: Maximum number of bends used to route edges around nodes. Beyond it, the longest edges are drawn directly.
 MAX_BENDS: Final = 3_000
-#: Room that a passing line takes in a column, where a node takes 1.
-BEND_ROOM: Final = 0.4
+#: The height that a bend occupies in a column, relative to a node.
+BEND_HEIGHT: Final = 0.4
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """A column from 0 on, and the height of the middle in nodes."""
+class Position:
+    """A zero-based column and a vertical center, measured in node heights."""
 
     column: int
     row: float
@@ -33,175 +33,172 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Line(Generic[Key]):
-    """A line through ``bends``, which stand in the columns between its ends.
+    """An edge routed through ``bends``, one for each column between its endpoints.
 
     Attributes:
-        is_back: Whether it closes a circle, and so runs from right to left.
+        is_back: Whether the edge closes a cycle and therefore runs from right to left.
     """
 
     source: Key
     target: Key
-    bends: tuple[Place, ...] = ()
+    bends: tuple[Position, ...] = ()
     is_back: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Layout(Generic[Key]):
-    """A picture of ``columns`` by ``rows``; rows are counted in nodes."""
+    """The positions of a graph's nodes and edges. ``rows`` is the total height in node heights."""
 
-    places: dict[Key, Place]
+    positions: dict[Key, Position]
     lines: tuple[Line[Key], ...]
     columns: int
     rows: float
 
 
 def arrange(keys: Sequence[Key], edges: Iterable[tuple[Key, Key]]) -> Layout[Key]:
-    """A place for each key, and a way for each edge.
+    """Compute a position for each node and a route for each edge.
 
     Args:
-        keys: The nodes, in the order in which they stand where nothing else decides.
-        edges: From what comes first to what needs it. Double ones count once; those of a node to
-            itself, or to a node that is none, are left out.
+        keys: The nodes. Their order breaks ties.
+        edges: (dependency, dependent) pairs. Duplicates, self-loops and edges to unknown nodes are ignored.
     """
-    number = {key: index for index, key in enumerate(dict.fromkeys(keys))}
-    names = list(number)
-    found = dict.fromkeys(
-        (number[one], number[other])
-        for one, other in edges
-        if one in number and other in number and one != other
+    index_by_key = {key: index for index, key in enumerate(dict.fromkeys(keys))}
+    names = list(index_by_key)
+    unique_edges = dict.fromkeys(
+        (index_by_key[source], index_by_key[target])
+        for source, target in edges
+        if source in index_by_key and target in index_by_key and source != target
     )
-    back = _closing(len(names), list(found))
-    forward = [(b, a) if (a, b) in back else (a, b) for a, b in found]
+    back = _back_edges(len(names), list(unique_edges))
+    forward = [(b, a) if (a, b) in back else (a, b) for a, b in unique_edges]
     columns = _columns(len(names), forward)
     grid = _Grid(columns, forward)
     grid.order()
     rows = grid.rows()
-    places = [Place(column, row) for column, row in zip(grid.column, rows, strict=True)]
+    positions = [Position(column, row) for column, row in zip(grid.column, rows, strict=True)]
     lines = []
-    for (a, b), (first, last) in zip(found, forward, strict=True):
-        bends = tuple(places[bend] for bend in grid.ways.get((first, last), ()))
+    for (a, b), (first, last) in zip(unique_edges, forward, strict=True):
+        bends = tuple(positions[bend] for bend in grid.routes.get((first, last), ()))
         is_back = (a, b) in back
         lines.append(Line(names[a], names[b], bends[::-1] if is_back else bends, is_back))
     return Layout(
-        places=dict(zip(names, places, strict=False)),
+        positions=dict(zip(names, positions, strict=False)),
         lines=tuple(lines),
         columns=max(columns, default=-1) + 1,
-        rows=max((place.row for place in places), default=-0.5) + 0.5,
+        rows=max((place.row for place in positions), default=-0.5) + 0.5,
     )
 
 
-def _closing(count: int, edges: Sequence[tuple[int, int]]) -> set[tuple[int, int]]:
-    """Edges without which there is no circle: those that lead back to where a walk came from."""
-    after: list[list[int]] = [[] for _ in range(count)]
-    has_before = [False] * count
+def _back_edges(count: int, edges: Sequence[tuple[int, int]]) -> set[tuple[int, int]]:
+    """Return the edges that close a cycle, using a depth-first search."""
+    successors: list[list[int]] = [[] for _ in range(count)]
+    has_predecessor = [False] * count
     for a, b in edges:
-        after[a].append(b)
-        has_before[b] = True
-    closing = set()
-    state = [0] * count  # 0 not seen, 1 on the way, 2 left behind
-    for start in sorted(range(count), key=lambda node: has_before[node]):
+        successors[a].append(b)
+        has_predecessor[b] = True
+    back_edges = set()
+    state = [0] * count  # 0: unvisited, 1: on the current path, 2: finished
+    for start in sorted(range(count), key=lambda node: has_predecessor[node]):
         if state[start]:
             continue
         state[start] = 1
-        way = [(start, iter(after[start]))]
-        while way:
-            node, rest = way[-1]
-            following = next(rest, None)
-            if following is None:
+        route = [(start, iter(successors[start]))]
+        while route:
+            node, rest = route[-1]
+            successor = next(rest, None)
+            if successor is None:
                 state[node] = 2
-                way.pop()
-            elif state[following] == 1:
-                closing.add((node, following))
-            elif not state[following]:
-                state[following] = 1
-                way.append((following, iter(after[following])))
-    return closing
+                route.pop()
+            elif state[successor] == 1:
+                back_edges.add((node, successor))
+            elif not state[successor]:
+                state[successor] = 1
+                route.append((successor, iter(successors[successor])))
+    return back_edges
 
 
 def _columns(count: int, edges: Sequence[tuple[int, int]]) -> list[int]:
-    """As far left as what a node needs allows; what needs nothing stands next to what needs it."""
-    after: list[list[int]] = [[] for _ in range(count)]
-    missing = [0] * count
+    """Assign each node the leftmost possible column, then move root nodes next to their dependents."""
+    successors: list[list[int]] = [[] for _ in range(count)]
+    in_degree = [0] * count
     for a, b in edges:
-        after[a].append(b)
-        missing[b] += 1
-    is_first = [not number for number in missing]
+        successors[a].append(b)
+        in_degree[b] += 1
+    is_root = [not number for number in in_degree]
     column = [0] * count
-    free = deque(node for node in range(count) if is_first[node])
+    free = deque(node for node in range(count) if is_root[node])
     while free:
         node = free.popleft()
-        for following in after[node]:
-            column[following] = max(column[following], column[node] + 1)
-            missing[following] -= 1
-            if not missing[following]:
-                free.append(following)
+        for successor in successors[node]:
+            column[successor] = max(column[successor], column[node] + 1)
+            in_degree[successor] -= 1
+            if not in_degree[successor]:
+                free.append(successor)
     for node in range(count):
-        if is_first[node] and after[node]:
-            column[node] = min(column[following] for following in after[node]) - 1
+        if is_root[node] and successors[node]:
+            column[node] = min(column[successor] for successor in successors[node]) - 1
     return column
 
 
 class _Grid:
-    """Nodes and bends in their columns; bends are numbered after the nodes."""
+    """The nodes and bends in each column. Bends are numbered after the nodes."""
 
     def __init__(self, columns: Sequence[int], edges: Sequence[tuple[int, int]]) -> None:
         self.column = list(columns)
-        self.ways: dict[tuple[int, int], list[int]] = {}
+        self.routes: dict[tuple[int, int], list[int]] = {}
         self._nodes = len(columns)
-        pieces = self._split(edges)
-        self._before: list[list[int]] = [[] for _ in self.column]
-        self._after: list[list[int]] = [[] for _ in self.column]
-        for a, b in pieces:
-            self._after[a].append(b)
-            self._before[b].append(a)
+        segments = self._split(edges)
+        self._predecessors: list[list[int]] = [[] for _ in self.column]
+        self._successors: list[list[int]] = [[] for _ in self.column]
+        for a, b in segments:
+            self._successors[a].append(b)
+            self._predecessors[b].append(a)
         self._layers: list[list[int]] = [[] for _ in range(max(self.column, default=-1) + 1)]
         for item, layer in enumerate(self.column):
             self._layers[layer].append(item)
 
     def _split(self, edges: Sequence[tuple[int, int]]) -> dict[tuple[int, int], None]:
-        """The edges in pieces of one column; long ones from one node share their bends."""
-        pieces: dict[tuple[int, int], None] = {}
+        """Split the edges into one-column segments. Long edges from the same node share their bends."""
+        segments: dict[tuple[int, int], None] = {}
         bends: dict[tuple[int, int], int] = {}
         for a, b in sorted(edges, key=lambda edge: self.column[edge[1]] - self.column[edge[0]]):
             between = range(self.column[a] + 1, self.column[b])
             if len(self.column) - self._nodes + len(between) > MAX_BENDS:
                 break
-            way = []
+            route = []
             for layer in between:
                 if (a, layer) not in bends:
                     bends[a, layer] = len(self.column)
                     self.column.append(layer)
-                way.append(bends[a, layer])
-            self.ways[a, b] = way
-            pieces.update(dict.fromkeys(pairwise([a, *way, b])))
-        return pieces
-
-    # -- the order within the columns ------------------------------------------------
+                route.append(bends[a, layer])
+            self.routes[a, b] = route
+            segments.update(dict.fromkeys(pairwise([a, *route, b])))
+        return segments
 
     def order(self) -> None:
-        """Put each item near the middle of its neighbours, and keep the order with the fewest crossings."""
+        """Sort each column by the mean position of neighbors, keeping the order with the fewest crossings."""
         best, fewest = [list(layer) for layer in self._layers], self._crossings()
         for sweep in range(SWEEPS):
             if not fewest:
                 break
             if sweep % 2:
-                walk, neighbours = range(len(self._layers) - 2, -1, -1), self._after
+                walk, neighbors = range(len(self._layers) - 2, -1, -1), self._successors
             else:
-                walk, neighbours = range(1, len(self._layers)), self._before
+                walk, neighbors = range(1, len(self._layers)), self._predecessors
             position = self._positions()
             for layer in walk:
-                self._sort(self._layers[layer], neighbours, position)
+                self._sort(self._layers[layer], neighbors, position)
             crossings = self._crossings()
             if crossings < fewest:
                 best, fewest = [list(layer) for layer in self._layers], crossings
         self._layers = best
 
-    def _sort(self, layer: list[int], neighbours: list[list[int]], position: list[int]) -> None:
-        def middle(item: int) -> float:
-            near = neighbours[item]
+    def _sort(self, layer: list[int], neighbors: list[list[int]], position: list[int]) -> None:
+        def barycenter(item: int) -> float:
+            near = neighbors[item]
             return sum(position[other] for other in near) / len(near) if near else position[item]
 
-        layer.sort(key=middle)
+        layer.sort(key=barycenter)
         for place, item in enumerate(layer):
             position[item] = place
 
@@ -213,21 +210,19 @@ class _Grid:
         return position
 
     def _crossings(self) -> int:
-        """Pairs of pieces that cross: ends that stand above ends of earlier pieces."""
+        """Count the pairs of segments that cross."""
         position = self._positions()
         count = 0
         for layer in self._layers:
             seen: list[int] = []
             for item in layer:
-                ends = sorted(position[other] for other in self._after[item])
-                count += sum(len(seen) - bisect_right(seen, end) for end in ends)
-                seen = sorted(seen + ends)
+                targets = sorted(position[other] for other in self._successors[item])
+                count += sum(len(seen) - bisect_right(seen, end) for end in targets)
+                seen = sorted(seen + targets)
         return count
 
-    # -- heights ---------------------------------------------------------------------
-
     def rows(self) -> list[float]:
-        """The height of each item: as near to its neighbours as order and room allow."""
+        """Return each item's vertical position, as close to its neighbors as order and spacing allow."""
         row = [0.0] * len(self.column)
         for layer in self._layers:
             for item, place in zip(layer, self._spread(layer, [0.0] * len(layer)), strict=True):
@@ -239,27 +234,29 @@ class _Grid:
                 wanted = [self._wanted(item, row) for item in layer]
                 for item, place in zip(layer, self._spread(layer, wanted), strict=True):
                     row[item] = place
-        top = min((row[layer[0]] - self._room(layer[0]) / 2 for layer in self._layers if layer), default=0.0)
+        top = min(
+            (row[layer[0]] - self._height(layer[0]) / 2 for layer in self._layers if layer), default=0.0
+        )
         return [round(place - top, 3) for place in row]
 
     def _wanted(self, item: int, row: list[float]) -> float:
-        near = [*self._before[item], *self._after[item]]
+        near = [*self._predecessors[item], *self._successors[item]]
         return sum(row[other] for other in near) / len(near) if near else row[item]
 
-    def _room(self, item: int) -> float:
-        return 1.0 if item < self._nodes else BEND_ROOM
+    def _height(self, item: int) -> float:
+        return 1.0 if item < self._nodes else BEND_HEIGHT
 
     def _spread(self, layer: Sequence[int], wanted: Sequence[float]) -> list[float]:
-        """Heights nearest to the wanted ones that keep the order and overlap nowhere.
+        """Return the positions closest to ``wanted`` that preserve the order and do not overlap.
 
-        Items that would overlap become a block, which stands where its members want it on average.
+        Overlapping items are merged into a block, which is placed at the mean of their wanted positions.
         """
         offsets, offset = [], 0.0
         for before, item in pairwise([None, *layer]):
             assert item is not None
-            offset += 0.0 if before is None else (self._room(before) + self._room(item)) / 2
+            offset += 0.0 if before is None else (self._height(before) + self._height(item)) / 2
             offsets.append(offset)
-        blocks: list[tuple[float, int]] = []  # the sum of the places wanted for the block's top, and its size
+        blocks: list[tuple[float, int]] = []  # (sum of the wanted top positions, number of items)
         for place, offset in zip(wanted, offsets, strict=True):
             total, size = place - offset, 1
             while blocks and blocks[-1][0] / blocks[-1][1] > total / size:

@@ -1,4 +1,4 @@
-"""The jobs of a workflow, and the children of a job, as nodes and edges."""
+"""Loading a workflow or a job tree as nodes and edges."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Any, Final
 
 from django.db.models import Count, QuerySet
 
-from django_belay.admin.detail.queries import ATTENTION, attention_first
+from django_belay.admin.detail.queries import STATES_BY_URGENCY, urgency_order
 from django_belay.models import Job
 
-#: Jobs that a picture has at most; of more, those are read that ask for a look first.
+#: Maximum number of jobs loaded. In larger graphs, the jobs in the most urgent states are loaded.
 MAX_NODES: Final = 1_000
-#: Generations below a job that are read, each by one query.
+#: Maximum number of descendant levels loaded. Each level is queried separately.
 MAX_DEPTH: Final = 8
 
 COLUMNS: Final = (
@@ -25,12 +25,12 @@ COLUMNS: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:
-    """A node of the picture: a job, several that are alike, or a name without a job.
+    """A graph node that represents one job, a group of similar jobs or a missing dependency.
 
     Attributes:
-        key: Names it within the picture.
-        name: What a reader knows it by.
-        jobs: One, or those that are folded into it; empty where the row is gone.
+        key: An identifier that is unique within the graph.
+        name: The display name.
+        jobs: The jobs represented. Empty for a missing dependency.
     """
 
     key: str
@@ -39,127 +39,123 @@ class Node:
 
     @property
     def state(self) -> str | None:
-        """``None`` where the row is gone."""
+        """The state of the node's jobs, or ``None`` for a missing dependency."""
         return self.jobs[0].state if self.jobs else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Family:
-    """Jobs that hang together.
+class JobGraph:
+    """The jobs of a workflow or job tree, as a graph.
 
     Attributes:
-        edges: Keys of nodes: from what comes first to what needs it.
-        counts: Of all jobs by state, those that were not read among them.
-        is_cut: Whether there are more jobs than were read.
+        edges: Pairs of node keys, from dependency to dependent or from parent to child.
+        counts: Job counts by state, including jobs that were not loaded.
+        is_truncated: Whether some jobs were not loaded.
     """
 
     nodes: Sequence[Node]
     edges: Sequence[tuple[str, str]]
     counts: Mapping[str, int] = field(default_factory=dict)
-    is_cut: bool = False
+    is_truncated: bool = False
 
     @property
     def total(self) -> int:
         return sum(self.counts.values())
 
 
-def read_workflow(workflow_id: str) -> Family:
-    """The members of a workflow and what they depend on."""
+def read_workflow(workflow_id: str) -> JobGraph:
+    """Load a workflow's jobs and their dependencies."""
     members = Job.objects.in_workflow(workflow_id)
     counts = _counts(members)
-    is_cut = sum(counts.values()) > MAX_NODES
-    jobs = list(_some(members, MAX_NODES) if is_cut else members.only(*COLUMNS).order_by("id"))
-    # Of a name that stands twice the newest row speaks, as in settlement.
-    named = {job.wf_name: str(job.pk) for job in jobs if job.wf_name}
+    is_truncated = sum(counts.values()) > MAX_NODES
+    jobs = list(_most_urgent(members, MAX_NODES) if is_truncated else members.only(*COLUMNS).order_by("id"))
+    # If a name is duplicated, the newest job wins, as it does in settlement.
+    key_by_name = {job.wf_name: str(job.pk) for job in jobs if job.wf_name}
     nodes = [Node(key=str(job.pk), name=job.wf_name or job.kind, jobs=[job]) for job in jobs]
     edges = []
-    gone: dict[str, None] = {}
+    missing: dict[str, None] = {}
     for job in jobs:
         for dep in job.wf_deps:
-            if dep not in named and dep not in gone:
-                is_cut = is_cut or len(gone) == MAX_NODES
-                if is_cut:
-                    continue  # it may be there, unread
-                gone[dep] = None
-            edges.append((named.get(dep, f"gone:{dep}"), str(job.pk)))
-    nodes += [Node(key=f"gone:{name}", name=name) for name in gone]
-    return Family(nodes=nodes, edges=edges, counts=counts, is_cut=is_cut)
+            if dep not in key_by_name and dep not in missing:
+                is_truncated = is_truncated or len(missing) == MAX_NODES
+                if is_truncated:
+                    continue  # The dependency may exist among the jobs that were not loaded.
+                missing[dep] = None
+            edges.append((key_by_name.get(dep, f"gone:{dep}"), str(job.pk)))
+    nodes += [Node(key=f"gone:{name}", name=name) for name in missing]
+    return JobGraph(nodes=nodes, edges=edges, counts=counts, is_truncated=is_truncated)
 
 
-def read_tree(root: Job) -> Family:
-    """A job and what it spawned, generation by generation."""
-    found = {root.pk: root}
+def read_tree(root: Job) -> JobGraph:
+    """Load a job and its descendants, level by level."""
+    by_id = {root.pk: root}
     counts: Counter[str] = Counter([root.state])
-    generation, is_cut = [root.pk], False
+    generation, is_truncated = [root.pk], False
     for _depth in range(MAX_DEPTH):
         children = Job.objects.filter(parent_id__in=generation)
         counts.update(_counts(children))
-        room = MAX_NODES - len(found)
-        rows = list(_some(children, room + 1))
-        is_cut = is_cut or len(rows) > room
-        # A parent that is its own grandchild is no row of ours, and no reason to go round for ever.
-        fresh = [job for job in rows[:room] if job.pk not in found]
-        found.update((job.pk, job) for job in fresh)
-        generation = [job.pk for job in fresh]
+        capacity = MAX_NODES - len(by_id)
+        rows = list(_most_urgent(children, capacity + 1))
+        is_truncated = is_truncated or len(rows) > capacity
+        # Skip jobs that are already loaded, in case bad data contains a cycle.
+        unseen = [job for job in rows[:capacity] if job.pk not in by_id]
+        by_id.update((job.pk, job) for job in unseen)
+        generation = [job.pk for job in unseen]
         if not generation:
             break
-    jobs = [found[pk] for pk in sorted(found)]
-    return Family(
+    jobs = [by_id[pk] for pk in sorted(by_id)]
+    return JobGraph(
         nodes=[
             Node(key=str(job.pk), name=f"{job.kind.rpartition('.')[2]} {job.pk}", jobs=[job]) for job in jobs
         ],
         edges=[
-            (str(job.parent_id), str(job.pk)) for job in jobs if job.parent_id in found and job.pk != root.pk
+            (str(job.parent_id), str(job.pk)) for job in jobs if job.parent_id in by_id and job.pk != root.pk
         ],
         counts=counts,
-        is_cut=is_cut,
+        is_truncated=is_truncated,
     )
 
 
-def condensed(family: Family, *, most: int) -> Family:
-    """The family in at most ``most`` nodes, as far as that goes without saying anything wrong.
-
-    Jobs that are alike share a node; if that is not enough, those that succeeded are left out.
-    """
-    if len(family.nodes) <= most:
-        return family
-    found = _folded(family)
-    if len(found.nodes) <= most:
-        return found
-    left = [node for node in family.nodes if node.state != "succeeded"]
-    keys = {node.key for node in left}
-    edges = [edge for edge in family.edges if keys.issuperset(edge)]
-    return _folded(replace(family, nodes=left, edges=edges)) if left else found
+def condense(graph: JobGraph, *, limit: int) -> JobGraph:
+    """Try to reduce the graph to ``limit`` nodes by merging similar jobs, then by hiding succeeded ones."""
+    if len(graph.nodes) <= limit:
+        return graph
+    merged = _merge_similar(graph)
+    if len(merged.nodes) <= limit:
+        return merged
+    remaining = [node for node in graph.nodes if node.state != "succeeded"]
+    keys = {node.key for node in remaining}
+    edges = [edge for edge in graph.edges if keys.issuperset(edge)]
+    return _merge_similar(replace(graph, nodes=remaining, edges=edges)) if remaining else merged
 
 
-def _folded(family: Family) -> Family:
-    """Jobs that are alike in one node: same kind and state, same ways in and out."""
-    before: defaultdict[str, list[str]] = defaultdict(list)
-    after: defaultdict[str, list[str]] = defaultdict(list)
-    for one, other in family.edges:
-        after[one].append(other)
-        before[other].append(one)
+def _merge_similar(graph: JobGraph) -> JobGraph:
+    """Merge nodes that have the same kind, state, predecessors and successors."""
+    predecessors: defaultdict[str, list[str]] = defaultdict(list)
+    successors: defaultdict[str, list[str]] = defaultdict(list)
+    for source, target in graph.edges:
+        successors[source].append(target)
+        predecessors[target].append(source)
     groups: defaultdict[Any, list[Node]] = defaultdict(list)
-    for node in family.nodes:
+    for node in graph.nodes:
         kind = node.jobs[0].kind if node.jobs else node.key
-        alike = (kind, node.state, frozenset(before[node.key]), frozenset(after[node.key]))
-        groups[alike].append(node)
-    stands_for = {node.key: group[0].key for group in groups.values() for node in group}
+        signature = (kind, node.state, frozenset(predecessors[node.key]), frozenset(successors[node.key]))
+        groups[signature].append(node)
+    merged_key = {node.key: group[0].key for group in groups.values() for node in group}
     nodes = [
         replace(group[0], jobs=[job for node in group for job in node.jobs]) for group in groups.values()
     ]
-    edges = dict.fromkeys((stands_for[one], stands_for[other]) for one, other in family.edges)
-    return replace(family, nodes=nodes, edges=list(edges))
+    edges = dict.fromkeys((merged_key[source], merged_key[target]) for source, target in graph.edges)
+    return replace(graph, nodes=nodes, edges=list(edges))
 
 
-def attention(jobs: Iterable[Job]) -> list[Job]:
-    """Jobs that failed or wait for a person, the worst first."""
-    ranks = {state: rank for rank, state in enumerate(ATTENTION)}
+def sort_by_urgency(jobs: Iterable[Job]) -> list[Job]:
+    ranks = {state: rank for rank, state in enumerate(STATES_BY_URGENCY)}
     return sorted(jobs, key=lambda job: (ranks.get(job.state, -1), job.pk))
 
 
-def _some(jobs: QuerySet[Any], most: int) -> QuerySet[Any]:
-    return jobs.only(*COLUMNS).order_by(attention_first(), "id")[:most]
+def _most_urgent(jobs: QuerySet[Any], limit: int) -> QuerySet[Any]:
+    return jobs.only(*COLUMNS).order_by(urgency_order(), "id")[:limit]
 
 
 def _counts(jobs: QuerySet[Any]) -> dict[str, int]:

@@ -1,4 +1,4 @@
-"""The pages of what hangs together: a workflow's jobs, and the children of a job."""
+"""The workflow and job tree pages."""
 
 from __future__ import annotations
 
@@ -6,43 +6,42 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, Final
 
-from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
-from django_belay.admin.base import DeskAdmin
-from django_belay.admin.detail.fields import tally
-from django_belay.admin.formatting import badge, current, number, spent
-from django_belay.admin.payload import legible
+from django_belay.admin.base import BelayModelAdmin
+from django_belay.admin.detail.fields import format_state_counts
+from django_belay.admin.formatting import format_cost, format_number, get_now, state_badge
+from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.models import Job
 
-from .members import Family, attention, condensed, read_tree, read_workflow
-from .svg import Picture, draw, took
+from .members import JobGraph, condense, read_tree, read_workflow, sort_by_urgency
+from .svg import Diagram, draw, format_elapsed
 
-#: Nodes of a picture in which each job stands by itself, unless the reader asks for each.
-EACH: Final = 60
-#: Jobs that are named above the picture.
-NAMED: Final = 10
-#: Rows of the table where the picture is left out.
-LISTED: Final = 200
-#: Names of what a job needs, in its row.
-NEEDED: Final = 5
-#: Rows of jobs that stand in one box.
-ALIKE: Final = 10
-#: How often a page asks for news; one of hundreds of jobs is work for the server, too.
-FOLLOW_S: Final = 5
-FOLLOW_LARGE_S: Final = 30
+#: Graphs with more nodes are condensed, unless the user chooses to show all jobs.
+CONDENSE_ABOVE: Final = 60
+#: Maximum number of failed jobs listed above the diagram.
+MAX_FAILED: Final = 10
+#: Maximum number of table rows when there is no diagram.
+MAX_ROWS: Final = 200
+#: Maximum number of dependencies listed per row.
+MAX_DEPENDENCIES: Final = 5
+#: Maximum number of table rows per group of similar jobs.
+MAX_GROUP_ROWS: Final = 10
+#: Refresh intervals. Large graphs refresh less often because they are expensive to render.
+REFRESH_S: Final = 5
+REFRESH_LARGE_S: Final = 30
 
-#: By the key of a node.
-Needs = dict[str, list[str]]
+#: Dependency names by node key.
+DependencyNames = dict[str, list[str]]
 
 
-class JobGraphs(DeskAdmin):
-    """Jobs that hang together, as a picture and as a table."""
+class JobGraphAdmin(BelayModelAdmin):
+    """The part of ``JobAdmin`` that displays workflows and job trees as a diagram and a table."""
 
     def get_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view
@@ -53,88 +52,84 @@ class JobGraphs(DeskAdmin):
         ]
 
     def workflow_view(self, request: HttpRequest) -> HttpResponse:
-        """The jobs of a workflow and what each of them needs."""
-        self._require_sight(request)
+        self.require_view_permission(request)
         workflow_id = request.GET.get("id", "")
-        family = read_workflow(workflow_id) if workflow_id and "\0" not in workflow_id else None
-        if family is None or not family.total:
-            raise Http404(_("There is no job of this workflow."))
-        title = _("Workflow %(id)s") % {"id": legible(workflow_id)}
-        return self._answer(request, family, title, is_tree=False)
+        graph = read_workflow(workflow_id) if workflow_id and "\0" not in workflow_id else None
+        if graph is None or not graph.total:
+            raise Http404(_("Workflow not found."))
+        title = _("Workflow %(id)s") % {"id": sanitize(workflow_id)}
+        return self._render_graph(request, graph, title, is_tree=False)
 
     def tree_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
-        """A job, its children and theirs."""
-        self._require_sight(request)
+        self.require_view_permission(request)
         job = Job.objects.filter(pk=job_id).first() if job_id < 2**63 else None
         if job is None:
-            raise Http404(_("There is no such job."))
-        title = _("%(job)s and its children") % {"job": f"{legible(job.kind)} {job.pk}"}
-        return self._answer(request, read_tree(job), title, is_tree=True)
+            raise Http404(_("Job not found."))
+        title = _("Job tree of %(job)s") % {"job": f"{sanitize(job.kind)} {job.pk}"}
+        return self._render_graph(request, read_tree(job), title, is_tree=True)
 
-    def _require_sight(self, request: HttpRequest) -> None:
-        if not self.has_view_permission(request):
-            raise PermissionDenied
-
-    def _answer(self, request: HttpRequest, family: Family, title: str, *, is_tree: bool) -> HttpResponse:
-        now = current()
-        shown = family if "each" in request.GET else condensed(family, most=EACH)
-        # What was not read whole would be a wrong picture.
-        picture = None if family.is_cut else draw(shown, now)
-        worst = attention(job for node in family.nodes for job in node.jobs)
-        needs = _needs(family)
-        if picture is None:
-            rows = [self._row(job, needs, now, is_tree) for job in worst[:LISTED]]
+    def _render_graph(
+        self, request: HttpRequest, graph: JobGraph, title: str, *, is_tree: bool
+    ) -> HttpResponse:
+        now = get_now()
+        visible = graph if "each" in request.GET else condense(graph, limit=CONDENSE_ABOVE)
+        # A diagram of a partially loaded graph would be misleading.
+        diagram = None if graph.is_truncated else draw(visible, now)
+        jobs = sort_by_urgency(job for node in graph.nodes for job in node.jobs)
+        dependencies = _dependency_names(graph)
+        if diagram is None:
+            rows = [self._row(job, dependencies, now, is_tree) for job in jobs[:MAX_ROWS]]
         else:
-            rows = list(self._rows_by_box(shown, picture, needs, now, is_tree))
-        failed = [job for job in worst if job.state == "failed"]
-        left_out = sum(len(node.jobs) for node in family.nodes) - sum(len(node.jobs) for node in shown.nodes)
-        is_large = len(shown.nodes) > EACH
-        context = self.framed(
+            rows = list(self._rows_by_box(visible, diagram, dependencies, now, is_tree))
+        failed = [job for job in jobs if job.state == "failed"]
+        hidden = sum(len(node.jobs) for node in graph.nodes) - sum(len(node.jobs) for node in visible.nodes)
+        is_large = len(visible.nodes) > CONDENSE_ABOVE
+        context = self.get_page_context(
             request,
             title,
-            tally=tally(family.counts),
-            failed=[_job_link(job, is_tree) for job in failed[:NAMED]],
-            failed_more=_more(family.counts.get("failed", 0), NAMED),
-            gone=[legible(node.name) for node in family.nodes if not node.jobs],
-            picture=picture,
+            state_counts=format_state_counts(graph.counts),
+            failed=[_job_link(job, is_tree) for job in failed[:MAX_FAILED]],
+            failed_more=_format_overflow(graph.counts.get("failed", 0), MAX_FAILED),
+            missing=[sanitize(node.name) for node in graph.nodes if not node.jobs],
+            diagram=diagram,
             is_tree=is_tree,
-            shown=number(len(rows)),
-            total=number(family.total),
-            left_out=number(left_out) if left_out and picture else "",
-            is_folded=picture is not None and any(box.is_stack for box in picture.boxes),
-            each_url=f"?{urlencode({**request.GET.dict(), 'each': '1'})}",
+            shown=format_number(len(rows)),
+            total=format_number(graph.total),
+            hidden=format_number(hidden) if hidden and diagram else "",
+            has_groups=diagram is not None and any(box.is_stack for box in diagram.boxes),
+            show_all_url=f"?{urlencode({**request.GET.dict(), 'each': '1'})}",
             rows=rows,
             follow_s=None
-            if all(job.is_finished for job in worst)
-            else FOLLOW_LARGE_S
+            if all(job.is_finished for job in jobs)
+            else REFRESH_LARGE_S
             if is_large
-            else FOLLOW_S,
+            else REFRESH_S,
         )
         return TemplateResponse(request, "django_belay/admin/graph_page.html", context)
 
     def _rows_by_box(
-        self, shown: Family, picture: Picture, needs: Needs, now: datetime, is_tree: bool
+        self, visible: JobGraph, diagram: Diagram, dependencies: DependencyNames, now: datetime, is_tree: bool
     ) -> Iterator[dict[str, Any]]:
-        """The jobs in the order of the picture; of those in one box the first few."""
-        nodes = {node.key: node for node in shown.nodes}
-        for box in picture.boxes:
-            alike = nodes[box.key].jobs
-            yield from (self._row(job, needs, now, is_tree) for job in alike[:ALIKE])
-            if more := _more(len(alike), ALIKE):
-                yield {"alike": more}
+        """Yield table rows in diagram order, limiting the rows for each group of similar jobs."""
+        nodes = {node.key: node for node in visible.nodes}
+        for box in diagram.boxes:
+            similar = nodes[box.key].jobs
+            yield from (self._row(job, dependencies, now, is_tree) for job in similar[:MAX_GROUP_ROWS])
+            if more := _format_overflow(len(similar), MAX_GROUP_ROWS):
+                yield {"similar": more}
 
-    def _row(self, job: Job, needs: Needs, now: datetime, is_tree: bool) -> dict[str, Any]:
-        needed = needs.get(str(job.pk), [])
+    def _row(self, job: Job, dependencies: DependencyNames, now: datetime, is_tree: bool) -> dict[str, Any]:
+        names = dependencies.get(str(job.pk), [])
         return {
             "id": job.pk,
             "job": _job_link(job, is_tree),
-            "state": badge(job.state),
-            "kind": legible(job.kind),
-            "needs": needed[:NEEDED],
-            "more": _more(len(needed), NEEDED),
+            "state": state_badge(job.state),
+            "kind": sanitize(job.kind),
+            "dependencies": names[:MAX_DEPENDENCIES],
+            "more": _format_overflow(len(names), MAX_DEPENDENCIES),
             "attempts": f"{job.attempt}/{job.max_attempts}",
-            "took": took(job, now),
-            "cost": spent(job.spent_usd_micros),
+            "duration": format_elapsed(job, now),
+            "cost": format_cost(job.spent_usd_micros),
         }
 
 
@@ -143,15 +138,14 @@ def _job_link(job: Job, is_tree: bool) -> str:
     return link(name, page_url("job_change", job.pk))
 
 
-def _more(count: int, shown: int) -> str:
-    """How many there are beyond those that are shown; empty without any."""
-    return number(count - shown) if count > shown else ""
+def _format_overflow(count: int, limit: int) -> str:
+    """Format the number of items beyond ``limit``, or return an empty string if there are none."""
+    return format_number(count - limit) if count > limit else ""
 
 
-def _needs(family: Family) -> Needs:
-    """The names of what each node needs, by its key."""
-    names = {node.key: legible(node.name) for node in family.nodes}
-    found: Needs = {}
-    for one, other in family.edges:
-        found.setdefault(other, []).append(names[one])
-    return found
+def _dependency_names(graph: JobGraph) -> DependencyNames:
+    names = {node.key: sanitize(node.name) for node in graph.nodes}
+    by_key: DependencyNames = {}
+    for source, target in graph.edges:
+        by_key.setdefault(target, []).append(names[source])
+    return by_key

@@ -1,0 +1,1 @@
+"""The overview page, a dashboard of alerts, queues, workers and schedules."""

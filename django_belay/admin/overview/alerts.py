@@ -1,4 +1,4 @@
-"""What the overview says first: what is wrong, and what to do about it."""
+"""The alerts at the top of the overview page."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay import conf
-from django_belay.admin.formatting import number, span
-from django_belay.admin.payload import legible
+from django_belay.admin.formatting import format_duration, format_number
+from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import jobs_url, page_url
 from django_belay.engine.supervisor.sweeper import OLD_TRANSACTION_S
 
-from .metrics import HOUR, Figures, QueueFigures, Worker
+from .metrics import HOUR, Metrics, QueueMetrics, Worker
 
-#: How long due jobs may wait before that is worth a sentence.
-WAITS_LONG: Final = timedelta(minutes=5)
-#: A share of failures, and how many there are at least, that are.
-MANY_FAIL: Final = 0.05
-FEWEST_FAILURES: Final = 3
-MANY_DEAD_ROWS: Final = 50_000
-DEAD_SHARE: Final = 0.2
-LITTLE_ROOM_BYTES: Final = 256 * 2**20
+#: Alert when a due job has waited this long.
+LONG_WAIT: Final = timedelta(minutes=5)
+#: Alert when a queue reaches both this failure rate and this number of failures.
+MIN_FAILURE_RATE: Final = 0.05
+MIN_FAILURES: Final = 3
+MAX_DEAD_ROWS: Final = 50_000
+MAX_DEAD_ROW_RATIO: Final = 0.2
+LOW_SPACE_BYTES: Final = 256 * 2**20
 INDEX_LAG_S: Final = 5.0
 SLOW_WRITE_S: Final = 1.0
 
@@ -36,7 +36,7 @@ Level = Literal["bad", "wait"]
 
 @dataclass(slots=True, frozen=True)
 class Link:
-    """Where to go on from an alarm, for who has the permission."""
+    """A link in an alert, shown only to users with ``permission``."""
 
     url: str
     label: str
@@ -44,11 +44,8 @@ class Link:
 
 
 @dataclass(slots=True, frozen=True)
-class Alarm:
-    """A sentence and its links.
-
-    ``bad`` is something that stands still or fails, ``wait`` something to look at.
-    """
+class Alert:
+    """A problem to report. ``level`` is ``"bad"`` for an error or ``"wait"`` for a warning."""
 
     level: Level
     text: str
@@ -56,222 +53,227 @@ class Alarm:
     queue: str | None = None
 
 
-def find_alarms(figures: Figures) -> list[Alarm]:
-    """All there is to say, the worst first."""
-    parts: list[Callable[[Figures], Iterator[Alarm]]] = [_workers, _sweeper, _queues, _schedules, _storage]
-    found = [alarm for part in parts for alarm in part(figures)]
-    return sorted(found, key=lambda alarm: alarm.level != "bad")
+def find_alerts(metrics: Metrics) -> list[Alert]:
+    """Return all current alerts, errors first."""
+    checks: list[Callable[[Metrics], Iterator[Alert]]] = [_workers, _sweeper, _queues, _schedules, _storage]
+    alerts = [alert for check in checks for alert in check(metrics)]
+    return sorted(alerts, key=lambda alert: alert.level != "bad")
 
 
-# -- workers -----------------------------------------------------------------------------
-
-
-def _workers(figures: Figures) -> Iterator[Alarm]:
-    ready = sum(queue.stats.ready for queue in figures.queues)
-    if ready and not any(worker.standing == "working" for worker in figures.workers):
+def _workers(metrics: Metrics) -> Iterator[Alert]:
+    ready = sum(queue.stats.ready for queue in metrics.queues)
+    if ready and not any(worker.status == "working" for worker in metrics.workers):
         text = ngettext(
-            "No worker runs, and %(count)s job is due. Start one: manage.py belay_worker.",
-            "No worker runs, and %(count)s jobs are due. Start one: manage.py belay_worker.",
+            "%(count)s job is due, but no workers are running. Start one with manage.py belay_worker.",
+            "%(count)s jobs are due, but no workers are running. Start one with manage.py belay_worker.",
             ready,
         )
-        yield Alarm("bad", text % {"count": number(ready)}, (_due(),))
-    for worker in figures.workers:
-        if worker.standing == "stuck":
-            yield _stuck(worker, figures)
-        elif worker.standing == "working" and worker.facts.get("stuck"):
-            yield _lost_threads(worker)
+        yield Alert("bad", text % {"count": format_number(ready)}, (_due_jobs_link(),))
+    for worker in metrics.workers:
+        if worker.status == "stuck":
+            yield _stuck(worker, metrics)
+        elif worker.status == "working" and worker.stats.get("stuck"):
+            yield _blocked_threads(worker)
 
 
-def _stuck(worker: Worker, figures: Figures) -> Alarm:
+def _stuck(worker: Worker, metrics: Metrics) -> Alert:
     text = _(
-        "Worker %(worker)s lives, but has claimed nothing for %(span)s. Restart it: when its leases run out, "
-        "others take its jobs over."
+        "Worker %(worker)s is running but has not claimed jobs for %(duration)s. Restart it. Other workers "
+        "will take over its jobs when their leases expire."
     )
     since = worker.node.claimed_at or worker.node.started_at
-    said = text % {"worker": legible(worker.node.incarnation), "span": span(figures.now - since)}
-    return Alarm("bad", said, (Link(jobs_of(worker), _("Its jobs")),))
+    message = text % {
+        "worker": sanitize(worker.node.incarnation),
+        "duration": format_duration(metrics.now - since),
+    }
+    return Alert("bad", message, (Link(worker_jobs_url(worker), _("View running jobs")),))
 
 
-def _lost_threads(worker: Worker) -> Alarm:
-    count = worker.facts["stuck"]
+def _blocked_threads(worker: Worker) -> Alert:
+    count = worker.stats["stuck"]
     text = ngettext(
-        "%(count)s job of worker %(worker)s does not end after its timeout and holds its thread.",
-        "%(count)s jobs of worker %(worker)s do not end after their timeout and hold their threads.",
+        "%(count)s job on worker %(worker)s timed out but is still blocking a thread.",
+        "%(count)s jobs on worker %(worker)s timed out but are still blocking threads.",
         count if type(count) is int else 2,
     )
-    said = text % {"count": count, "worker": legible(worker.node.incarnation)}
-    return Alarm("wait", said, (Link(jobs_of(worker), _("Its jobs")),))
+    message = text % {"count": count, "worker": sanitize(worker.node.incarnation)}
+    return Alert("wait", message, (Link(worker_jobs_url(worker), _("View running jobs")),))
 
 
-def jobs_of(worker: Worker) -> str:
-    """The list of what a worker process runs."""
+def worker_jobs_url(worker: Worker) -> str:
+    """Return the changelist URL for the jobs that a worker process is running."""
     return jobs_url(state="running", leased_by__startswith=f"{worker.node.incarnation}:")
 
 
-def _sweeper(figures: Figures) -> Iterator[Alarm]:
-    if figures.lapsed_at is None:
+def _sweeper(metrics: Metrics) -> Iterator[Alert]:
+    if metrics.oldest_expired_lease is None:
         return
-    lag = figures.now - figures.lapsed_at
+    lag = metrics.now - metrics.oldest_expired_lease
     if lag < timedelta(seconds=max(30.0, 4 * conf.get().sweep_interval)):
         return
     text = _(
-        "A lease ran out %(span)s ago, and nobody has taken its job back. Every worker does that, and so does "
-        "manage.py belay_sweeper: is one running, and is its clock right?"
+        "A lease expired %(duration)s ago and its job has not been reclaimed. Check that a worker or "
+        "manage.py belay_sweeper is running and that its clock is correct."
     )
-    url = jobs_url(state="running", lease_until__lte=figures.now.isoformat(timespec="seconds"))
-    yield Alarm("bad", text % {"span": span(lag)}, (Link(url, _("Jobs without a worker")),))
+    url = jobs_url(state="running", lease_until__lte=metrics.now.isoformat(timespec="seconds"))
+    yield Alert(
+        "bad", text % {"duration": format_duration(lag)}, (Link(url, _("View jobs with expired leases")),)
+    )
 
 
-# -- queues ------------------------------------------------------------------------------
-
-
-def _queues(figures: Figures) -> Iterator[Alarm]:
-    has_workers = any(worker.standing == "working" for worker in figures.workers)
-    for queue in figures.queues:
-        yield from _failures(queue, figures)
+def _queues(metrics: Metrics) -> Iterator[Alert]:
+    has_workers = any(worker.status == "working" for worker in metrics.workers)
+    for queue in metrics.queues:
+        yield from _failures(queue, metrics)
         if queue.stats.ready:
-            yield from _waiting(queue, figures, has_workers=has_workers)
+            yield from _waiting(queue, metrics, has_workers=has_workers)
 
 
-def _failures(queue: QueueFigures, figures: Figures) -> Iterator[Alarm]:
-    failed, ended = sum(queue.ends.failed), sum(queue.ends.failed) + sum(queue.ends.succeeded)
-    share = failed / ended if ended else 0.0
-    if queue.ends.failures < FEWEST_FAILURES or (ended and share < MANY_FAIL):
+def _failures(queue: QueueMetrics, metrics: Metrics) -> Iterator[Alert]:
+    failed, finished = sum(queue.outcomes.failed), sum(queue.outcomes.failed) + sum(queue.outcomes.succeeded)
+    share = failed / finished if finished else 0.0
+    if queue.outcomes.failures < MIN_FAILURES or (finished and share < MIN_FAILURE_RATE):
         return
     text = ngettext(
-        "%(count)s job of %(queue)s failed in the last hour.",
-        "%(count)s jobs of %(queue)s failed in the last hour.",
-        queue.ends.failures,
+        "%(count)s job in queue %(queue)s failed in the last hour.",
+        "%(count)s jobs in queue %(queue)s failed in the last hour.",
+        queue.outcomes.failures,
     )
-    url = jobs_url(state="failed", queue=queue.name, finished_since=figures.now - HOUR)
-    said = text % {"count": number(queue.ends.failures), "queue": legible(queue.name)}
-    yield Alarm("bad" if share >= 0.5 else "wait", said, (Link(url, _("What failed")),), queue.name)
+    url = jobs_url(state="failed", queue=queue.name, finished_since=metrics.now - HOUR)
+    message = text % {"count": format_number(queue.outcomes.failures), "queue": sanitize(queue.name)}
+    yield Alert("bad" if share >= 0.5 else "wait", message, (Link(url, _("View failed jobs")),), queue.name)
 
 
-def _waiting(queue: QueueFigures, figures: Figures, *, has_workers: bool) -> Iterator[Alarm]:
+def _waiting(queue: QueueMetrics, metrics: Metrics, *, has_workers: bool) -> Iterator[Alert]:
     level: Level = "wait"
     oldest = queue.stats.oldest_ready_at
     if queue.info.is_paused:
         text = ngettext(
-            "%(queue)s is paused, and %(count)s job is due.",
-            "%(queue)s is paused, and %(count)s jobs are due.",
+            "Queue %(queue)s is paused and has %(count)s job due.",
+            "Queue %(queue)s is paused and has %(count)s jobs due.",
             queue.stats.ready,
         )
     elif has_workers and queue.slots is None:
         level = "bad"
         text = ngettext(
-            '%(count)s job is due in %(queue)s, which no worker serves. Name the queue in BELAY["QUEUES"], or '
+            'Queue %(queue)s has %(count)s job due but no workers. Add the queue to BELAY["QUEUES"] or '
             "start a worker with --queue.",
-            '%(count)s jobs are due in %(queue)s, which no worker serves. Name the queue in BELAY["QUEUES"], or '
+            'Queue %(queue)s has %(count)s jobs due but no workers. Add the queue to BELAY["QUEUES"] or '
             "start a worker with --queue.",
             queue.stats.ready,
         )
-    elif has_workers and oldest is not None and figures.now - oldest >= WAITS_LONG:
-        text = _why_it_waits(queue)
+    elif has_workers and oldest is not None and metrics.now - oldest >= LONG_WAIT:
+        text = _explain_backlog(queue)
     else:
         return
-    waited = span(figures.now - oldest) if oldest is not None else ""
-    said = text % {"queue": legible(queue.name), "count": number(queue.stats.ready), "span": waited}
-    yield Alarm(level, said, (_due(queue.name), _page_of(queue)), queue.name)
+    waited = format_duration(metrics.now - oldest) if oldest is not None else ""
+    message = text % {
+        "queue": sanitize(queue.name),
+        "count": format_number(queue.stats.ready),
+        "duration": waited,
+    }
+    yield Alert(level, message, (_due_jobs_link(queue.name), _queue_link(queue)), queue.name)
 
 
-def _due(queue: str | None = None) -> Link:
+def _due_jobs_link(queue: str | None = None) -> Link:
     url = jobs_url(state="ready") if queue is None else jobs_url(state="ready", queue=queue)
-    return Link(url, _("Jobs that are due"))
+    return Link(url, _("View due jobs"))
 
 
-def _page_of(queue: QueueFigures) -> Link:
-    return Link(page_url("queue_change", queue.name), _("The queue"), "view_queue")
+def _queue_link(queue: QueueMetrics) -> Link:
+    return Link(page_url("queue_change", queue.name), _("View queue"), "view_queue")
 
 
-def _why_it_waits(queue: QueueFigures) -> str:
+def _explain_backlog(queue: QueueMetrics) -> str:
     limits, running = queue.info.effective.limits, queue.stats.running
     if limits.global_limit is not None and limits.partition is None and running >= limits.global_limit:
         return _(
-            "Jobs of %(queue)s wait for up to %(span)s: as many run as its limit for all workers allows."
+            "Jobs in queue %(queue)s have waited up to %(duration)s because the global concurrency limit "
+            "has been reached."
         )
     if limits.rate is not None and queue.rate_spent + limits.rate.estimate > limits.rate.allowed:
-        return _("Jobs of %(queue)s wait for up to %(span)s: its rate is used up.")
+        return _(
+            "Jobs in queue %(queue)s have waited up to %(duration)s because the rate limit has been reached."
+        )
     if queue.slots is not None and running >= queue.slots:
         return _(
-            "Jobs of %(queue)s wait for up to %(span)s: every slot for it is taken. Add a worker, or raise its limit."
+            "Jobs in queue %(queue)s have waited up to %(duration)s because all worker slots are busy. Add "
+            "a worker or increase the concurrency."
         )
     if limits.partition is not None:
-        return _("Jobs of %(queue)s wait for up to %(span)s: those with the same key take turns.")
+        return _(
+            "Jobs in queue %(queue)s have waited up to %(duration)s behind other jobs with the same "
+            "partition key."
+        )
     return _(
-        "Jobs of %(queue)s wait for up to %(span)s, though workers have room for them: see what these log."
+        "Jobs in queue %(queue)s have waited up to %(duration)s although workers have free slots. Check the "
+        "worker logs."
     )
 
 
-# -- schedules ---------------------------------------------------------------------------
-
-
-def _schedules(figures: Figures) -> Iterator[Alarm]:
-    for one in figures.schedules:
+def _schedules(metrics: Metrics) -> Iterator[Alert]:
+    for item in metrics.schedules:
         level: Level = "bad"
-        schedule, job = one.schedule, one.job
-        link = Link(page_url("cron_change", schedule.name), _("The schedule"), "view_cron")
-        facts = {"name": legible(schedule.name)}
+        schedule, job = item.schedule, item.job
+        link = Link(page_url("cron_change", schedule.name), _("View schedule"), "view_cron")
+        params = {"name": sanitize(schedule.name)}
         if schedule.problem is not None:
-            text = _("Schedule %(name)s is not fired: %(problem)s")
-            facts["problem"] = schedule.problem
-        elif one.missed is not None:
-            text = _(
-                "Schedule %(name)s was due at %(at)s UTC, and nobody fired it. Workers do that: is one running?"
-            )
-            facts["at"] = formats.date_format(one.missed, "DATETIME_FORMAT")
+            text = _("Schedule %(name)s cannot run: %(problem)s")
+            params["problem"] = schedule.problem
+        elif item.missed is not None:
+            text = _("Schedule %(name)s missed its run at %(at)s UTC. Check that a worker is running.")
+            params["at"] = formats.date_format(item.missed, "DATETIME_FORMAT")
         elif not schedule.is_registered:
             level = "wait"
             text = _(
-                "Schedule %(name)s starts %(kind)s, which is no job of this project: do other workers know it?"
+                "Schedule %(name)s enqueues %(kind)s, which is not registered in this project. Check that "
+                "another worker can run it."
             )
-            facts["kind"] = legible(schedule.kind)
+            params["kind"] = sanitize(schedule.kind)
         elif job is not None and job.state == "failed":
             level = "wait"
             text = _("The last job of schedule %(name)s failed.")
-            link = Link(page_url("job_change", job.pk), _("The job"))
+            link = Link(page_url("job_change", job.pk), _("View job"))
         else:
             continue
-        yield Alarm(level, text % facts, (link,))
+        yield Alert(level, text % params, (link,))
 
 
-# -- storage -----------------------------------------------------------------------------
+def _storage(metrics: Metrics) -> Iterator[Alert]:
+    stats: dict[str, Any] = dict(metrics.storage)
+    yield from _journal(stats) if "generation" in stats else _postgres(stats)
 
 
-def _storage(figures: Figures) -> Iterator[Alarm]:
-    facts: dict[str, Any] = dict(figures.storage)
-    yield from _journal(facts) if "generation" in facts else _postgres(facts)
-
-
-def _postgres(facts: dict[str, Any]) -> Iterator[Alarm]:
-    age_s = facts["transaction_s"]
+def _postgres(stats: dict[str, Any]) -> Iterator[Alert]:
+    age_s = stats["transaction_s"]
     if age_s is not None and age_s > OLD_TRANSACTION_S:
         text = _(
-            "A transaction of %(application)s has been open for %(span)s. Until it ends, dead rows pile up and "
-            "claims slow down: SELECT pg_terminate_backend(%(pid)s) ends it."
+            "A transaction from %(application)s has been open for %(duration)s, so dead rows are "
+            "accumulating and slowing down claims. To end it, run SELECT pg_terminate_backend(%(pid)s)."
         )
-        said = text % {
-            "application": legible(facts["transaction_application"] or "") or _("an unnamed client"),
-            "span": span(timedelta(seconds=age_s)),
-            "pid": facts["transaction_pid"],
+        message = text % {
+            "application": sanitize(stats["transaction_application"] or "") or _("an unnamed client"),
+            "duration": format_duration(timedelta(seconds=age_s)),
+            "pid": stats["transaction_pid"],
         }
-        yield Alarm("bad", said)
-    if facts["dead_rows"] > max(MANY_DEAD_ROWS, DEAD_SHARE * facts["rows"]):
+        yield Alert("bad", message)
+    if stats["dead_rows"] > max(MAX_DEAD_ROWS, MAX_DEAD_ROW_RATIO * stats["rows"]):
         text = _(
-            "belay_jobs has %(count)s dead rows, which slow down claims: VACUUM belay_jobs removes them."
+            "The belay_jobs table has %(count)s dead rows, which slow down claims. Run VACUUM belay_jobs to "
+            "remove them."
         )
-        yield Alarm("wait", text % {"count": number(facts["dead_rows"])})
+        yield Alert("wait", text % {"count": format_number(stats["dead_rows"])})
 
 
-def _journal(facts: dict[str, Any]) -> Iterator[Alarm]:
-    if facts["room_bytes"] < LITTLE_ROOM_BYTES:
-        text = _("The journal may write %(size)s more before it refuses: free space on its disk.")
-        yield Alarm("bad", text % {"size": filesizeformat(facts["room_bytes"])})
-    if facts["index_lag_s"] is None:
-        yield Alarm("bad", _("Nobody writes the journal's index: these pages show what it held last."))
-    elif facts["index_lag_s"] > INDEX_LAG_S:
-        text = _("These pages are %(span)s behind the journal: its owner is busy.")
-        yield Alarm("wait", text % {"span": span(timedelta(seconds=facts["index_lag_s"]))})
-    if (facts["last_write_s"] or 0) > SLOW_WRITE_S:
-        text = _("The journal's last write took %(span)s: its disk is slow.")
-        yield Alarm("wait", text % {"span": span(timedelta(seconds=facts["last_write_s"]))})
+def _journal(stats: dict[str, Any]) -> Iterator[Alert]:
+    if stats["room_bytes"] < LOW_SPACE_BYTES:
+        text = _("The journal will reject writes after another %(size)s. Free up disk space.")
+        yield Alert("bad", text % {"size": filesizeformat(stats["room_bytes"])})
+    if stats["index_lag_s"] is None:
+        yield Alert("bad", _("The journal index is not being updated, so the admin may show outdated data."))
+    elif stats["index_lag_s"] > INDEX_LAG_S:
+        text = _("The admin is %(duration)s behind the journal because the journal owner is busy.")
+        yield Alert("wait", text % {"duration": format_duration(timedelta(seconds=stats["index_lag_s"]))})
+    if (stats["last_write_s"] or 0) > SLOW_WRITE_S:
+        text = _("The last journal write took %(duration)s. The disk may be slow.")
+        yield Alert("wait", text % {"duration": format_duration(timedelta(seconds=stats["last_write_s"]))})

@@ -1,4 +1,4 @@
-"""What the overview shows, read in a constant number of bounded queries."""
+"""The data for the overview page, loaded in a fixed number of bounded queries."""
 
 from __future__ import annotations
 
@@ -31,70 +31,61 @@ from django_belay.schedules import Schedule
 from django_belay.storage.base import NodeRow, QueueStats
 
 HOUR: Final = timedelta(hours=1)
-#: A scheduler looks every CRON_INTERVAL seconds; a slot that is later than this was missed.
+#: A run that is overdue by this much counts as missed. The scheduler polls every CRON_INTERVAL seconds.
 LATE_AFTER: Final = timedelta(minutes=2)
-#: Schedules whose last job is looked up; the others are on their own page.
-MOST_SCHEDULES: Final = 100
+#: Maximum number of schedules in the overview. The schedule list shows all of them.
+MAX_SCHEDULES: Final = 100
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Worker:
-    """A worker process and how it stands."""
+    """A worker process and its liveness status."""
 
     node: NodeRow
-    standing: Standing
+    status: Standing
 
     @property
-    def facts(self) -> Mapping[str, Any]:
-        """What it says of itself; nothing where that is no object."""
+    def stats(self) -> Mapping[str, Any]:
+        """The statistics that the worker reported, or an empty mapping if they are malformed."""
         return self.node.facts if isinstance(self.node.facts, Mapping) else {}
 
     @property
     def limits(self) -> Mapping[str, int]:
-        """How many jobs it runs of each queue at most."""
-        found = self.facts.get("queues")
-        if not isinstance(found, Mapping):
+        """The worker's concurrency for each queue."""
+        limits = self.stats.get("queues")
+        if not isinstance(limits, Mapping):
             return {}
-        return {name: limit for name, limit in found.items() if type(limit) is int}
+        return {name: limit for name, limit in limits.items() if type(limit) is int}
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class QueueFigures:
-    """A queue.
+class QueueMetrics:
+    """The metrics of one queue.
 
     Attributes:
-        ends: How its jobs ended lately.
-        slots: How many jobs the live workers run of it at most; ``None`` where none serves it.
-        rate_spent: Units of its rate that count as spent now.
+        outcomes: Counts of recently succeeded and failed jobs.
+        slots: The combined concurrency of active workers, or ``None`` if no worker serves the queue.
+        rate_spent: The rate limit units currently used.
     """
 
     name: str
     stats: QueueStats
     info: QueueInfo
-    ends: QueueEnds = field(default_factory=QueueEnds)
+    outcomes: QueueEnds = field(default_factory=QueueEnds)
     slots: int | None = None
     rate_spent: int = 0
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing of it waits, runs or lies there as failed."""
-        found = self.stats
-        return not any(
-            (
-                found.ready,
-                found.scheduled,
-                found.running,
-                found.awaiting,
-                found.held,
-                found.paused,
-                found.failed,
-            )
-        )
+        """Whether the queue has no unfinished or failed jobs."""
+        stats = self.stats
+        waiting = stats.ready or stats.scheduled or stats.awaiting or stats.held or stats.paused
+        return not (waiting or stats.running or stats.failed)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class ScheduleFigures:
-    """A schedule, the job of its last slot, and the slot that nobody fired."""
+class ScheduleMetrics:
+    """A schedule, its most recent job, and the time of its latest run if that run was missed."""
 
     schedule: Schedule
     job: Job | None = None
@@ -102,91 +93,89 @@ class ScheduleFigures:
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class Figures:
-    """All of it, as of ``now``.
+class Metrics:
+    """A snapshot of all overview data at ``now``.
 
     Attributes:
-        lapsed_at: When the oldest lease ran out that nobody has taken back.
-        storage: How the storage stands, see ``Storage.facts``.
+        oldest_expired_lease: The earliest expiry time among leases that have not been reclaimed.
+        storage: Backend statistics from ``Storage.facts()``.
     """
 
     now: datetime
-    queues: Sequence[QueueFigures]
+    queues: Sequence[QueueMetrics]
     workers: Sequence[Worker]
-    schedules: Sequence[ScheduleFigures]
-    ends: Ends
+    schedules: Sequence[ScheduleMetrics]
+    outcomes: Ends
     spend: Spend
     spenders: Sequence[Spender]
-    lapsed_at: datetime | None
+    oldest_expired_lease: datetime | None
     storage: Mapping[str, JSON]
 
 
-def read_figures() -> Figures:
-    """Read them.
+def read_metrics() -> Metrics:
+    """Load the overview data.
 
     Raises:
-        StorageError, SchemaError: The storage does not answer, or is none of this version's.
+        StorageError: The storage backend is unavailable.
+        SchemaError: The schema is incompatible with this version.
     """
     now = conf.clock().now()
     storage = storage_for_client().storage
-    workers = [Worker(node=node, standing=standing_of(node, now=now)) for node in storage.list_nodes()]
-    ends = recent_ends(now=now, within=_within())
-    return Figures(
+    workers = [Worker(node=node, status=standing_of(node, now=now)) for node in storage.list_nodes()]
+    outcomes = recent_ends(now=now, within=_reporting_window())
+    return Metrics(
         now=now,
-        queues=_queues(workers, ends, now),
+        queues=_queues(workers, outcomes, now),
         workers=workers,
         schedules=_schedules(now),
-        ends=ends,
+        outcomes=outcomes,
         spend=recent_spend(now=now, hours=24),
         spenders=recent_spenders(now=now, within=HOUR),
-        lapsed_at=_lapsed_at(now),
+        oldest_expired_lease=_oldest_expired_lease(now),
         storage=storage.facts(),
     )
 
 
-def _within() -> timedelta:
-    """An hour, or as long as ended jobs are kept."""
-    kept = conf.get().retention
+def _reporting_window() -> timedelta:
+    """Return the reporting window, which is one hour or the retention period if that is shorter."""
+    retention = conf.get().retention
     return min(
-        HOUR, *(max(kept.get(state) or HOUR, timedelta(minutes=1)) for state in ("succeeded", "failed"))
+        HOUR, *(max(retention.get(state) or HOUR, timedelta(minutes=1)) for state in ("succeeded", "failed"))
     )
 
 
-def _lapsed_at(now: datetime) -> datetime | None:
+def _oldest_expired_lease(now: datetime) -> datetime | None:
     oldest = Job.objects.running().filter(lease_until__lte=now).order_by("lease_until")
-    found: datetime | None = oldest.values_list("lease_until", flat=True).first()
-    if found is None or is_aware(found):
-        return found
-    return make_aware(found, get_default_timezone())  # without USE_TZ the models give local time
+    expiry: datetime | None = oldest.values_list("lease_until", flat=True).first()
+    if expiry is None or is_aware(expiry):
+        return expiry
+    return make_aware(expiry, get_default_timezone())  # Without USE_TZ, model fields hold local times.
 
 
-# -- queues ------------------------------------------------------------------------------
-
-
-def _queues(workers: Sequence[Worker], ends: Ends, now: datetime) -> list[QueueFigures]:
-    stats = {one.queue: one for one in client.stats()}
-    infos = {one.name: one for one in queues.list()}
+def _queues(workers: Sequence[Worker], outcomes: Ends, now: datetime) -> list[QueueMetrics]:
+    stats = {item.queue: item for item in client.stats()}
+    infos = {item.name: item for item in queues.list()}
     spent = _rates_spent(infos, now)
     slots: dict[str, int] = {}
     for worker in workers:
-        if worker.standing == "working":
+        if worker.status == "working":
             for name, limit in worker.limits.items():
                 slots[name] = slots.get(name, 0) + limit
     return [
-        QueueFigures(
+        QueueMetrics(
             name=name,
             stats=stats.get(name) or QueueStats(queue=name),
             info=infos.get(name) or QueueInfo(name=name),
-            ends=ends.queues.get(name) or QueueEnds(),
+            outcomes=outcomes.queues.get(name) or QueueEnds(),
             slots=slots.get(name),
             rate_spent=spent.get(name, 0),
         )
-        for name in sorted({*stats, *infos, *ends.queues})
+        for name in sorted({*stats, *infos, *outcomes.queues})
     ]
 
 
 def _rates_spent(infos: Mapping[str, QueueInfo], now: datetime) -> dict[str, int]:
-    """What counts as spent of each queue's rate, from the counters of all in one query."""
+    """Return the rate limit units used by each queue, in a single query."""
     rates = {
         name: info.effective.limits.rate
         for name, info in infos.items()
@@ -214,24 +203,22 @@ def _spent(rate: Rate, bucket: str, counts: Mapping[tuple[str, int], int], now: 
     return units_spent(rate, used, now=now)
 
 
-# -- schedules ---------------------------------------------------------------------------
-
-
-def _schedules(now: datetime) -> list[ScheduleFigures]:
-    found = schedules.list()[:MOST_SCHEDULES]
+def _schedules(now: datetime) -> list[ScheduleMetrics]:
+    listed = schedules.list()[:MAX_SCHEDULES]
     last = Q()
-    for schedule in found:
+    for schedule in listed:
         if schedule.last_slot is not None:
             last |= Q(cron_name=schedule.name, cron_slot=schedule.last_slot)
     jobs = Job.objects.filter(last).only("state", "kind", "cron_name") if last else ()
     by_name = {job.cron_name: job for job in jobs}
     return [
-        ScheduleFigures(schedule=one, job=by_name.get(one.name), missed=_missed(one, now)) for one in found
+        ScheduleMetrics(schedule=item, job=by_name.get(item.name), missed=_missed(item, now))
+        for item in listed
     ]
 
 
 def _missed(schedule: Schedule, now: datetime) -> datetime | None:
-    """The newest slot, where it should have been fired by now and was not."""
+    """Return the time of the latest scheduled run if it is overdue, otherwise ``None``."""
     known = [at for at in (schedule.last_slot, schedule.updated_at) if at is not None]
     if schedule.paused or schedule.problem is not None or not known:
         return None

@@ -1,4 +1,4 @@
-"""Small charts of what happened over time, as inline SVG without a style of their own."""
+"""Small inline SVG bar charts, styled by admin.css."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ from django.utils.safestring import SafeString, mark_safe
 
 WIDTH = 120
 HEIGHT = 24
-FOOT = 10
+RATIO_HEIGHT = 10
 
 
-def bars(values: Sequence[int], *, shares: Sequence[float] = ()) -> SafeString:
-    """A bar for each value, the highest at full height; below it a bar for each share from 0 to 1.
+def render_bars(values: Sequence[int], *, ratios: Sequence[float] = ()) -> SafeString:
+    """Render ``values`` as upward bars scaled to the largest, and ``ratios`` (0 to 1) as downward bars.
 
-    To be read with the eyes: what it says stands in words beside it.
+    The chart is hidden from screen readers, so the page must also give the data as text.
     """
-    foot = FOOT if shares else 0
+    ratio_height = RATIO_HEIGHT if ratios else 0
     paths = _path(values, top=max(values, default=0), height=HEIGHT, base=HEIGHT, direction=-1)
-    below = _path(shares, top=1, height=FOOT, base=HEIGHT + 1, direction=1)
+    below = _path(ratios, top=1, height=RATIO_HEIGHT, base=HEIGHT + 1, direction=1)
     return format_html(
-        '<svg class="belay-bars" viewBox="0 0 {} {}" preserveAspectRatio="none" aria-hidden="true" focusable="false">'
-        '<path class="belay-bars-up" d="{}"/><path class="belay-bars-down" d="{}"/></svg>',
+        '<svg class="belay-bars" viewBox="0 0 {} {}" preserveAspectRatio="none" aria-hidden="true" '
+        'focusable="false"><path class="belay-bars-up" d="{}"/><path class="belay-bars-down" d="{}"/></svg>',
         WIDTH,
-        HEIGHT + foot + 1,
+        HEIGHT + ratio_height + 1,
         paths,
         below,
     )
 
 
 def _path(values: Sequence[float], *, top: float, height: int, base: int, direction: int) -> SafeString:
-    """Bars that stand on a base or hang from it; what is not nothing can be seen."""
-    if not any(value > 0 for value in values):  # a price below zero has no bar
+    """Return the SVG path for bars extending from ``base``. Every positive value gets a visible bar."""
+    if not any(value > 0 for value in values):  # Negative costs are not drawn.
         return mark_safe("")
     width = WIDTH / len(values)
     bar = f"h{width * 0.8:.2f}"
@@ -41,4 +41,4 @@ def _path(values: Sequence[float], *, top: float, height: int, base: int, direct
         for index, value in enumerate(values)
         if value > 0
     )
-    return mark_safe("".join(parts))  # noqa: S308 - numbers alone
+    return mark_safe("".join(parts))  # noqa: S308 - contains only numbers

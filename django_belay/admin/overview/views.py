@@ -1,4 +1,4 @@
-"""The desk's first page: what needs attention, queues, spend, workers, schedules, the storage."""
+"""The overview page, showing alerts, queues, workers, schedules, costs and storage statistics."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.template.defaultfilters import filesizeformat
@@ -18,220 +17,253 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay.admin.base import DeskAdmin, may
-from django_belay.admin.cron import expression, standing
-from django_belay.admin.formatting import ago, badge, dollars, mark, marked, number, span, spent, tokens
-from django_belay.admin.payload import legible
+from django_belay.admin.base import BelayModelAdmin, has_permission
+from django_belay.admin.formatting import (
+    format_cost,
+    format_dollars,
+    format_duration,
+    format_number,
+    format_relative,
+    format_tokens,
+    schedule_badge,
+    schedule_expression,
+    state_badge,
+    time_tag,
+    tone_badge,
+)
+from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.job import JSON
 from django_belay.exceptions import BelayError
 from django_belay.models import Job
 
-from .alerts import Alarm, find_alarms, jobs_of
-from .metrics import HOUR, Figures, ScheduleFigures, read_figures
-from .sparkline import bars
+from .alerts import Alert, find_alerts, worker_jobs_url
+from .metrics import HOUR, Metrics, ScheduleMetrics, read_metrics
+from .sparkline import render_bars
 from .tiles import make_tiles
 
-#: Sentences and queues that are shown before the others are folded away.
-FIRST_ALARMS = 8
-FIRST_TILES = 24
+#: Alerts and tiles beyond these numbers are collapsed.
+VISIBLE_ALERTS = 8
+VISIBLE_TILES = 24
 
 
-class OverviewAdmin(DeskAdmin):
-    """A page that refreshes itself, and is a plain page without a script."""
+class OverviewAdmin(BelayModelAdmin):
+    """Admin for the overview page, which refreshes automatically if JavaScript is enabled."""
 
     def has_view_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return may(request, "view_job")
+        return has_permission(request, "view_job")
 
     def has_module_permission(self, request: HttpRequest) -> bool:
         return self.has_view_permission(request)
 
     def get_urls(self) -> list[URLPattern]:
-        page, part = self.admin_site.admin_view(self.page), self.admin_site.admin_view(self.part)
+        overview_view, fragment_view = (
+            self.admin_site.admin_view(self.overview_view),
+            self.admin_site.admin_view(self.fragment_view),
+        )
         return [
-            path("", page, name="belay_overview"),
-            path("", page, name="belay_overview_changelist"),  # what the admin's own lists of pages link to
-            path("part/", part, name="belay_overview_part"),
+            path("", overview_view, name="belay_overview"),
+            path("", overview_view, name="belay_overview_changelist"),  # The admin index links to this name.
+            path("part/", fragment_view, name="belay_overview_part"),
         ]
 
-    @method_decorator(transaction.non_atomic_requests)  # a storage that fails must not take the page with it
-    def page(self, request: HttpRequest) -> HttpResponse:
-        """The whole page."""
-        context = self.framed(request, _("Overview"), **self._context(request))
+    @method_decorator(transaction.non_atomic_requests)  # The page must render even after a storage error.
+    def overview_view(self, request: HttpRequest) -> HttpResponse:
+        context = self.get_page_context(request, _("Overview"), **self._context(request))
         return TemplateResponse(request, "django_belay/admin/overview.html", context)
 
     @method_decorator(transaction.non_atomic_requests)
-    def part(self, request: HttpRequest) -> HttpResponse:
-        """What changes of it, for follow.js."""
+    def fragment_view(self, request: HttpRequest) -> HttpResponse:
+        """Return the fragment of the page that follow.js refreshes."""
         return TemplateResponse(request, "django_belay/admin/overview_part.html", self._context(request))
 
     def _context(self, request: HttpRequest) -> dict[str, Any]:
-        if not self.has_view_permission(request):
-            raise PermissionDenied
+        self.require_view_permission(request)
         try:
-            figures = read_figures()
+            metrics = read_metrics()
         except BelayError as error:
-            text = _("The storage of the jobs does not answer: %(error)s") % {"error": error}
-            alarms = [Alarm("bad", text)]
-            return {"heading": _heading(alarms), "alarms": alarms, "figures": None}
-        alarms = [_as_seen_by(request, alarm) for alarm in find_alarms(figures)]
-        tiles = make_tiles(figures.queues, alarms, now=figures.now)
+            text = _("The storage backend is unavailable: %(error)s") % {"error": error}
+            alerts = [Alert("bad", text)]
+            return {"heading": _heading(alerts), "alerts": alerts, "metrics": None}
+        alerts = [_filter_links(request, alert) for alert in find_alerts(metrics)]
+        tiles = make_tiles(metrics.queues, alerts, now=metrics.now)
         return {
-            "heading": _heading(alarms),
-            "alarms": alarms[:FIRST_ALARMS],
-            "more_alarms": alarms[FIRST_ALARMS:],
-            "figures": figures,
-            "may_set": may(request, "view_queue"),
-            "tiles": tiles[:FIRST_TILES],
-            "more_tiles": tiles[FIRST_TILES:],
-            "has_ended": any(tile.chart for tile in tiles),
-            "legend": _legend(figures),
-            "workers": list(_workers(figures)),
-            "worker_numbers": (_("Running"), _("Free"), _("Has run")),
-            "schedules": list(_schedules(request, figures)),
-            "spend": list(_spend(figures)),
-            "storage": list(_storage(figures)),
+            "heading": _heading(alerts),
+            "alerts": alerts[:VISIBLE_ALERTS],
+            "more_alerts": alerts[VISIBLE_ALERTS:],
+            "metrics": metrics,
+            "can_view_queues": has_permission(request, "view_queue"),
+            "tiles": tiles[:VISIBLE_TILES],
+            "more_tiles": tiles[VISIBLE_TILES:],
+            "has_charts": any(tile.chart for tile in tiles),
+            "legend": _legend(metrics),
+            "workers": list(_workers(metrics)),
+            "worker_numbers": (_("Running"), _("Free slots"), _("Processed")),
+            "schedules": list(_schedules(request, metrics)),
+            "spend": list(_spend(metrics)),
+            "storage": list(_storage(metrics)),
         }
 
 
-def _as_seen_by(request: HttpRequest, alarm: Alarm) -> Alarm:
-    """Without links that the user would be refused at."""
-    return replace(alarm, links=tuple(link for link in alarm.links if may(request, link.permission)))
-
-
-def _heading(alarms: Sequence[Alarm]) -> str:
-    if not alarms:
-        return _("Nothing needs attention")
-    text = ngettext("%(count)s thing needs attention", "%(count)s things need attention", len(alarms))
-    return text % {"count": len(alarms)}
-
-
-def _legend(figures: Figures) -> str:
-    covered = timedelta(seconds=round(figures.ends.covered.total_seconds()))
-    if covered == HOUR:
-        return _(
-            "Bars show how many jobs ended in the last hour; those that hang, which share of them failed."
-        )
-    text = _(
-        "Bars show how many jobs ended in the last %(span)s; those that hang, which share of them failed."
+def _filter_links(request: HttpRequest, alert: Alert) -> Alert:
+    """Return the alert without the links that the user has no permission to follow."""
+    return replace(
+        alert, links=tuple(link for link in alert.links if has_permission(request, link.permission))
     )
-    return text % {"span": span(covered)}
 
 
-def _spend(figures: Figures) -> Iterator[dict[str, Any]]:
-    spend = figures.spend
+def _heading(alerts: Sequence[Alert]) -> str:
+    if not alerts:
+        return _("No problems detected")
+    text = ngettext("%(count)s problem needs attention", "%(count)s problems need attention", len(alerts))
+    return text % {"count": len(alerts)}
+
+
+def _legend(metrics: Metrics) -> str:
+    covered = timedelta(seconds=round(metrics.outcomes.covered.total_seconds()))
+    if covered == HOUR:
+        return _("Upper bars show jobs finished in the last hour. Lower bars show the failure rate.")
+    text = _("Upper bars show jobs finished in the last %(duration)s. Lower bars show the failure rate.")
+    return text % {"duration": format_duration(covered)}
+
+
+def _spend(metrics: Metrics) -> Iterator[dict[str, Any]]:
+    spend = metrics.spend
     if not any(spend.usd_micros) and not any(spend.tokens):
         return
-    is_whole = spend.covered >= len(spend.usd_micros) * HOUR
+    is_full_day = spend.covered >= len(spend.usd_micros) * HOUR
     yield {
         "title": _("Last hour")
         if spend.covered >= HOUR
-        else _("Last %(span)s") % {"span": span(spend.covered)},
-        "sum": dollars(spend.usd_micros[-1]),
-        "tokens": tokens(spend.tokens[-1]),
+        else _("Last %(duration)s") % {"duration": format_duration(spend.covered)},
+        "sum": format_dollars(spend.usd_micros[-1]),
+        "tokens": format_tokens(spend.tokens[-1]),
         "kinds": [
-            (legible(one.kind), spent(one.usd_micros) or tokens(one.tokens)) for one in figures.spenders
+            (sanitize(item.kind), format_cost(item.usd_micros) or format_tokens(item.tokens))
+            for item in metrics.spenders
         ],
     }
     yield {
-        "title": _("Last day") if is_whole else _("Last %(span)s") % {"span": span(spend.covered)},
-        "sum": dollars(sum(spend.usd_micros)),
-        "tokens": tokens(sum(spend.tokens)),
-        "chart": bars(spend.usd_micros if any(spend.usd_micros) else spend.tokens),
+        "title": _("Last 24 hours")
+        if is_full_day
+        else _("Last %(duration)s") % {"duration": format_duration(spend.covered)},
+        "sum": format_dollars(sum(spend.usd_micros)),
+        "tokens": format_tokens(sum(spend.tokens)),
+        "chart": render_bars(spend.usd_micros if any(spend.usd_micros) else spend.tokens),
     }
 
 
-def _workers(figures: Figures) -> Iterator[tuple[str, dict[str, str]]]:
-    """Live processes, and how each stands."""
-    words = {
-        "working": ("good", _("works")),
-        "draining": ("wait", _("ends its last jobs")),
+def _workers(metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
+    """Yield a table row for each live worker process."""
+    badges = {
+        "working": ("good", _("active")),
+        "draining": ("wait", _("draining")),
         "stuck": ("bad", _("stuck")),
     }
-    for worker in figures.workers:
-        if worker.standing in words:
-            node, facts = worker.node, worker.facts
+    for worker in metrics.workers:
+        if worker.status in badges:
+            node, stats = worker.node, worker.stats
             yield (
-                link(node.incarnation, jobs_of(worker)),
+                link(node.incarnation, worker_jobs_url(worker)),
                 {
-                    _("State"): mark(*words[worker.standing]),
-                    _("Last claim"): ago(node.claimed_at, figures.now) or _("never"),
-                    _("Running"): _counted(facts.get("running")),
-                    _("Free"): _counted(facts.get("free")),
-                    _("Has run"): _counted(facts.get("ran")),
-                    _("Started"): ago(node.started_at, figures.now),
+                    _("State"): tone_badge(*badges[worker.status]),
+                    _("Last claim"): format_relative(node.claimed_at, metrics.now) or _("never"),
+                    _("Running"): _format_count(stats.get("running")),
+                    _("Free slots"): _format_count(stats.get("free")),
+                    _("Processed"): _format_count(stats.get("ran")),
+                    _("Started"): format_relative(node.started_at, metrics.now),
                 },
             )
 
 
-def _counted(found: JSON) -> str:
-    """A number that a worker says of itself; nothing where it is none."""
-    return number(found) if type(found) is int else ""
+def _format_count(value: JSON) -> str:
+    """Format a count reported by a worker, or return an empty string if it is not an integer."""
+    return format_number(value) if type(value) is int else ""
 
 
-def _schedules(request: HttpRequest, figures: Figures) -> Iterator[tuple[str, dict[str, str]]]:
-    """Schedules with their next and last runs."""
-    may_see = may(request, "view_cron")
-    for one in figures.schedules:
-        name = one.schedule.name
+def _schedules(request: HttpRequest, metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
+    """Yield a table row for each schedule."""
+    can_view = has_permission(request, "view_cron")
+    for item in metrics.schedules:
+        name = item.schedule.name
         yield (
-            link(name, page_url("cron_change", name) if may_see else ""),
+            link(name, page_url("cron_change", name) if can_view else ""),
             {
-                _("When"): expression(one.schedule),
-                _("Next run"): _next_run(one, figures.now),
-                _("Last run"): _last_run(one, figures.now),
+                _("Expression"): schedule_expression(item.schedule),
+                _("Next run"): _next_run(item, metrics.now),
+                _("Last run"): _last_run(item, metrics.now),
             },
         )
 
 
-def _next_run(one: ScheduleFigures, now: datetime) -> str:
-    schedule = one.schedule
+def _next_run(item: ScheduleMetrics, now: datetime) -> str:
+    schedule = item.schedule
     if schedule.problem is not None or schedule.paused:
-        return standing(schedule)
-    shown = "" if schedule.next_run is None else marked(ago(schedule.next_run, now), schedule.next_run)
-    return shown if one.missed is None else format_html("{} {}", shown, mark("bad", _("missed")))
+        return schedule_badge(schedule)
+    text = (
+        ""
+        if schedule.next_run is None
+        else time_tag(format_relative(schedule.next_run, now), schedule.next_run)
+    )
+    return text if item.missed is None else format_html("{} {}", text, tone_badge("bad", _("missed")))
 
 
-def _last_run(one: ScheduleFigures, now: datetime) -> str:
-    at = one.schedule.last_slot
+def _last_run(item: ScheduleMetrics, now: datetime) -> str:
+    at = item.schedule.last_slot
     if at is None:
         return _("never")
-    job = link(badge(one.job.state), page_url("job_change", one.job.pk)) if one.job else ""
-    return format_html("{} {}", marked(ago(at, now), at), job)
+    job = link(state_badge(item.job.state), page_url("job_change", item.job.pk)) if item.job else ""
+    return format_html("{} {}", time_tag(format_relative(at, now), at), job)
 
 
-def _storage(figures: Figures) -> Iterator[tuple[str, str]]:
-    """How the storage stands, name by name."""
-    lag = figures.now - figures.lapsed_at if figures.lapsed_at else None
-    yield _("Expired leases"), _("the oldest for %(span)s") % {"span": span(lag)} if lag else _("none")
-    facts: dict[str, Any] = dict(figures.storage)
-    yield from _journal(facts) if "generation" in facts else _postgres(facts)
+def _storage(metrics: Metrics) -> Iterator[tuple[str, str]]:
+    """Yield the storage statistics as (label, value) pairs."""
+    lag = metrics.now - metrics.oldest_expired_lease if metrics.oldest_expired_lease else None
+    yield (
+        _("Expired leases"),
+        _("oldest expired %(duration)s ago") % {"duration": format_duration(lag)} if lag else _("none"),
+    )
+    stats: dict[str, Any] = dict(metrics.storage)
+    yield from _journal(stats) if "generation" in stats else _postgres(stats)
 
 
-def _postgres(facts: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    rows = _("about %(rows)s, and %(dead)s dead ones")
-    yield _("Rows of belay_jobs"), rows % {"rows": number(facts["rows"]), "dead": number(facts["dead_rows"])}
-    yield _("Last vacuum"), _past(facts["vacuumed_s"]) or _("none yet")
-    age_s = facts["transaction_s"]
-    yield _("Oldest open transaction"), _("none") if age_s is None else span(timedelta(seconds=age_s))
+def _postgres(stats: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    rows = _("about %(rows)s live, %(dead)s dead")
+    yield (
+        _("Rows in belay_jobs"),
+        rows % {"rows": format_number(stats["rows"]), "dead": format_number(stats["dead_rows"])},
+    )
+    yield _("Last vacuum"), _format_age(stats["vacuumed_s"]) or _("never")
+    age_s = stats["transaction_s"]
+    yield (
+        _("Oldest open transaction"),
+        _("none") if age_s is None else format_duration(timedelta(seconds=age_s)),
+    )
 
 
-def _journal(facts: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    yield _("Generation"), facts["generation"]
-    size = _("%(base)s of base, %(tail)s since")
+def _journal(stats: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    yield _("Generation"), stats["generation"]
+    size = _("%(base)s base, %(tail)s appended")
     yield (
         _("Size"),
-        size % {"base": filesizeformat(facts["base_bytes"]), "tail": filesizeformat(facts["bytes"])},
+        size % {"base": filesizeformat(stats["base_bytes"]), "tail": filesizeformat(stats["bytes"])},
     )
-    yield _("Records since the last compaction"), number(facts["last_sequence"])
-    last, lag = facts["last_write_s"], facts["index_lag_s"]
-    yield _("Last write"), _("none yet") if last is None else span(timedelta(seconds=last))
+    yield _("Records since the last compaction"), format_number(stats["last_sequence"])
+    last, lag = stats["last_write_s"], stats["index_lag_s"]
     yield (
-        _("These pages are behind by"),
-        _("nobody writes the index") if lag is None else span(timedelta(seconds=lag)),
+        _("Last write duration"),
+        _("no writes yet") if last is None else format_duration(timedelta(seconds=last)),
     )
-    yield _("Room left"), filesizeformat(facts["room_bytes"])
+    yield (
+        _("Index lag"),
+        _("index is not being updated") if lag is None else format_duration(timedelta(seconds=lag)),
+    )
+    yield _("Available space"), filesizeformat(stats["room_bytes"])
 
 
-def _past(seconds: float | None) -> str:
-    return "" if seconds is None else _("%(span)s ago") % {"span": span(timedelta(seconds=seconds))}
+def _format_age(seconds: float | None) -> str:
+    return (
+        ""
+        if seconds is None
+        else _("%(duration)s ago") % {"duration": format_duration(timedelta(seconds=seconds))}
+    )

@@ -1,6 +1,5 @@
--- find_id_at · the job list · belay_jobs primary key
--- The last id that was inserted up to an instant, as far as ids and instants rise together: halves what
--- is left 63 times, each time with a look into the primary key. Also for SQLite.
+-- Find the last job ID inserted by a given time, assuming that IDs increase with inserted_at.
+-- This is a binary search with 63 primary key lookups. It also runs on SQLite.
 WITH RECURSIVE half (id, width) AS (
   SELECT CAST(0 AS bigint), CAST(4611686018427387904 AS bigint)
   UNION ALL

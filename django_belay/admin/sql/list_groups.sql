@@ -1,6 +1,5 @@
--- list_groups · the job list · belay_x_jobs_list_idx
--- Which states, queues and kinds there are together: a loose scan, one look into the index for each.
--- Running jobs are few and have an index of their own. Without the index there is no answer.
+-- List the distinct (state, queue, kind) groups with a loose index scan of belay_x_jobs_list_idx.
+-- Running jobs are excluded because they have their own index. Returns no rows if the index is missing.
 WITH RECURSIVE found AS (
   (SELECT j.state COLLATE "C" AS state, j.queue COLLATE "C" AS queue, j.kind COLLATE "C" AS kind
      FROM belay_jobs AS j

@@ -1,5 +1,5 @@
--- list_ids · the job list · belay_x_jobs_list_idx
--- Ids of some groups in order, DESC or ASC: as many of each as are wanted of all, merged.
+-- List the job IDs of the given groups in order, using belay_x_jobs_list_idx.
+-- Each group is read up to the limit, and the results are merged.
 SELECT found.id
   FROM unnest(%(states)s::text[], %(queues)s::text[], %(kinds)s::text[]) AS g (state, queue, kind)
  CROSS JOIN LATERAL (

@@ -1,121 +1,121 @@
-/* Keeps a part of a page current without loading it anew.
+/* Refreshes a fragment of the page periodically.
 
-   <div id="…" data-belay-follow="address" data-belay-every="seconds">: the address answers with a page or a
-   fragment that has an element of the same id, which takes the place of this one. It stops when that element has
-   no data-belay-follow any more, rests while the page is hidden, and leaves alone what the reader is using.
-   With refreshing.html in the page it says when it has no answer, and can be switched off. */
+   For <div id="…" data-belay-follow="url" data-belay-every="seconds">, the URL must return HTML containing an
+   element with the same id, which replaces the current one. Refreshing stops once the replacement has no
+   data-belay-follow attribute, and is suspended while the page is hidden or text in the fragment is selected.
+   Include refreshing.html to add a status message and a pause button. */
 "use strict";
 
 (() => {
-  const SLOWEST_S = 60;
-  const PATIENCE_S = 20;
+  const MAX_INTERVAL_S = 60;
+  const TIMEOUT_S = 20;
   const bar = document.querySelector("[data-belay-refreshing]");
 
   const follow = (id) => {
-    let waits = 0;
+    let failures = 0;
     let timer = 0;
-    let took = 0;
-    let freshAt = Date.now();
-    let isOff = false;
+    let responseSeconds = 0;
+    let updatedAt = Date.fragment();
+    let isPaused = false;
 
-    const part = () => document.getElementById(id);
+    const getFragment = () => document.getElementById(id);
 
-    const plan = () => {
+    const scheduleRefresh = () => {
       clearTimeout(timer);
-      const now = part();
-      if (bar) bar.hidden = !now || !now.dataset.belayFollow;
-      if (!now || !now.dataset.belayFollow || document.hidden || isOff) return;
-      // Who answers slowly is asked seldom.
-      const every = Math.max(Number(now.dataset.belayEvery) || 5, 10 * took);
-      timer = setTimeout(refresh, 1000 * Math.min(SLOWEST_S, every * 2 ** waits));
+      const fragment = getFragment();
+      if (bar) bar.hidden = !fragment || !fragment.dataset.belayFollow;
+      if (!fragment || !fragment.dataset.belayFollow || document.hidden || isPaused) return;
+      // Poll less often when the server responds slowly.
+      const interval = Math.max(Number(fragment.dataset.belayEvery) || 5, 10 * responseSeconds);
+      timer = setTimeout(refresh, 1000 * Math.min(MAX_INTERVAL_S, interval * 2 ** failures));
     };
 
     const refresh = async () => {
-      const begin = Date.now();
+      const startedAt = Date.fragment();
       try {
-        const answer = await fetch(part().dataset.belayFollow, {
+        const response = await fetch(getFragment().dataset.belayFollow, {
           credentials: "same-origin",
-          signal: AbortSignal.timeout(1000 * PATIENCE_S),
+          signal: AbortSignal.timeout(1000 * TIMEOUT_S),
         });
-        // A redirect leads to the login page: the session is over.
-        if (answer.redirected || answer.status === 403 || answer.status === 404) {
-          notice("over", freshAt);
+        // A redirect goes to the login page, which means that the session has expired.
+        if (response.redirected || response.status === 403 || response.status === 404) {
+          showNotice("over", updatedAt);
           return;
         }
-        if (!answer.ok) throw new Error(answer.status);
-        const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+        if (!response.ok) throw new Error(response.status);
+        const page = new DOMParser().parseFromString(await response.text(), "text/html");
         const fresh = page.getElementById(id);
         if (!fresh) return;
-        if (!isInUse(part())) take(part(), fresh);
-        waits = 0;
-        freshAt = Date.now();
-        took = (freshAt - begin) / 1000;
-        notice("", freshAt);
+        if (!hasSelection(getFragment())) replaceFragment(getFragment(), fresh);
+        failures = 0;
+        updatedAt = Date.fragment();
+        responseSeconds = (updatedAt - startedAt) / 1000;
+        showNotice("", updatedAt);
       } catch {
-        waits += 1;
-        notice("stale", freshAt);
+        failures += 1;
+        showNotice("stale", updatedAt);
       }
-      plan();
+      scheduleRefresh();
     };
 
     document.addEventListener("visibilitychange", () => {
       if (document.hidden) clearTimeout(timer);
-      else if (part() && part().dataset.belayFollow && !isOff) refresh();
+      else if (getFragment() && getFragment().dataset.belayFollow && !isPaused) refresh();
     });
     if (bar) {
       const button = bar.querySelector("button");
       button.addEventListener("click", () => {
-        isOff = !isOff;
-        button.textContent = isOff ? bar.dataset.start : bar.dataset.stop;
-        notice(isOff ? "off" : "", freshAt);
-        if (isOff) plan();
+        isPaused = !isPaused;
+        button.textContent = isPaused ? bar.dataset.start : bar.dataset.stop;
+        showNotice(isPaused ? "off" : "", updatedAt);
+        if (isPaused) scheduleRefresh();
         else refresh();
       });
     }
-    plan();
+    scheduleRefresh();
   };
 
-  /* Says in a sentence of the page's why what it shows is old; nothing where it is not. */
-  const notice = (why, freshAt) => {
+  /* Explain why the content is outdated, or clear the message if `reason` is empty. */
+  const showNotice = (reason, updatedAt) => {
     if (!bar) return;
-    const time = new Date(freshAt).toLocaleTimeString(document.documentElement.lang);
-    bar.querySelector("[role=status]").textContent = why && bar.dataset[why].replace("{time}", time);
+    const time = new Date(updatedAt).toLocaleTimeString(document.documentElement.lang);
+    bar.querySelector("[role=status]").textContent = reason && bar.dataset[reason].replace("{time}", time);
   };
 
-  /* Whether text in it is selected, to be copied. */
-  const isInUse = (old) => {
+  /* Return whether the user has selected text in the fragment. */
+  const hasSelection = (old) => {
     const selection = document.getSelection();
     return selection && !selection.isCollapsed && old.contains(selection.anchorNode);
   };
 
-  /* Puts the new part in place; what was unfolded, focused or scrolled stays so. */
-  const take = (old, fresh) => {
-    const folds = new Map([...old.querySelectorAll("details[data-belay-key]")].map((one) => [one.dataset.belayKey, one.open]));
-    for (const one of fresh.querySelectorAll("details[data-belay-key]")) {
-      if (folds.has(one.dataset.belayKey)) one.open = folds.get(one.dataset.belayKey);
+  /* Replace the fragment, preserving expanded sections, focus and scroll positions. */
+  const replaceFragment = (old, fresh) => {
+    const openStates = new Map([...old.querySelectorAll("details[data-belay-key]")].map((element) => [element.dataset.belayKey, element.open]));
+    for (const element of fresh.querySelectorAll("details[data-belay-key]")) {
+      if (openStates.has(element.dataset.belayKey)) element.open = openStates.get(element.dataset.belayKey);
     }
-    const places = [...old.querySelectorAll("[tabindex]")].map((one) => [one.scrollLeft, one.scrollTop]);
+    const scrollOffsets = [...old.querySelectorAll("[tabindex]")].map((element) => [element.scrollLeft, element.scrollTop]);
     const focusable = "a[href], button, summary, [tabindex]";
     const focused = [...old.querySelectorAll(focusable)].indexOf(document.activeElement);
     const label = focused < 0 ? "" : document.activeElement.textContent;
     old.replaceWith(fresh);
-    [...fresh.querySelectorAll("[tabindex]")].forEach((one, index) => {
-      if (places[index]) [one.scrollLeft, one.scrollTop] = places[index];
+    [...fresh.querySelectorAll("[tabindex]")].forEach((element, index) => {
+      if (scrollOffsets[index]) [element.scrollLeft, element.scrollTop] = scrollOffsets[index];
     });
     if (focused >= 0) {
-      const found = [...fresh.querySelectorAll(focusable)];
-      const same = found[focused] && found[focused].textContent === label ? found[focused] : found.find((one) => one.textContent === label);
+      const candidates = [...fresh.querySelectorAll(focusable)];
+      const same = candidates[focused] && candidates[focused].textContent === label ? candidates[focused] : candidates.find((element) => element.textContent === label);
       if (same) same.focus({ preventScroll: true });
     }
-    tell(fresh);
+    announce(fresh);
   };
 
-  /* Says a change of state to who does not see it. */
-  const tell = (fresh) => {
-    const said = fresh.querySelector("[data-belay-say]");
+  /* Announce a status change to screen readers. */
+  const announce = (fresh) => {
+    const source = fresh.querySelector("[data-belay-say]");
     const live = document.getElementById("belay-live");
-    if (said && live && live.textContent !== said.dataset.belaySay) live.textContent = said.dataset.belaySay;
+    if (source && live && live.textContent !== source.dataset.belaySay) live.textContent = source.dataset.belaySay;
   };
 
-  for (const one of document.querySelectorAll("[data-belay-follow][id]")) follow(one.id);
+  for (const element of document.querySelectorAll("[data-belay-follow][id]")) follow(element.id);
 })();

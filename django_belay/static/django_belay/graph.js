@@ -1,4 +1,4 @@
-/* Begins a picture that is higher than its box at its first job: what comes first stands half-way down. */
+/* Scrolls a tall diagram so that its first job is vertically centered. */
 "use strict";
 
 for (const graph of document.querySelectorAll(".belay-graph")) {

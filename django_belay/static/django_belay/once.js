@@ -1,12 +1,12 @@
-/* Sends a form once: what a double click sent twice was done twice. */
+/* Prevents a double click from submitting a confirmation form twice. */
 "use strict";
 
 for (const form of document.querySelectorAll("#content-main form")) {
-  let isSent = false;
+  let isSubmitted = false;
   form.addEventListener("submit", (event) => {
-    if (isSent) event.preventDefault();
-    isSent = true;
+    if (isSubmitted) event.preventDefault();
+    isSubmitted = true;
   });
-  // Whoever comes back to the page may mean it once more.
-  window.addEventListener("pageshow", () => { isSent = false; });
+  // Allow submitting again after the user navigates back to the page.
+  window.addEventListener("pageshow", () => { isSubmitted = false; });
 }

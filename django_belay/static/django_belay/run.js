@@ -1,5 +1,5 @@
-/* Goes on with an action by itself: sends the form, shows what came back, until all is done.
-   Whatever else comes back, such as a page to sign in, leaves the rest to the button. */
+/* Submits an action's progress form repeatedly until the action is complete.
+   After an unexpected response, such as a login page, the user must continue with the button. */
 "use strict";
 
 (() => {
@@ -7,36 +7,36 @@
   const button = form.querySelector("input[type=submit]");
   const notice = form.querySelector("[data-notice]");
 
-  function show(page) {
-    const found = page.getElementById("belay-run");
-    if (!found) {
-      throw new Error("not a page of this action");
+  function showProgress(page) {
+    const nextForm = page.getElementById("belay-run");
+    if (!nextForm) {
+      throw new Error("The response is not a progress page.");
     }
-    form.elements.run.value = found.elements.run.value;
+    form.elements.run.value = nextForm.elements.run.value;
     for (const part of form.querySelectorAll("[data-part]")) {
-      part.replaceChildren(...found.querySelector(`[data-part="${part.dataset.part}"]`).childNodes);
+      part.replaceChildren(...nextForm.querySelector(`[data-part="${part.dataset.part}"]`).childNodes);
     }
-    return !("halted" in found.dataset);
+    return !("halted" in nextForm.dataset);
   }
 
   async function next() {
-    const answer = await fetch(form.action, {
+    const response = await fetch(form.action, {
       method: "POST",
       body: new FormData(form),
       headers: { "X-Belay-Run": "1" },
       redirect: "manual",
     });
-    if (answer.status === 204) {
+    if (response.status === 204) {
       window.location.assign(form.dataset.next);
       return false;
     }
-    if (!answer.ok) {
-      throw new Error(`status ${answer.status}`);
+    if (!response.ok) {
+      throw new Error(`status ${response.status}`);
     }
-    return show(new DOMParser().parseFromString(await answer.text(), "text/html"));
+    return showProgress(new DOMParser().parseFromString(await response.text(), "text/html"));
   }
 
-  async function goOn() {
+  async function runToCompletion() {
     button.hidden = true;
     try {
       while (await next());
@@ -47,6 +47,6 @@
   }
 
   if (!("halted" in form.dataset)) {
-    goOn();
+    runToCompletion();
   }
 })();
