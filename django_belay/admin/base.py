@@ -13,7 +13,7 @@ from django.http import HttpRequest
 from django_belay.models import ReadOnlyModel
 
 
-def has_permission(request: HttpRequest, codename: str) -> bool:
+def has_perm(request: HttpRequest, codename: str) -> bool:
     """Return whether the user has a permission of the ``belay`` app, such as ``retry_job``."""
     return request.user.has_perm(f"belay.{codename}")
 

@@ -21,14 +21,10 @@ from django_belay.registry import registry
 from django_belay.schedules import Schedule
 
 from .actions.forms import DatalistInput, JSONTextField
-from .base import has_permission
+from .base import has_perm
 from .urls import UNROUTABLE_NAMES
 
-_CATCH_UP: Final = {
-    "latest": _("Run the latest only"),
-    "all": _("Run all"),
-    "none": _("Skip all"),
-}
+_CATCH_UP: Final = {"latest": _("Run the latest only"), "all": _("Run all"), "none": _("Skip all")}
 
 
 class CronForm(forms.Form):
@@ -174,7 +170,7 @@ def _initial(schedule: Schedule, hidden_values: Mapping[str, Any]) -> dict[str, 
 
 def _hidden_values(request: HttpRequest, schedule: Schedule) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each field that must be hidden from this user."""
-    with_payloads = has_permission(request, "view_job_payload")
+    with_payloads = has_perm(request, "view_job_payload")
     if not with_payloads or is_encrypted(schedule.input):
         yield "input", schedule.input
     if not with_payloads and isinstance(schedule.options, Mapping) and "meta" in schedule.options:

@@ -23,7 +23,7 @@ _ENGINE_ERRORS: Final[dict[str, Callable[[], str]]] = {
 }
 
 
-def get_error_entries(job: Job) -> list[dict[str, Any]]:
+def get_errors(job: Job) -> list[dict[str, Any]]:
     """Return the job's errors as dicts, oldest first. Other values are wrapped as ``{"error": value}``.
 
     A list longer than ``MAX_ENTRIES`` is truncated the same way as when this SDK stores errors.
@@ -67,7 +67,7 @@ def get_traceback(entry: dict[str, Any]) -> str:
 
 def summarize_last_error(job: Job, *, with_payloads: bool) -> str:
     """Return the last error in one line if the job failed, was cancelled or is waiting to be retried."""
-    errors = get_error_entries(job)
+    errors = get_errors(job)
     is_backing_off = (
         job.state == "ready" and job.attempt and errors and errors[-1].get("attempt") == job.attempt
     )

@@ -47,11 +47,11 @@ class DisplayCount(int):
         return f"{format_number(int(self))}+" if self.has_more else format_number(int(self))
 
 
-def format_number(value: float | Decimal, *, positions: int = 0) -> str:
+def format_number(value: float | Decimal, *, places: int = 0) -> str:
     """Format a number with thousand separators, rounded to ``places`` decimal places."""
     if not isinstance(value, int):
-        value = round(Decimal(value), positions)  # number_format() truncates instead of rounding.
-    return formats.number_format(value, positions, force_grouping=True)
+        value = round(Decimal(value), places)  # number_format() truncates instead of rounding.
+    return formats.number_format(value, places, force_grouping=True)
 
 
 def format_duration(duration: timedelta | None) -> str:
@@ -63,7 +63,7 @@ def format_duration(duration: timedelta | None) -> str:
         # Translators: Abbreviation of "milliseconds".
         return _("%(count)s ms") % {"count": format_number(1000 * seconds)}
     if seconds < 60:
-        return _("%(count)s s") % {"count": format_number(seconds, positions=1)}
+        return _("%(count)s s") % {"count": format_number(seconds, places=1)}
     parts: list[str] = []
     remaining = round(seconds)
     for size, unit in _UNITS:
@@ -75,13 +75,17 @@ def format_duration(duration: timedelta | None) -> str:
     return " ".join(parts)
 
 
+def format_seconds(seconds: float | None) -> str:
+    return "" if seconds is None else format_duration(timedelta(seconds=seconds))
+
+
 def format_dollars(micros: int) -> str:
     """Format micro-dollars as dollars with two decimal places, or up to six for amounts below one cent."""
     amount = to_dollars(micros)
     if not micros or abs(micros) >= 10_000:
-        text = format_number(amount, positions=2 if micros else 0)
+        text = format_number(amount, places=2 if micros else 0)
     else:
-        text = format_number(amount, positions=6).rstrip("0")
+        text = format_number(amount, places=6).rstrip("0")
     return _("$%(amount)s") % {"amount": text}
 
 

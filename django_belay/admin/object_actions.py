@@ -23,7 +23,7 @@ from django_belay.exceptions import BelayError
 from django_belay.inspection.waiting import wait_for_index
 
 from .actions.definitions import Text
-from .base import BelayModelAdmin, has_permission
+from .base import BelayModelAdmin, has_perm
 from .history import log_changes
 from .payload import sanitize
 from .urls import link, page_url
@@ -76,7 +76,7 @@ class NamedObjectAdmin(BelayModelAdmin):
 
     def can_change(self, request: HttpRequest) -> bool:
         """Check the change permission. ``has_change_permission()`` is always false, to block ORM writes."""
-        return has_permission(request, f"change_{self.opts.model_name}")
+        return has_perm(request, f"change_{self.opts.model_name}")
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
         """List all objects, including those defined only in settings."""
@@ -121,7 +121,7 @@ class NamedObjectAdmin(BelayModelAdmin):
         action = next((item for item in self.object_actions if item.name == deed), None)
         if action is None:
             raise Http404
-        if not (has_permission(request, action.permission) and self.has_view_permission(request)):
+        if not (has_perm(request, action.permission) and self.has_view_permission(request)):
             raise PermissionDenied
         name = unquote(object_id)
         if request.method != "POST":
@@ -168,7 +168,7 @@ class NamedObjectAdmin(BelayModelAdmin):
         return [
             (action.label, page_url(f"{self.opts.model_name}_do", name, action.name))
             for action in self.object_actions
-            if action.name in action_names and has_permission(request, action.permission)
+            if action.name in action_names and has_perm(request, action.permission)
         ]
 
     def _confirm(

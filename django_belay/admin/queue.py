@@ -115,7 +115,25 @@ class QueueAdmin(NamedObjectAdmin):
         form = QueueForm(request.POST) if request.method == "POST" else QueueForm.from_options(obj.opts or {})
         if form.is_bound and form.is_valid() and self._save(request, obj.name, form):
             return HttpResponseRedirect(self.change_url(obj.name))
-        return self._render(request, obj, form, extra)
+        has_overrides = obj.opts is not None
+        paused = obj.is_paused or bool(obj.paused_nodes)
+        available = {"pause": True, "resume": paused, "forget": has_overrides or paused}
+        action_names = [name for name in available if available[name]]
+        context = self.get_page_context(
+            request,
+            _("Queue %(name)s") % {"name": sanitize(obj.name)},
+            name=obj.name,
+            jobs_url=jobs_url(queue=obj.name),
+            status=_status_badge(obj),
+            limits=list(_describe_limits(obj.effective)),
+            problems=obj.problems,
+            updated=format_relative(obj.updated_at, conf.clock().now()) if obj.updated_at else "",
+            action_buttons=self.get_action_buttons(request, obj.name, action_names),
+            form=form if self.can_change(request) else None,
+            settings=list(_describe_limits(_options_from_settings(obj.name))),
+            **extra,
+        )
+        return TemplateResponse(request, "django_belay/admin/queue.html", context)
 
     def _save(self, request: HttpRequest, name: str, form: QueueForm) -> bool:
         def put() -> str:
@@ -127,32 +145,6 @@ class QueueAdmin(NamedObjectAdmin):
             ) % {"count": round(conf.get().sync_interval)}
 
         return self.apply_change(request, name, put, log_message=lambda: _("Limits changed."))
-
-    def _render(
-        self, request: HttpRequest, info: QueueInfo, form: QueueForm, extra: dict[str, Any]
-    ) -> HttpResponse:
-        has_overrides = info.opts is not None
-        paused = info.is_paused or bool(info.paused_nodes)
-        action_names = [
-            "pause",
-            *(["resume"] if paused else []),
-            *(["forget"] if has_overrides or paused else []),
-        ]
-        context = self.get_page_context(
-            request,
-            _("Queue %(name)s") % {"name": sanitize(info.name)},
-            name=info.name,
-            jobs_url=jobs_url(queue=info.name),
-            status=_status_badge(info),
-            limits=list(_describe_limits(info.effective)),
-            problems=info.problems,
-            updated=format_relative(info.updated_at, conf.clock().now()) if info.updated_at else "",
-            action_buttons=self.get_action_buttons(request, info.name, action_names),
-            form=form if self.can_change(request) else None,
-            settings=list(_describe_limits(_options_from_settings(info.name))),
-            **extra,
-        )
-        return TemplateResponse(request, "django_belay/admin/queue.html", context)
 
 
 def _summary(info: QueueInfo) -> dict[str, str]:

@@ -96,7 +96,8 @@ class QueueForm(forms.Form):
             return data
         self.opts = _to_options(data)
         for finding in queue_opts.parse(self.opts)[1]:
-            self.add_error(_FIELDS.get(finding.path), f"{finding.message}. {finding.hint}")
+            subject = "This value" if finding.path in _FIELDS else ".".join(finding.path)
+            self.add_error(_FIELDS.get(finding.path), f"{subject} {finding.message}. {finding.hint}")
         return data
 
 

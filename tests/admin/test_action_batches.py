@@ -71,7 +71,7 @@ def test_all_that_match_are_done_request_by_request(admin_client: Client, cut: C
     page = ask_for_failed(admin_client)
     assert "Retry 7 jobs" in text_of(page)
     half = act(admin_client, "retry", run=signed(page))
-    assert "2 of 7 jobs." in text_of(half)
+    assert "Jobs processed: 2 of 7." in text_of(half)
     assert states(ids) == ["ready"] * 2 + ["failed"] * 5
     said, _ = go_on(admin_client, "retry", half)
     assert said == ["7 jobs were retried."]
@@ -113,7 +113,7 @@ def test_a_count_that_ended_early_says_so(admin_client: Client, monkeypatch: pyt
     assert "Retry 2+ jobs" in text_of(page)
     assert confirm(admin_client, "retry", page) == [
         "3 jobs were retried.",
-        "1+ job was skipped, since its state is “ready”.",
+        "1+ job was skipped because its state is “ready”.",
     ]
     assert states(ids) == ["ready"] * 5
 
@@ -125,7 +125,7 @@ def test_what_was_not_searched_is_left_alone_and_told(
     ids = fail_all(5)
     page = act(admin_client, "retry", query="errors=yes")
     assert "Retry 2 jobs" in text_of(page)
-    assert f"only those from job {ids[3]} on are meant" in text_of(page)
+    assert f"only jobs with ID {ids[3]} or higher are included" in text_of(page)
     assert confirm(admin_client, "retry", page) == ["2 jobs were retried."]
     assert states(ids) == ["failed"] * 3 + ["ready"] * 2
 
@@ -157,7 +157,7 @@ def test_a_tree_is_cancelled_request_by_request(admin_client: Client, cut: Cut, 
     cut("cancel_tree", 1, page=2)
     page = act(admin_client, "cancel_tree", ids=tree[0])
     half = act(admin_client, "cancel_tree", run=signed(page))
-    assert "1 job so far, and now what it started." in text_of(half)
+    assert "Processed 1 job. Now processing descendants." in text_of(half)
     assert 0 < states(tree).count("cancelled") < 4
     said, requests = go_on(admin_client, "cancel_tree", half)
     assert said[0] == "9 jobs were cancelled."
@@ -185,7 +185,7 @@ def test_a_page_sent_twice_does_nothing_twice(admin_client: Client, cut: Cut) ->
     said = confirm(admin_client, "retry", page)
     assert said == [
         "2 jobs were retried.",
-        "2 jobs were skipped, since their states changed before their turn came.",
+        "2 jobs were skipped because their state changed in the meantime.",
     ]
     assert states(ids) == ["ready"] * 4
 
@@ -245,7 +245,7 @@ def test_an_outage_half_way_loses_nothing(
     monkeypatch.setitem(ACTIONS, "retry", replace(action, perform=refuse))  # type: ignore[arg-type]
     halted = act(admin_client, "retry", run=signed(half))
     assert "the database does not answer" in text_of(halted)
-    assert "2 of 4 jobs." in text_of(halted)
+    assert "Jobs processed: 2 of 4." in text_of(halted)
     monkeypatch.setitem(ACTIONS, "retry", action)  # type: ignore[arg-type]
     assert go_on(admin_client, "retry", halted)[0] == ["4 jobs were retried."]
 
@@ -318,7 +318,7 @@ def test_members_that_cannot_run_are_named(admin_client: Client, cut: Cut) -> No
     cut("retry", 1)
     said = confirm(admin_client, "retry", act(admin_client, "retry", ids=chain[1:]))
     assert said[0] == "0 jobs were retried."
-    assert "2 jobs were cancelled again at once" in said[1]
+    assert "2 jobs were cancelled again because a dependency failed" in said[1]
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 100])
@@ -345,7 +345,7 @@ def test_a_job_that_succeeded_meanwhile_is_counted(admin_client: Client) -> None
     wait_for_index()
     assert confirm(admin_client, "freeze", page) == [
         "0 jobs were frozen.",
-        "1 job was skipped, since its state changed before its turn came.",
+        "1 job was skipped because its state changed in the meantime.",
     ]
     assert Job.objects.get(pk=job.id).state == "succeeded"
 

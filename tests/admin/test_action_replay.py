@@ -55,8 +55,8 @@ def test_a_replay_says_where_code_and_record_part_ways() -> None:
             (user_with("view_job", "replay_job", "view_job_payload", name="trusted"), True),
         ):
             page = act(client, "replay", run=signed(act(client, "replay", ids=job_id)))
-            assert "Code and record part ways." in text_of(page)
-            assert "another than recorded" in text_of(page)
+            assert "The replay diverged from the step history." in text_of(page)
+            assert "differs from the recorded result" in text_of(page)
             assert ("a value to hide" in text_of(page)) is sees
     assert belay.get(job_id).state == "succeeded"
     assert LogEntry.objects.filter(object_id=job_id, change_message="Replayed.").count() == 2
@@ -66,8 +66,8 @@ def test_several_jobs_are_replayed_one_a_request(admin_client: Client) -> None:
     agrees, parts = ended(b'"a value to hide"'), ended(b"2")
     with override_belay(ADMIN_REPLAY=True):
         said = confirm(admin_client, "replay", act(admin_client, "replay", ids=[agrees, parts]))
-    assert said[0] == "1 job was replayed, and its code agrees with its record."
-    assert f"parts ways with its record: {parts}." in said[1]
+    assert said[0] == "1 job was replayed and matched its step history."
+    assert f"diverged from its step history: {parts}." in said[1]
 
 
 def test_a_replay_that_takes_too_long_or_finds_no_job_says_so() -> None:

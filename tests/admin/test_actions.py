@@ -69,7 +69,7 @@ def test_a_page_of_somebody_else_is_good_for_nothing() -> None:
     mine, theirs = (user_with("view_job", "retry_job", name=name) for name in ("me", "they"))
     page = act(theirs, "retry", ids=job_id)
     for run in (signed(page), signed(page)[:-1], ""):
-        assert "out of date" in text_of(mine.get(act(mine, "retry", run=run).url))
+        assert "The page has expired" in text_of(mine.get(act(mine, "retry", run=run).url))
     assert state(job_id) == "failed"
 
 
@@ -101,11 +101,11 @@ def test_the_question_counts_what_will_happen_and_what_will_not(admin_client: Cl
     wait_for_index()
     page = text_of(act(admin_client, "retry", ids=ids))
     assert "Retry 2 jobs" in page
-    assert "failed 2 run again" in page
-    assert "ready 1 skipped" in page
+    assert "failed 2 Runs again" in page
+    assert "ready 1 Skipped" in page
     assert do(admin_client, "retry", *ids) == [
         "2 jobs were retried.",
-        "1 job was skipped, since its state is “ready”.",
+        "1 job was skipped because its state is “ready”.",
     ]
 
 
@@ -117,17 +117,17 @@ def test_no_button_can_be_taken_for_the_way_back(admin_client: Client) -> None:
         for name in ACTIONS:
             button, back = choices(act(admin_client, name, ids=ids))
             assert re.search(r"\b[123] jobs?\b", button), button
-            assert back == "Go back and change nothing"
+            assert back == "No, go back"
     with translation.override("de"):
         german = choices(act(admin_client, "cancel", ids=ids))
-    assert german == ("2 Jobs abbrechen", "Zurück, ohne etwas zu ändern")
+    assert german == ("2 Jobs abbrechen", "Nein, zurück")
 
 
 def test_where_nothing_can_be_done_nothing_is_asked(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     wait_for_index()
     page = act(admin_client, "retry", ids=job.id)
-    assert "There is nothing to do." in text_of(page)
+    assert "does not apply to any of the selected jobs" in text_of(page)
     assert 'name="run"' not in page.content.decode()
 
 
@@ -136,7 +136,7 @@ def test_to_run_a_waiting_job_now_is_to_time_it_out(admin_client: Client) -> Non
     park("approval")
     wait_for_index()
     page = act(admin_client, "run_now", ids=job.id)
-    assert "its wait is timed out" in text_of(page)
+    assert "as if the wait had timed out" in text_of(page)
     assert confirm(admin_client, "run_now", page) == ["1 job is due now."]
     assert [row.id for row in claim()] == [job.id]
 
@@ -200,7 +200,7 @@ def test_a_running_job_is_asked_to_stop(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     claim()
     wait_for_index()
-    assert do(admin_client, "cancel", job.id) == ["1 running job was asked to stop."]
+    assert do(admin_client, "cancel", job.id) == ["Cancellation was requested for 1 running job."]
     assert belay.get_row(job.id).cancel_requested
 
 
@@ -211,7 +211,7 @@ def test_a_tree_is_counted_and_cancelled(admin_client: Client) -> None:
     grandchild = insert(parent_id=child)
     wait_for_index()
     page = act(admin_client, "cancel_tree", ids=parent.id)
-    assert "2 jobs that they started, or that those started, have not ended." in text_of(page)
+    assert "The selected jobs have 2 unfinished descendants." in text_of(page)
     assert confirm(admin_client, "cancel_tree", page)[0] == "2 jobs were cancelled."
     assert {state(child), state(grandchild)} == {"cancelled"}
     assert history(grandchild) == ["Cancelled."]
@@ -223,7 +223,7 @@ def test_a_signal_is_sent_to_who_waits_for_it(admin_client: Client) -> None:
     park("approval")
     wait_for_index()
     page = act(admin_client, "signal", ids=job.id)
-    assert "For these jobs: approval (1)" in text_of(page)
+    assert "Signals for the selected jobs: approval (1)" in text_of(page)
     assert 'value="approval"' in page.content.decode()
     said = confirm(admin_client, "signal", page, name="approval", payload='{"ok": true}')
     assert said == ["The signal was sent to 1 job."]
@@ -239,7 +239,7 @@ def test_a_signal_is_sent_to_who_waits_for_it(admin_client: Client) -> None:
         ({"name": "go", "payload": '"\\u0000"'}, "payload"),
         ({"name": "go", "payload": '"' + 300_000 * "x" + '"'}, "MAX_SIGNAL_BYTES"),
         ({"name": "", "payload": "1"}, "This field is required."),
-        ({"name": "$children", "payload": "1"}, "belong to the engine"),
+        ({"name": "$children", "payload": "1"}, "are reserved"),
     ],
 )
 def test_a_signal_that_does_not_fit_is_asked_for_again(
@@ -260,13 +260,13 @@ def test_a_signal_is_cleared_and_guidance_by_who_may_steer(admin_client: Client)
     wait_for_index()
     signals_only = user_with("view_job", "signal_job")
     page = act(signals_only, "clear_signal", ids=job.id)
-    assert "For these jobs: go (1)" in text_of(page)
+    assert "Signals for the selected jobs: go (1)" in text_of(page)
     refused = act(signals_only, "clear_signal", run=signed(page), name="$steer")
-    assert "belong to the engine" in text_of(refused)
-    assert do(admin_client, "clear_signal", job.id, name="$steer") == ["The signal of 1 job was cleared."]
+    assert "are reserved" in text_of(refused)
+    assert do(admin_client, "clear_signal", job.id, name="$steer") == ["The signal was cleared for 1 job."]
     assert do(admin_client, "clear_signal", job.id, name="$steer") == [
-        "The signals of 0 jobs were cleared.",
-        "1 job was skipped, since it has no such signal.",
+        "The signal was cleared for 0 jobs.",
+        "1 job was skipped because it has no such signal.",
     ]
     assert [signal.name for signal in belay.signals(job.id)] == ["go"]
 
@@ -282,7 +282,7 @@ def test_a_job_is_moved_to_a_known_queue(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     wait_for_index()
     page = act(admin_client, "move", ids=job.id)
-    assert "Give a queue, a priority, or both." in text_of(act(admin_client, "move", run=signed(page)))
+    assert "Enter a queue, a priority, or both." in text_of(act(admin_client, "move", run=signed(page)))
     assert "not one of" in text_of(act(admin_client, "move", run=signed(page), queue="mial"))
     assert confirm(admin_client, "move", page, queue="mail", priority="7") == ["1 job was moved."]
     row = belay.get_row(job.id)

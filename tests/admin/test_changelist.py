@@ -167,7 +167,7 @@ def test_filters_that_make_no_sense_are_refused_aloud(admin_client: Client) -> N
     insert({})
     for query in ("inserted_at__range__gte_0=soon", "parent=x", "errors=maybe", "no_such_column=1"):
         answer = admin_client.get(reverse("admin:belay_job_changelist") + f"?{query}", follow=True)
-        assert "The filters were not understood: these are all jobs." in answer.content.decode()
+        assert "The filters are invalid. Showing all jobs." in answer.content.decode()
 
 
 # -- pages ---------------------------------------------------------------------------------
@@ -202,7 +202,7 @@ def test_what_no_index_serves_is_searched_piece_by_piece(
     made = insert(*[{"input": {"n": n % 24}} for n in range(48)])
     first = show(query)
     assert ids(first) == []
-    assert f"Not all jobs were searched: only those up to job {made[-10]}." in first
+    assert f"The search limit was reached at job {made[-10]}." in first
     pages = [first]
     while older := link(pages[-1], "Search older jobs"):
         pages.append(show(older))
@@ -217,7 +217,7 @@ def test_jobs_are_counted_as_far_as_it_is_worth(show: Show, monkeypatch: pytest.
     monkeypatch.setattr(pagination, "MAX_COUNTED", 50)
     page = show("?kind=shop.send")
     assert "50+ jobs</p>" in page
-    assert "Select all 50+ jobs that match" in page
+    assert "Select all 50+ matching jobs" in page
 
 
 @pytest.mark.postgres

@@ -112,10 +112,10 @@ def test_a_schedule_is_run_paused_resumed_and_deleted(admin_client: Client) -> N
     said = do(admin_client, "run")
     (job,) = belay.list_jobs()
     assert f"/admin/belay/job/{job.id}/change/" in said
-    assert do(admin_client, "pause") == "The schedule is paused."
+    assert do(admin_client, "pause") == "Schedule paused."
     assert schedules.get("digest").paused
-    assert do(admin_client, "resume") == "The schedule goes on."
-    assert do(admin_client, "delete") == "The schedule was deleted."
+    assert do(admin_client, "resume") == "Schedule resumed."
+    assert do(admin_client, "delete") == "Schedule deleted."
     with pytest.raises(InvalidCron):
         schedules.get("digest")
     assert LogEntry.objects.filter(object_id="digest").count() == 5
@@ -124,9 +124,9 @@ def test_a_schedule_is_run_paused_resumed_and_deleted(admin_client: Client) -> N
 def test_a_schedule_of_the_settings_is_listed_and_paused(admin_client: Client) -> None:
     entry = {"expression": "@daily", "kind": "belay_testapp.plain", "input": {"number": 1}}
     with override_belay(CRONS={"nightly": entry}):
-        assert "nightly runs @daily" in text_of(admin_client.get(reverse("admin:belay_cron_changelist")))
-        assert do(admin_client, "pause", "nightly") == "The schedule is paused."
-        assert "set here, over the settings" in text_of(admin_client.get(page_of("nightly")))
+        assert "nightly active @daily" in text_of(admin_client.get(reverse("admin:belay_cron_changelist")))
+        assert do(admin_client, "pause", "nightly") == "Schedule paused."
+        assert "runtime (overrides settings)" in text_of(admin_client.get(page_of("nightly")))
         do(admin_client, "delete", "nightly")
         assert not schedules.get("nightly").paused
 
@@ -207,7 +207,7 @@ def test_odd_rows_of_others_break_no_page(admin_client: Client) -> None:
 @pytest.mark.parametrize("name", [".", ".."])
 def test_a_name_that_browsers_take_for_a_way_is_refused(admin_client: Client, name: str) -> None:
     shown = admin_client.post(ADD, {**ENTRY, "name": name})
-    assert shown.context["form"].errors["name"] == ["No page can have this name."]
+    assert shown.context["form"].errors["name"] == ["This name cannot be used in a URL."]
     schedules.put(name, "0 8 * * *", "belay_testapp.send_receipt", input={"order_id": 7})
     assert page_url("cron_change", name) == reverse("admin:belay_cron_changelist")
 

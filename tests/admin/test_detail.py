@@ -67,27 +67,27 @@ def test_it_tells_a_whole_story(admin_client: Client, clock: SimClock) -> None:
     job = timeline_jobs.story.enqueue(title="night")
     clock.advance(90)
     drain(with_scheduled=True)
-    assert "Waits for the signal review until" in read(admin_client, job.id)
+    assert "Waiting for signal review until" in read(admin_client, job.id)
     clock.advance(3600)
     job.signal("review", {"stars": 5})
     drain(with_scheduled=True)
     page = read(admin_client, job.id)
     assert "succeeded Succeeded at" in page
-    assert "$0.25 of $1.00 (25 %) · 1,200 tokens" in page
-    assert "2 children 2 succeeded" in page
+    assert "$0.25 of $1.00 (25%) · 1,200 tokens" in page
+    assert "2 child jobs 2 succeeded" in page
     assert in_order(
-        page.partition("What happened")[2],
-        "Inserted",
-        "Claimed for the first time, 1 min 30 s after it was inserted",
+        page.partition("Timeline")[2],
+        "Enqueued",
+        "Started 1 min 30 s after being enqueued",
         'Step write', '$0.25 1,200 tokens "NIGHT"',
         "Event 1", '{"progress": 0.5}',
         "Attempt 1 failed ValueError: the printer is on fire", "Traceback",
-        "Spawned 2 children: chapters",
-        "Parked until its children have ended",
+        "Spawned 2 child jobs: chapters",
+        "Started waiting for child jobs",
         "Slept until", "dry the ink",
-        "Parked until the signal review comes, or until",
-        "The signal review came", '{"stars": 5}',
-        "Went on with the signal review",
+        "Started waiting for signal review (timeout at",
+        "Received signal review", '{"stars": 5}',
+        "Resumed with signal review",
         "Succeeded",
     )  # fmt: skip
 
@@ -110,7 +110,7 @@ def test_it_says_why_a_job_does_not_run(admin_client: Client, clock: SimClock) -
     assert "Due since" in read(admin_client, failing.id)
     drain()
     page = read(admin_client, failing.id)
-    assert "Attempt 1 failed; the next one starts at" in page
+    assert "Attempt 1 failed. The next attempt is scheduled for" in page
     assert "ValueError: the printer is on fire" in page
     queues.pause("default")
     assert "The queue is paused" in read(admin_client, failing.id)
@@ -119,9 +119,9 @@ def test_it_says_why_a_job_does_not_run(admin_client: Client, clock: SimClock) -
 def test_it_says_who_runs_a_job_and_when_the_lease_ran_out(admin_client: Client, clock: SimClock) -> None:
     job = jobs.echo.enqueue(1)
     claim(now=clock.now())
-    assert "Attempt 1 runs on tests" in read(admin_client, job.id)
+    assert "Attempt 1 is running on tests" in read(admin_client, job.id)
     clock.advance(60)
-    assert "Its worker tests is silent: the lease ran out at" in read(admin_client, job.id)
+    assert "The lease held by worker tests expired at" in read(admin_client, job.id)
 
 
 def test_a_held_job_names_what_it_waits_for(admin_client: Client) -> None:
@@ -132,14 +132,14 @@ def test_a_held_job_names_what_it_waits_for(admin_client: Client) -> None:
     flow.add("publish", jobs.echo, 2, deps=[build])
     handle = flow.enqueue()
     page = read(admin_client, handle.job("publish").id)
-    assert "Held until 1 job of its workflow has ended. build ready" in page
+    assert "Waiting for 1 dependency to finish. build ready" in page
 
 
 def test_engine_words_are_told(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     run(Failed(error={"error": "lease_expired", "at": "2026-01-01T00:00:00Z"}))
     page = read(admin_client, job.id)
-    assert "The worker was lost: its lease ran out" in page
+    assert "Worker lost (lease expired)" in page
     assert "lease_expired" not in page.partition("All columns")[0]
 
 
@@ -168,7 +168,7 @@ def test_a_project_without_time_zones_has_the_page(admin_client: Client, setting
         drain(with_scheduled=True)
         page = read(admin_client, job.id)
         connection.close()
-    assert re.search(r"Waits for the signal review until \w+ \d+, [\d:]{8} \(in 2 d\)", page)
+    assert re.search(r"Waiting for signal review until \w+ \d+, [\d:]{8} \(in 2 d\)", page)
 
 
 # -- to whom -----------------------------------------------------------------------
@@ -184,9 +184,7 @@ def test_payloads_are_for_who_may_see_them(viewer: Client, admin_client: Client,
         text = read(viewer, job.id, page)
         assert "hush" not in text.lower()
         assert "printer" not in text
-        assert in_order(
-            text, "Step write", "Attempt 1 failed", "Spawned 2 children", "Went on with the signal"
-        )
+        assert in_order(text, "Step write", "Attempt 1 failed", "Spawned 2 child jobs", "Resumed with signal")
         assert "hush" in read(admin_client, job.id, page)
     value = reverse("admin:belay_job_value", args=[job.id])
     assert viewer.get(value, {"of": "input"}).status_code == 403
@@ -249,7 +247,7 @@ def test_hostile_values_are_inert(admin_client: Client) -> None:
     page = admin_client.get(reverse("admin:belay_job_change", args=[job.id])).content.decode()
     assert page.count("&lt;script&gt;alert(1)") > 10
     assert "<script>alert" not in page
-    assert "\u202e" not in page.partition("What happened")[2].partition("All columns")[0]
+    assert "\u202e" not in page.partition("Timeline")[2].partition("All columns")[0]
 
 
 ETF = {
@@ -272,8 +270,8 @@ def test_values_of_another_sdk_are_decoded_or_named(admin_client: Client) -> Non
         storage().put_step(job.id, NewStep(name=name, value=value), now=conf.clock().now())
     run(Succeeded(ETF["pid"]))
     page = read(admin_client, job.id)
-    assert in_order(page, "Step map", '{"total": 42}', "Step pid", "without a readable form", "83 58 77")
-    assert in_order(page, "A note of its SDK: $sleep:nap", '"hello"')
+    assert in_order(page, "Step map", '{"total": 42}', "Step pid", "Cannot decode", "83 58 77")
+    assert in_order(page, "Internal step $sleep:nap", '"hello"')
     value = admin_client.get(
         reverse("admin:belay_job_value", args=[job.id]), {"of": "step", "name": "pid"}
     ).content.decode()
@@ -309,8 +307,8 @@ def test_odd_rows_have_a_page(admin_client: Client) -> None:
     )  # fmt: skip
     add_step(job_id, 1, "$await:x:1:until", b'{"until": "0001-01-01T00:00:00+23:00"}')
     page = read(admin_client, job_id)
-    assert "last_error This state is unknown here" in page
-    assert "77, which is not there any more" in page
+    assert "last_error Unknown state" in page
+    assert "77 (no longer exists)" in page
 
 
 # -- however much there is ---------------------------------------------------------
@@ -333,9 +331,9 @@ def test_a_long_journal_comes_in_pages(admin_client: Client, clock: SimClock) ->
     assert f"Steps 6 to {STEPS_PER_PAGE + 5} of {STEPS_PER_PAGE + 5} Earlier steps" in newest
     assert "Step s4 " not in newest
     assert "Step s5 " in newest
-    assert " Inserted 0" not in newest.partition("What happened")[2]
+    assert "Enqueued" not in newest.partition("Timeline")[2]
     oldest = read(admin_client, job.id, back=1)
-    assert in_order(oldest, "Later steps", "Inserted", "Step s0", "Step s4")
+    assert in_order(oldest, "Later steps", "Enqueued", "Step s0", "Step s4")
     assert "Step s5 " not in oldest
 
 
@@ -343,7 +341,7 @@ def test_a_large_fan_out_is_told(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     ids = envelope.encode(list(range(1_000_000, 1_020_000)))
     storage().put_step(job.id, NewStep(name="$spawn:fan", value=ids), now=conf.clock().now())
-    assert "Spawned 20,000 children: fan" in read(admin_client, job.id)
+    assert "Spawned 20,000 child jobs: fan" in read(admin_client, job.id)
 
 
 def test_many_events_are_folded_and_the_earlier_ones_linked(admin_client: Client, clock: SimClock) -> None:
@@ -357,7 +355,7 @@ def test_many_events_are_folded_and_the_earlier_ones_linked(admin_client: Client
     )
     first = 2 * EVENTS_PER_PAGE + 10 - EVENTS_PER_PAGE + 1
     earlier = read(admin_client, job.id, events=first)
-    assert in_order(earlier, "Back to the steps", "Event 1 ", f"Event {first - 1}")
+    assert in_order(earlier, "Back to steps", "Event 1 ", f"Event {first - 1}")
     assert f"Event {first} " not in earlier
 
 

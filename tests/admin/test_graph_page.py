@@ -79,7 +79,7 @@ def test_a_batch_stands_in_few_boxes(admin_client: Client) -> None:
         "belay_testapp.echo: ready · 79 jobs",
         "on_complete: held",
     ]
-    assert "and 69 more like these" in page
+    assert "and 69 more in this group" in page
     each = workflow(admin_client, handle.id, each=1)
     assert len(boxes(each)) == 81
 
@@ -92,7 +92,7 @@ def test_of_many_different_jobs_those_that_succeeded_are_left_out(admin_client: 
     handle = flow.enqueue()
     drain(limit=20)
     page = workflow(admin_client, handle.id)
-    assert "The 20 that succeeded are left out." in page
+    assert "Succeeded jobs are hidden (20)." in page
     assert len(boxes(page)) == 50
     assert len(boxes(workflow(admin_client, handle.id, each=1))) == 70
 
@@ -108,7 +108,7 @@ def test_more_jobs_than_a_picture_has_are_summed_up(
     with django_assert_max_num_queries(5):
         page = workflow(admin_client, handle.id)
     assert "<svg width" not in page
-    assert "these are 10 of 41 jobs" in page
+    assert "Showing 10 of 41 jobs" in page
     assert re.search(r'1 <span class="belay-state belay-failed">.*39 <span', page)
     first_row = page.partition("<tbody>")[2].partition("</tr>")[0]
     assert "belay-failed" in first_row
@@ -133,9 +133,9 @@ def test_rows_that_fit_nowhere_break_nothing(admin_client: Client) -> None:
     insert(**row, wf_name=None)
     insert(**{**row, "state": "hibernating"}, wf_name="c")
     page = workflow(admin_client, "odd")
-    assert "The dependencies go in a circle" in page
-    assert "Needed, but not there any more: pruned." in page
-    assert "pruned: not there any more" in boxes(page)
+    assert "The dependencies contain a cycle" in page
+    assert "Missing dependencies: pruned." in page
+    assert "pruned: no longer exists" in boxes(page)
     own_child = insert()
     belay.get(own_child)
     from django.db import connection

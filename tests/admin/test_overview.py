@@ -60,7 +60,7 @@ def beat(**options: Any) -> None:
 
 def test_whoever_may_see_jobs_finds_it_on_the_admins_pages(viewer: Client) -> None:
     assert reverse("admin:belay_overview") in read(viewer, "admin:index")
-    assert "Nothing needs attention" in read(viewer)
+    assert "No problems detected" in read(viewer)
 
 
 def test_others_are_refused(client: Client) -> None:
@@ -86,7 +86,7 @@ def test_it_says_how_jobs_ended(viewer: Client) -> None:
     for outcome in (Succeeded(b"null"), Succeeded(b"null"), Failed(error={"error": "boom"})):
         jobs.echo.enqueue(1)
         run(outcome)
-    assert "3 ended, 33 % failed" in read(viewer)
+    assert "3 finished, 33% failed" in read(viewer)
 
 
 def test_the_part_is_what_changes_and_nothing_around_it(viewer: Client) -> None:
@@ -111,7 +111,7 @@ def test_odd_rows_of_others_break_nothing(viewer: Client) -> None:
     beat(facts=[1], incarnation="odd:1")
     beat(facts={"queues": ["a"], "stuck": "many"}, incarnation="odd:2")
     storage().put_queue("odd", {"limit": "much", "colour": 1}, now=timezone.now())
-    assert "wrong options" in read(viewer)
+    assert "invalid options" in read(viewer)
 
 
 def test_the_number_of_queries_does_not_grow(viewer: Client) -> None:
@@ -144,7 +144,7 @@ def test_the_number_of_queries_does_not_grow(viewer: Client) -> None:
 def test_no_worker(viewer: Client) -> None:
     jobs.echo.enqueue(1)
     [said] = alarms(viewer)
-    assert said.startswith("Broken No worker runs, and 1 job is due.")
+    assert said.startswith("Error 1 job is due, but no workers are running.")
     beat()
     assert alarms(viewer) == []
 
@@ -152,14 +152,14 @@ def test_no_worker(viewer: Client) -> None:
 def test_a_worker_that_lives_and_claims_nothing(viewer: Client) -> None:
     beat(claimed_at=timezone.now() - timedelta(minutes=10))
     [said] = alarms(viewer)
-    assert "Worker web-1:1 lives, but has claimed nothing for 10 min" in said
+    assert "Worker web-1:1 is running but has not claimed jobs for 10 min" in said
 
 
 def test_a_queue_that_no_worker_serves(viewer: Client) -> None:
     beat()
     storage().insert_jobs([NewJob(kind="k", queue="forgotten")], now=timezone.now())
     [said] = alarms(viewer)
-    assert "1 job is due in forgotten, which no worker serves" in said
+    assert "Queue forgotten has 1 job due but no workers" in said
 
 
 def test_a_paused_queue_where_jobs_are_due(viewer: Client) -> None:
@@ -168,17 +168,17 @@ def test_a_paused_queue_where_jobs_are_due(viewer: Client) -> None:
     assert alarms(viewer) == []
     jobs.echo.enqueue(1)
     [said] = alarms(viewer)
-    assert "default is paused, and 1 job is due" in said
+    assert "default is paused and has 1 job due" in said
 
 
 @pytest.mark.parametrize(
     ("opts", "running", "why"),
     [
-        ({}, 0, "though workers have room"),
-        ({"partition": ["input", "tenant"]}, 0, "those with the same key take turns"),
-        ({"global_limit": 1}, 1, "its limit for all workers"),
-        ({"rate": {"allowed": 0, "period": 60}}, 0, "its rate is used up"),
-        ({}, 10, "every slot for it is taken"),
+        ({}, 0, "although workers have free slots"),
+        ({"partition": ["input", "tenant"]}, 0, "the same partition key"),
+        ({"global_limit": 1}, 1, "global concurrency limit"),
+        ({"rate": {"allowed": 0, "period": 60}}, 0, "rate limit has been reached"),
+        ({}, 10, "all worker slots are busy"),
     ],
 )
 def test_why_jobs_wait_for_long(viewer: Client, opts: dict[str, Any], running: int, why: str) -> None:
@@ -197,8 +197,8 @@ def test_many_failures(viewer: Client) -> None:
         jobs.echo.enqueue(1)
         run(Failed(error={"error": "boom"}))
     [said] = alarms(viewer)
-    assert said.startswith("Broken 3 jobs of default failed in the last hour.")
-    [url] = re.findall(r'<a href="([^"]+)">What failed', read(viewer))
+    assert said.startswith("Error 3 jobs in queue default failed in the last hour.")
+    [url] = re.findall(r'<a href="([^"]+)">View failed jobs', read(viewer))
     listed = viewer.get(unescape(url)).content.decode()
     assert len(re.findall(r"/[0-9]+/change/", listed)) == 3
 
@@ -209,7 +209,7 @@ def test_leases_that_nobody_takes_back(viewer: Client) -> None:
     storage().insert_jobs([NewJob(kind="k")], now=before)
     claim(now=before)
     [said] = alarms(viewer)
-    assert "A lease ran out 9 min" in said
+    assert "A lease expired 9 min" in said
 
 
 @pytest.mark.django_db(transaction=True)
@@ -222,7 +222,7 @@ def test_a_project_without_time_zones_has_the_page(viewer: Client, settings: Any
     said = alarms(viewer)[-1]
     later = viewer.get(reverse("admin:belay_job_changelist"), {"state": "scheduled"})
     connection.close()
-    assert "A lease ran out 9 min" in said
+    assert "A lease expired 9 min" in said
     assert later.status_code == 200
 
 
@@ -241,9 +241,9 @@ def test_schedules_that_are_broken_missed_or_fail(viewer: Client) -> None:
     [job] = claim()
     end(job, Failed(error={"error": "boom"}))
     said = " ".join(alarms(viewer))
-    assert "Schedule broken is not fired: cron expression '@nightly'" in said
-    assert "Schedule strange starts no.such, which is no job of this project" in said
-    assert "Schedule missed was due at" in said
+    assert "Schedule broken cannot run: cron expression '@nightly'" in said
+    assert "Schedule strange enqueues no.such, which is not registered in this project" in said
+    assert "Schedule missed missed its run at" in said
     assert "The last job of schedule fails failed" in said
 
 
@@ -257,7 +257,7 @@ def test_a_transaction_that_keeps_vacuum_from_its_work(
     with psycopg.connect(postgres_server.dsn, dbname=name, application_name="the report") as other:
         other.execute("SELECT 1")
         [said] = alarms(viewer)
-        assert "A transaction of the report has been open for" in said
+        assert "A transaction from the report has been open for" in said
         assert f"pg_terminate_backend({other.info.backend_pid})" in said
 
 

@@ -36,15 +36,15 @@ def do(client: Client, deed: str, name: str = "mail", **given: Any) -> list[str]
 
 def test_queues_of_the_settings_are_listed_and_have_pages(admin_client: Client) -> None:
     listing = text_of(admin_client.get(reverse("admin:belay_queue_changelist")))
-    assert "mail open 5 at a time in a process settings" in listing
-    assert "5 at a time in a process" in text_of(admin_client.get(PAGE))
+    assert "mail active Concurrency: 5 per process settings" in listing
+    assert "Concurrency: 5 per process" in text_of(admin_client.get(PAGE))
 
 
 def test_a_queue_of_the_settings_is_paused_and_resumed(admin_client: Client) -> None:
-    assert do(admin_client, "pause") == ["The queue is paused."]
+    assert do(admin_client, "pause") == ["Queue paused."]
     assert queues.get("mail").is_paused
     assert "mail paused" in text_of(admin_client.get(reverse("admin:belay_queue_changelist")))
-    assert do(admin_client, "resume") == ["The queue goes on."]
+    assert do(admin_client, "resume") == ["Queue resumed."]
     assert not queues.get("mail").is_paused
     assert [entry.change_message for entry in LogEntry.objects.filter(object_id="mail").order_by("pk")] == [
         "Paused.",
@@ -54,14 +54,14 @@ def test_a_queue_of_the_settings_is_paused_and_resumed(admin_client: Client) -> 
 
 
 def test_the_button_of_a_question_says_what_it_does(admin_client: Client) -> None:
-    for deed, said in (("pause", "Pause queue mail"), ("forget", "Set queue mail back to the settings")):
+    for deed, said in (("pause", "Pause queue mail"), ("forget", "Reset queue mail to its settings")):
         question = admin_client.post(reverse("admin:belay_queue_do", args=["mail", deed]))
-        assert choices(question) == (said, "Go back and change nothing")
+        assert choices(question) == (said, "No, go back")
 
 
 def test_a_queue_is_paused_on_one_node(admin_client: Client) -> None:
     queues.pause("ai", node="gpu-1")
-    assert do(admin_client, "pause", node="gpu-1") == ["The queue is paused on gpu-1."]
+    assert do(admin_client, "pause", node="gpu-1") == ["Queue paused on gpu-1."]
     assert queues.get("mail").paused_nodes == ("gpu-1",)
     assert "paused on gpu-1" in text_of(admin_client.get(PAGE))
 
@@ -95,9 +95,9 @@ def test_every_option_is_saved_and_shown_again(admin_client: Client) -> None:
     }
     page = admin_client.get(PAGE)
     assert {name: str(page.context["form"][name].value()) for name in EVERYTHING} == EVERYTHING
-    assert "1,000 units in 60 seconds, shared as openai" in text_of(page)
+    assert "Rate limit: 1,000 per 60 s (shared resource openai)" in text_of(page)
     assert LogEntry.objects.get(object_id="mail").change_message == "Limits changed."
-    assert do(admin_client, "forget") == ["The queue is as the settings say."]
+    assert do(admin_client, "forget") == ["Queue reset to its settings."]
     assert queues.get("mail").opts is None
 
 

@@ -13,7 +13,7 @@ from django.utils.translation import gettext, ngettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_belay import bulk, client, conf
-from django_belay.admin.base import has_permission
+from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.contract.state import INCOMPLETE, MOVABLE, STATES, TERMINAL, State, sources
 from django_belay.exceptions import JobNotFound
@@ -74,7 +74,7 @@ class Action:
     def is_allowed(self, request: HttpRequest) -> bool:
         """Return whether the action is enabled and the user has permission to run it."""
         is_enabled = not self.setting or getattr(conf.get(), self.setting)
-        return is_enabled and has_permission(request, self.permission)
+        return is_enabled and has_perm(request, self.permission)
 
 
 def _effects(states: Iterable[State], effect: Text) -> dict[State, Text]:
@@ -83,7 +83,7 @@ def _effects(states: Iterable[State], effect: Text) -> dict[State, Text]:
     return {state: effect for state in STATES if state in wanted}
 
 
-def _apply_each(ids: Sequence[int], change: Callable[[int], Any]) -> Iterator[Result]:
+def _for_each(ids: Sequence[int], change: Callable[[int], Any]) -> Iterator[Result]:
     """Call ``change`` for each job ID and yield the results, continuing past missing jobs."""
     for job_id in ids:
         try:
@@ -135,7 +135,7 @@ _ALL: Final = (
         },
         title=ngettext_lazy("Run %(count)s job now", "Run %(count)s jobs now", "count"),
         success_message=ngettext_lazy("%(count)s job is due now.", "%(count)s jobs are due now.", "count"),
-        perform=lambda ids, params: _apply_each(ids, lambda job_id: client.reschedule(job_id, timedelta(0))),
+        perform=lambda ids, params: _for_each(ids, lambda job_id: client.reschedule(job_id, timedelta(0))),
         log_message=lambda params: gettext("Rescheduled to run now."),
     ),
     Action(
@@ -167,9 +167,7 @@ _ALL: Final = (
             **_effects(TERMINAL, _("Already finished. Its descendants are cancelled.")),
         },
         title=ngettext_lazy(
-            "Cancel %(count)s job and its descendants",
-            "Cancel %(count)s jobs and their descendants",
-            "count",
+            "Cancel %(count)s job and its descendants", "Cancel %(count)s jobs and their descendants", "count"
         ),
         success_message=ngettext_lazy(
             "%(count)s job was cancelled.", "%(count)s jobs were cancelled.", "count"
@@ -200,7 +198,7 @@ _ALL: Final = (
         success_message=ngettext_lazy(
             "The signal was sent to %(count)s job.", "The signal was sent to %(count)s jobs.", "count"
         ),
-        perform=lambda ids, params: _apply_each(
+        perform=lambda ids, params: _for_each(
             ids, lambda job_id: client.signal(job_id, params["name"], params["payload"])
         ),
         log_message=lambda params: gettext("Signal %(name)s sent.") % params,
@@ -218,7 +216,7 @@ _ALL: Final = (
         success_message=ngettext_lazy(
             "The signal was cleared for %(count)s job.", "The signal was cleared for %(count)s jobs.", "count"
         ),
-        perform=lambda ids, params: _apply_each(ids, lambda job_id: _clear(job_id, params["name"])),
+        perform=lambda ids, params: _for_each(ids, lambda job_id: _clear(job_id, params["name"])),
         log_message=lambda params: gettext("Signal %(name)s cleared.") % params,
         form=ClearSignalForm,
     ),
@@ -229,7 +227,7 @@ _ALL: Final = (
         effects=_effects(INCOMPLETE, _("Receives the steering payload when it next checks for one.")),
         title=ngettext_lazy("Steer %(count)s job", "Steer %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was steered.", "%(count)s jobs were steered.", "count"),
-        perform=lambda ids, params: _apply_each(ids, lambda job_id: client.steer(job_id, params["payload"])),
+        perform=lambda ids, params: _for_each(ids, lambda job_id: client.steer(job_id, params["payload"])),
         log_message=lambda params: gettext("Steered."),
         form=PayloadForm,
         note=_("Only jobs that call ctx.steering() are affected. Any previous steering payload is replaced."),
@@ -241,7 +239,7 @@ _ALL: Final = (
         effects=_effects(MOVABLE, _("Only the queue or priority changes.")),
         title=ngettext_lazy("Move %(count)s job", "Move %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was moved.", "%(count)s jobs were moved.", "count"),
-        perform=lambda ids, params: _apply_each(
+        perform=lambda ids, params: _for_each(
             ids,
             lambda job_id: client.move(job_id, queue=params["queue"] or None, priority=params["priority"]),
         ),
@@ -258,7 +256,7 @@ _ALL: Final = (
         },
         title=ngettext_lazy("Freeze %(count)s job", "Freeze %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was frozen.", "%(count)s jobs were frozen.", "count"),
-        perform=lambda ids, params: _apply_each(ids, client.freeze),
+        perform=lambda ids, params: _for_each(ids, client.freeze),
         log_message=lambda params: gettext("Frozen."),
     ),
     Action(
@@ -270,7 +268,7 @@ _ALL: Final = (
         success_message=ngettext_lazy(
             "%(count)s job was unfrozen.", "%(count)s jobs were unfrozen.", "count"
         ),
-        perform=lambda ids, params: _apply_each(ids, client.unfreeze),
+        perform=lambda ids, params: _for_each(ids, client.unfreeze),
         log_message=lambda params: gettext("Unfrozen."),
     ),
     Action(
@@ -284,7 +282,7 @@ _ALL: Final = (
             "%(count)s jobs were replayed and matched their step history.",
             "count",
         ),
-        perform=lambda ids, params: _apply_each(ids, replay.compare),
+        perform=lambda ids, params: _for_each(ids, replay.compare),
         log_message=lambda params: gettext("Replayed."),
         note=_(
             "The replay runs in a separate process, and its database transactions are rolled back. Other "
@@ -308,7 +306,7 @@ _ALL: Final = (
         success_message=ngettext_lazy(
             "The payload of %(count)s job was erased.", "The payloads of %(count)s jobs were erased.", "count"
         ),
-        perform=lambda ids, params: _apply_each(ids, client.erase_payload),
+        perform=lambda ids, params: _for_each(ids, client.erase_payload),
         log_message=lambda params: gettext("Payload erased."),
         note=_("This cannot be undone. Backups and server logs are not affected."),
     ),

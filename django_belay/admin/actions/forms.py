@@ -16,7 +16,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import queues
 from django_belay._api.control import MAX_TEXT, check_payload
-from django_belay.admin.base import has_permission
+from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.job import JSON
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
@@ -170,7 +170,7 @@ class ClearSignalForm(_SignalNameForm):
 
     def allows_reserved(self, name: str) -> bool:
         """Allow users who can steer jobs to clear the steering signal."""
-        return name == STEER_SIGNAL and has_permission(self.request, "steer_job")
+        return name == STEER_SIGNAL and has_perm(self.request, "steer_job")
 
 
 class MoveForm(ActionForm):

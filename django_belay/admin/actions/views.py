@@ -21,7 +21,7 @@ from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay.admin.base import has_permission
+from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.formatting import DisplayCount, state_badge
 from django_belay.admin.history import log_changes
@@ -159,7 +159,7 @@ class JobActionsAdmin(JobListAdmin):
 
     def _continue_run(self, request: HttpRequest, action: Action) -> HttpResponse:
         try:
-            run = ActionRun.read(request.POST["run"], request.user.pk)
+            run = ActionRun.from_token(request.POST["run"], request.user.pk)
         except BadSignature:
             self.message_user(request, _("The page has expired. Select the jobs again."), messages.ERROR)
             return HttpResponseRedirect(page_url("job_changelist"))
@@ -191,7 +191,7 @@ class JobActionsAdmin(JobListAdmin):
         """Run the action on a single job and display its result page."""
         assert action.page is not None
         assert run.ids is not None
-        result = action.page(run.ids[0], has_permission(request, "view_job_payload"))
+        result = action.page(run.ids[0], has_perm(request, "view_job_payload"))
         _log(request, action, run, [Job(pk=run.ids[0])])
         return self._render(request, action.name, {"title": action.label, "back": _return_url(run), **result})
 

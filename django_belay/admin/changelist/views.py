@@ -18,7 +18,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
-from django_belay.admin.base import BelayModelAdmin, has_permission
+from django_belay.admin.base import BelayModelAdmin, has_perm
 from django_belay.admin.error_display import describe_error, get_error_message
 from django_belay.admin.formatting import (
     format_cost,
@@ -94,7 +94,7 @@ class JobListAdmin(BelayModelAdmin):
     def get_search_results(
         self, request: HttpRequest, queryset: Any, search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        return search(queryset, search_term, with_payloads=has_permission(request, "view_job_payload")), False
+        return search(queryset, search_term, with_payloads=has_perm(request, "view_job_payload")), False
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
         """Reject lookups that could cause a database error or reveal payloads without permission.
@@ -107,7 +107,7 @@ class JobListAdmin(BelayModelAdmin):
         is_payload = column in ("input", "meta", "result") or (
             column == "errors" and rest not in ("", "exact")
         )
-        if is_payload and not has_permission(request, "view_job_payload"):
+        if is_payload and not has_perm(request, "view_job_payload"):
             return False
         return super().lookup_allowed(lookup, value, request)
 
@@ -118,11 +118,11 @@ class JobListAdmin(BelayModelAdmin):
             IncorrectLookupParameters: A filter is invalid.
             DisallowedModelAdminLookup: A lookup is not allowed.
         """
-        list_request = copy(request)
-        list_request.GET = QueryDict(query.removeprefix("?"))
+        request = copy(request)
+        request.GET = QueryDict(query.removeprefix("?"))
         return FilterOnlyChangeList(
-            list_request, self.model, self.get_list_display(list_request), (), self.get_list_filter(list_request), None,
-            self.get_search_fields(list_request), False, self.list_per_page, 0, (), self, (), None,
+            request, self.model, self.get_list_display(request), (), self.get_list_filter(request), None,
+            self.get_search_fields(request), False, self.list_per_page, 0, (), self, (), None,
         )  # fmt: skip
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[JobChangeList]:
@@ -140,7 +140,7 @@ class JobListAdmin(BelayModelAdmin):
     def rows(self, request: HttpRequest, ids: Sequence[int]) -> list[Job]:
         """Load the jobs in the order of ``ids``, omitting any that no longer exist."""
         jobs = Job.objects.filter(pk__in=ids).only(*LIST_FIELDS)
-        if has_permission(request, "view_job_payload"):
+        if has_perm(request, "view_job_payload"):
             jobs = jobs.annotate(**{f"last_{name}": LastError("errors", part=name) for name in ERROR_KEYS})
         by_id = {job.pk: job for job in jobs.order_by()} if ids else {}
         return [by_id[job_id] for job_id in ids if job_id in by_id]

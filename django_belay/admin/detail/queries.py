@@ -3,24 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.admin.options import get_content_type_for_model
-from django.db.models import (
-    BinaryField,
-    Case,
-    Count,
-    F,
-    Min,
-    Q,
-    Sum,
-    TextField,
-    Value,
-    When,
-)
+from django.db.models import BinaryField, Case, Count, F, Min, Q, QuerySet, Sum, TextField, Value, When
 from django.db.models.functions import Cast, Length
 
 from django_belay.admin.history import entries_since
@@ -51,6 +40,10 @@ STATES_BY_URGENCY: Final = (
     "cancelled",
     "succeeded",
 )
+
+
+def count_states(jobs: QuerySet[Any]) -> dict[str, int]:
+    return dict(jobs.order_by().values_list("state").annotate(Count("pk")))
 
 
 def urgency_order() -> Case:
@@ -130,11 +123,8 @@ def read_history_page(job: Job, *, back: int, with_payloads: bool) -> HistoryPag
         total=total,
     )
     events = list(_between(_events(job.pk, with_payloads), page)[: EVENTS_PER_PAGE + 1])
-    return HistoryPage(
-        steps=page.steps,
-        before=page.before,
-        back=back,
-        total=total,
+    return replace(
+        page,
         events=events[:EVENTS_PER_PAGE][::-1],
         older_events=len(events) > EVENTS_PER_PAGE,
         signals=_signals(job, with_payloads),

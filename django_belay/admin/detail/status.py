@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
 
-from django.db.models import Count
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -26,7 +25,7 @@ from django_belay.contract.names import CHILDREN_SIGNAL, job_scope, sleep_step
 from django_belay.contract.state import INCOMPLETE, STATES
 from django_belay.models import Job
 
-from .queries import HistoryPage, urgency_order
+from .queries import HistoryPage, count_states, urgency_order
 
 #: For a job with more dependencies than this, the whole workflow is counted instead of looking up each name.
 MAX_NAME_LOOKUPS: Final = 200
@@ -55,7 +54,7 @@ def read_dependencies(job: Job) -> Dependencies:
     by_name = len(job.wf_deps) <= MAX_NAME_LOOKUPS
     if by_name:
         members = members.filter(wf_name__in=job.wf_deps)
-    counts = members.order_by().values("state").annotate(count=Count("pk"))
+    counts = count_states(members)
     pending = list(
         members.exclude(state="succeeded").only("id", "kind", "state", "wf_name")
         .order_by(urgency_order(), "id")[:MAX_LISTED]
@@ -64,9 +63,7 @@ def read_dependencies(job: Job) -> Dependencies:
     if by_name:
         existing = set(members.values_list("wf_name", flat=True))
         missing = [name for name in job.wf_deps if name not in existing]
-    return Dependencies(
-        counts={group["state"]: group["count"] for group in counts}, pending=pending, missing=missing
-    )
+    return Dependencies(counts=counts, pending=pending, missing=missing)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,11 +87,8 @@ class StatusSummary:
         if due > self.now:
             yield self._describe_delay(due)
         else:
-            yield format_html(
-                _("Due since {when}. Waiting for a worker on queue {queue}."),
-                when=format_timestamp(due, self.now),
-                queue=format_name(self.job.queue),
-            )
+            text = _("Due since {when}. Waiting for a worker on queue {queue}.")
+            yield format_html(text, when=format_timestamp(due, self.now), queue=format_name(self.job.queue))
         if self.queue_is_paused:
             yield _("The queue is paused, so no jobs will start.")
 
@@ -103,11 +97,8 @@ class StatusSummary:
         when = format_timestamp(due, self.now)
         last = self._last_error()
         if self.job.attempt and last.get("attempt") == self.job.attempt:
-            return format_html(
-                _("Attempt {number} failed. The next attempt is scheduled for {when}."),
-                number=self.job.attempt,
-                when=when,
-            )
+            text = _("Attempt {number} failed. The next attempt is scheduled for {when}.")
+            return format_html(text, number=self.job.attempt, when=when)
         newest = self.history.steps[-1]["name"] if self.history.steps and not self.history.back else ""
         if newest.startswith(sleep_step("")):
             return format_html(_("Sleeping until {when}."), when=when)
@@ -120,7 +111,7 @@ class StatusSummary:
         if job.await_name == CHILDREN_SIGNAL:
             children = self.history.children
             text = ngettext(
-                'Waiting for {pending} of {total} child job.', 'Waiting for {pending} of {total} child jobs.',
+                "Waiting for {pending} of {total} child job.", "Waiting for {pending} of {total} child jobs.",
                 children.total,
             )  # fmt: skip
             yield format_html(
@@ -131,17 +122,13 @@ class StatusSummary:
         if until is None or is_infinite(until):
             yield format_html(_("Waiting for signal {name} with no timeout."), name=name)
         elif until > self.now:
-            yield format_html(
-                _("Waiting for signal {name} until {when}."),
-                name=name,
-                when=format_timestamp(until, self.now),
-            )
+            text = _("Waiting for signal {name} until {when}.")
+            yield format_html(text, name=name, when=format_timestamp(until, self.now))
         else:
-            yield format_html(
-                _("The wait for signal {name} timed out at {when}. Waiting for a worker to resume the job."),
-                name=name,
-                when=format_timestamp(until, self.now),
+            text = _(
+                "The wait for signal {name} timed out at {when}. Waiting for a worker to resume the job."
             )
+            yield format_html(text, name=name, when=format_timestamp(until, self.now))
         if job.await_scope and job.await_scope != job_scope(job.pk):
             yield format_html(_("Signal scope: {scope}."), scope=format_name(job.await_scope))
 
@@ -149,10 +136,8 @@ class StatusSummary:
         dependencies = self.dependencies
         if dependencies.missing:
             names = ", ".join(sanitize(name) for name in dependencies.missing[:MAX_LISTED])
-            yield format_html(
-                _("This job cannot start because these dependencies no longer exist: {names}."),
-                names=names,
-            )
+            text = _("This job cannot start because these dependencies no longer exist: {names}.")
+            yield format_html(text, names=names)
         remaining = sum(count for state, count in dependencies.counts.items() if state in INCOMPLETE)
         if remaining or not dependencies.missing:
             text = ngettext(
@@ -165,24 +150,19 @@ class StatusSummary:
     def _paused(self) -> Iterator[str]:
         yield _("Frozen by an operator. Unfreeze the job to resume it.")
         if self.job.await_name:
-            yield format_html(
-                _("Once unfrozen, it will wait for signal {name}."), name=format_name(self.job.await_name)
-            )
+            text = _("Once unfrozen, it will wait for signal {name}.")
+            yield format_html(text, name=format_name(self.job.await_name))
 
     def _running(self) -> Iterator[str]:
         job = self.job
         worker = format_name((job.leased_by or "?").partition(":")[0])
         if job.lease_until is not None and job.lease_until > self.now:
-            yield format_html(
-                _("Attempt {number} is running on {worker}."), number=job.attempt, worker=worker
-            )
+            text = _("Attempt {number} is running on {worker}.")
+            yield format_html(text, number=job.attempt, worker=worker)
         else:
             when = "?" if job.lease_until is None else format_timestamp(job.lease_until, self.now)
-            yield format_html(
-                _("The lease held by worker {worker} expired at {when}. The sweeper will reclaim the job."),
-                worker=worker,
-                when=when,
-            )
+            text = _("The lease held by worker {worker} expired at {when}. The sweeper will reclaim the job.")
+            yield format_html(text, worker=worker, when=when)
         if job.cancel_requested:
             yield _("Cancellation requested. The job will stop at its next step.")
         if last := self._last_activity():
@@ -198,10 +178,9 @@ class StatusSummary:
         if job.started_at is None or job.finished_at is None:
             yield format_html(_("Succeeded at {when}."), when=self._finish_time())
         else:
+            text = _("Succeeded at {when}, {duration} after it first started.")
             yield format_html(
-                _("Succeeded at {when}, {duration} after it first started."),
-                when=self._finish_time(),
-                duration=format_duration(job.finished_at - job.started_at),
+                text, when=self._finish_time(), duration=format_duration(job.finished_at - job.started_at)
             )
 
     def _failed(self) -> Iterator[str]:

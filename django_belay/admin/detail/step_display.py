@@ -54,13 +54,11 @@ def _sleep(name: str, value: Any, now: datetime) -> StepDescription | None:
     if until is None:
         return None
     if until <= now:
-        text = format_html(
-            _("Slept until {when}: {name}"), when=format_time(until, now), name=format_name(name)
-        )
+        template = _("Slept until {when}: {name}")
+        text = format_html(template, when=format_time(until, now), name=format_name(name))
     else:
-        text = format_html(
-            _("Sleeping until {when}: {name}"), when=format_timestamp(until, now), name=format_name(name)
-        )
+        template = _("Sleeping until {when}: {name}")
+        text = format_html(template, when=format_timestamp(until, now), name=format_name(name))
     return StepDescription(text=text, tone="wait", parks=True, until=until)
 
 
@@ -68,9 +66,8 @@ def _spawn(name: str, value: Any, now: datetime) -> StepDescription | None:
     if not isinstance(value, list):
         return None
     text = ngettext("Spawned {count} child job: {name}", "Spawned {count} child jobs: {name}", len(value))
-    return StepDescription(
-        text=format_html(text, count=format_number(len(value)), name=format_name(name)), spawned=name
-    )
+    text = format_html(text, count=format_number(len(value)), name=format_name(name))
+    return StepDescription(text=text, spawned=name)
 
 
 def _clear(name: str, value: Any, now: datetime) -> StepDescription | None:
@@ -85,14 +82,12 @@ def _await(name: str, value: Any, now: datetime) -> StepDescription | None:
         return _park(name.removesuffix(":until").rpartition(":")[0], value, now)
     signal = format_name(name.rpartition(":")[0])
     if value.get("timeout") is True:
-        return StepDescription(
-            text=format_html(_("Timed out waiting for signal {name}"), name=signal), tone="wait"
-        )
+        text = format_html(_("Timed out waiting for signal {name}"), name=signal)
+        return StepDescription(text=text, tone="wait")
     if "payload" not in value:
         return None
-    return StepDescription(
-        text=format_html(_("Resumed with signal {name}"), name=signal), value=value["payload"]
-    )
+    text = format_html(_("Resumed with signal {name}"), name=signal)
+    return StepDescription(text=text, value=value["payload"])
 
 
 def _park(signal: str, value: dict[str, Any], now: datetime) -> StepDescription:
@@ -102,11 +97,8 @@ def _park(signal: str, value: dict[str, Any], now: datetime) -> StepDescription:
     if until is None:
         text = format_html(_("Started waiting for signal {name}"), name=format_name(signal))
     else:
-        text = format_html(
-            _("Started waiting for signal {name} (timeout at {when})"),
-            name=format_name(signal),
-            when=format_time(until, now),
-        )
+        template = _("Started waiting for signal {name} (timeout at {when})")
+        text = format_html(template, name=format_name(signal), when=format_time(until, now))
     return StepDescription(text=text, tone="wait", parks=True)
 
 

@@ -12,12 +12,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay.admin.error_display import (
-    describe_error,
-    get_error_entries,
-    get_error_message,
-    get_traceback,
-)
+from django_belay.admin.error_display import describe_error, get_error_message, get_errors, get_traceback
 from django_belay.admin.formatting import (
     format_cost,
     format_duration,
@@ -127,7 +122,7 @@ class Timeline:
 
     def _errors(self) -> Iterator[TimelineEntry]:
         """Yield failed attempts and cancellations. The last entry's time defaults to ``finished_at``."""
-        errors = get_error_entries(self.job)
+        errors = get_errors(self.job)
         for index, entry in enumerate(errors, 1):
             at = parse_timestamp(entry.get("at")) or (self.job.finished_at if index == len(errors) else None)
             if self.history.covers(at):
@@ -147,9 +142,7 @@ class Timeline:
         if before is not None and is_reserved(before["name"]):
             working_since = None
         failures = [
-            at
-            for entry in get_error_entries(self.job)
-            if (at := parse_timestamp(entry.get("at"))) is not None
+            at for entry in get_errors(self.job) if (at := parse_timestamp(entry.get("at"))) is not None
         ]
         for row in self.history.steps:
             at = row["inserted_at"]
@@ -206,9 +199,8 @@ class Timeline:
             elif row["scope"] == job_scope(self.job.pk):
                 text = format_html(_("Received signal {name}"), name=name)
             else:
-                text = format_html(
-                    _("Received signal {name} in scope {scope}"), name=name, scope=sanitize(row["scope"])
-                )
+                template = _("Received signal {name} in scope {scope}")
+                text = format_html(template, name=name, scope=sanitize(row["scope"]))
             yield TimelineEntry(
                 key=f"signal-{row['scope']}-{row['name']}",
                 at=row["inserted_at"],

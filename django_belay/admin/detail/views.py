@@ -18,7 +18,7 @@ from django.utils.translation import gettext as _
 
 from django_belay import queues
 from django_belay.admin.actions.views import get_action_buttons
-from django_belay.admin.base import has_permission
+from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.error_display import summarize_last_error
 from django_belay.admin.formatting import format_number, get_now, state_badge
@@ -67,7 +67,7 @@ class JobDetailAdmin(JobListAdmin):
         self.require_view_permission(request)
         key = unquote(object_id)
         is_id = key.isascii() and key.isdigit() and len(key) < 20
-        job = _load_job(int(key), has_permission(request, "view_job_payload")) if is_id else None
+        job = _load_job(int(key), has_perm(request, "view_job_payload")) if is_id else None
         if job is None:
             response: HttpResponse = self._get_obj_does_not_exist_redirect(request, self.opts, object_id)  # type: ignore[attr-defined]
             return response
@@ -93,7 +93,7 @@ class JobDetailAdmin(JobListAdmin):
     def progress_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
         """Return the fragment of the detail page that follow.js refreshes."""
         self.require_view_permission(request)
-        job = _load_job(job_id, has_permission(request, "view_job_payload"))
+        job = _load_job(job_id, has_perm(request, "view_job_payload"))
         if job is None:
             raise Http404
         request.current_app = self.admin_site.name
@@ -102,7 +102,7 @@ class JobDetailAdmin(JobListAdmin):
     def value_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
         """Return a single payload in full as plain text."""
         self.require_view_permission(request)
-        if not has_permission(request, "view_job_payload"):
+        if not has_perm(request, "view_job_payload"):
             raise PermissionDenied
         text = load_payload_text(job_id, request.GET.get("of", ""), request.GET.get("name", ""))
         if text is None:
@@ -119,9 +119,9 @@ class JobDetailAdmin(JobListAdmin):
             return self.get_queryset(request)
 
     def _context(self, request: HttpRequest, job: Job) -> dict[str, Any]:
-        with_payloads = has_permission(request, "view_job_payload")
+        with_payloads = has_perm(request, "view_job_payload")
         viewable = frozenset(
-            model for model in ("job", "queue", "cron") if has_permission(request, f"view_{model}")
+            model for model in ("job", "queue", "cron") if has_perm(request, f"view_{model}")
         )
         urls = JobUrls(request.GET.get("_changelist_filters", ""), viewable)
         now = get_now()

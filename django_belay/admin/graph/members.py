@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from django.db.models import Count, QuerySet
+from django.db.models import QuerySet
 
-from django_belay.admin.detail.queries import STATES_BY_URGENCY, urgency_order
+from django_belay.admin.detail.queries import STATES_BY_URGENCY, count_states, urgency_order
 from django_belay.models import Job
 
 #: Maximum number of jobs loaded. In larger graphs, the jobs in the most urgent states are loaded.
@@ -66,7 +66,7 @@ class JobGraph:
 def read_workflow(workflow_id: str) -> JobGraph:
     """Load a workflow's jobs and their dependencies."""
     members = Job.objects.in_workflow(workflow_id)
-    counts = _counts(members)
+    counts = count_states(members)
     is_truncated = sum(counts.values()) > MAX_NODES
     jobs = list(_most_urgent(members, MAX_NODES) if is_truncated else members.only(*COLUMNS).order_by("id"))
     # If a name is duplicated, the newest job wins, as it does in settlement.
@@ -93,7 +93,7 @@ def read_tree(root: Job) -> JobGraph:
     generation, is_truncated = [root.pk], False
     for _depth in range(MAX_DEPTH):
         children = Job.objects.filter(parent_id__in=generation)
-        counts.update(_counts(children))
+        counts.update(count_states(children))
         capacity = MAX_NODES - len(by_id)
         rows = list(_most_urgent(children, capacity + 1))
         is_truncated = is_truncated or len(rows) > capacity
@@ -156,8 +156,3 @@ def sort_by_urgency(jobs: Iterable[Job]) -> list[Job]:
 
 def _most_urgent(jobs: QuerySet[Any], limit: int) -> QuerySet[Any]:
     return jobs.only(*COLUMNS).order_by(urgency_order(), "id")[:limit]
-
-
-def _counts(jobs: QuerySet[Any]) -> dict[str, int]:
-    groups = jobs.order_by().values("state").annotate(count=Count("pk"))
-    return {group["state"]: group["count"] for group in groups}

@@ -119,8 +119,8 @@ def _box(node: Node, now: datetime) -> Box:
         text = ngettext("%(count)s job", "%(count)s jobs", count) % {"count": format_number(count)}
         note = f"{state} · {text}"
         return Box(
-            key=node.key, url=f"#job-{job.pk}", name=_truncate(kind.rpartition(".")[2]), note=note, label=f"{kind}: {note}",
-            state=known, is_stack=True,
+            key=node.key, url=f"#job-{job.pk}", name=_truncate(kind.rpartition(".")[2]), note=note,
+            label=f"{kind}: {note}", state=known, is_stack=True,
         )  # fmt: skip
     time = format_elapsed(job, now)
     note = f"{state} · {time}" if time else state

@@ -83,7 +83,7 @@ class JobGraphAdmin(BelayModelAdmin):
             rows = list(self._rows_by_box(visible, diagram, dependencies, now, is_tree))
         failed = [job for job in jobs if job.state == "failed"]
         hidden = sum(len(node.jobs) for node in graph.nodes) - sum(len(node.jobs) for node in visible.nodes)
-        is_large = len(visible.nodes) > CONDENSE_ABOVE
+        refresh_s = REFRESH_LARGE_S if len(visible.nodes) > CONDENSE_ABOVE else REFRESH_S
         context = self.get_page_context(
             request,
             title,
@@ -99,11 +99,7 @@ class JobGraphAdmin(BelayModelAdmin):
             has_groups=diagram is not None and any(box.is_stack for box in diagram.boxes),
             show_all_url=f"?{urlencode({**request.GET.dict(), 'each': '1'})}",
             rows=rows,
-            follow_s=None
-            if all(job.is_finished for job in jobs)
-            else REFRESH_LARGE_S
-            if is_large
-            else REFRESH_S,
+            follow_s=None if all(job.is_finished for job in jobs) else refresh_s,
         )
         return TemplateResponse(request, "django_belay/admin/graph_page.html", context)
 

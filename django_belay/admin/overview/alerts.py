@@ -13,7 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay import conf
-from django_belay.admin.formatting import format_duration, format_number
+from django_belay.admin.formatting import format_duration, format_number, format_seconds
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import jobs_url, page_url
 from django_belay.engine.supervisor.sweeper import OLD_TRANSACTION_S
@@ -253,7 +253,7 @@ def _postgres(stats: dict[str, Any]) -> Iterator[Alert]:
         )
         message = text % {
             "application": sanitize(stats["transaction_application"] or "") or _("an unnamed client"),
-            "duration": format_duration(timedelta(seconds=age_s)),
+            "duration": format_seconds(age_s),
             "pid": stats["transaction_pid"],
         }
         yield Alert("bad", message)
@@ -273,7 +273,7 @@ def _journal(stats: dict[str, Any]) -> Iterator[Alert]:
         yield Alert("bad", _("The journal index is not being updated, so the admin may show outdated data."))
     elif stats["index_lag_s"] > INDEX_LAG_S:
         text = _("The admin is %(duration)s behind the journal because the journal owner is busy.")
-        yield Alert("wait", text % {"duration": format_duration(timedelta(seconds=stats["index_lag_s"]))})
+        yield Alert("wait", text % {"duration": format_seconds(stats["index_lag_s"])})
     if (stats["last_write_s"] or 0) > SLOW_WRITE_S:
         text = _("The last journal write took %(duration)s. The disk may be slow.")
-        yield Alert("wait", text % {"duration": format_duration(timedelta(seconds=stats["last_write_s"]))})
+        yield Alert("wait", text % {"duration": format_seconds(stats["last_write_s"])})

@@ -135,7 +135,7 @@ def _describe_finished(queue: QueueMetrics) -> str:
     if not failed:
         return text
     share = 100 * failed / finished
-    percent = format_number(share, positions=0 if share >= 10 else 1)
+    percent = format_number(share, places=0 if share >= 10 else 1)
     return _("%(finished)s, %(percent)s%% failed") % {"finished": text, "percent": percent}
 
 
@@ -146,21 +146,14 @@ def _usages(queue: QueueMetrics) -> Iterator[Usage]:
         yield _usage(text, running, limits.global_limit)
     elif queue.slots:
         yield _usage(_("Slots in use: %(used)s of %(max)s"), running, queue.slots)
-    if limits.partition is not None:
-        limit = limits.global_limit
-        if limit is not None:
-            yield Usage(
-                _("Global concurrency: %(max)s per %(key)s")
-                % {"max": format_number(limit), "key": limits.partition.key},
-                0,
-                0,
-            )
+    if limits.partition is not None and limits.global_limit is not None:
+        params = {"max": format_number(limits.global_limit), "key": limits.partition.key}
+        yield Usage(_("Global concurrency: %(max)s per %(key)s") % params, 0, 0)
     if limits.rate is not None:
         text = _("Rate limit: %(used)s of %(max)s %(unit)s per %(period)s s")
         unit = limits.rate.resource or _("jobs")
-        yield _usage(
-            text, queue.rate_spent, limits.rate.allowed, unit=unit, period=format_number(limits.rate.period_s)
-        )
+        period = format_number(limits.rate.period_s)
+        yield _usage(text, queue.rate_spent, limits.rate.allowed, unit=unit, period=period)
 
 
 def _usage(text: str, used: int, limit: int, **params: object) -> Usage:

@@ -17,13 +17,14 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay.admin.base import BelayModelAdmin, has_permission
+from django_belay.admin.base import BelayModelAdmin, has_perm
 from django_belay.admin.formatting import (
     format_cost,
     format_dollars,
     format_duration,
     format_number,
     format_relative,
+    format_seconds,
     format_tokens,
     schedule_badge,
     schedule_expression,
@@ -51,20 +52,17 @@ class OverviewAdmin(BelayModelAdmin):
     """Admin for the overview page, which refreshes automatically if JavaScript is enabled."""
 
     def has_view_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return has_permission(request, "view_job")
+        return has_perm(request, "view_job")
 
     def has_module_permission(self, request: HttpRequest) -> bool:
         return self.has_view_permission(request)
 
     def get_urls(self) -> list[URLPattern]:
-        overview_view, fragment_view = (
-            self.admin_site.admin_view(self.overview_view),
-            self.admin_site.admin_view(self.fragment_view),
-        )
+        view = self.admin_site.admin_view(self.overview_view)
         return [
-            path("", overview_view, name="belay_overview"),
-            path("", overview_view, name="belay_overview_changelist"),  # The admin index links to this name.
-            path("part/", fragment_view, name="belay_overview_part"),
+            path("", view, name="belay_overview"),
+            path("", view, name="belay_overview_changelist"),  # The admin index links to this name.
+            path("part/", self.admin_site.admin_view(self.fragment_view), name="belay_overview_part"),
         ]
 
     @method_decorator(transaction.non_atomic_requests)  # The page must render even after a storage error.
@@ -92,7 +90,7 @@ class OverviewAdmin(BelayModelAdmin):
             "alerts": alerts[:VISIBLE_ALERTS],
             "more_alerts": alerts[VISIBLE_ALERTS:],
             "metrics": metrics,
-            "can_view_queues": has_permission(request, "view_queue"),
+            "can_view_queues": has_perm(request, "view_queue"),
             "tiles": tiles[:VISIBLE_TILES],
             "more_tiles": tiles[VISIBLE_TILES:],
             "has_charts": any(tile.chart for tile in tiles),
@@ -107,9 +105,7 @@ class OverviewAdmin(BelayModelAdmin):
 
 def _filter_links(request: HttpRequest, alert: Alert) -> Alert:
     """Return the alert without the links that the user has no permission to follow."""
-    return replace(
-        alert, links=tuple(link for link in alert.links if has_permission(request, link.permission))
-    )
+    return replace(alert, links=tuple(link for link in alert.links if has_perm(request, link.permission)))
 
 
 def _heading(alerts: Sequence[Alert]) -> str:
@@ -131,11 +127,10 @@ def _spend(metrics: Metrics) -> Iterator[dict[str, Any]]:
     spend = metrics.spend
     if not any(spend.usd_micros) and not any(spend.tokens):
         return
+    partial_title = _("Last %(duration)s") % {"duration": format_duration(spend.covered)}
     is_full_day = spend.covered >= len(spend.usd_micros) * HOUR
     yield {
-        "title": _("Last hour")
-        if spend.covered >= HOUR
-        else _("Last %(duration)s") % {"duration": format_duration(spend.covered)},
+        "title": _("Last hour") if spend.covered >= HOUR else partial_title,
         "sum": format_dollars(spend.usd_micros[-1]),
         "tokens": format_tokens(spend.tokens[-1]),
         "kinds": [
@@ -144,9 +139,7 @@ def _spend(metrics: Metrics) -> Iterator[dict[str, Any]]:
         ],
     }
     yield {
-        "title": _("Last 24 hours")
-        if is_full_day
-        else _("Last %(duration)s") % {"duration": format_duration(spend.covered)},
+        "title": _("Last 24 hours") if is_full_day else partial_title,
         "sum": format_dollars(sum(spend.usd_micros)),
         "tokens": format_tokens(sum(spend.tokens)),
         "chart": render_bars(spend.usd_micros if any(spend.usd_micros) else spend.tokens),
@@ -163,17 +156,15 @@ def _workers(metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
     for worker in metrics.workers:
         if worker.status in badges:
             node, stats = worker.node, worker.stats
-            yield (
-                link(node.incarnation, worker_jobs_url(worker)),
-                {
-                    _("State"): tone_badge(*badges[worker.status]),
-                    _("Last claim"): format_relative(node.claimed_at, metrics.now) or _("never"),
-                    _("Running"): _format_count(stats.get("running")),
-                    _("Free slots"): _format_count(stats.get("free")),
-                    _("Processed"): _format_count(stats.get("ran")),
-                    _("Started"): format_relative(node.started_at, metrics.now),
-                },
-            )
+            cells = {
+                _("State"): tone_badge(*badges[worker.status]),
+                _("Last claim"): format_relative(node.claimed_at, metrics.now) or _("never"),
+                _("Running"): _format_count(stats.get("running")),
+                _("Free slots"): _format_count(stats.get("free")),
+                _("Processed"): _format_count(stats.get("ran")),
+                _("Started"): format_relative(node.started_at, metrics.now),
+            }
+            yield link(node.incarnation, worker_jobs_url(worker)), cells
 
 
 def _format_count(value: JSON) -> str:
@@ -183,28 +174,23 @@ def _format_count(value: JSON) -> str:
 
 def _schedules(request: HttpRequest, metrics: Metrics) -> Iterator[tuple[str, dict[str, str]]]:
     """Yield a table row for each schedule."""
-    can_view = has_permission(request, "view_cron")
+    can_view = has_perm(request, "view_cron")
     for item in metrics.schedules:
         name = item.schedule.name
-        yield (
-            link(name, page_url("cron_change", name) if can_view else ""),
-            {
-                _("Expression"): schedule_expression(item.schedule),
-                _("Next run"): _next_run(item, metrics.now),
-                _("Last run"): _last_run(item, metrics.now),
-            },
-        )
+        cells = {
+            _("Expression"): schedule_expression(item.schedule),
+            _("Next run"): _next_run(item, metrics.now),
+            _("Last run"): _last_run(item, metrics.now),
+        }
+        yield link(name, page_url("cron_change", name) if can_view else ""), cells
 
 
 def _next_run(item: ScheduleMetrics, now: datetime) -> str:
     schedule = item.schedule
     if schedule.problem is not None or schedule.paused:
         return schedule_badge(schedule)
-    text = (
-        ""
-        if schedule.next_run is None
-        else time_tag(format_relative(schedule.next_run, now), schedule.next_run)
-    )
+    at = schedule.next_run
+    text = "" if at is None else time_tag(format_relative(at, now), at)
     return text if item.missed is None else format_html("{} {}", text, tone_badge("bad", _("missed")))
 
 
@@ -219,51 +205,25 @@ def _last_run(item: ScheduleMetrics, now: datetime) -> str:
 def _storage(metrics: Metrics) -> Iterator[tuple[str, str]]:
     """Yield the storage statistics as (label, value) pairs."""
     lag = metrics.now - metrics.oldest_expired_lease if metrics.oldest_expired_lease else None
-    yield (
-        _("Expired leases"),
-        _("oldest expired %(duration)s ago") % {"duration": format_duration(lag)} if lag else _("none"),
-    )
+    oldest = _("oldest expired %(duration)s ago") % {"duration": format_duration(lag)}
+    yield _("Expired leases"), oldest if lag else _("none")
     stats: dict[str, Any] = dict(metrics.storage)
     yield from _journal(stats) if "generation" in stats else _postgres(stats)
 
 
 def _postgres(stats: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    rows = _("about %(rows)s live, %(dead)s dead")
-    yield (
-        _("Rows in belay_jobs"),
-        rows % {"rows": format_number(stats["rows"]), "dead": format_number(stats["dead_rows"])},
-    )
-    yield _("Last vacuum"), _format_age(stats["vacuumed_s"]) or _("never")
-    age_s = stats["transaction_s"]
-    yield (
-        _("Oldest open transaction"),
-        _("none") if age_s is None else format_duration(timedelta(seconds=age_s)),
-    )
+    counts = {"rows": format_number(stats["rows"]), "dead": format_number(stats["dead_rows"])}
+    yield _("Rows in belay_jobs"), _("about %(rows)s live, %(dead)s dead") % counts
+    age = format_seconds(stats["vacuumed_s"])
+    yield _("Last vacuum"), _("%(duration)s ago") % {"duration": age} if age else _("never")
+    yield _("Oldest open transaction"), format_seconds(stats["transaction_s"]) or _("none")
 
 
 def _journal(stats: dict[str, Any]) -> Iterator[tuple[str, str]]:
     yield _("Generation"), stats["generation"]
-    size = _("%(base)s base, %(tail)s appended")
-    yield (
-        _("Size"),
-        size % {"base": filesizeformat(stats["base_bytes"]), "tail": filesizeformat(stats["bytes"])},
-    )
+    sizes = {"base": filesizeformat(stats["base_bytes"]), "tail": filesizeformat(stats["bytes"])}
+    yield _("Size"), _("%(base)s base, %(tail)s appended") % sizes
     yield _("Records since the last compaction"), format_number(stats["last_sequence"])
-    last, lag = stats["last_write_s"], stats["index_lag_s"]
-    yield (
-        _("Last write duration"),
-        _("no writes yet") if last is None else format_duration(timedelta(seconds=last)),
-    )
-    yield (
-        _("Index lag"),
-        _("index is not being updated") if lag is None else format_duration(timedelta(seconds=lag)),
-    )
+    yield _("Last write duration"), format_seconds(stats["last_write_s"]) or _("no writes yet")
+    yield _("Index lag"), format_seconds(stats["index_lag_s"]) or _("index is not being updated")
     yield _("Available space"), filesizeformat(stats["room_bytes"])
-
-
-def _format_age(seconds: float | None) -> str:
-    return (
-        ""
-        if seconds is None
-        else _("%(duration)s ago") % {"duration": format_duration(timedelta(seconds=seconds))}
-    )
