@@ -96,12 +96,12 @@ class JobQuerySet(ReadOnlyQuerySet):
 
     def ready(self, now: datetime | None = None) -> JobQuerySet:
         """Return ready jobs that are due."""
-        due = models.Q(ready_at__isnull=True) | models.Q(ready_at__lte=now or _now())
+        due = models.Q(ready_at__isnull=True) | models.Q(ready_at__lte=now or conf.clock().now())
         return self.filter(due, state="ready")
 
     def scheduled(self, now: datetime | None = None) -> JobQuerySet:
         """Return ready jobs that are not yet due because they are scheduled, backing off or snoozed."""
-        return self.filter(state="ready", ready_at__gt=now or _now())
+        return self.filter(state="ready", ready_at__gt=now or conf.clock().now())
 
     def running(self) -> JobQuerySet:
         """Return jobs that are leased to a worker."""
@@ -158,10 +158,6 @@ class JobQuerySet(ReadOnlyQuerySet):
     def cancel_requested(self) -> JobQuerySet:
         """Return running jobs whose cancellation has been requested."""
         return self.running().filter(cancel_requested=True)
-
-
-def _now() -> datetime:
-    return conf.clock().now()
 
 
 class Job(ReadOnlyModel):

@@ -69,7 +69,7 @@ class CronAdmin(NamedObjectAdmin):
                 "One job will be enqueued immediately. The next scheduled run is not affected."
             ),
             perform=_run_now,
-            log_message=gettext_lazy("Run manually."),
+            log_message=gettext_lazy("Triggered manually."),
         ),
         ObjectAction(
             name="pause",

@@ -136,8 +136,9 @@ class NamedObjectAdmin(BelayModelAdmin):
             lambda: action.perform(name, form.cleaned_data),
             log_message=lambda: str(action.log_message),
         )
-        is_gone = is_done and action.redirect_to_list
-        return HttpResponseRedirect(self.list_url if is_gone else self.change_url(name))
+        if is_done and action.redirect_to_list:
+            return HttpResponseRedirect(page_url(f"{self.opts.model_name}_changelist"))
+        return HttpResponseRedirect(self.change_url(name))
 
     def apply_change(
         self, request: HttpRequest, name: str, work: Callable[[], str], *, log_message: Callable[[], str]
@@ -153,10 +154,6 @@ class NamedObjectAdmin(BelayModelAdmin):
             wait_for_index()
         self.message_user(request, message)
         return True
-
-    @property
-    def list_url(self) -> str:
-        return page_url(f"{self.opts.model_name}_changelist")
 
     def change_url(self, name: str) -> str:
         return page_url(f"{self.opts.model_name}_change", name)

@@ -74,11 +74,6 @@ def build_payload(value: Any, *, url: str = "") -> Payload:
     return Payload(line=line[: MAX_LINE - 1] + "…", text=text[:MAX_TEXT], note=note, url=url if note else "")
 
 
-def oversized_payload(size: int, *, url: str) -> Payload:
-    """Return a placeholder for a value that was too large to load."""
-    return Payload(note=filesizeformat(size), url=url)
-
-
 def format_full_value(value: Any) -> str:
     """Format a decoded value without truncation. Encrypted values are replaced by a placeholder."""
     return _placeholder(value) or _escape_invisible(

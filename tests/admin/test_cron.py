@@ -200,7 +200,7 @@ def test_odd_rows_of_others_break_no_page(admin_client: Client) -> None:
     for page in (listing, admin_client.get(url)):
         assert page.status_code == 200
         assert hostile not in page.content.decode()
-        assert "broken" in text_of(page)
+        assert " invalid " in text_of(page)
     assert admin_client.get(page_of("gone")).status_code == 302
 
 

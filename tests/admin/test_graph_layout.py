@@ -59,7 +59,7 @@ def test_double_lines_and_those_to_nowhere_are_left_out() -> None:
 
 
 def test_nothing_is_a_picture_too() -> None:
-    assert arrange([], []) == Layout(places={}, lines=(), columns=0, rows=0)
+    assert arrange([], []) == Layout(positions={}, lines=(), columns=0, rows=0)
 
 
 NODES = st.integers(0, 14)

@@ -241,7 +241,7 @@ def test_schedules_that_are_broken_missed_or_fail(viewer: Client) -> None:
     [job] = claim()
     end(job, Failed(error={"error": "boom"}))
     said = " ".join(alarms(viewer))
-    assert "Schedule broken cannot run: cron expression '@nightly'" in said
+    assert "Schedule broken cannot run: Invalid cron expression '@nightly'" in said
     assert "Schedule strange enqueues no.such, which is not registered in this project" in said
     assert "Schedule missed missed its run at" in said
     assert "The last job of schedule fails failed" in said

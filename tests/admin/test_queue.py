@@ -143,7 +143,7 @@ def test_odd_rows_and_names_break_no_page(admin_client: Client) -> None:
     assert b"<b>" not in listing.content
     (url,) = re.findall(r'<a href="([^"]*)">a/b &quot;&lt;b&gt;</a>', listing.content.decode())
     page = admin_client.get(url)
-    assert "what is no known key" in text_of(page)
+    assert "what is not a valid option" in text_of(page)
     assert admin_client.post(url, {"limit_max": "3"}).url == url
     assert queues.get(name).opts == {"limit": 3}
     assert admin_client.get(reverse("admin:belay_queue_change", args=["x" * 300])).status_code == 302

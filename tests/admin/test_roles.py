@@ -46,7 +46,7 @@ def test_operators_act_and_viewers_look() -> None:
 def test_a_dry_run_changes_nothing_and_says_the_same() -> None:
     said = roles("--dry-run")
     assert not Group.objects.exists()
-    assert roles() == said.replace("would get", "got")
+    assert roles() == said.replace("Would add", "Added")
 
 
 def test_again_it_completes_and_takes_nothing_away() -> None:
@@ -54,15 +54,15 @@ def test_again_it_completes_and_takes_nothing_away() -> None:
     group = Group.objects.get(name="watch")
     group.permissions.remove(Permission.objects.get(codename="view_queue"))
     group.permissions.add(Permission.objects.get(codename="erase_payload"))
-    assert "watch got belay.view_queue\n" in roles("--viewers", "watch")
-    assert roles("--viewers", "watch").count("has all that it needs") == 2
+    assert "Added permissions to group 'watch': belay.view_queue\n" in roles("--viewers", "watch")
+    assert roles("--viewers", "watch").count("is up to date") == 2
     assert group.permissions.filter(codename="erase_payload").exists()
     (line, _) = roles("--viewers", "watch", "--format", "json").splitlines()
     assert json.loads(line) == {"group": "watch", "added": [], "dry_run": False}
 
 
 def test_one_name_for_both_is_refused() -> None:
-    with pytest.raises(CommandError, match="different names"):
+    with pytest.raises(CommandError, match="different groups"):
         roles("--viewers", "x", "--operators", "x")
 
 
@@ -71,5 +71,5 @@ def test_without_tables_it_names_migrate(monkeypatch: pytest.MonkeyPatch) -> Non
         raise ProgrammingError('relation "auth_permission" does not exist')
 
     monkeypatch.setattr(Permission.objects, "filter", fail)
-    with pytest.raises(CommandError, match="run migrate first"):
+    with pytest.raises(CommandError, match=r"manage\.py migrate"):
         roles()

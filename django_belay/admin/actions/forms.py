@@ -16,6 +16,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import queues
 from django_belay._api.control import MAX_TEXT, check_payload
+from django_belay._options import INT4
 from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.job import JSON
@@ -29,8 +30,6 @@ ActionParams: TypeAlias = dict[str, Any]
 #: Limits on the jobs examined for signal names, and on the names listed in the help text.
 MAX_SCANNED_JOBS: Final = 1_000
 MAX_LISTED_NAMES: Final = 20
-
-_INT4: Final = 2**31
 
 
 class ActionForm(forms.Form):
@@ -178,8 +177,8 @@ class MoveForm(ActionForm):
     priority = forms.IntegerField(
         label=_("Priority"),
         required=False,
-        min_value=-_INT4,
-        max_value=_INT4 - 1,
+        min_value=-INT4 - 1,
+        max_value=INT4,
         help_text=_("Jobs with lower numbers run first. Leave blank to keep the current priority."),
     )
 

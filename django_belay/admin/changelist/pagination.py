@@ -47,7 +47,7 @@ class JobChangeList(FilterOnlyChangeList):
         if cursor is not None and cursor[1] == "newer":
             ids = self._newer_page(int(cursor[2]), size)
         elif cursor is not None:
-            ids = self._older_page(IdRange(before=int(cursor[2])), size)
+            ids = self._paginate(self.queryset.scan(IdRange(before=int(cursor[2])), size), size)
             self.newer = self._page_query("newer", ids[0] if ids else int(cursor[2]) - 1)
         else:
             ids = self._first_page(size)
@@ -61,9 +61,6 @@ class JobChangeList(FilterOnlyChangeList):
         result = self.queryset.scan(IdRange(), max(MAX_COUNTED, size))
         self.count = DisplayCount(len(result.ids), has_more=result.has_more or result.end is not None)
         return self._paginate(result, size)
-
-    def _older_page(self, span: IdRange, size: int) -> Sequence[int]:
-        return self._paginate(self.queryset.scan(span, size), size)
 
     def _paginate(self, result: ScanResult, size: int) -> Sequence[int]:
         ids = result.ids[:size]

@@ -42,7 +42,9 @@ def load_payload_text(job_id: int, source: str, name: str) -> str | None:
     if length > MAX_BYTES:
         return _("This value is too large to display (%(size)s).") % {"size": filesizeformat(length)}
     value = rows.values_list(column, flat=True).first()
-    return _text(envelope.decode_or_opaque(value) if is_binary else value)
+    if is_binary:
+        value = envelope.decode_or_opaque(value)
+    return format_full_value(value.as_json() if isinstance(value, Opaque) else value)
 
 
 def _locate(job_id: int, source: str, name: str) -> tuple[QuerySet[Any] | None, str]:
@@ -58,7 +60,3 @@ def _locate(job_id: int, source: str, name: str) -> tuple[QuerySet[Any] | None, 
     if source in ("input", "meta", "result", "errors"):
         return Job.objects.filter(pk=job_id), source
     return None, ""
-
-
-def _text(value: Any) -> str:
-    return format_full_value(value.as_json() if isinstance(value, Opaque) else value)

@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 from itertools import groupby
 from typing import Any, Final
 
+from django.template.defaultfilters import filesizeformat
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -21,14 +22,7 @@ from django_belay.admin.formatting import (
     format_tokens,
     parse_timestamp,
 )
-from django_belay.admin.payload import (
-    Payload,
-    build_payload,
-    decode,
-    format_name,
-    oversized_payload,
-    sanitize,
-)
+from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
 from django_belay.admin.urls import JobUrls
 from django_belay.contract.names import CHILDREN_SIGNAL, STEER_SIGNAL, is_reserved, job_scope, spawn_stem
 from django_belay.models import Job
@@ -206,7 +200,7 @@ class Timeline:
                 at=row["inserted_at"],
                 tone="wait",
                 text=text,
-                payload=self._payload(row, "signal", signal_key(row["scope"], row["name"]), _identity),
+                payload=self._payload(row, "signal", signal_key(row["scope"], row["name"])),
             )
 
     def _spawned(self, name: str | None) -> Sequence[str]:
@@ -237,7 +231,9 @@ class Timeline:
                 )
                 yield TimelineEntry(key=f"action-{entry.pk}", at=entry.action_time, tone="wait", text=text)
 
-    def _payload(self, row: dict[str, Any], source: str, name: str, decode: Decode) -> Payload | None:
+    def _payload(
+        self, row: dict[str, Any], source: str, name: str, decode: Decode | None = None
+    ) -> Payload | None:
         return (
             build_row_payload(row, self.urls.value(self.job.pk, source, name), decode)
             if self.with_payloads
@@ -245,20 +241,13 @@ class Timeline:
         )
 
 
-def _identity(value: Any) -> Any:
-    """Return ``value`` unchanged, for JSON columns that are already decoded."""
-    return value
-
-
-def build_row_payload(row: dict[str, Any], url: str, decode: Decode) -> Payload | None:
+def build_row_payload(row: dict[str, Any], url: str, decode: Decode | None = None) -> Payload | None:
     """Build the payload for a row that is annotated with ``size`` and ``content``."""
     if row["size"] is None:
         return None
-    return (
-        oversized_payload(row["size"], url=url)
-        if row["content"] is None
-        else build_payload(decode(row["content"]), url=url)
-    )
+    if row["content"] is None:  # Too large to load with the page.
+        return Payload(note=filesizeformat(row["size"]), url=url)
+    return build_payload(decode(row["content"]) if decode else row["content"], url=url)
 
 
 def add_times(items: Iterable[TimelineEntry], now: datetime) -> list[TimelineEntry]:
@@ -284,9 +273,7 @@ def build_event_entries(
 ) -> Iterator[TimelineEntry]:
     for row in rows:
         number = str(row["seq"])
-        content = (
-            build_row_payload(row, urls.value(job_id, "event", number), _identity) if with_payloads else None
-        )
+        content = build_row_payload(row, urls.value(job_id, "event", number)) if with_payloads else None
         text = format_html(_("Event {number}"), number=number)
         yield TimelineEntry(
             key=f"event-{number}", at=row["inserted_at"], tone="still", text=text, payload=content

@@ -172,16 +172,12 @@ def _waiting(queue: QueueMetrics, metrics: Metrics, *, has_workers: bool) -> Ite
         "count": format_number(queue.stats.ready),
         "duration": waited,
     }
-    yield Alert(level, message, (_due_jobs_link(queue.name), _queue_link(queue)), queue.name)
+    queue_link = Link(page_url("queue_change", queue.name), _("View queue"), "view_queue")
+    yield Alert(level, message, (_due_jobs_link(queue.name), queue_link), queue.name)
 
 
 def _due_jobs_link(queue: str | None = None) -> Link:
-    url = jobs_url(state="ready") if queue is None else jobs_url(state="ready", queue=queue)
-    return Link(url, _("View due jobs"))
-
-
-def _queue_link(queue: QueueMetrics) -> Link:
-    return Link(page_url("queue_change", queue.name), _("View queue"), "view_queue")
+    return Link(jobs_url(state="ready", queue=queue), _("View due jobs"))
 
 
 def _explain_backlog(queue: QueueMetrics) -> str:
