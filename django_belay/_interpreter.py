@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 
-def python() -> str:
+def find_python() -> str:
     """Return the interpreter's path, even in a server that embeds Python and changes ``sys.executable``."""
     if Path(sys.executable or "").name.startswith("python"):
         return sys.executable

@@ -9,8 +9,8 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from django_belay._api.timezones import MUST_BE_AWARE, zoned
-from django_belay.conf._reader import as_seconds, nearest
+from django_belay._api.timezones import MUST_BE_AWARE, to_aware
+from django_belay.conf._reader import as_seconds, suggest_name
 from django_belay.contract.json_value import check_json
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, InvalidInput
@@ -27,15 +27,15 @@ OF_THE_CODE = (
     "backoff", "retry_on", "give_up_on", "timeout", "expires", "chunk", "isolation", "on_failure",
 )  # fmt: skip
 
-MAX_NAME = 255
-INT4 = 2**31 - 1
+MAX_NAME_LENGTH = 255
+MAX_INT4 = 2**31 - 1
 # A smaller limit was almost certainly not meant in bytes.
 MIN_MEMORY = 1024 * 1024
 # Control characters and lone surrogates. PostgreSQL cannot store some of these as text.
 _INVALID_CHARACTERS = re.compile("[\x00-\x1f\x7f\ud800-\udfff]")
 
 
-def merge(
+def merge_options(
     base: JobOptions, overrides: Mapping[str, Any], *, where: str, allowed: Collection[str]
 ) -> JobOptions:
     """Validate ``overrides`` and apply them to a copy of ``base``. ``where`` prefixes error messages."""
@@ -43,7 +43,7 @@ def merge(
     for name, value in overrides.items():
         if name not in allowed:
             is_definition_option = name in (*OF_THE_CODE, "kind", "aliases")
-            hint = "Set it in the job's decorator." if is_definition_option else nearest(name, allowed)
+            hint = "Set it in the job's decorator." if is_definition_option else suggest_name(name, allowed)
             raise ConfigurationError(f"{where} does not accept the option {name!r}. {hint}")
         cleaned[name] = _CHECKS[name](f"{where}: {name}", value)
     return replace(base, **cleaned)
@@ -51,9 +51,14 @@ def merge(
 
 def check_name(label: str, value: object, error: Callable[[str], Exception] = ConfigurationError) -> str:
     """Return ``value`` if it is a valid name, as for a queue or kind. Otherwise raise ``error``."""
-    if not isinstance(value, str) or not value or len(value) > MAX_NAME or _INVALID_CHARACTERS.search(value):
+    if (
+        not isinstance(value, str)
+        or not value
+        or len(value) > MAX_NAME_LENGTH
+        or _INVALID_CHARACTERS.search(value)
+    ):
         raise error(
-            f"{label} must be a string of 1 to {MAX_NAME} characters without control characters, "
+            f"{label} must be a string of 1 to {MAX_NAME_LENGTH} characters without control characters, "
             f"got {reprlib.repr(value)}."
         )
     return value
@@ -63,9 +68,9 @@ def _invalid(label: str, expected: str, value: object) -> ConfigurationError:
     return ConfigurationError(f"{label} must be {expected}, got {reprlib.repr(value)}.")
 
 
-def _check_integer(label: str, value: object, minimum: int = -INT4 - 1) -> int:
-    if type(value) is not int or not minimum <= value <= INT4:
-        raise _invalid(label, f"an integer from {minimum:,} to {INT4:,}", value)
+def _check_integer(label: str, value: object, minimum: int = -MAX_INT4 - 1) -> int:
+    if type(value) is not int or not minimum <= value <= MAX_INT4:
+        raise _invalid(label, f"an integer from {minimum:,} to {MAX_INT4:,}", value)
     return value
 
 
@@ -140,7 +145,7 @@ def _check_run_after(label: str, value: Any) -> datetime | timedelta | None:
         return value
     if not isinstance(value, datetime):
         raise _invalid(label, "an aware datetime or a timedelta", value)
-    if (timestamp := zoned(value)) is None:
+    if (timestamp := to_aware(value)) is None:
         raise ConfigurationError(f"{label} {MUST_BE_AWARE}")
     return timestamp
 

@@ -14,8 +14,8 @@ from asgiref.sync import sync_to_async
 
 from django_belay import conf
 from django_belay._api import control
-from django_belay._api.async_wrappers import twin
-from django_belay._api.enqueue import CallMaker
+from django_belay._api.async_wrappers import make_async
+from django_belay._api.enqueue import JobBuilder
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.workflow_graph import IGNORABLE
@@ -80,7 +80,7 @@ class Batch:
         Raises:
             InvalidInput: An input is invalid. The inputs before it remain in the batch.
         """
-        for row in CallMaker(job.definition, job.options, self._now).make_many(inputs):
+        for row in JobBuilder(job.definition, job.options, self._now).make_many(inputs):
             self._append(row)
 
     def enqueue(self) -> BatchHandle:
@@ -210,7 +210,7 @@ class BatchHandle(WorkflowHandle):
         control.check_text("reason", reason)
         keep = () if on_complete else (ON_COMPLETE,)
         return control.after_commit(
-            lambda: self._cancel(reason, keep=keep), what=f"cancelling batch {self.id!r}", join=join
+            lambda: self._cancel(reason, keep=keep), description=f"cancelling batch {self.id!r}", join=join
         )
 
     async def acancel(
@@ -227,4 +227,4 @@ def get(batch_id: str) -> BatchHandle:
     return BatchHandle(batch_id)
 
 
-aget = twin(get)
+aget = make_async(get)

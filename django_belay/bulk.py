@@ -22,10 +22,18 @@ from itertools import islice
 from typing import Any
 
 from django_belay import conf
-from django_belay._api.async_wrappers import twin, twin_of_iterator
-from django_belay._api.control import check_move, check_text, instant_of, report_cancelled
+from django_belay._api.async_wrappers import make_async, make_async_iterator
+from django_belay._api.control import check_move, check_text, report_cancelled, resolve_timestamp
 from django_belay.client import job_filter
-from django_belay.contract.state import INCOMPLETE, MOVABLE, RESCHEDULABLE, STATES, TERMINAL, State, sources
+from django_belay.contract.state import (
+    INCOMPLETE,
+    MOVABLE,
+    RESCHEDULABLE,
+    STATES,
+    TERMINAL,
+    State,
+    source_states,
+)
 from django_belay.db import storage_for_client
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.storage.base import Controlled, JobFilter, Storage
@@ -72,7 +80,11 @@ def retry(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
     """Retry failed and cancelled jobs. In a workflow, dependencies are retried before their dependents."""
     # The storage backend needs all the IDs at once to order them. It commits them in batches itself.
     yield from _apply_in_batches(
-        jobs, sources("retry"), limit, lambda storage, ids, now: storage.retry_many(ids, now=now), size=None
+        jobs,
+        source_states("retry"),
+        limit,
+        lambda storage, ids, now: storage.retry_many(ids, now=now),
+        size=None,
     )
 
 
@@ -96,7 +108,7 @@ def reschedule(
     jobs: JobFilter, at: datetime | timedelta, *, limit: int | None = None
 ) -> Iterator[Controlled]:
     """Change when ready jobs run or awaiting jobs time out. See ``client.reschedule()``."""
-    ready_at = instant_of(at)
+    ready_at = resolve_timestamp(at)
     yield from _apply_to_each(
         jobs,
         RESCHEDULABLE,
@@ -121,14 +133,14 @@ def move(
 def freeze(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
     """Prevent ready and awaiting jobs from running until they are unfrozen."""
     yield from _apply_to_each(
-        jobs, sources("freeze"), limit, lambda storage, job_id, now: storage.freeze(job_id, now=now)
+        jobs, source_states("freeze"), limit, lambda storage, job_id, now: storage.freeze(job_id, now=now)
     )
 
 
 def unfreeze(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
     """Allow frozen jobs to run again."""
     yield from _apply_to_each(
-        jobs, sources("unfreeze"), limit, lambda storage, job_id, now: storage.unfreeze(job_id, now=now)
+        jobs, source_states("unfreeze"), limit, lambda storage, job_id, now: storage.unfreeze(job_id, now=now)
     )
 
 
@@ -199,11 +211,11 @@ def _storage() -> Storage:
     return client.storage
 
 
-acount = twin(count)
-acancel = twin_of_iterator(cancel, batch=BATCH)
-aerase_payload = twin_of_iterator(erase_payload, batch=BATCH)
-afreeze = twin_of_iterator(freeze, batch=BATCH)
-amove = twin_of_iterator(move, batch=BATCH)
-areschedule = twin_of_iterator(reschedule, batch=BATCH)
-aretry = twin_of_iterator(retry, batch=BATCH)
-aunfreeze = twin_of_iterator(unfreeze, batch=BATCH)
+acount = make_async(count)
+acancel = make_async_iterator(cancel, batch=BATCH)
+aerase_payload = make_async_iterator(erase_payload, batch=BATCH)
+afreeze = make_async_iterator(freeze, batch=BATCH)
+amove = make_async_iterator(move, batch=BATCH)
+areschedule = make_async_iterator(reschedule, batch=BATCH)
+aretry = make_async_iterator(retry, batch=BATCH)
+aunfreeze = make_async_iterator(unfreeze, batch=BATCH)

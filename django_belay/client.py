@@ -21,7 +21,7 @@ from typing import Any
 
 from django_belay import conf
 from django_belay._api import enqueue
-from django_belay._api.async_wrappers import twin
+from django_belay._api.async_wrappers import make_async
 from django_belay._api.control import (
     cancel,
     check_id,
@@ -43,8 +43,8 @@ from django_belay._api.control import (
 )
 from django_belay._api.replay import replay
 from django_belay._api.results import aawait_result, await_result
-from django_belay._api.timezones import MUST_BE_AWARE, zoned
-from django_belay._options import OF_THE_ROW, check_name, merge
+from django_belay._api.timezones import MUST_BE_AWARE, to_aware
+from django_belay._options import OF_THE_ROW, check_name, merge_options
 from django_belay.contract.job import JSON
 from django_belay.contract.state import STATES, State
 from django_belay.db import storage_for_client
@@ -133,10 +133,10 @@ def enqueue_job(
     arguments = {} if input is None else input
     where = f"enqueue_job({kind!r})"
     if definition is not None:
-        merged = merge(definition.options, options, where=where, allowed=OF_THE_ROW)
-        job = enqueue.CallMaker(definition, merged, now).make((), definition.codec.decode(arguments))
+        merged = merge_options(definition.options, options, where=where, allowed=OF_THE_ROW)
+        job = enqueue.JobBuilder(definition, merged, now).make((), definition.codec.decode(arguments))
     else:
-        merged = merge(JobOptions(), options, where=where, allowed=OF_THE_ROW)
+        merged = merge_options(JobOptions(), options, where=where, allowed=OF_THE_ROW)
         job = enqueue.build_foreign_job(kind, enqueue.check_mapping(arguments), merged, now)
     return JobHandle.of_insertion(enqueue.insert_one(job, now))
 
@@ -171,7 +171,7 @@ def list_jobs(
         before_id: Only jobs with a lower ID. Pass the last ID of a page to get the next page.
         limit: The maximum number of jobs to return, capped at 10,000.
     """
-    check_number("limit", limit, least=-(2**63), most=2**63 - 1)
+    check_number("limit", limit, minimum=-(2**63), maximum=2**63 - 1)
     criteria = job_filter(
         ids=ids, states=states, queue=queue, kind=kind, workflow_id=workflow_id,
         parent_id=parent_id, since=since, before_id=before_id,
@@ -204,11 +204,11 @@ def job_filter(
     for job_id in (*(ids or ()), *(() if parent_id is None else (parent_id,))):
         check_id(job_id)
     if before_id is not None:
-        check_number("before_id", before_id, least=0, most=2**63 - 1)
+        check_number("before_id", before_id, minimum=0, maximum=2**63 - 1)
     if since is not None:
         if not isinstance(since, datetime):
             raise InvalidInput(f"must be a datetime, got {type(since).__name__}.", path="since")
-        if (since := zoned(since)) is None:
+        if (since := to_aware(since)) is None:
             raise InvalidInput(MUST_BE_AWARE, path="since")
     return JobFilter(
         ids=ids, states=states, queue=queue, kind=kind, workflow_id=workflow_id,
@@ -221,22 +221,22 @@ def stats() -> list[QueueStats]:
     return storage_for_client().storage.queue_stats(now=conf.clock().now())
 
 
-acancel = twin(cancel)
-aclear_signal = twin(clear_signal)
-aenqueue_job = twin(enqueue_job)
-aerase_payload = twin(erase_payload)
-afreeze = twin(freeze)
-aget = twin(get)
-aget_events = twin(get_events)
-aget_row = twin(get_row)
-aget_steps = twin(get_steps)
-alist_jobs = twin(list_jobs)
-amove = twin(move)
-areplay = twin(replay)
-areschedule = twin(reschedule)
-aretry = twin(retry)
-asignal = twin(signal)
-asignals = twin(signals)
-astats = twin(stats)
-asteer = twin(steer)
-aunfreeze = twin(unfreeze)
+acancel = make_async(cancel)
+aclear_signal = make_async(clear_signal)
+aenqueue_job = make_async(enqueue_job)
+aerase_payload = make_async(erase_payload)
+afreeze = make_async(freeze)
+aget = make_async(get)
+aget_events = make_async(get_events)
+aget_row = make_async(get_row)
+aget_steps = make_async(get_steps)
+alist_jobs = make_async(list_jobs)
+amove = make_async(move)
+areplay = make_async(replay)
+areschedule = make_async(reschedule)
+aretry = make_async(retry)
+asignal = make_async(signal)
+asignals = make_async(signals)
+astats = make_async(stats)
+asteer = make_async(steer)
+aunfreeze = make_async(unfreeze)

@@ -23,23 +23,23 @@ class Deferred(Generic[T]):
     the process dies between the commit and the callback.
     """
 
-    def __init__(self, work: Callable[[], T], what: str) -> None:
+    def __init__(self, work: Callable[[], T], description: str) -> None:
         self._work: Callable[[], T] | None = work
-        self._description = what
+        self._description = description
         self._value: T | None = None
         self._error: Exception | None = None
         self._is_done = False
 
     @classmethod
-    def until_commit(cls, work: Callable[[], T], *, using: str, what: str) -> Self:
+    def until_commit(cls, work: Callable[[], T], *, using: str, description: str) -> Self:
         """Schedule ``work`` to run when the transaction on the database ``using`` commits."""
         connection = connections[using]
         if not connection.in_atomic_block and not connection.get_autocommit():
             raise ConfigurationError(
-                f"Cannot defer {what} until commit because autocommit is off for the database "
+                f"Cannot defer {description} until commit because autocommit is off for the database "
                 f"{using!r}. Use transaction.atomic(using={using!r}) instead of turning autocommit off."
             )
-        deferred = cls(work, what)
+        deferred = cls(work, description)
         transaction.on_commit(deferred.run, using=using)
         return deferred
 
@@ -96,8 +96,8 @@ class JoiningDeferred(Deferred[T]):
     """
 
     @classmethod
-    def until_commit(cls, work: Callable[[], T], *, using: str, what: str) -> Self:
-        deferred = super().until_commit(work, using=using, what=what)
+    def until_commit(cls, work: Callable[[], T], *, using: str, description: str) -> Self:
+        deferred = super().until_commit(work, using=using, description=description)
         connection = transaction.get_connection(using)
         # captureOnCommitCallbacks() tracks callbacks by position, so keep their order in a TestCase.
         if connection.in_atomic_block and not connection.atomic_blocks[0]._from_testcase:

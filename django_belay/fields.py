@@ -26,7 +26,7 @@ from django.db.models.functions.datetime import TruncBase
 from django.utils import timezone
 
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.job import flat_texts
+from django_belay.contract.job import flatten_text_array
 from django_belay.contract.json_value import JsonError, json_text, loads
 
 # The range of datetime, with a margin for time zone conversion.
@@ -177,11 +177,11 @@ class TextArrayField(models.Field):
     def from_db_value(self, value: Any, expression: Any, connection: Any) -> list[str]:
         if value is None:
             return []
-        return flat_texts(loads(value.encode()) if isinstance(value, str) else value)
+        return flatten_text_array(loads(value.encode()) if isinstance(value, str) else value)
 
     def to_python(self, value: Any) -> Any:
         """Parse the JSON string that :meth:`value_to_string` writes to fixtures."""
-        return flat_texts(loads(value.encode())) if isinstance(value, str) else value
+        return flatten_text_array(loads(value.encode())) if isinstance(value, str) else value
 
     def value_to_string(self, obj: Any) -> str:
         return json_text(self.value_from_object(obj))

@@ -84,7 +84,7 @@ class JobHandle:
     @classmethod
     def of_insertion(cls, insertion: Insertion, index: int = 0) -> JobHandle:
         """Return a handle for one row of an insert that may be deferred until commit."""
-        handle = cls.of_inserted(insertion.answers[index])
+        handle = cls.of_inserted(insertion.results[index])
         if insertion.deferred is not None:
             handle._insertion, handle._index = insertion, index
         return handle
@@ -375,4 +375,4 @@ class EnqueueReport:
 def _insert_results(insertion: Insertion) -> list[Inserted]:
     if insertion.deferred is not None:
         storage_for_client()  # In a TestCase, this runs the deferred inserts.
-    return insertion.answers
+    return insertion.results

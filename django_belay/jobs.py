@@ -14,9 +14,9 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_belay import conf
-from django_belay._api.chunk_items import chunk_items
-from django_belay._api.enqueue import CallMaker, insert_many, insert_one
-from django_belay._options import OF_THE_CODE, OF_THE_ROW, check_name, merge
+from django_belay._api.chunk_items import inspect_chunk_function
+from django_belay._api.enqueue import JobBuilder, insert_many, insert_one
+from django_belay._options import OF_THE_CODE, OF_THE_ROW, check_name, merge_options
 from django_belay.contract.inputs import InputCodec
 from django_belay.contract.inputs.signatures import read_signature
 from django_belay.db import CallersTransaction
@@ -107,7 +107,7 @@ class JobFunction(Generic[P, R]):
         Raises:
             ConfigurationError: An option is unknown or invalid, or can only be set in ``@job``.
         """
-        merged = merge(self.options, options, where=f"{self.kind}.using()", allowed=OF_THE_ROW)
+        merged = merge_options(self.options, options, where=f"{self.kind}.using()", allowed=OF_THE_ROW)
         return JobFunction(self.definition, merged)
 
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobHandle:
@@ -144,7 +144,9 @@ class JobFunction(Generic[P, R]):
         def insert() -> JobHandle:
             return JobHandle.of_insertion(insert_one(job, now))
 
-        return Deferred.until_commit(insert, using=_transaction_alias(), what=f"enqueueing {self.kind}")
+        return Deferred.until_commit(
+            insert, using=_transaction_alias(), description=f"enqueueing {self.kind}"
+        )
 
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobHandle:
         """Async variant of ``enqueue()``."""
@@ -158,8 +160,8 @@ class JobFunction(Generic[P, R]):
         """Async variant of ``enqueue_on_commit()``."""
         return await sync_to_async(self.enqueue_on_commit)(*args, **kwargs)
 
-    def _builder(self, now: datetime) -> CallMaker:
-        return CallMaker(self.definition, self.options, now)
+    def _builder(self, now: datetime) -> JobBuilder:
+        return JobBuilder(self.definition, self.options, now)
 
 
 # The overloads with a context come first, so that it is removed from the signature of enqueue().
@@ -233,10 +235,12 @@ def _define(function: Callable[..., Any], options: Mapping[str, Any]) -> JobFunc
     kind = overrides.pop("kind", None)
     aliases = _check_aliases(overrides.pop("aliases", ()))
     where = f"@job on {function.__module__}.{function.__qualname__}"
-    merged = merge(JobOptions(), overrides, where=where, allowed=(*OF_THE_ROW, *OF_THE_CODE))
+    merged = merge_options(JobOptions(), overrides, where=where, allowed=(*OF_THE_ROW, *OF_THE_CODE))
     if merged.chunk is not None and merged.is_isolated:
         raise ConfigurationError(f"{where}: chunk cannot be combined with process isolation.")
-    items = chunk_items(function, where=where, context=CONTEXT) if merged.chunk is not None else None
+    items = (
+        inspect_chunk_function(function, where=where, context=CONTEXT) if merged.chunk is not None else None
+    )
     codec = items.codec if items else InputCodec.for_function(function, skip_first=CONTEXT)
     definition = JobDefinition(
         kind=_default_kind(function) if kind is None else check_name(f"{where}: kind", kind),

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, Final
 
-from django_belay.contract.error_entry import discreet
+from django_belay.contract.error_entry import mask_and_truncate
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.printable import printable
 
@@ -53,7 +53,9 @@ def _mask(text: str) -> str:
     """Mask the secrets in an exception text, and drop the middle of a long text."""
     if len(text) <= 2 * END_BYTES:
         return mask_secrets(text)
-    return discreet(text, max_bytes=END_BYTES) + discreet(text, max_bytes=END_BYTES, keep_end=True)
+    return mask_and_truncate(text, max_bytes=END_BYTES) + mask_and_truncate(
+        text, max_bytes=END_BYTES, keep_end=True
+    )
 
 
 def _sanitize_argument(value: Any) -> Any:

@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import Any
 
 from django_belay import conf
-from django_belay._api.async_wrappers import twin
+from django_belay._api.async_wrappers import make_async
 from django_belay._options import check_name
 from django_belay.contract import queue_opts
 from django_belay.contract.job import JSON
@@ -153,9 +153,9 @@ def list() -> Sequence[QueueInfo]:
     return [_describe(name, rows.get(name)) for name in sorted({*rows, *conf.get().queues})]
 
 
-adelete = twin(delete)
-aget = twin(get)
-alist = twin(list)
-apause = twin(pause)
-aput = twin(put)
-aresume = twin(resume)
+adelete = make_async(delete)
+aget = make_async(get)
+alist = make_async(list)
+apause = make_async(pause)
+aput = make_async(put)
+aresume = make_async(resume)

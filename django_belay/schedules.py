@@ -19,13 +19,13 @@ from typing import Any, Literal
 
 from django_belay import conf
 from django_belay._api import enqueue
-from django_belay._api.async_wrappers import twin
-from django_belay._api.cron_job import build_job, settings_entries
-from django_belay._api.timezones import MUST_BE_AWARE, zoned
+from django_belay._api.async_wrappers import make_async
+from django_belay._api.cron_job import build_job, get_settings_schedules
+from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay._options import check_name
 from django_belay.contract.cron import parse_schedule
 from django_belay.contract.cron.due import CATCH_UP, CatchUp
-from django_belay.contract.encryption import is_encrypted, plain
+from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import json_text, loads
 from django_belay.db import storage_for_client
@@ -113,7 +113,7 @@ def next_runs(name: str, *, count: int = 5, after: datetime | None = None) -> Se
     """
     if type(count) is not int or not 0 <= count <= MAX_NEXT_RUNS:
         raise InvalidCron(f"count must be an integer from 0 to {MAX_NEXT_RUNS:,}, got {count!r:.60}.")
-    if after is not None and (after := zoned(after)) is None:
+    if after is not None and (after := to_aware(after)) is None:
         raise InvalidCron(f"'after' {MUST_BE_AWARE}")
     entry = _Schedules.read().find(name)
     slots = parse_schedule(entry.expression, entry.timezone).after(after or _now())
@@ -206,7 +206,7 @@ def delete(name: str) -> None:
         raise InvalidCron(
             f'Schedule {name!r:.80} is defined in BELAY["CRONS"]. Remove it there, or pause it instead.'
         )
-    if (restored := settings_entries().get(name)) is not None:
+    if (restored := get_settings_schedules().get(name)) is not None:
         record_edit(_storage(), restored, _now())
 
 
@@ -229,7 +229,7 @@ def make_scheduler(storage: Storage, *, clock: Clock | None = None) -> Scheduler
         storage=storage,
         clock=clock or conf.clock(),
         build=build_job,
-        settings=settings_entries(),
+        settings=get_settings_schedules(),
         interval_s=conf.get().cron_interval,
     )
 
@@ -241,7 +241,7 @@ class _Schedules:
 
     @classmethod
     def read(cls) -> _Schedules:
-        return cls(settings_entries(), {row.name: row for row in _storage().list_crons()})
+        return cls(get_settings_schedules(), {row.name: row for row in _storage().list_crons()})
 
     def with_row(self, row: CronRow) -> _Schedules:
         return _Schedules(self.settings, {**self.rows, row.name: row})
@@ -360,7 +360,7 @@ def _comparable(row: CronRow) -> CronRow:
     value = row.input
     if is_encrypted(value):
         with suppress(BelayError):
-            value = [plain(value, conf.get().encryption_keys[:1])]
+            value = [decrypt_if_needed(value, conf.get().encryption_keys[:1])]
     return replace(row, input=_as_json(value), opts=_as_json(row.opts), updated_at=None)
 
 
@@ -408,12 +408,12 @@ def list() -> Sequence[Schedule]:
     return tuple(entries.describe(entry, last_slots) for _, entry in sorted(entries.merged.items()))
 
 
-acheck = twin(check)
-adelete = twin(delete)
-aget = twin(get)
-alist = twin(list)
-anext_runs = twin(next_runs)
-apause = twin(pause)
-aput = twin(put)
-aresume = twin(resume)
-arun_now = twin(run_now)
+acheck = make_async(check)
+adelete = make_async(delete)
+aget = make_async(get)
+alist = make_async(list)
+anext_runs = make_async(next_runs)
+apause = make_async(pause)
+aput = make_async(put)
+aresume = make_async(resume)
+arun_now = make_async(run_now)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from asgiref.sync import sync_to_async
 
 from django_belay._api import control
-from django_belay._api.listener import ResultHint
+from django_belay._api.listener import ResultWaiter
 from django_belay._api.results import check_seconds
 from django_belay.contract.job import Event
 from django_belay.contract.state import State, is_terminal
@@ -97,7 +97,7 @@ def _events(stream: Generator[Page, None, None]) -> Iterator[Event]:
 
 
 def _pages(reader: _Reader, interval: _PollInterval) -> Generator[Page, None, None]:
-    with ResultHint(reader.job_id, after_s=LISTEN_AFTER_S) as waiter:
+    with ResultWaiter(reader.job_id, after_s=LISTEN_AFTER_S) as waiter:
         while True:
             page = reader.read()
             yield page
@@ -131,7 +131,7 @@ class _Reader:
     def read(self) -> Page:
         # Read the state first, so that no event is lost if the job finishes between the two queries.
         storage = storage_for_client().storage
-        state = storage.get_standing(self.job_id).state
+        state = storage.get_run_status(self.job_id).state
         events = storage.list_events(self.job_id, after=self._after, limit=PAGE)
         if events:
             self._after = events[-1].seq
@@ -145,7 +145,7 @@ class _PollInterval:
         limit = check_seconds("timeout", timeout)
         self._timeout = limit
         self._deadline = None if limit is None else time.monotonic() + limit
-        self._max_delay = check_seconds("poll", poll, least=0.001) or LAST_POLL_S
+        self._max_delay = check_seconds("poll", poll, minimum=0.001) or LAST_POLL_S
         self._delay = self._min_delay = min(FIRST_POLL_S, self._max_delay)
 
     def next_delay(self, page: Page, job_id: int) -> float:

@@ -124,7 +124,7 @@ class JournalDoor:
 
     def count_open(self) -> int:
         """Jobs that have not ended."""
-        return int(self._do(lambda store: store.facts()["jobs_open"]))
+        return int(self._do(lambda store: store.stats()["jobs_open"]))
 
     def load(self) -> Found:
         """Everything that is there, once the index shows it."""
@@ -176,9 +176,9 @@ class JournalDoor:
 
     def owner(self) -> int | None:
         """The process that owns the store, as its socket tells it."""
-        from django_belay.storage.journal.rpc.directory import Place
+        from django_belay.storage.journal.rpc.directory import JournalDirectory
 
-        return Place(self.directory).find_owner()
+        return JournalDirectory(self.directory).find_owner()
 
     def kill_owner(self, *, with_scribe: bool = False) -> bool:
         """SIGKILL whoever owns the store; whether there was one."""

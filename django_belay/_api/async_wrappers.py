@@ -13,7 +13,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def twin(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
+def make_async(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Return a coroutine function that calls ``function`` through ``sync_to_async()``."""
 
     @wraps(function)
@@ -24,7 +24,7 @@ def twin(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
     return call
 
 
-def twin_of_iterator(function: Callable[P, Iterator[T]], *, batch: int) -> Callable[P, AsyncIterator[T]]:
+def make_async_iterator(function: Callable[P, Iterator[T]], *, batch: int) -> Callable[P, AsyncIterator[T]]:
     """Return an async generator function that fetches ``batch`` items from ``function`` per thread switch."""
 
     @wraps(function)

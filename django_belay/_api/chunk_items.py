@@ -23,7 +23,7 @@ class ChunkItems:
     takes_context: bool
 
 
-def chunk_items(function: Callable[..., Any], *, where: str, context: str) -> ChunkItems:
+def inspect_chunk_function(function: Callable[..., Any], *, where: str, context: str) -> ChunkItems:
     """Inspect a chunk function, which must be synchronous and take ``(ctx, items)`` or ``(items)``.
 
     If ``items`` is annotated as a list of a dataclass, each job takes that class's fields as arguments.

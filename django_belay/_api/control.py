@@ -9,8 +9,8 @@ from typing import TypeVar
 
 from django_belay import conf
 from django_belay._api.run_signals import has_outcome_receivers, send_cancellations
-from django_belay._api.timezones import zoned
-from django_belay._options import INT4, check_name
+from django_belay._api.timezones import to_aware
+from django_belay._options import MAX_INT4, check_name
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
@@ -40,8 +40,8 @@ def get_steps(job_id: int) -> list[Step]:
 def get_events(job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]:
     """Return up to ``limit`` of a job's events with a sequence number greater than ``after``."""
     check_id(job_id)
-    check_number("after", after, least=-(2**63), most=2**63 - 1)
-    check_number("limit", limit, least=0, most=2**31 - 1)
+    check_number("after", after, minimum=-(2**63), maximum=2**63 - 1)
+    check_number("limit", limit, minimum=0, maximum=2**31 - 1)
     return storage_for_client().storage.list_events(job_id, after=after, limit=limit)
 
 
@@ -70,7 +70,7 @@ def report_cancelled(results: list[Controlled]) -> list[Controlled]:
     ids = [result.job_id for result in results if result.done and result.state == "cancelled"]
     if ids and has_outcome_receivers():
         try:
-            after_commit(lambda: send_cancellations(ids), what="sending job_finished")
+            after_commit(lambda: send_cancellations(ids), description="sending job_finished")
         except BelayError:
             logger.exception("Could not send job_finished for cancelled jobs (%d affected).", len(ids))
     return results
@@ -91,7 +91,7 @@ def reschedule(
 
     ``at`` is an aware ``datetime`` or a ``timedelta`` from now. A time in the past means immediately.
     """
-    ready_at = instant_of(at)
+    ready_at = resolve_timestamp(at)
     return _control(
         job_id,
         "rescheduling",
@@ -144,7 +144,7 @@ def _control(
             raise JobNotFound(job_id)
         return result
 
-    return after_commit(work, what=f"{verb} job {job_id}", join=join)
+    return after_commit(work, description=f"{verb} job {job_id}", join=join)
 
 
 def signal(
@@ -187,7 +187,7 @@ def clear_signal(target: int | str, name: str) -> bool | Deferred[bool]:
         return storage_for_client().storage.clear_signal(scope, name)
     return after_commit(
         lambda: storage_for_client().storage.clear_signal(scope, name),
-        what=f"clearing signal {name!r}",
+        description=f"clearing signal {name!r}",
         run_first=True,
     )
 
@@ -218,14 +218,14 @@ def _deliver(target: int | str, name: str, payload: JSON, *, join: bool) -> list
 
     client = storage_for_client()
     if not client.storage.capabilities.transactional_enqueue:
-        return after_commit(put, what=f"sending signal {name!r}", join=join, run_first=True)
+        return after_commit(put, description=f"sending signal {name!r}", join=join, run_first=True)
     if join or not client.session.is_in_callers_transaction():
         return put()
     client.storage.write_signal(scope, name, payload, to_job=to_job, now=_now())
     return Deferred.until_commit(
         lambda: storage_for_client().storage.wake_awaiting(scope, name, now=_now()),
         using=client.session.alias,
-        what=f"waking the jobs that wait for signal {name!r}",
+        description=f"waking the jobs that wait for signal {name!r}",
     )
 
 
@@ -239,7 +239,7 @@ def check_payload(payload: JSON) -> None:
 
 
 def after_commit(
-    work: Callable[[], T], *, what: str, join: bool = False, run_first: bool = False
+    work: Callable[[], T], *, description: str, join: bool = False, run_first: bool = False
 ) -> T | Deferred[T]:
     """Run ``work`` now, or defer it until commit if the caller has an open transaction.
 
@@ -252,11 +252,11 @@ def after_commit(
         return work()
     if join:
         raise ConfigurationError(
-            f"Cannot use join=True when {what} because the journal backend cannot join a database "
+            f"Cannot use join=True when {description} because the journal backend cannot join a database "
             "transaction. Omit join to run the operation after the commit."
         )
     deferred = JoiningDeferred if run_first else Deferred
-    return deferred.until_commit(work, using=client.session.alias, what=what)
+    return deferred.until_commit(work, using=client.session.alias, description=description)
 
 
 def check_id(job_id: int) -> int:
@@ -266,20 +266,22 @@ def check_id(job_id: int) -> int:
     return job_id
 
 
-def check_text(what: str, value: str) -> str:
+def check_text(label: str, value: str) -> str:
     """Return ``value`` if it is a short string that PostgreSQL can store."""
     if not isinstance(value, str):
-        raise InvalidInput(f"must be a string, got {type(value).__name__}.", path=what)
+        raise InvalidInput(f"must be a string, got {type(value).__name__}.", path=label)
     if len(value) > MAX_TEXT:
-        raise InvalidInput(f"must be at most {MAX_TEXT:,} characters, got {len(value):,}.", path=what)
-    dump_jsonb(value, path=what)
+        raise InvalidInput(f"must be at most {MAX_TEXT:,} characters, got {len(value):,}.", path=label)
+    dump_jsonb(value, path=label)
     return value
 
 
-def check_number(what: str, value: int, *, least: int, most: int) -> int:
+def check_number(label: str, value: int, *, minimum: int, maximum: int) -> int:
     """Validate an integer's range. Leaving this to PostgreSQL would abort the caller's transaction."""
-    if type(value) is not int or not least <= value <= most:
-        raise InvalidInput(f"must be an integer from {least:,} to {most:,}, got {value!r:.60}.", path=what)
+    if type(value) is not int or not minimum <= value <= maximum:
+        raise InvalidInput(
+            f"must be an integer from {minimum:,} to {maximum:,}, got {value!r:.60}.", path=label
+        )
     return value
 
 
@@ -287,11 +289,11 @@ def _now() -> datetime:
     return conf.clock().now()
 
 
-def instant_of(at: datetime | timedelta) -> datetime:
+def resolve_timestamp(at: datetime | timedelta) -> datetime:
     """Convert a datetime, or a duration from now, to a UTC datetime."""
     try:
         value = conf.clock().now() + at if isinstance(at, timedelta) else at
-        if isinstance(value, datetime) and (timestamp := zoned(value)) is not None:
+        if isinstance(value, datetime) and (timestamp := to_aware(value)) is not None:
             return timestamp.astimezone(UTC)
     except OverflowError:
         pass
@@ -307,4 +309,4 @@ def check_move(queue: str | None, priority: int | None) -> None:
     if queue is not None:
         check_name("the name", queue, partial(InvalidInput, path="queue"))
     if priority is not None:
-        check_number("priority", priority, least=-INT4 - 1, most=INT4)
+        check_number("priority", priority, minimum=-MAX_INT4 - 1, maximum=MAX_INT4)

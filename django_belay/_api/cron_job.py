@@ -8,9 +8,9 @@ from datetime import datetime
 from typing import Any
 
 from django_belay import conf
-from django_belay._api.enqueue import build_foreign_job, row_maker
-from django_belay._options import check_name, merge
-from django_belay.contract.encryption import is_encrypted, plain
+from django_belay._api.enqueue import build_foreign_job, make_row_builder
+from django_belay._options import check_name, merge_options
+from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.exceptions import ConfigurationError, InvalidCron
@@ -21,7 +21,7 @@ from django_belay.storage.base import CronRow
 OPTIONS = ("queue", "priority", "max_attempts", "partition_key", "meta")
 
 
-def settings_entries() -> dict[str, CronRow]:
+def get_settings_schedules() -> dict[str, CronRow]:
     """Return the schedules in ``BELAY["CRONS"]``, keyed by name."""
     return {
         cron.name: CronRow(
@@ -62,7 +62,7 @@ def build_job(entry: CronRow, now: datetime) -> NewJob:
     if is_encrypted(value):
         return _build_encrypted(definition, replace(options, encrypted=False), value, now)
     definition.codec.decode(value)
-    rows = row_maker(definition.kind, options, now=now, decode=definition.codec.decode)
+    rows = make_row_builder(definition.kind, options, now=now, decode=definition.codec.decode)
     return rows.make(value, dump_jsonb(value, path="input", max_depth=conf.get().max_depth))
 
 
@@ -72,10 +72,10 @@ def _build_encrypted(
     """Build a job from an already encrypted input, decrypting it only to call a key callable."""
 
     def decode(encrypted: dict[str, Any]) -> Mapping[str, Any]:
-        return definition.codec.decode(plain(encrypted, conf.get().encryption_keys))
+        return definition.codec.decode(decrypt_if_needed(encrypted, conf.get().encryption_keys))
 
     # The input's size was checked before it was encrypted.
-    return row_maker(definition.kind, options, now=now, decode=decode).make(value, b"")
+    return make_row_builder(definition.kind, options, now=now, decode=decode).make(value, b"")
 
 
 def _options(entry: CronRow, definition: JobDefinition | None) -> JobOptions:
@@ -85,4 +85,4 @@ def _options(entry: CronRow, definition: JobDefinition | None) -> JobOptions:
     if callable(overrides.get("partition_key")):
         raise InvalidCron("A schedule's partition_key must be a string. Set a callable in @job instead.")
     base = JobOptions() if definition is None else definition.options
-    return merge(base, overrides, where="Schedule", allowed=OPTIONS)
+    return merge_options(base, overrides, where="Schedule", allowed=OPTIONS)

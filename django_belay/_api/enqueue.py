@@ -12,16 +12,16 @@ from django_belay import conf
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.db import Insertion, storage_for_client
-from django_belay.engine.rows import Decode, RowMaker, inserting
+from django_belay.engine.rows import Decode, RowBuilder, wrap_insert
 from django_belay.exceptions import InvalidInput
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.signals import job_enqueued
 from django_belay.storage.base import Inserted
 
 
-def row_maker(kind: str, options: JobOptions, *, now: datetime, decode: Decode = dict) -> RowMaker:
+def make_row_builder(kind: str, options: JobOptions, *, now: datetime, decode: Decode = dict) -> RowBuilder:
     """Return a row builder that applies the project's settings."""
-    return RowMaker(
+    return RowBuilder(
         kind, options, limits=conf.get(), meta_sources=conf.meta_sources(), now=now, decode=decode
     )
 
@@ -38,16 +38,16 @@ def build_foreign_job(
     """Build a row from a JSON input without validating it against a function's signature."""
     value = dict(input)
     data = dump_jsonb(value, path=path, max_depth=conf.get().max_depth)
-    return row_maker(kind, options, now=now).make(value, data, path=path)
+    return make_row_builder(kind, options, now=now).make(value, data, path=path)
 
 
-class CallMaker:
+class JobBuilder:
     """Builds rows for a registered job function from Python arguments."""
 
     def __init__(self, definition: JobDefinition, options: JobOptions, now: datetime) -> None:
         self._codec = definition.codec
         self._max_depth = conf.get().max_depth
-        self._rows = row_maker(definition.kind, options, now=now, decode=definition.codec.decode)
+        self._rows = make_row_builder(definition.kind, options, now=now, decode=definition.codec.decode)
 
     def make(self, args: Sequence[Any], kwargs: Mapping[str, Any], path: str = "input") -> NewJob:
         """Validate the arguments and return the row to insert. ``path`` prefixes error messages."""
@@ -83,13 +83,15 @@ def insert_many(
     insert = (
         client.insert if workflow_id is None else partial(client.insert_workflow, workflow_id=workflow_id)
     )
-    with inserting(jobs, conf.meta_sources()) as outgoing:
-        insertion = insert(outgoing.jobs, now=now, then=then or (lambda inserted: announce(jobs, inserted)))
-        outgoing.inserted = insertion.answers
+    with wrap_insert(jobs, conf.meta_sources()) as outgoing:
+        insertion = insert(
+            outgoing.jobs, now=now, then=then or (lambda inserted: send_job_enqueued(jobs, inserted))
+        )
+        outgoing.inserted = insertion.results
     return insertion
 
 
-def announce(jobs: Sequence[NewJob], inserted: Sequence[Inserted]) -> None:
+def send_job_enqueued(jobs: Sequence[NewJob], inserted: Sequence[Inserted]) -> None:
     """Send ``job_enqueued`` for the newly inserted rows, once per kind and queue."""
     if not job_enqueued.receivers:
         return

@@ -44,7 +44,7 @@ class Waiter(Protocol):
     def wakeup(self) -> Flag: ...
 
 
-class ResultHint:
+class ResultWaiter:
     """Sleeps between polls of a job. After ``after_s`` seconds, notifications can end a sleep early."""
 
     def __init__(self, job_id: int, *, after_s: float) -> None:
@@ -53,7 +53,7 @@ class ResultHint:
         self._listen_at = time.monotonic() + after_s
         self._register_at: float | None = None
 
-    def __enter__(self) -> ResultHint:
+    def __enter__(self) -> ResultWaiter:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -80,7 +80,7 @@ class ResultHint:
         self._register_at = time.monotonic() + REGISTRATION_TTL_S / 2
 
 
-class AsyncResultHint:
+class AsyncResultWaiter:
     """Async variant of ``ResultWaiter``. It does not occupy a thread while sleeping."""
 
     def __init__(self, job_id: int, *, after_s: float) -> None:
@@ -89,7 +89,7 @@ class AsyncResultHint:
         self._listen_at = time.monotonic() + after_s
         self._register_at: float | None = None
 
-    async def __aenter__(self) -> AsyncResultHint:
+    async def __aenter__(self) -> AsyncResultWaiter:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -138,7 +138,7 @@ def _register(job_id: int) -> None:
 def _may_register() -> bool:
     """Return whether notifications are enabled and no open transaction would hide a registration."""
     client = storage_for_client()
-    return client.storage.capabilities.hints and not client.session.is_joined()
+    return client.storage.capabilities.notifications and not client.session.is_joined()
 
 
 class _SharedListener:
@@ -173,7 +173,7 @@ class _SharedListener:
         with self._reading:
             listener.wait(0.0)  # The connection is only closed by the next read.
 
-    def wait(self, waiter: ResultHint, timeout_s: float) -> None:
+    def wait(self, waiter: ResultWaiter, timeout_s: float) -> None:
         """Block until the waiter is woken, the listener connects, or the timeout expires."""
         if not self._reading.acquire(blocking=False):
             waiter.wakeup.wait(timeout_s)
@@ -184,7 +184,7 @@ class _SharedListener:
             self._reading.release()
             self._hand_over(waiter)
 
-    def _read(self, waiter: ResultHint, until: float) -> None:
+    def _read(self, waiter: ResultWaiter, until: float) -> None:
         while not waiter.wakeup.is_set() and (remaining := until - time.monotonic()) > 0:
             listener = self._listener
             if listener is None:  # No notifications are available, as when the journal has no owner.
@@ -208,7 +208,7 @@ class _SharedListener:
                 (
                     waiter
                     for waiter in self._waiters
-                    if waiter is not reader and isinstance(waiter, ResultHint)
+                    if waiter is not reader and isinstance(waiter, ResultWaiter)
                 ),
                 None,
             )
@@ -225,21 +225,21 @@ class _BackgroundReader:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._count = 0
-        self._thread_waiter: ResultHint | None = None
+        self._thread_waiter: ResultWaiter | None = None
 
-    def join(self, waiter: AsyncResultHint) -> None:
+    def join(self, waiter: AsyncResultWaiter) -> None:
         """Add a waiter, and start the thread if it is the first."""
         _shared_listener.join(waiter)
         with self._lock:
             self._count += 1
             if self._thread_waiter is None:
-                self._thread_waiter = ResultHint(0, after_s=0.0)
+                self._thread_waiter = ResultWaiter(0, after_s=0.0)
                 _shared_listener.join(self._thread_waiter)
                 threading.Thread(
                     target=self._read, args=(self._thread_waiter,), name="belay-hints", daemon=True
                 ).start()
 
-    def leave(self, waiter: AsyncResultHint) -> None:
+    def leave(self, waiter: AsyncResultWaiter) -> None:
         """Remove a waiter, and stop the thread if it was the last."""
         with self._lock:
             self._count -= 1
@@ -249,7 +249,7 @@ class _BackgroundReader:
                 thread_waiter.wakeup.set()
         _shared_listener.leave(waiter)
 
-    def _read(self, thread_waiter: ResultHint) -> None:
+    def _read(self, thread_waiter: ResultWaiter) -> None:
         try:
             while self._thread_waiter is thread_waiter:
                 _shared_listener.wait(thread_waiter, READ_TIMEOUT_S)

@@ -9,7 +9,7 @@ from django.db import connections, transaction
 
 from django_belay import conf
 from django_belay._api.control import check_id, get_row
-from django_belay.contract.erasure import refuse_erased
+from django_belay.contract.erasure import check_input_not_erased
 from django_belay.db import storage_for_client
 from django_belay.engine.replay import Replay
 from django_belay.engine.replay import replay as replay_job
@@ -32,7 +32,7 @@ def replay(job_id: int) -> Replay:
         ForeignReservedStep: Another SDK started the job.
     """
     job = get_row(check_id(job_id))
-    refuse_erased(job.id, job.input)
+    check_input_not_erased(job.id, job.input)
     services = Services(
         storage=storage_for_client().storage,
         clock=conf.clock(),

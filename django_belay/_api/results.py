@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from asgiref.sync import sync_to_async
 
 from django_belay._api.control import check_id, get_row
-from django_belay._api.listener import AsyncResultHint, ResultHint
+from django_belay._api.listener import AsyncResultWaiter, ResultWaiter
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.job_error import job_error
@@ -20,7 +20,7 @@ from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFoun
 FIRST_POLL_S = 0.005
 LAST_POLL_S = 0.2
 #: A waiter opens a connection for notifications only after this many seconds.
-HINTS_AFTER_S = 0.1
+LISTEN_AFTER_S = 0.1
 _DRAIN_HINT = "Call django_belay.testing.drain() first to run the job."
 
 
@@ -42,16 +42,16 @@ def await_result(job_id: int, *, timeout: float | None = None) -> JSON:
     """
     check_id(job_id)
     if timeout is None:
-        refuse_endless_wait()
-    with ResultHint(job_id, after_s=HINTS_AFTER_S) as waiter:
-        for index, delay in enumerate(pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
+        reject_wait_in_transaction()
+    with ResultWaiter(job_id, after_s=LISTEN_AFTER_S) as waiter:
+        for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
             job = _poll(job_id)
             if is_terminal(job.state):
                 return _result_or_raise(job)
             if index == 0:
                 _reject_uncommitted_job(job_id)
                 if timeout is None:
-                    refuse_tests_own(job_id)
+                    reject_wait_for_test_job(job_id)
             waiter.wait(delay)
     raise _timeout_error(job_id, timeout)
 
@@ -60,9 +60,9 @@ async def aawait_result(job_id: int, *, timeout: float | None = None) -> JSON:
     """Async variant of ``await_result()``. It does not occupy a thread while waiting."""
     check_id(job_id)
     if timeout is None:
-        await sync_to_async(refuse_endless_wait)()
-    async with AsyncResultHint(job_id, after_s=HINTS_AFTER_S) as waiter:
-        for index, delay in enumerate(pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
+        await sync_to_async(reject_wait_in_transaction)()
+    async with AsyncResultWaiter(job_id, after_s=LISTEN_AFTER_S) as waiter:
+        for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
             job = await sync_to_async(_poll)(job_id)
             if is_terminal(job.state):
                 return _result_or_raise(job)
@@ -82,7 +82,7 @@ def _poll(job_id: int) -> Job:
 
 
 @releasing_connections()
-def refuse_endless_wait() -> None:
+def reject_wait_in_transaction() -> None:
     if storage_for_client().session.is_in_callers_transaction():
         raise ConfigurationError(
             "Cannot wait for a result without a timeout inside a transaction, because workers cannot see "
@@ -101,8 +101,8 @@ def _reject_uncommitted_job(job_id: int) -> None:
 
 
 @releasing_connections()
-def refuse_tests_own(job_id: int) -> None:
-    if storage_for_client().is_tests_own(job_id):
+def reject_wait_for_test_job(job_id: int) -> None:
+    if storage_for_client().is_test_only(job_id):
         raise ConfigurationError(
             f"Cannot wait for job {job_id} without a timeout because only this test sees it. {_DRAIN_HINT}"
         )
@@ -118,21 +118,21 @@ def _result_or_raise(job: Job) -> JSON:
 
 @releasing_connections()
 def _timeout_error(job_id: int, timeout: float | None) -> ResultTimeout:
-    is_test_job = storage_for_client().is_tests_own(job_id)
+    is_test_job = storage_for_client().is_test_only(job_id)
     hint = _DRAIN_HINT if is_test_job else "Wait longer, or check that a worker is processing its queue."
     return ResultTimeout(f"Job {job_id} did not finish within {timeout:g} s. {hint}", job_id=job_id)
 
 
-def check_seconds(name: str, value: float | None, *, least: float = 0.0) -> float | None:
+def check_seconds(name: str, value: float | None, *, minimum: float = 0.0) -> float | None:
     """Validate an optional number of seconds and return it as a float."""
     if value is None:
         return None
-    if isinstance(value, bool) or not isinstance(value, int | float) or not value >= least:
-        raise InvalidInput(f"must be None or at least {least:g} seconds, got {value!r:.60}.", path=name)
+    if isinstance(value, bool) or not isinstance(value, int | float) or not value >= minimum:
+        raise InvalidInput(f"must be None or at least {minimum:g} seconds, got {value!r:.60}.", path=name)
     return float(value)
 
 
-def pauses(timeout: float | None, *, first_s: float, last_s: float) -> Iterator[float]:
+def poll_delays(timeout: float | None, *, first_s: float, last_s: float) -> Iterator[float]:
     """Yield the delay after each poll, doubling from ``first_s`` to ``last_s``, until ``timeout`` expires.
 
     The final delay is 0, so that the caller polls once more at the deadline.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from django_belay import signals
-from django_belay._api.enqueue import announce
+from django_belay._api.enqueue import send_job_enqueued
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Succeeded
 from django_belay.contract.state import State
@@ -13,8 +13,7 @@ from django_belay.db import storage_for_client
 from django_belay.db.transactions import find_callers_transaction
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.doomed import find_doomed
-from django_belay.engine.telemetry import Hooks, call_hook, outcome_name
-from django_belay.engine.worker.acks import Stored
+from django_belay.engine.telemetry import Hooks, StoredOutcome, call_hook, outcome_name
 from django_belay.storage.base import JobFilter
 
 #: The tasks backend's callbacks by kind, called with the job, its stored state and its encoded result.
@@ -29,7 +28,7 @@ def signal_hooks() -> Hooks:
         job_finished=_finished,
         wants_outcome=lambda kind: kind in task_listeners or bool(signals.job_finished.receivers),
         lease_lost=_lease_lost,
-        jobs_enqueued=announce,
+        jobs_enqueued=send_job_enqueued,
         find_transaction=find_callers_transaction,
     )
 
@@ -39,7 +38,7 @@ def _started(context: JobContext) -> None:
         signals.job_started.send_robust(sender=context.kind, job=context.job)
 
 
-def _finished(job: Job, stored: Stored | None, duration_s: float) -> None:
+def _finished(job: Job, stored: StoredOutcome | None, duration_s: float) -> None:
     if stored is None:
         _send_finished(job, "running", "lost", duration_s)
         return

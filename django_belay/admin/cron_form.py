@@ -12,7 +12,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_belay import queues, schedules
-from django_belay._options import INT4
+from django_belay._options import MAX_INT4
 from django_belay.contract.cron import find_zone, parse_schedule
 from django_belay.contract.cron.due import CATCH_UP
 from django_belay.contract.encryption import is_encrypted
@@ -55,12 +55,14 @@ class CronForm(forms.Form):
         help_text=_("How to handle runs that were due while no worker was running."),
     )
     queue = forms.CharField(label=_("Queue"), required=False, widget=DatalistInput())
-    priority = forms.IntegerField(label=_("Priority"), required=False, min_value=-INT4 - 1, max_value=INT4)
+    priority = forms.IntegerField(
+        label=_("Priority"), required=False, min_value=-MAX_INT4 - 1, max_value=MAX_INT4
+    )
     max_attempts = forms.IntegerField(
         label=_("Max attempts"),
         required=False,
         min_value=1,
-        max_value=INT4,
+        max_value=MAX_INT4,
         help_text=_("Leave queue, priority and max attempts blank to use the job’s defaults."),
     )
     partition_key = forms.CharField(label=_("Partition key"), required=False)

@@ -13,10 +13,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_belay import conf
-from django_belay._api.timezones import as_projects
+from django_belay._api.timezones import to_project_time
 from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
-from django_belay.contract.wait_record import instant_of
+from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.fields import EARLIEST, LATEST
 from django_belay.models import JobState
 from django_belay.schedules import Schedule
@@ -105,13 +105,13 @@ def format_tokens(count: int) -> str:
 
 def get_now() -> datetime:
     """Return the current time for comparison with model fields (naive if ``USE_TZ`` is off)."""
-    return as_projects(conf.clock().now())
+    return to_project_time(conf.clock().now())
 
 
 def parse_timestamp(text: JSON) -> datetime | None:
     """Parse a timestamp stored in a payload. Return ``None`` if it is invalid or out of range."""
-    parsed = instant_of(text)
-    return None if parsed is None or not EARLIEST < parsed < LATEST else as_projects(parsed)
+    parsed = parse_utc_timestamp(text)
+    return None if parsed is None or not EARLIEST < parsed < LATEST else to_project_time(parsed)
 
 
 def is_infinite(timestamp: datetime) -> bool:

@@ -19,7 +19,7 @@ from django.db.models import ForeignObjectRel
 
 from django_belay import conf
 from django_belay._api import discovery
-from django_belay._api.cron_job import build_job, settings_entries
+from django_belay._api.cron_job import build_job, get_settings_schedules
 from django_belay.conf import _default_journal
 from django_belay.conf._reader import Problem
 from django_belay.contract.cron import find_zone, parse_schedule
@@ -64,9 +64,9 @@ def check_belay_deployment(
     config, _problems = conf.read(getattr(settings, "BELAY", {}))
     if config.journal is None or not _default_journal.is_supported():
         return []
-    from django_belay.checks._journal import check_default_durability, check_window
+    from django_belay.checks._journal import check_default_durability, check_enqueue_atomicity
 
-    messages = list(check_window(config.journal))
+    messages = list(check_enqueue_atomicity(config.journal))
     if config.is_default_journal:
         messages += check_default_durability(config.journal)
     return messages
@@ -212,7 +212,7 @@ def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
         paths.append(("CLOCK", config.clock))
     for key, path in paths:
         try:
-            conf.load(key, path)
+            conf.import_callable(key, path)
         except ConfigurationError as error:
             yield checks.Error(str(error), hint="Correct the dotted path, or remove it.", id="belay.E013")
 
@@ -319,7 +319,7 @@ def _check_schedules(config: conf.Settings) -> Iterator[checks.CheckMessage]:
 
 def _check_schedule_jobs() -> Iterator[checks.CheckMessage]:
     """Report schedules whose job cannot be built from their input and options."""
-    for entry in settings_entries().values():
+    for entry in get_settings_schedules().values():
         yield from _check_schedule_value(entry.name, "options", partial(build_job, entry, conf.clock().now()))
 
 

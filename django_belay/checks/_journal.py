@@ -14,9 +14,9 @@ from django.db import connections
 from django_belay import conf
 from django_belay.conf import _default_journal
 from django_belay.contract.masking import mask_secrets
-from django_belay.db.journal_connection import why_not_started
+from django_belay.db.journal_connection import auto_serve_blocker
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.files.filesystem import check_place
+from django_belay.storage.journal.files.filesystem import check_store_path
 from django_belay.storage.journal.rpc.peer_credentials import ROOT, is_trusted
 
 PATH = 'BELAY["STORAGE"]["OPTIONS"]'
@@ -41,7 +41,7 @@ def check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator
             hint='Remove the option, or set it to "sync".',
             id="belay.W006",
         )
-    reason = why_not_started(journal)
+    reason = auto_serve_blocker(journal)
     if journal.auto_serve and reason is not None:
         yield checks.Warning(
             f"This process cannot start a journal owner because {reason}. Unless a worker is running, "
@@ -51,7 +51,7 @@ def check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator
         )
 
 
-def check_window(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
+def check_enqueue_atomicity(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
     """Warn that enqueueing on the journal is not atomic with the caller's transaction."""
     yield checks.Warning(
         f"Jobs enqueued inside atomic() on {journal.transaction_alias!r} are written to the journal after "
@@ -97,7 +97,7 @@ def _check_directory(journal: conf.JournalOptions) -> Iterator[checks.CheckMessa
         yield from _check_permissions(directory)
     try:
         store = os.path.realpath(directory / "store")
-        check_place(store, journal.durability, validated=journal.validated_filesystem)
+        check_store_path(store, journal.durability, validated=journal.validated_filesystem)
     except JournalError as error:
         yield checks.Error(
             f'{PATH}["directory"]: {error}.',

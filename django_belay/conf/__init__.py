@@ -198,13 +198,13 @@ def poke_policy() -> PokePolicy:
 def clock() -> Clock:
     """Return the clock configured by the ``CLOCK`` setting."""
     path = get().clock
-    return SystemClock() if path is None else load("CLOCK", path)()
+    return SystemClock() if path is None else import_callable("CLOCK", path)()
 
 
 @lru_cache(maxsize=1)
 def meta_sources() -> tuple[MetaSource, ...]:
     """Return the ``META`` callables, whose results are merged into each new job's ``meta``."""
-    return tuple(load("META", path) for path in get().meta)
+    return tuple(import_callable("META", path) for path in get().meta)
 
 
 def worker_options() -> WorkerOptions:
@@ -235,7 +235,7 @@ def worker_options() -> WorkerOptions:
         strict_steps=config.strict_steps,
         max_attempts=config.max_attempts,
         backoff=config.backoff,
-        middleware=tuple(load("MIDDLEWARE", path) for path in config.middleware),
+        middleware=tuple(import_callable("MIDDLEWARE", path) for path in config.middleware),
         meta_sources=meta_sources(),
         node_name=config.node_name,
         encryption_keys=config.encryption_keys,
@@ -248,7 +248,7 @@ def partitions() -> dict[str, Partition]:
     return {name: partition for name, partition in by_queue.items() if partition is not None}
 
 
-def load(key: str, path: str) -> Any:
+def import_callable(key: str, path: str) -> Any:
     """Import the callable at ``path``, or raise a ``ConfigurationError`` that names the setting ``key``."""
     try:
         imported = import_string(path)
@@ -272,9 +272,9 @@ def _queue_options(queue: QueueSettings) -> QueueOptions:
 def read(raw: object) -> tuple[Settings, list[Problem]]:
     """Parse a ``BELAY`` value. Return the settings and a list of all problems found."""
     root = Section.root(raw)
-    root.only(KEYS)
+    root.reject_unknown_keys(KEYS)
     storage = root.section("STORAGE")
-    storage.only(("BACKEND", "OPTIONS"))
+    storage.reject_unknown_keys(("BACKEND", "OPTIONS"))
     is_default_journal = not storage.values and _default_journal.is_applicable()
     backend = JOURNAL if is_default_journal else _read_backend(storage)
     config = Settings(
@@ -284,25 +284,25 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         is_default_journal=is_default_journal,
         queues=_read_queues(root),
         crons=_read_crons(root),
-        concurrency=root.integer("CONCURRENCY", DEFAULTS.concurrency, most=10_000),
-        processes=root.integer("PROCESSES", DEFAULTS.processes, most=1_000),
-        job_connections=root.optional_integer("JOB_CONNECTIONS", most=10_000),
-        lease_ttl=root.seconds("LEASE_TTL", DEFAULTS.lease_ttl, least=0.1),
-        busy_poll=root.seconds("BUSY_POLL", DEFAULTS.busy_poll, least=0.001),
-        idle_poll=root.seconds("IDLE_POLL", DEFAULTS.idle_poll, least=0.001),
-        sweep_interval=root.seconds("SWEEP_INTERVAL", DEFAULTS.sweep_interval, least=0.1),
-        cron_interval=root.seconds("CRON_INTERVAL", DEFAULTS.cron_interval, least=0.1),
-        sync_interval=root.seconds("SYNC_INTERVAL", DEFAULTS.sync_interval, least=0.1),
+        concurrency=root.integer("CONCURRENCY", DEFAULTS.concurrency, maximum=10_000),
+        processes=root.integer("PROCESSES", DEFAULTS.processes, maximum=1_000),
+        job_connections=root.optional_integer("JOB_CONNECTIONS", maximum=10_000),
+        lease_ttl=root.seconds("LEASE_TTL", DEFAULTS.lease_ttl, minimum=0.1),
+        busy_poll=root.seconds("BUSY_POLL", DEFAULTS.busy_poll, minimum=0.001),
+        idle_poll=root.seconds("IDLE_POLL", DEFAULTS.idle_poll, minimum=0.001),
+        sweep_interval=root.seconds("SWEEP_INTERVAL", DEFAULTS.sweep_interval, minimum=0.1),
+        cron_interval=root.seconds("CRON_INTERVAL", DEFAULTS.cron_interval, minimum=0.1),
+        sync_interval=root.seconds("SYNC_INTERVAL", DEFAULTS.sync_interval, minimum=0.1),
         shutdown_grace=root.seconds("SHUTDOWN_GRACE", DEFAULTS.shutdown_grace),
         ack_retry=root.seconds("ACK_RETRY", DEFAULTS.ack_retry),
         notify=root.choice("NOTIFY", DEFAULTS.notify, NOTIFY_MODES),
         retention=_read_retention(root),
-        signal_ttl=root.seconds("SIGNAL_TTL", DEFAULTS.signal_ttl, least=1.0),
+        signal_ttl=root.seconds("SIGNAL_TTL", DEFAULTS.signal_ttl, minimum=1.0),
         max_input_bytes=root.integer("MAX_INPUT_BYTES", DEFAULTS.max_input_bytes),
-        max_step_bytes=root.integer("MAX_STEP_BYTES", DEFAULTS.max_step_bytes, most=MAX_STEP_BYTES),
+        max_step_bytes=root.integer("MAX_STEP_BYTES", DEFAULTS.max_step_bytes, maximum=MAX_STEP_BYTES),
         # Waiting for a signal records its payload as a step, so the step size limit applies.
-        max_signal_bytes=root.integer("MAX_SIGNAL_BYTES", DEFAULTS.max_signal_bytes, most=MAX_STEP_BYTES),
-        max_depth=root.integer("MAX_DEPTH", DEFAULTS.max_depth, most=MAX_DEPTH),
+        max_signal_bytes=root.integer("MAX_SIGNAL_BYTES", DEFAULTS.max_signal_bytes, maximum=MAX_STEP_BYTES),
+        max_depth=root.integer("MAX_DEPTH", DEFAULTS.max_depth, maximum=MAX_DEPTH),
         strict_steps=root.flag("STRICT_STEPS", DEFAULTS.strict_steps),
         max_attempts=root.integer("MAX_ATTEMPTS", DEFAULTS.max_attempts),
         backoff=_read_backoff(root),
@@ -329,15 +329,15 @@ def _read_backend(storage: Section) -> str:
 
 def _read_postgres(storage: Section) -> PostgresOptions:
     options = storage.section("OPTIONS")
-    options.only(PostgresOptions.__slots__, code="E005")
+    options.reject_unknown_keys(PostgresOptions.__slots__, code="E005")
     default = PostgresOptions()
     return PostgresOptions(
         database=options.text("database", default.database),
         listen_dsn=_read_listen_dsn(options),
-        pool_size=options.optional_integer("pool_size", most=1_000),
+        pool_size=options.optional_integer("pool_size", maximum=1_000),
         prepare=options.flag_or("prepare", True, "always"),
-        statement_timeout=options.seconds("statement_timeout", default.statement_timeout, least=0.1),
-        connect_timeout=options.seconds("connect_timeout", default.connect_timeout, least=1.0),
+        statement_timeout=options.seconds("statement_timeout", default.statement_timeout, minimum=0.1),
+        connect_timeout=options.seconds("connect_timeout", default.connect_timeout, minimum=1.0),
     )
 
 
@@ -354,7 +354,7 @@ def _read_listen_dsn(options: Section) -> str | None:
     except ProgrammingError:
         ports = ["?"]
     if not all(port == "" or port.isdecimal() for port in ports):
-        options.refuse(
+        options.reject(
             "listen_dsn", "is not a valid connection string",
             'Use the form "host=db port=5432 dbname=shop", or a URL with percent-encoded credentials.',
         )  # fmt: skip
@@ -370,17 +370,17 @@ def _read_journal(storage: Section) -> JournalOptions:
             directory=path, durability=_default_journal.durability(path), validated_filesystem=True
         )
     options = storage.section("OPTIONS")
-    options.only(JournalOptions.__slots__, code="E005")
+    options.reject_unknown_keys(JournalOptions.__slots__, code="E005")
     directory = options.values.get("directory")
     if not directory or not (isinstance(directory, str) or hasattr(directory, "__fspath__")):
-        options.refuse("directory", "is missing", 'Use a path such as BASE_DIR / "var/belay".', code="E005")
+        options.reject("directory", "is missing", 'Use a path such as BASE_DIR / "var/belay".', code="E005")
     default = JournalOptions()
     return JournalOptions(
         directory=str(directory or ""),
         profile=options.choice("profile", default.profile, PROFILES),
         durability=options.choice("durability", default.durability, DURABILITIES),
         validated_filesystem=options.flag("validated_filesystem", default.validated_filesystem),
-        segment_bytes=options.optional_integer("segment_bytes", least=16_777_352, most=2**30),
+        segment_bytes=options.optional_integer("segment_bytes", minimum=16_777_352, maximum=2**30),
         auto_serve=options.flag("auto_serve", default.auto_serve),
         index_database=options.text("index_database", default.index_database),
         transaction_alias=options.text("transaction_alias", default.transaction_alias),
@@ -392,23 +392,25 @@ DEFAULT_LIMIT = (10, 10)
 
 
 def _read_queues(root: Section) -> dict[str, QueueSettings]:
-    entries = root.section("QUEUES") if "QUEUES" in root.values else root.below("QUEUES", {"default": 10})
+    entries = (
+        root.section("QUEUES") if "QUEUES" in root.values else root.subsection("QUEUES", {"default": 10})
+    )
     queues = {}
     for name, value in entries.values.items():
         if not isinstance(name, str) or not name or "\0" in name:
-            entries.refuse(name, "is not a valid queue name", "Use a non-empty string.")
+            entries.reject(name, "is not a valid queue name", "Use a non-empty string.")
             continue
         if not isinstance(value, int | Mapping):
             hint = "Use an integer (the concurrency per process) or a dictionary of options."
-            entries.refuse(name, f"has the invalid value {value!r:.60}", hint)
+            entries.reject(name, f"has the invalid value {value!r:.60}", hint)
             value = {}
         queues[name] = _read_queue(entries, name, {"limit": value} if isinstance(value, int) else value)
     return queues
 
 
 def _read_queue(entries: Section, name: str, value: object) -> QueueSettings:
-    options = entries.below(name, value)
-    options.only(QUEUE_KEYS)
+    options = entries.subsection(name, value)
+    options.reject_unknown_keys(QUEUE_KEYS)
     opts, findings = queue_opts.parse(
         {key: options.values[key] for key in queue_opts.KEYS if key in options.values}
     )
@@ -417,7 +419,7 @@ def _read_queue(entries: Section, name: str, value: object) -> QueueSettings:
         section = options
         for part in parents:
             section = section.section(part)
-        section.refuse(key, finding.message, finding.hint)
+        section.reject(key, finding.message, finding.hint)
     return QueueSettings(
         name=name,
         limit=opts.limit or DEFAULT_LIMIT,
@@ -435,10 +437,10 @@ def _read_crons(root: Section) -> dict[str, CronSettings]:
     crons = {}
     for name in entries.values:
         entry = entries.section(name)
-        entry.only(CRON_KEYS)
+        entry.reject_unknown_keys(CRON_KEYS)
         for key in ("expression", "kind"):
             if key not in entry.values:
-                entry.refuse(key, "is missing", "A schedule needs an expression and a kind.", code="E010")
+                entry.reject(key, "is missing", "A schedule needs an expression and a kind.", code="E010")
         crons[str(name)] = CronSettings(
             name=str(name),
             expression=entry.text("expression", "@daily"),
@@ -454,7 +456,7 @@ def _read_crons(root: Section) -> dict[str, CronSettings]:
 
 def _read_retention(root: Section) -> dict[State, timedelta | None]:
     section = root.section("RETENTION")
-    section.only(tuple(DEFAULT_RETENTION))
+    section.reject_unknown_keys(tuple(DEFAULT_RETENTION))
     retention: dict[State, timedelta | None] = {}
     for state, default in DEFAULT_RETENTION.items():
         keep_forever = state in section.values and section.values[state] is None
@@ -478,12 +480,12 @@ def _read_backoff(root: Section) -> BackoffOption | None:
 def _read_encryption_keys(root: Section) -> tuple[bytes | Callable[[], bytes], ...]:
     value = root.values.get("ENCRYPTION_KEYS", ())
     if not isinstance(value, list | tuple):
-        root.refuse("ENCRYPTION_KEYS", "must be a list", "List the keys, newest first.", code="E012")
+        root.reject("ENCRYPTION_KEYS", "must be a list", "List the keys, newest first.", code="E012")
         return ()
     for index, key in enumerate(value):
         # Never include the key in the message.
         if not callable(key) and not (isinstance(key, bytes) and len(key) == 32):
-            root.refuse(
+            root.reject(
                 "ENCRYPTION_KEYS", f"has a key at index {index} that is neither 32 bytes nor a callable",
                 "Generate keys with secrets.token_bytes(32). Keep them out of source code.", code="E012",
             )  # fmt: skip
@@ -502,22 +504,22 @@ def _read_dotted_paths(root: Section, key: str) -> tuple[str, ...]:
 def _check_intervals(root: Section, config: Settings) -> None:
     """Report polling intervals and timeouts that are valid individually but cannot work together."""
     if config.busy_poll > config.idle_poll:
-        root.refuse(
+        root.reject(
             "BUSY_POLL", f"({config.busy_poll:g} s) must not exceed IDLE_POLL ({config.idle_poll:g} s)",
             "Decrease BUSY_POLL or increase IDLE_POLL.", code="E008",
         )  # fmt: skip
     if config.lease_ttl / 3 < config.busy_poll * 2:
-        root.refuse(
+        root.reject(
             "LEASE_TTL", f"({config.lease_ttl:g} s) is too short to poll between lease renewals",
             f"Set it to at least {config.busy_poll * 6:g} s, or decrease BUSY_POLL.", code="E008",
         )  # fmt: skip
     if config.idle_poll > config.lease_ttl:
-        root.refuse(
+        root.reject(
             "IDLE_POLL", f"({config.idle_poll:g} s) must not exceed LEASE_TTL ({config.lease_ttl:g} s)",
             "Decrease IDLE_POLL, so that reclaimed jobs restart promptly.", code="E008",
         )  # fmt: skip
     if config.backend == POSTGRES and config.postgres.statement_timeout < 1.0:
-        root.refuse(
+        root.reject(
             "STORAGE", f"has a statement_timeout that is too short ({config.postgres.statement_timeout:g} s)",
             "Set statement_timeout in OPTIONS to at least 1 second.", code="E008",
         )  # fmt: skip

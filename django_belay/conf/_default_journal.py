@@ -47,10 +47,10 @@ def durability_error(path: str) -> JournalError | None:
     """Return the error that an explicitly configured journal in this directory would raise, if any."""
     if not is_supported():
         return None
-    from django_belay.storage.journal.files.filesystem import check_place
+    from django_belay.storage.journal.files.filesystem import check_store_path
 
     try:
-        check_place(os.path.realpath(os.path.join(path, "store")), "sync", validated=False)
+        check_store_path(os.path.realpath(os.path.join(path, "store")), "sync", validated=False)
     except JournalError as error:
         return error
     return None

@@ -31,7 +31,7 @@ class Problem:
         return f"{self.path} {self.message}. {self.hint}"
 
 
-def nearest(name: object, known: Collection[str]) -> str:
+def suggest_name(name: object, known: Collection[str]) -> str:
     """Return a hint that suggests the closest valid key, or lists all valid keys."""
     matches = difflib.get_close_matches(str(name), known, n=1, cutoff=0.5)
     if not matches and isinstance(name, str):
@@ -56,30 +56,32 @@ class Section:
         section.values = section._mapping("BELAY", values, code="E001")
         return section
 
-    def at(self, key: object) -> str:
+    def key_path(self, key: object) -> str:
         """Return the full path of a key, such as ``BELAY["QUEUES"]["mail"]``."""
         return f"{self.path}[{key!r}]" if not isinstance(key, str) else f'{self.path}["{key}"]'
 
     def section(self, key: str) -> Section:
         """Return the section under ``key``, which is empty if the key is missing."""
-        return self.below(key, self.values.get(key, {}))
+        return self.subsection(key, self.values.get(key, {}))
 
-    def below(self, key: str, value: object) -> Section:
+    def subsection(self, key: str, value: object) -> Section:
         """Return a section for ``value`` whose problems are reported under ``key``."""
-        path = self.at(key)
+        path = self.key_path(key)
         return Section(path, self._mapping(path, value), self.problems)
 
-    def refuse(self, key: object, message: str, hint: str, *, code: str = "E003") -> None:
+    def reject(self, key: object, message: str, hint: str, *, code: str = "E003") -> None:
         """Record a problem with ``key``, masking any passwords in the message."""
-        self.problems.append(Problem(code=code, path=self.at(key), message=mask_secrets(message), hint=hint))
+        self.problems.append(
+            Problem(code=code, path=self.key_path(key), message=mask_secrets(message), hint=hint)
+        )
 
     def reject_value(self, key: str, value: object, hint: str, *, code: str = "E003") -> None:
-        self.refuse(key, f"has the invalid value {value!r}", hint, code=code)
+        self.reject(key, f"has the invalid value {value!r}", hint, code=code)
 
-    def only(self, known: Collection[str], *, code: str = "E002") -> None:
+    def reject_unknown_keys(self, known: Collection[str], *, code: str = "E002") -> None:
         for key in self.values:
             if key not in known:
-                self.refuse(key, "is not a recognized setting", nearest(key, known), code=code)
+                self.reject(key, "is not a recognized setting", suggest_name(key, known), code=code)
 
     def _mapping(self, path: str, value: object, code: str = "E003") -> Mapping[str, Any]:
         if isinstance(value, Mapping):
@@ -88,28 +90,28 @@ class Section:
         self.problems.append(Problem(code=code, path=path, message=message, hint="Correct or remove it."))
         return {}
 
-    def integer(self, key: str, default: int, *, least: int = 1, most: int = 2**31 - 1) -> int:
-        value = self.optional_integer(key, least=least, most=most, default=default)
+    def integer(self, key: str, default: int, *, minimum: int = 1, maximum: int = 2**31 - 1) -> int:
+        value = self.optional_integer(key, minimum=minimum, maximum=maximum, default=default)
         return default if value is None else value
 
     def optional_integer(
-        self, key: str, *, least: int = 1, most: int = 2**31 - 1, default: int | None = None
+        self, key: str, *, minimum: int = 1, maximum: int = 2**31 - 1, default: int | None = None
     ) -> int | None:
         value = self.values.get(key, default)
         if value is None and default is None:
             return None
-        if type(value) is int and least <= value <= most:
+        if type(value) is int and minimum <= value <= maximum:
             return value
-        self.reject_value(key, value, f"Use an integer from {least:,} to {most:,}.")
+        self.reject_value(key, value, f"Use an integer from {minimum:,} to {maximum:,}.")
         return default
 
-    def seconds(self, key: str, default: float, *, least: float = 0.0) -> float:
+    def seconds(self, key: str, default: float, *, minimum: float = 0.0) -> float:
         """Read a number of seconds or a ``timedelta``, and return it in seconds."""
         value = self.values.get(key, default)
         seconds = as_seconds(value)
-        if seconds is not None and least <= seconds <= MAX_SECONDS:
+        if seconds is not None and minimum <= seconds <= MAX_SECONDS:
             return seconds
-        self.reject_value(key, value, f"Use a timedelta or seconds, from {least:g} s to one year.")
+        self.reject_value(key, value, f"Use a timedelta or seconds, from {minimum:g} s to one year.")
         return default
 
     def flag(self, key: str, default: bool) -> bool:
@@ -119,12 +121,12 @@ class Section:
         self.reject_value(key, value, "Use True or False.")
         return default
 
-    def flag_or(self, key: str, default: bool, word: str) -> Any:
+    def flag_or(self, key: str, default: bool, literal: str) -> Any:
         """Read a value that is either a boolean or the string ``literal``."""
         value = self.values.get(key, default)
-        if isinstance(value, bool) or value == word:
+        if isinstance(value, bool) or value == literal:
             return value
-        self.reject_value(key, value, f"Use True, False or {word!r}.")
+        self.reject_value(key, value, f"Use True, False or {literal!r}.")
         return default
 
     def choice(self, key: str, default: str, allowed: Collection[str]) -> Any:

@@ -58,7 +58,7 @@ class Limits:
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class WindowUse:
+class WindowUsage:
     """The units used in the current and previous rate limit windows."""
 
     current: int = 0
@@ -78,13 +78,13 @@ def admit_under_global_limit(limit: int, running: int, *, demand: int) -> int:
     return max(0, min(demand, limit - running))
 
 
-def admit_under_rate(rate: Rate, used: WindowUse, *, demand: int, now: datetime) -> int:
+def admit_under_rate(rate: Rate, used: WindowUsage, *, demand: int, now: datetime) -> int:
     """Return how many jobs, up to ``demand``, the rate limit allows to be claimed now."""
     available = max(min(rate.allowed - units_spent(rate, used, now=now), rate.allowed), 0)
     return min(demand, available // max(rate.estimate, 1))
 
 
-def units_spent(rate: Rate, used: WindowUse, *, now: datetime) -> int:
+def units_spent(rate: Rate, used: WindowUsage, *, now: datetime) -> int:
     """Return the units used in the sliding window, weighting the previous window by its overlap."""
     start = window_start(now, rate.period_s)
     overlap = 1 - (now.timestamp() - start) / rate.period_s

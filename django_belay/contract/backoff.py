@@ -24,7 +24,7 @@ def unknown_kind_delay(age: timedelta) -> timedelta:
     return max(timedelta(seconds=1), min(age / 10, timedelta(minutes=5)))
 
 
-class Patience:
+class ExponentialBackoff:
     """A sequence of delays that double from ``first_s`` up to ``cap_s``, with ±25% jitter."""
 
     __slots__ = ("_cap_s", "_delay_s", "_first_s")
@@ -37,13 +37,13 @@ class Patience:
         """Return the next delay in seconds."""
         delay = self._delay_s
         self._delay_s = min(delay * 2, self._cap_s)
-        return spread(delay)
+        return add_jitter(delay)
 
     def reset(self) -> None:
         """Start again from the first delay."""
         self._delay_s = self._first_s
 
 
-def spread(delay_s: float) -> float:
+def add_jitter(delay_s: float) -> float:
     """Return the delay adjusted by a random ±25%."""
     return delay_s * random.uniform(0.75, 1.25)  # noqa: S311 - not used for security

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 #: A 32-byte key, or a callable that returns the key, for example from a key management service.
 Key = bytes | Callable[[], bytes]
 
-MARK: Final = "$enc"
+ENCRYPTED_MARKER: Final = "$enc"
 _AAD: Final = b"belay.input.v1"
 _KEY_BYTES: Final = 32
 _IV_BYTES: Final = 12
@@ -30,7 +30,7 @@ _TAG_BYTES: Final = 16
 
 def is_encrypted(input: Any) -> bool:
     """Return whether a stored job input is encrypted."""
-    return isinstance(input, Mapping) and len(input) == 1 and isinstance(input.get(MARK), str)
+    return isinstance(input, Mapping) and len(input) == 1 and isinstance(input.get(ENCRYPTED_MARKER), str)
 
 
 def encrypt(data: bytes, keys: Sequence[Key]) -> dict[str, str]:
@@ -44,7 +44,7 @@ def encrypt(data: bytes, keys: Sequence[Key]) -> dict[str, str]:
     iv = os.urandom(_IV_BYTES)
     sealed = _cipher(keys, 0).encrypt(iv, data, _AAD)
     ciphertext, tag = sealed[:-_TAG_BYTES], sealed[-_TAG_BYTES:]
-    return {MARK: base64.b64encode(iv + tag + ciphertext).decode()}
+    return {ENCRYPTED_MARKER: base64.b64encode(iv + tag + ciphertext).decode()}
 
 
 def decrypt(value: Mapping[str, Any], keys: Sequence[Key]) -> bytes:
@@ -67,7 +67,7 @@ def decrypt(value: Mapping[str, Any], keys: Sequence[Key]) -> bytes:
     )
 
 
-def plain(input: Any, keys: Sequence[Key]) -> Any:
+def decrypt_if_needed(input: Any, keys: Sequence[Key]) -> Any:
     """Return a stored input, decrypted and parsed if it is encrypted. See ``decrypt()`` for errors."""
     return loads(decrypt(input, keys)) if is_encrypted(input) else input
 
@@ -83,14 +83,18 @@ def _try_decrypt(cipher: AESGCM, iv: bytes, sealed: bytes) -> bytes | None:
 
 def _split_ciphertext(value: Mapping[str, Any]) -> tuple[bytes, bytes, bytes]:
     if not is_encrypted(value):
-        raise InvalidInput(f"is not encrypted; expected an object with a single {MARK} string", path="input")
+        raise InvalidInput(
+            f"is not encrypted; expected an object with a single {ENCRYPTED_MARKER} string", path="input"
+        )
     try:
-        raw = base64.b64decode(value[MARK], validate=True)
+        raw = base64.b64decode(value[ENCRYPTED_MARKER], validate=True)
     except (binascii.Error, ValueError):
-        raise InvalidInput("is not valid base64", path=f"input.{MARK}") from None
+        raise InvalidInput("is not valid base64", path=f"input.{ENCRYPTED_MARKER}") from None
     header_size = _IV_BYTES + _TAG_BYTES
     if len(raw) < header_size:
-        raise InvalidInput(f"expected at least {header_size} bytes, got {len(raw)}", path=f"input.{MARK}")
+        raise InvalidInput(
+            f"expected at least {header_size} bytes, got {len(raw)}", path=f"input.{ENCRYPTED_MARKER}"
+        )
     return raw[:_IV_BYTES], raw[_IV_BYTES:header_size], raw[header_size:]
 
 

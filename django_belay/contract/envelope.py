@@ -12,8 +12,8 @@ from typing import Any
 
 from django_belay.contract import etf
 from django_belay.contract.etf import DEFAULT_LIMITS, Limits
-from django_belay.contract.json_encoding import json_form
-from django_belay.contract.json_value import MAX_DEPTH, JsonError, Rules, dump_with, loads
+from django_belay.contract.json_encoding import to_json_type
+from django_belay.contract.json_value import MAX_DEPTH, JsonError, JsonRules, dump_with, loads
 from django_belay.exceptions import BelayError, StepTooLarge
 
 #: The maximum size of an encoded step value. ``BELAY["MAX_STEP_BYTES"]`` can only lower it.
@@ -21,7 +21,7 @@ MAX_STEP_BYTES = 1_048_576
 #: The maximum size of an encoded job result on the journal backend. It does not apply to PostgreSQL.
 MAX_JOURNAL_RESULT_BYTES = 4 * 1_048_576
 
-_RULES = Rules.envelope(max_depth=MAX_DEPTH, convert=json_form)
+_RULES = JsonRules.envelope(max_depth=MAX_DEPTH, convert=to_json_type)
 _PREVIEW_BYTES = 16
 
 

@@ -11,7 +11,7 @@ ERASED: Final = {"$erased": True}
 ERASED_TEXT: Final = '{"$erased":true}'
 
 
-def refuse_erased(job_id: int, input: Any) -> None:
+def check_input_not_erased(job_id: int, input: Any) -> None:
     """Raise ``PayloadErased`` if the job's input was erased, so that it does not run on the placeholder."""
     if input == ERASED:
         raise PayloadErased(
@@ -19,7 +19,7 @@ def refuse_erased(job_id: int, input: Any) -> None:
         )
 
 
-def refuse_erased_result(child_id: int, result: Any) -> None:
+def check_result_not_erased(child_id: int, result: Any) -> None:
     """Raise ``PayloadErased`` if a child job's result was erased."""
     if result == ERASED:
         raise PayloadErased(f"The result of child job {child_id} was erased. Enqueue a new job.")

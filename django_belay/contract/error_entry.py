@@ -47,23 +47,23 @@ def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str
     """
     kind = _type_name(error)
     return {
-        "error": discreet(_safe_message(error) or kind, max_bytes=ERROR_BYTES),
+        "error": mask_and_truncate(_safe_message(error) or kind, max_bytes=ERROR_BYTES),
         "attempt": attempt,
         "type": kind,
         "at": iso(at),
-        "traceback": discreet(_safe_traceback(error), max_bytes=TRACEBACK_BYTES, keep_end=True),
+        "traceback": mask_and_truncate(_safe_traceback(error), max_bytes=TRACEBACK_BYTES, keep_end=True),
     }
 
 
 def named_entry(name: str, *, attempt: int, at: datetime, detail: str | None = None) -> dict[str, JSON]:
     """Return the error entry for a failure without an exception, such as ``budget_exceeded``."""
-    entry: dict[str, JSON] = {"error": discreet(name, max_bytes=ERROR_BYTES)}
+    entry: dict[str, JSON] = {"error": mask_and_truncate(name, max_bytes=ERROR_BYTES)}
     if detail is not None:
-        entry["detail"] = discreet(detail, max_bytes=TEXT_BYTES)
+        entry["detail"] = mask_and_truncate(detail, max_bytes=TEXT_BYTES)
     return {**entry, "attempt": attempt, "at": iso(at)}
 
 
-def told(entry: Mapping[str, JSON]) -> str:
+def format_error_entry(entry: Mapping[str, JSON]) -> str:
     """Format an error entry as "Type: message", leaving out any part that is missing."""
     error, kind = str(entry.get("error", "")), str(entry.get("type", ""))
     return f"{kind}: {error}" if kind and error and kind != error else error or kind
@@ -82,7 +82,7 @@ def storable_entry(entry: Mapping[str, JSON]) -> dict[str, JSON]:
     return {**kept, "cut": True}
 
 
-def with_entry(errors: Sequence[JSON], entry: Mapping[str, JSON]) -> list[JSON]:
+def append_error_entry(errors: Sequence[JSON], entry: Mapping[str, JSON]) -> list[JSON]:
     """Return ``errors`` with ``entry`` appended, keeping at most ``MAX_ENTRIES`` entries.
 
     A full list keeps its first and newest entries and replaces those between with ``{"omitted": n}``. The
@@ -110,7 +110,7 @@ def clean_text(text: str, *, max_bytes: int, keep_end: bool = False) -> str:
     return data[:available].decode(errors="ignore") + _ELLIPSIS
 
 
-def discreet(text: str, *, max_bytes: int, keep_end: bool = False) -> str:
+def mask_and_truncate(text: str, *, max_bytes: int, keep_end: bool = False) -> str:
     """Mask secrets, then truncate. The reverse order could drop a key name and leave its secret visible."""
     excerpt = text[-4 * max_bytes :] if keep_end else text[: 4 * max_bytes]
     return clean_text(mask_secrets(excerpt), max_bytes=max_bytes, keep_end=keep_end)
@@ -127,13 +127,13 @@ def _clean_member(key: object, value: JSON, *, depth: int = 8) -> JSON:
     if is_secret_name(_clean_key(key)):
         return MASK
     if key == "traceback" and isinstance(value, str):
-        return discreet(value, max_bytes=TRACEBACK_BYTES, keep_end=True)
+        return mask_and_truncate(value, max_bytes=TRACEBACK_BYTES, keep_end=True)
     return _clean(value, depth=depth)
 
 
 def _clean(value: JSON, *, depth: int) -> JSON:
     if isinstance(value, str):
-        return discreet(value, max_bytes=TEXT_BYTES)
+        return mask_and_truncate(value, max_bytes=TEXT_BYTES)
     if value is None or isinstance(value, bool):
         return value
     if isinstance(value, int) and -_MAX_INT <= value < _MAX_INT:
@@ -144,7 +144,7 @@ def _clean(value: JSON, *, depth: int) -> JSON:
         return {_clean_key(key): _clean_member(key, part, depth=depth - 1) for key, part in value.items()}
     if depth and isinstance(value, list | tuple):
         return [_clean(part, depth=depth - 1) for part in value]
-    return discreet(_safe_repr(value), max_bytes=TEXT_BYTES)
+    return mask_and_truncate(_safe_repr(value), max_bytes=TEXT_BYTES)
 
 
 def _type_name(error: BaseException) -> str:

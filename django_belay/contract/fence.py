@@ -26,6 +26,6 @@ def is_held(fence: Fence, *, state: State, attempt: int, leased_by: str | None) 
     return state == "running" and attempt == fence.attempt and leased_by == fence.leased_by
 
 
-def has_run_out(lease_until: datetime | None, now: datetime) -> bool:
+def is_lease_expired(lease_until: datetime | None, now: datetime) -> bool:
     """Return whether a running job's lease has expired. A missing lease counts as expired."""
     return lease_until is None or lease_until <= now

@@ -116,7 +116,7 @@ class Lease:
         return self.job_id, self.leased_by
 
     @classmethod
-    def of(cls, job: Job) -> Lease:
+    def from_job(cls, job: Job) -> Lease:
         """Return the lease of a claimed job."""
         if job.leased_by is None:
             raise ValueError(f"Job {job.id} is not claimed: it is {job.state!r} and has no lease holder.")
@@ -130,7 +130,7 @@ class Lease:
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class Standing:
+class RunStatus:
     """The job's state, lease holder, cancel flag and budget, re-read before a step runs (§8.2)."""
 
     state: State
@@ -201,7 +201,7 @@ class Signal:
     inserted_at: datetime | None
 
 
-def flat_texts(items: list[Any]) -> list[str]:
+def flatten_text_array(items: list[Any]) -> list[str]:
     """Flatten a ``text[]`` value. PostgreSQL allows any number of dimensions in an array column."""
     while any(isinstance(item, list) for item in items):
         items = [part for item in items for part in (item if isinstance(item, list) else [item])]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_belay.contract.error_entry import told
+from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.job import JSON
 from django_belay.contract.state import State
 from django_belay.exceptions import BudgetExceeded, JobCancelled, JobError, JobFailed
@@ -18,7 +18,7 @@ def job_error(
     if state == "cancelled":
         reason = last.get("reason") or "no reason was given"
         return JobCancelled(f"Job {job_id} ({kind}) was cancelled: {reason}", job_id=job_id, errors=entries)
-    text = told(last) or "no error was recorded"
+    text = format_error_entry(last) or "no error was recorded"
     error_class = BudgetExceeded if last.get("error") == "budget_exceeded" else JobFailed
     detail = f" ({last['detail']})" if error_class is BudgetExceeded and "detail" in last else ""
     return error_class(

@@ -31,7 +31,13 @@ from uuid import UUID
 
 import orjson
 
-from django_belay.contract.json_value import EXTRA_TYPES, MAX_UINT64, MIN_INT64, JsonError, unknown_type
+from django_belay.contract.json_value import (
+    EXTRA_TYPES,
+    MAX_UINT64,
+    MIN_INT64,
+    JsonError,
+    unsupported_type_error,
+)
 
 _DURATION = re.compile(
     r"(?P<sign>-?)P(?:(?P<days>\d{1,9})D)?"
@@ -73,7 +79,7 @@ def parse_duration(text: str) -> timedelta:
         raise ValueError("A duration cannot exceed 999,999,999 days.") from None
 
 
-def enum_form(member: Enum) -> Any:
+def encode_enum(member: Enum) -> Any:
     """Return an enum member's value, or its name if the enum has values that are not JSON scalars."""
     return member.value if is_enum_by_value(type(member)) else member.name
 
@@ -94,7 +100,7 @@ def _is_scalar(value: Any) -> bool:
     return value is None or kind is bool or kind is str
 
 
-def set_form(items: Iterable[Any]) -> list[Any]:
+def sort_set_items(items: Iterable[Any]) -> list[Any]:
     """Sort a set's encoded items so that their order does not depend on the hash seed."""
     return sorted(items, key=orjson.dumps)
 
@@ -116,14 +122,14 @@ _ENCODERS: dict[type, Callable[[Any], Any]] = {
 }
 
 
-def json_form(value: Any) -> Any:
+def to_json_type(value: Any) -> Any:
     """Convert a non-JSON value to a JSON type, without converting any items it contains.
 
     Raises:
         JsonError: The value's type is not supported.
     """
     if isinstance(value, Enum):
-        return enum_form(value)
+        return encode_enum(value)
     encoder = _ENCODERS.get(type(value)) or _find_base_encoder(value)
     if encoder is not None:
         return encoder(value)
@@ -131,7 +137,9 @@ def json_form(value: Any) -> Any:
         return _encode_dataclass(value)
     if isinstance(value, (bytes, bytearray, memoryview)):
         raise JsonError("bytes cannot be stored as JSON. Encode them as a string, for example with base64.")
-    raise unknown_type(value, f"Return an ID or JSON data instead. {EXTRA_TYPES} are also supported.")
+    raise unsupported_type_error(
+        value, f"Return an ID or JSON data instead. {EXTRA_TYPES} are also supported."
+    )
 
 
 def _find_base_encoder(value: Any) -> Callable[[Any], Any] | None:

@@ -82,7 +82,7 @@ class JsonError(BelayError, ValueError):
         """Convert this error to an ``InvalidInput`` whose path starts with ``root``."""
         return InvalidInput(self.message, path=root + self.short_path, has_unknown_name=self.has_unknown_name)
 
-    def inside(self, part: str | int) -> JsonError:
+    def prepend_path(self, part: str | int) -> JsonError:
         """Prepend a key or index to the error's path and return the error."""
         self.path = path_part(part) + self.path
         return self
@@ -118,7 +118,7 @@ def dump_jsonb(value: Any, *, path: str = "input", max_depth: int = MAX_INPUT_DE
     if data is not None and b"\\u0000" not in data:
         return data
     try:
-        return orjson.dumps(plain(value, Rules(max_depth=max_depth)), option=_OPTIONS)
+        return orjson.dumps(normalize_json(value, JsonRules(max_depth=max_depth)), option=_OPTIONS)
     except JsonError as error:
         raise error.as_invalid_input(path) from None
 
@@ -130,7 +130,7 @@ def dumps(value: Any, *, max_depth: int = MAX_DEPTH) -> bytes:
         JsonError: The value is not valid JSON, is nested too deeply, or has an integer over 4,300 digits.
     """
     data = _dump_fast(value, max_depth)
-    return _write(plain(value, Rules.envelope(max_depth=max_depth))) if data is None else data
+    return _write(normalize_json(value, JsonRules.envelope(max_depth=max_depth))) if data is None else data
 
 
 def json_text(value: Any) -> str:
@@ -143,10 +143,10 @@ def json_text(value: Any) -> str:
         return dumps(value).decode()
 
 
-def dump_with(value: Any, rules: Rules) -> bytes:
+def dump_with(value: Any, rules: JsonRules) -> bytes:
     """Serialize a value as ``dumps()`` does, using custom validation rules."""
     data = _dump_fast(value, rules.max_depth)
-    return _write(plain(value, rules)) if data is None else data
+    return _write(normalize_json(value, rules)) if data is None else data
 
 
 def _dump_fast(value: Any, max_depth: int) -> bytes | None:
@@ -175,13 +175,13 @@ def _write(value: Any) -> bytes:
 EXTRA_TYPES = "Dataclasses, sets, datetime, date, time, timedelta, UUID, Decimal and Enum"
 
 
-def unknown_type(value: Any, advice: str) -> JsonError:
+def unsupported_type_error(value: Any, advice: str) -> JsonError:
     """Return the error for a value whose type cannot be stored as JSON."""
     return JsonError(f"type {type(value).__name__} is not JSON serializable. {advice}")
 
 
 def _reject_type(value: Any) -> NoReturn:
-    raise unknown_type(
+    raise unsupported_type_error(
         value,
         "Pass an ID or JSON data (None, bool, int, float, str, list or dict) instead. "
         f"{EXTRA_TYPES} are supported for job parameters annotated with that type.",
@@ -189,7 +189,7 @@ def _reject_type(value: Any) -> NoReturn:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules:
+class JsonRules:
     """Validation rules for a JSON value.
 
     Attributes:
@@ -205,14 +205,14 @@ class Rules:
     convert: Callable[[Any], Any] = _reject_type
 
     @classmethod
-    def envelope(cls, *, max_depth: int, convert: Callable[[Any], Any] = _reject_type) -> Rules:
+    def envelope(cls, *, max_depth: int, convert: Callable[[Any], Any] = _reject_type) -> JsonRules:
         """Return the rules for step values and results, which allow NUL and integers up to 4,300 digits."""
         return cls(
             max_depth=max_depth, nul=True, min_int=-_MAX_INTEGER, max_int=_MAX_INTEGER, convert=convert
         )
 
 
-def plain(value: Any, rules: Rules, depth: int = 1) -> Any:
+def normalize_json(value: Any, rules: JsonRules, depth: int = 1) -> Any:
     """Return a copy that uses only built-in JSON types. Raise ``JsonError`` at the first invalid value."""
     if depth > rules.max_depth:
         raise JsonError(
@@ -226,39 +226,39 @@ def plain(value: Any, rules: Rules, depth: int = 1) -> Any:
     if isinstance(value, int):
         return _normalize_int(value, rules)
     if isinstance(value, float):
-        return plain_float(value)
+        return require_finite_float(value)
     if isinstance(value, dict):
         return _normalize_object(value, rules, depth + 1)
     if isinstance(value, list) or type(value) is tuple:
         return _normalize_array(value, rules, depth + 1)
-    return plain(rules.convert(value), rules, depth)
+    return normalize_json(rules.convert(value), rules, depth)
 
 
-def _normalize_array(value: list[Any] | tuple[Any, ...], rules: Rules, depth: int) -> list[Any]:
+def _normalize_array(value: list[Any] | tuple[Any, ...], rules: JsonRules, depth: int) -> list[Any]:
     items = []
     for index, item in enumerate(value):
         try:
-            items.append(plain(item, rules, depth))
+            items.append(normalize_json(item, rules, depth))
         except JsonError as error:
-            error.inside(index)
+            error.prepend_path(index)
             raise
     return items
 
 
-def _normalize_object(value: dict[Any, Any], rules: Rules, depth: int) -> dict[str, Any]:
+def _normalize_object(value: dict[Any, Any], rules: JsonRules, depth: int) -> dict[str, Any]:
     members = {}
     for key, item in value.items():
         if not isinstance(key, str):
             raise JsonError(f"dict keys must be strings, got {type(key).__name__}")
         try:
-            members[_normalize_string(key, rules, label="key")] = plain(item, rules, depth)
+            members[_normalize_string(key, rules, label="key")] = normalize_json(item, rules, depth)
         except JsonError as error:
-            error.inside(key)
+            error.prepend_path(key)
             raise
     return members
 
 
-def _normalize_string(value: str, rules: Rules, label: str = "string") -> str:
+def _normalize_string(value: str, rules: JsonRules, label: str = "string") -> str:
     if not rules.nul and (position := value.find("\0")) >= 0:
         raise JsonError(
             f"the {label} contains a NUL character at position {position}, which PostgreSQL cannot store. "
@@ -272,7 +272,7 @@ def _normalize_string(value: str, rules: Rules, label: str = "string") -> str:
     return str.__str__(value)
 
 
-def _normalize_int(value: int, rules: Rules) -> int:
+def _normalize_int(value: int, rules: JsonRules) -> int:
     if rules.min_int <= value <= rules.max_int:
         return int(value)
     if rules.max_int == MAX_UINT64:
@@ -282,7 +282,7 @@ def _normalize_int(value: int, rules: Rules) -> int:
     )
 
 
-def plain_float(value: float) -> float:
+def require_finite_float(value: float) -> float:
     """Return the value as a built-in float. Raise ``JsonError`` for NaN and infinity."""
     if math.isfinite(value):
         return float(value)

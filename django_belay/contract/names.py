@@ -62,7 +62,7 @@ def read_scopes(job_id: int, workflow_id: str | None, explicit: str | None = Non
     return tuple(dict.fromkeys(scopes))
 
 
-def job_of_scope(scope: str) -> int | None:
+def parse_job_scope(scope: str) -> int | None:
     """Return the job ID in a ``job:<id>`` scope, or ``None`` for any other scope."""
     kind, _, number = scope.partition(":")
     if kind != "job" or not number.isascii() or not number.isdigit() or len(number) > 19:
@@ -71,7 +71,7 @@ def job_of_scope(scope: str) -> int | None:
     return job_id if job_scope(job_id) == scope and job_id < 2**63 else None
 
 
-def workflow_of_scope(scope: str) -> str | None:
+def parse_workflow_scope(scope: str) -> str | None:
     """Return the workflow ID in a ``wf:<id>`` scope, or ``None`` for any other scope."""
     return scope[3:] if scope.startswith("wf:") else None
 
@@ -103,10 +103,10 @@ def spawn_step(name: str) -> str:
 
 def spawn_key(parent_id: int, name: str, index: int) -> str:
     """Return the unique key, used with mode ``always``, that prevents spawning a child job twice (§8.4)."""
-    return f"{spawn_stem(parent_id, name)}:{index}"
+    return f"{spawn_key_prefix(parent_id, name)}:{index}"
 
 
-def spawn_stem(parent_id: int, name: str) -> str:
+def spawn_key_prefix(parent_id: int, name: str) -> str:
     """Return the unique key prefix shared by the child jobs of one spawn call."""
     return f"$spawn:{parent_id}:{name}"
 

@@ -25,17 +25,17 @@ class Ended:
     job_id: int
 
 
-Hint: TypeAlias = Poke | Ended
+Notification: TypeAlias = Poke | Ended
 
 
-def encode_hint(hint: Hint) -> str:
+def encode_notification(notification: Notification) -> str:
     """Encode a notification as a NOTIFY payload."""
-    if isinstance(hint, Poke):
-        return json.dumps({"t": "p", "q": hint.queue}, separators=(",", ":"), ensure_ascii=False)
-    return json.dumps({"t": "r", "id": hint.job_id}, separators=(",", ":"))
+    if isinstance(notification, Poke):
+        return json.dumps({"t": "p", "q": notification.queue}, separators=(",", ":"), ensure_ascii=False)
+    return json.dumps({"t": "r", "id": notification.job_id}, separators=(",", ":"))
 
 
-def decode_hint(payload: str) -> Hint | None:
+def decode_notification(payload: str) -> Notification | None:
     """Decode a NOTIFY payload, or return ``None`` if it is not a valid notification.
 
     Any database user can send a payload. Invalid Unicode is rejected here because it would crash the code

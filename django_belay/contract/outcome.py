@@ -150,6 +150,6 @@ def reclaim_outcome(
     return Failed(error=error)
 
 
-def iso(instant: datetime) -> str:
+def iso(timestamp: datetime) -> str:
     """Format a UTC timestamp as ISO 8601 with a ``Z`` suffix."""
-    return instant.isoformat().replace("+00:00", "Z")
+    return timestamp.isoformat().replace("+00:00", "Z")

@@ -25,7 +25,7 @@ MAX_PERIOD_S: Final = 366 * 86_400
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class Finding:
+class OptionProblem:
     """A validation problem in queue options, with the path to the option and a hint for fixing it."""
 
     path: tuple[str, ...]
@@ -60,7 +60,7 @@ class QueueOpts:
         )
 
 
-def parse(opts: object) -> tuple[QueueOpts, list[Finding]]:
+def parse(opts: object) -> tuple[QueueOpts, list[OptionProblem]]:
     """Return the parsed queue options and a list of validation problems.
 
     Invalid options are treated as unset, except that a rate limit too low to admit any job still applies.
@@ -104,10 +104,10 @@ def _items(opts: QueueOpts) -> Iterator[tuple[str, JSON]]:
 class _Reader:
     """Parses individual queue options and collects validation problems."""
 
-    findings: list[Finding]
+    findings: list[OptionProblem]
 
     def report(self, path: tuple[str, ...], message: str, hint: str) -> None:
-        self.findings.append(Finding(path=path, message=message, hint=hint))
+        self.findings.append(OptionProblem(path=path, message=message, hint=hint))
 
     def mapping(self, path: tuple[str, ...], value: object) -> Mapping[str, Any]:
         if isinstance(value, Mapping):

@@ -17,14 +17,14 @@ MOVABLE: Final[frozenset[State]] = INCOMPLETE - {"running"}
 RESCHEDULABLE: Final[frozenset[State]] = frozenset({"ready", "awaiting"})
 
 Writer = Literal[
-    "claim", "ack", "hand_back", "wake", "settle", "reclaim", "retry", "cancel", "freeze", "unfreeze"
+    "claim", "ack", "release", "wake", "settle", "reclaim", "retry", "cancel", "freeze", "unfreeze"
 ]
 
 #: The allowed transitions, by operation. Cancelling a running job only sets ``cancel_requested`` (§8.6).
 TRANSITIONS: Final[dict[Writer, dict[State, frozenset[State]]]] = {
     "claim": {"ready": frozenset({"running"}), "awaiting": frozenset({"running"})},
     "ack": {"running": frozenset({"ready", "awaiting", "succeeded", "failed", "cancelled"})},
-    "hand_back": {"running": frozenset({"ready", "cancelled"})},
+    "release": {"running": frozenset({"ready", "cancelled"})},
     "wake": {"awaiting": frozenset({"ready"})},
     "settle": {"held": frozenset({"ready", "cancelled"})},
     "reclaim": {"running": frozenset({"ready", "failed", "cancelled"})},
@@ -46,6 +46,6 @@ def is_terminal(state: State) -> bool:
     return state in TERMINAL
 
 
-def sources(writer: Writer) -> frozenset[State]:
+def source_states(writer: Writer) -> frozenset[State]:
     """Return the states from which an operation may transition a job."""
     return frozenset(TRANSITIONS[writer])

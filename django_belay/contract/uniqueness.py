@@ -6,7 +6,7 @@ import math
 from datetime import UTC, datetime, timedelta
 
 #: The last second that datetime can represent, used for windows that end even later.
-LAST = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+MAX_WINDOW_END = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 #: The longest possible window number: one-second windows reach 12 digits by the year 9999.
 MAX_DIGITS = 12
 
@@ -30,7 +30,9 @@ def window_ends_at(unique_key: str, inserted_at: datetime) -> datetime | None:
     if number == 0 or epoch < 0:
         return None
     ends_at = epoch * (number + 1) / number
-    return LAST if ends_at >= LAST.timestamp() else datetime.fromtimestamp(ends_at, tz=UTC)
+    return (
+        MAX_WINDOW_END if ends_at >= MAX_WINDOW_END.timestamp() else datetime.fromtimestamp(ends_at, tz=UTC)
+    )
 
 
 def _bucket(now: datetime, window_s: int) -> int:

@@ -56,7 +56,7 @@ def latest_newer_than(name: str, steps: Iterable[tuple[str, bytes | None]]) -> d
     if value is None or value[:1] != b"{":
         return None
     record = envelope.decode_or_opaque(value)
-    return instant_of(record.get("newer_than")) if isinstance(record, dict) else None
+    return parse_utc_timestamp(record.get("newer_than")) if isinstance(record, dict) else None
 
 
 def _parse_wait_number(name: str, step: str) -> int | None:
@@ -66,7 +66,7 @@ def _parse_wait_number(name: str, step: str) -> int | None:
     return int(number) if step == await_until_step(name, int(number)) else None
 
 
-def instant_of(text: JSON) -> datetime | None:
+def parse_utc_timestamp(text: JSON) -> datetime | None:
     """Parse an ISO 8601 timestamp with an offset and convert it to UTC. Return ``None`` if it is invalid."""
     try:
         timestamp = datetime.fromisoformat(text)

@@ -64,14 +64,14 @@ def _describe_cycle(cycle: list[str]) -> str:
     return f"The workflow has a dependency cycle: {' → '.join(cycle)}. Remove one of these dependencies."
 
 
-def id_taken(workflow_id: str) -> InvalidWorkflow:
+def duplicate_workflow_error(workflow_id: str) -> InvalidWorkflow:
     """Return the error for a workflow whose ID is already in use."""
     return InvalidWorkflow(
         f"Workflow {workflow_id!r} already exists. Use a different ID, or omit it to generate one."
     )
 
 
-def duplicate_member(member: NewJob, holder_id: int, state: State) -> InvalidWorkflow:
+def duplicate_member_error(member: NewJob, holder_id: int, state: State) -> InvalidWorkflow:
     """Return the error for a workflow member whose unique key is held by a job outside the workflow.
 
     Skipping the member could leave the workflow unable to finish, and inserting it would break uniqueness.

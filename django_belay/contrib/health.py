@@ -20,7 +20,7 @@ from django.views.decorators.http import require_safe
 
 from django_belay import client, conf
 from django_belay.db import storage_for_client
-from django_belay.engine.liveness import Standing, standing_of
+from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.exceptions import BelayError
 from django_belay.storage.base import NodeRow
 
@@ -40,7 +40,7 @@ def health(request: HttpRequest, *, token: str | None = None) -> JsonResponse:
         A JSON response with a list of `problems`. The status is 503 if the storage backend is unavailable,
             jobs are due but no worker is running, or a worker process is stuck. Otherwise it is 200.
     """
-    require_watcher(request, token)
+    require_monitoring_access(request, token)
     try:
         due = sum(queue.ready for queue in client.stats())
         workers = count_workers(storage_for_client().storage.list_nodes(), now=conf.clock().now())
@@ -55,7 +55,7 @@ def health(request: HttpRequest, *, token: str | None = None) -> JsonResponse:
     return JsonResponse(body, status=503 if problems else 200)
 
 
-def require_watcher(request: HttpRequest, token: str | None) -> None:
+def require_monitoring_access(request: HttpRequest, token: str | None) -> None:
     """Raise `PermissionDenied` unless the request has the token or the `belay.view_job` permission."""
     authorization = request.headers.get("Authorization", "")
     if token and constant_time_compare(authorization, f"Bearer {token}"):
@@ -65,6 +65,6 @@ def require_watcher(request: HttpRequest, token: str | None) -> None:
         raise PermissionDenied
 
 
-def count_workers(nodes: Iterable[NodeRow], *, now: datetime) -> Counter[Standing]:
+def count_workers(nodes: Iterable[NodeRow], *, now: datetime) -> Counter[WorkerStatus]:
     """Count worker processes by status. Those that stopped recently are counted as `gone`."""
-    return Counter(standing_of(node, now=now) for node in nodes)
+    return Counter(get_worker_status(node, now=now) for node in nodes)

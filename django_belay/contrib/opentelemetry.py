@@ -29,7 +29,7 @@ from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.engine.context.chunk_context import ChunkContext
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.options import CallNext
-from django_belay.engine.rows import Outgoing
+from django_belay.engine.rows import PendingInsert
 from django_belay.exceptions import Cancel, Interrupt, LeaseLost, Park, Shutdown, Snooze
 
 _NOT_ERRORS: Final = (Park, Snooze, Cancel, Shutdown, LeaseLost)
@@ -48,7 +48,7 @@ def carry() -> dict[str, str]:
 
 
 @contextmanager
-def _send(outgoing: Outgoing) -> Iterator[None]:
+def _send(outgoing: PendingInsert) -> Iterator[None]:
     """Wrap an insert in a producer span, and store that span's context in the rows.
 
     A row that carries a context other than the current one keeps it, and the span links to it.

@@ -23,9 +23,9 @@ from prometheus_client.registry import Collector, CollectorRegistry
 
 from django_belay import client, conf
 from django_belay.contrib._prometheus_files import remove_dead_gauges
-from django_belay.contrib.health import count_workers, require_watcher
+from django_belay.contrib.health import count_workers, require_monitoring_access
 from django_belay.db import storage_for_client
-from django_belay.engine.liveness import Standing, standing_of
+from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.exceptions import BelayError
 from django_belay.storage.base import NodeRow, QueueStats
 
@@ -44,7 +44,7 @@ def metrics(request: HttpRequest, *, token: str | None = None, multiprocess: boo
             `belay.view_job` permission do not need it.
         multiprocess: Also export the metrics that processes record in `PROMETHEUS_MULTIPROC_DIR`.
     """
-    require_watcher(request, token)
+    require_monitoring_access(request, token)
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))
     registry = CollectorRegistry()
     registry.register(BelayCollector())
@@ -72,7 +72,7 @@ class BelayCollector(Collector):
             families = [
                 *_queue_metrics(client.stats(), now),
                 *_worker_metrics(storage.list_nodes(), now),
-                *_storage_metrics(storage.facts()),
+                *_storage_metrics(storage.stats()),
             ]
         except BelayError:
             families = []
@@ -99,14 +99,14 @@ def _queue_metrics(queues: Iterable[QueueStats], now: datetime) -> Iterator[Metr
 def _worker_metrics(nodes: Sequence[NodeRow], now: datetime) -> Iterator[Metric]:
     workers = GaugeMetricFamily("belay_workers", "Worker processes by status.", labels=("standing",))
     counts = count_workers(nodes, now=now)
-    for status in get_args(Standing):
+    for status in get_args(WorkerStatus):
         workers.add_metric((status,), counts[status])
     slots = GaugeMetricFamily("belay_worker_slots", "Slots of a worker process.", labels=("worker", "use"))
     jobs_run = CounterMetricFamily(
         "belay_worker_jobs", "Jobs that a worker process has run.", labels=("worker",)
     )
     for node in nodes:
-        if standing_of(node, now=now) != "gone":
+        if get_worker_status(node, now=now) != "gone":
             for use in ("running", "free", "stuck"):
                 slots.add_metric((node.incarnation, use), _get_counter(node.facts, use))
         jobs_run.add_metric((node.incarnation,), _get_counter(node.facts, "ran"))

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Outcome, Retried
-from django_belay.engine.telemetry import Hooks, job_facts, outcome_name
+from django_belay.engine.telemetry import Hooks, job_log_fields, outcome_name
 from django_belay.logs import get_logger
 from django_belay.registry import registry
 
@@ -92,7 +92,7 @@ def _capture_failure(job: Job, outcome: Outcome, error: BaseException) -> None:
 
 def _describe(scope: Scope, job: Job) -> None:
     scope.set_transaction_name(job.kind, source="task")
-    for name, value in _tags(job_facts(job)).items():
+    for name, value in _tags(job_log_fields(job)).items():
         scope.set_tag(name, value)
     definition = registry.find(job.kind)  # a chunk can mix rows from before and after encryption was enabled
     if is_encrypted(job.input) or (definition is not None and definition.options.encrypted):

@@ -83,21 +83,21 @@ def event_stream(
     timer = _StreamTimer(heartbeat, max_duration)
     is_async = isinstance(request, ASGIRequest)
     event_pages: Any = (apages if is_async else pages)(handle, after=after, poll=poll)
-    slot = _Seat.acquire(max_streams)
+    slot = _StreamSlot.acquire(max_streams)
     if slot is None:
         return HttpResponse(RETRY_LATER, content_type="text/event-stream", headers=HEADERS)
     frames: Any = (_aframes if is_async else _frames)(event_pages, timer, slot)
     return _Stream(frames, slot, content_type="text/event-stream", headers=HEADERS)
 
 
-class _Seat:
+class _StreamSlot:
     """A reservation that counts toward ``max_streams`` until it is released or garbage collected."""
 
     _lock = Lock()
-    _taken: ClassVar[WeakSet[_Seat]] = WeakSet()
+    _taken: ClassVar[WeakSet[_StreamSlot]] = WeakSet()
 
     @classmethod
-    def acquire(cls, limit: int) -> _Seat | None:
+    def acquire(cls, limit: int) -> _StreamSlot | None:
         with cls._lock:
             if len(cls._taken) >= limit:
                 return None
@@ -112,7 +112,7 @@ class _Seat:
 
 
 class _Stream(StreamingHttpResponse):
-    def __init__(self, frames: Any, slot: _Seat, **options: Any) -> None:
+    def __init__(self, frames: Any, slot: _StreamSlot, **options: Any) -> None:
         super().__init__(frames, **options)
         self._slot = slot
 
@@ -163,9 +163,9 @@ class _StreamTimer:
 
     def encode_page(self, page: Page) -> bytes:
         """Encode a page of events. For an empty page, return a heartbeat if one is due."""
-        data = b"".join(frame_of(event) for event in page.events)
+        data = b"".join(encode_event(event) for event in page.events)
         if page.is_last:
-            data += end_frame(page.state)
+            data += encode_end_event(page.state)
         elif not data and time.monotonic() - self._last_sent_at >= self._heartbeat:
             data = HEARTBEAT
         if data:
@@ -177,7 +177,9 @@ class _StreamTimer:
         return time.monotonic() >= self._deadline
 
 
-def _frames(event_pages: Generator[Page, None, None], timer: _StreamTimer, slot: _Seat) -> Iterator[bytes]:
+def _frames(
+    event_pages: Generator[Page, None, None], timer: _StreamTimer, slot: _StreamSlot
+) -> Iterator[bytes]:
     try:
         release_connections()  # the view and the middleware have finished with them
         yield RETRY
@@ -188,13 +190,13 @@ def _frames(event_pages: Generator[Page, None, None], timer: _StreamTimer, slot:
                 if timer.is_expired:
                     return
     except JobNotFound:  # pruned meanwhile
-        yield end_frame(None)
+        yield encode_end_event(None)
     finally:
         slot.release()
 
 
 async def _aframes(
-    event_pages: AsyncGenerator[Page, None], timer: _StreamTimer, slot: _Seat
+    event_pages: AsyncGenerator[Page, None], timer: _StreamTimer, slot: _StreamSlot
 ) -> AsyncIterator[bytes]:
     try:
         await sync_to_async(release_connections)()
@@ -206,16 +208,16 @@ async def _aframes(
                 if timer.is_expired:
                     return
     except JobNotFound:
-        yield end_frame(None)
+        yield encode_end_event(None)
     finally:
         slot.release()
 
 
-def frame_of(event: Event) -> bytes:
+def encode_event(event: Event) -> bytes:
     return b"id: %d\ndata: %s\n\n" % (event.seq, _json(event.payload))
 
 
-def end_frame(state: str | None) -> bytes:
+def encode_end_event(state: str | None) -> bytes:
     """Encode the ``end`` event with the job's final state, which is ``None`` if the job was pruned."""
     return b"event: end\ndata: %s\n\n" % _json({"state": state})
 

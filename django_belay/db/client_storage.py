@@ -13,7 +13,7 @@ from django_belay.deferred import Deferred
 from django_belay.storage.base import Inserted, Storage
 
 #: Receives the final results of an insert, either immediately or after the caller's commit.
-Then: TypeAlias = Callable[[Sequence[Inserted]], object]
+InsertCallback: TypeAlias = Callable[[Sequence[Inserted]], object]
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +24,7 @@ class Insertion:
     ids and ``duplicate=None``. The list is updated in place after the commit.
     """
 
-    answers: list[Inserted]
+    results: list[Inserted]
     deferred: Deferred[list[Inserted]] | None = None
 
 
@@ -39,12 +39,12 @@ class ClientStorage(Protocol):
         """The caller's transaction that enqueueing joins, or whose commit it waits for."""
         ...
 
-    def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: Then) -> Insertion:
+    def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: InsertCallback) -> Insertion:
         """Insert the jobs atomically. If the caller's transaction rolls back, none is inserted."""
         ...
 
     def insert_workflow(
-        self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: Then
+        self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: InsertCallback
     ) -> Insertion:
         """Insert the members of a new workflow atomically.
 
@@ -58,6 +58,6 @@ class ClientStorage(Protocol):
         """Return whether the caller's open transaction enqueued or changed the job."""
         ...
 
-    def is_tests_own(self, job_id: int) -> bool:
+    def is_test_only(self, job_id: int) -> bool:
         """Return whether the job was enqueued inside a ``TestCase``, where workers cannot see it."""
         ...

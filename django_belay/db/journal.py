@@ -17,14 +17,14 @@ from django.core.signals import setting_changed
 
 from django_belay import conf
 from django_belay.contract.job import NewJob
-from django_belay.contract.workflow_graph import id_taken
+from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import temporary_journal
-from django_belay.db.client_storage import Insertion, Then
+from django_belay.db.client_storage import InsertCallback, Insertion
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
 from django_belay.exceptions import ConfigurationError
 from django_belay.storage.base import Inserted, Storage
-from django_belay.storage.journal.rpc.client import check_members
+from django_belay.storage.journal.rpc.client import check_workflow_size
 
 
 class JournalStorage(Storage, Protocol):
@@ -54,15 +54,15 @@ class _DeferredInsert(JoiningDeferred[list[Inserted]]):
 class JournalClient:
     """The ``ClientStorage`` implementation for the journal backend."""
 
-    def __init__(self, find: Callable[[], JournalStorage], session: CallersTransaction) -> None:
-        self._get_storage = find
+    def __init__(self, get_storage: Callable[[], JournalStorage], session: CallersTransaction) -> None:
+        self._get_storage = get_storage
         self.session = session
 
     @property
     def storage(self) -> JournalStorage:
         return self._get_storage()
 
-    def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: Then) -> Insertion:
+    def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: InsertCallback) -> Insertion:
         """Insert the jobs now, or after the commit if the caller has a transaction open."""
         if not self.session.is_in_callers_transaction():
             results = self.storage.insert_jobs(jobs, now=now)
@@ -77,7 +77,7 @@ class JournalClient:
         )
 
     def insert_workflow(
-        self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: Then
+        self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: InsertCallback
     ) -> Insertion:
         """Insert a workflow like ``insert()``. A deferred workflow is also validated now, to fail early."""
 
@@ -88,9 +88,9 @@ class JournalClient:
             results = insert(self.storage.reserve_ids(len(jobs), now=now))
             then(results)
             return Insertion(results)
-        check_members(jobs, workflow_id=workflow_id, now=now)
+        check_workflow_size(jobs, workflow_id=workflow_id, now=now)
         if self.storage.workflow_states(workflow_id):
-            raise id_taken(workflow_id)
+            raise duplicate_workflow_error(workflow_id)
         return self._insert_on_commit(
             jobs, insert, now=now, then=then, description=f"enqueueing workflow {workflow_id!r}"
         )
@@ -101,7 +101,7 @@ class JournalClient:
         insert: Callable[[Sequence[int]], list[Inserted]],
         *,
         now: datetime,
-        then: Then,
+        then: InsertCallback,
         description: str,
     ) -> Insertion:
         ids = self.storage.reserve_ids(len(jobs), now=now)
@@ -115,7 +115,7 @@ class JournalClient:
             then(results)
             return results
 
-        deferred = _DeferredInsert.until_commit(work, using=self.session.alias, what=description)
+        deferred = _DeferredInsert.until_commit(work, using=self.session.alias, description=description)
         deferred.job_ids = frozenset(ids)
         return Insertion(results, deferred)
 
@@ -124,11 +124,11 @@ class JournalClient:
         pending = _pending_writes(self.session)
         return any(isinstance(write, _DeferredInsert) and job_id in write.job_ids for write in pending)
 
-    def is_tests_own(self, job_id: int) -> bool:
+    def is_test_only(self, job_id: int) -> bool:
         """Return whether a ``TestCase`` is using the temporary journal, which workers cannot see."""
-        return temporary_journal.is_wanted() and self.session.is_in_tests_transaction()
+        return temporary_journal.is_active() and self.session.is_in_tests_transaction()
 
-    def catch_up(self) -> None:
+    def apply_test_writes(self) -> None:
         """Apply the deferred writes of ``atomic()`` blocks that have exited inside a ``TestCase``.
 
         The test's transaction never commits, but on PostgreSQL the test would see these writes.
@@ -154,19 +154,19 @@ def _describe_jobs(jobs: Sequence[NewJob]) -> str:
 def storage_for_client() -> JournalClient:
     """Return the client for the configured journal, or for the temporary journal during tests."""
     client = _client_storage()
-    client.catch_up()
+    client.apply_test_writes()
     return client
 
 
 def storage_for_worker(*, pool_size: int, application_name: str) -> Storage:
     """Return a storage that connects to the journal owner. The caller must close it."""
-    if temporary_journal.is_wanted():
-        storage: Storage = temporary_journal.unclosed()
+    if temporary_journal.is_active():
+        storage: Storage = temporary_journal.borrow_store()
         return storage
     from django_belay.db import journal_connection
 
     remote: Storage = journal_connection.remote_store(
-        _options(), connections=pool_size, after_s=journal_connection.SUPERVISOR_S
+        _options(), connections=pool_size, after_s=journal_connection.SUPERVISOR_TAKEOVER_S
     )
     return remote
 
@@ -174,7 +174,7 @@ def storage_for_worker(*, pool_size: int, application_name: str) -> Storage:
 @contextmanager
 def storage_for_supervisor(*, pool_size: int, application_name: str) -> Iterator[Storage]:
     """Yield a storage that owns the journal, or that connects to the current owner if there is one."""
-    if temporary_journal.is_wanted():
+    if temporary_journal.is_active():
         raise ConfigurationError(
             "Cannot start a worker in this test, because other processes cannot access the test's temporary "
             "journal. Run the jobs with django_belay.testing.drain() instead."
@@ -194,7 +194,7 @@ def _client_storage() -> JournalClient:
 
 
 def _find_storage() -> JournalStorage:
-    return temporary_journal.store() if temporary_journal.is_wanted() else _shared_store()
+    return temporary_journal.store() if temporary_journal.is_active() else _shared_store()
 
 
 @lru_cache(maxsize=1)
@@ -203,11 +203,11 @@ def _shared_store() -> JournalStorage:
     from django_belay.db import journal_connection
 
     options = _options()
-    can_start_owner = journal_connection.why_not_started(options) is None
+    can_start_owner = journal_connection.auto_serve_blocker(options) is None
     store: JournalStorage = (
         journal_connection.remote_store(options)
         if can_start_owner
-        else cast(Any, journal_connection.MomentaryOwner(options))
+        else cast(Any, journal_connection.OnDemandStore(options))
     )
     return store
 

@@ -25,28 +25,28 @@ from django_belay.engine.launcher import child_environment
 from django_belay.exceptions import JournalLocked, Unavailable
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connector import Dialer
-from django_belay.storage.journal.rpc.directory import Place
-from django_belay.storage.journal.rpc.handshake import Terms
+from django_belay.storage.journal.rpc.connector import Connector
+from django_belay.storage.journal.rpc.directory import JournalDirectory
+from django_belay.storage.journal.rpc.handshake import WriteSettings
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 from django_belay.storage.journal.store.store import JournalStore
 
 #: The largest store that a client opens for a single operation. A larger one is too slow for a web request.
-MAX_OWN_BYTES: Final = 32 * 2**20
+MAX_ON_DEMAND_BYTES: Final = 32 * 2**20
 #: How long to wait for a killed or exiting owner to release the journal's lock.
-WAIT_S: Final = 5.0
-PATIENCE_S: Final = 10.0
+LOCK_TIMEOUT_S: Final = 5.0
+REQUEST_TIMEOUT_S: Final = 10.0
 #: How long a worker process waits for its supervisor to take over before it starts a separate owner.
-SUPERVISOR_S: Final = 1.0
+SUPERVISOR_TAKEOVER_S: Final = 1.0
 #: An owner that a client started exits after this long without connections.
 IDLE_EXIT_S: Final = 60
 
 #: The owner processes that this process has started, including any that are not serving yet.
-started: Final[list[subprocess.Popen[bytes]]] = []
+started_owners: Final[list[subprocess.Popen[bytes]]] = []
 
 
-def place_of(options: conf.JournalOptions) -> Place:
-    return Place(Path(options.directory))
+def journal_directory(options: conf.JournalOptions) -> JournalDirectory:
+    return JournalDirectory(Path(options.directory))
 
 
 def owner_options(options: conf.JournalOptions, *, idle_exit_s: float | None = None) -> OwnerOptions:
@@ -68,18 +68,24 @@ def owner_options(options: conf.JournalOptions, *, idle_exit_s: float | None = N
 
 
 def open_owner(
-    place: Place, options: conf.JournalOptions, *, wait_s: float, idle_exit_s: float | None = None
+    journal: JournalDirectory,
+    options: conf.JournalOptions,
+    *,
+    wait_s: float,
+    idle_exit_s: float | None = None,
 ) -> Owner:
     """Become the journal owner without serving clients. Raise ``JournalLocked`` if it has an owner."""
     return Owner.open(
-        place, owner_options(options, idle_exit_s=idle_exit_s), now=conf.clock().now(), wait_s=wait_s
+        journal, owner_options(options, idle_exit_s=idle_exit_s), now=conf.clock().now(), wait_s=wait_s
     )
 
 
-def serve_from_here(place: Place, options: conf.JournalOptions) -> Owner | None:
+def try_serve(journal: JournalDirectory, options: conf.JournalOptions) -> Owner | None:
     """Become the journal owner and serve clients. Return ``None`` if another process is the owner."""
     try:
-        owner = open_owner(place, options, wait_s=WAIT_S)  # a killed owner's writer may hold the lock
+        owner = open_owner(
+            journal, options, wait_s=LOCK_TIMEOUT_S
+        )  # a killed owner's writer may hold the lock
     except JournalLocked:
         return None
     try:
@@ -90,7 +96,7 @@ def serve_from_here(place: Place, options: conf.JournalOptions) -> Owner | None:
     return owner
 
 
-def why_not_started(options: conf.JournalOptions) -> str | None:
+def auto_serve_blocker(options: conf.JournalOptions) -> str | None:
     """Return the reason that this process cannot start a journal owner, or ``None`` if it can."""
     if not options.auto_serve:
         return "auto_serve is off"
@@ -104,13 +110,13 @@ def why_not_started(options: conf.JournalOptions) -> str | None:
     return None
 
 
-def start_detached(place: Place) -> None:
+def start_detached(journal: JournalDirectory) -> None:
     """Start ``belay_journal serve`` in a new session, without waiting for it."""
     command = [sys.executable, "-P", "-m", "django_belay.management", "belay_journal", "serve"]
-    log = place.open_log()
+    log = journal.open_log()
     try:
         process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-            [*command, str(place.directory), "--idle-exit", str(IDLE_EXIT_S)],
+            [*command, str(journal.directory), "--idle-exit", str(IDLE_EXIT_S)],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -119,7 +125,7 @@ def start_detached(place: Place) -> None:
         )
     finally:
         os.close(log)
-    started.append(process)
+    started_owners.append(process)
     # Reap the owner if it exits before this process, so that it does not become a zombie.
     threading.Thread(target=process.wait, name="belay-journal-started", daemon=True).start()
 
@@ -132,20 +138,22 @@ def remote_store(
     after_s: float = 0.0,
 ) -> RemoteStore:
     """Return a client of the journal owner. It calls ``start`` after ``after_s`` seconds with no owner."""
-    directory = place_of(options)
-    if start is None and why_not_started(options) is None:
+    directory = journal_directory(options)
+    if start is None and auto_serve_blocker(options) is None:
         start = partial(start_detached, directory)
-    connector = Dialer(directory, start=start, after_s=after_s)
-    write_settings = Terms(durability=options.durability, profile=options.profile)
-    return RemoteStore(connector, connections=connections, patience_s=PATIENCE_S, terms=write_settings)
+    connector = Connector(directory, start=start, after_s=after_s)
+    write_settings = WriteSettings(durability=options.durability, profile=options.profile)
+    return RemoteStore(
+        connector, connections=connections, timeout_s=REQUEST_TIMEOUT_S, write_settings=write_settings
+    )
 
 
-class MomentaryOwner:
+class OnDemandStore:
     """A storage that uses the journal owner if there is one, or else opens the journal per operation."""
 
     def __init__(self, options: conf.JournalOptions) -> None:
         self._options = options
-        self._journal = place_of(options)
+        self._journal = journal_directory(options)
         self._remote = remote_store(options, connections=4, start=self._start_temporary_owner)
         self._ownership_lock = threading.Lock()
         self._temporary_owner: Owner | None = None
@@ -167,7 +175,7 @@ class MomentaryOwner:
         return partial(self._call, name)
 
     def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + REQUEST_TIMEOUT_S
         while True:
             if self._journal.has_owner():
                 try:
@@ -184,7 +192,7 @@ class MomentaryOwner:
     def _start_temporary_owner(self) -> None:
         """Replace an owner that exited mid-request, to serve the resent request without applying it twice."""
         self._check_store()
-        owner = serve_from_here(self._journal, self._options)
+        owner = try_serve(self._journal, self._options)
         if owner is not None:
             self._temporary_owner = owner
 
@@ -197,27 +205,27 @@ class MomentaryOwner:
     @contextmanager
     def _open_store(self) -> Iterator[JournalStore]:
         self._check_store()
-        with open_owner(self._journal, self._options, wait_s=WAIT_S) as owner:
+        with open_owner(self._journal, self._options, wait_s=LOCK_TIMEOUT_S) as owner:
             self._has_owned = True
             yield owner.storage
 
     def _check_store(self) -> None:
         if self._has_owned:
-            self._journal.check_still_there()
+            self._journal.check_store_exists()
         size = store_bytes(self._journal)
-        if size > MAX_OWN_BYTES:
+        if size > MAX_ON_DEMAND_BYTES:
             raise Unavailable(
                 f"The journal {self._journal.directory} has no owner and is too large ({size // 2**20} MiB) to "
                 "open for a single operation. An owner cannot be started automatically because "
-                f"{why_not_started(self._options)}. "
+                f"{auto_serve_blocker(self._options)}. "
                 "Run 'manage.py belay_worker' or 'manage.py belay_journal serve'."
             )
 
 
-def store_bytes(place: Place) -> int:
+def store_bytes(journal: JournalDirectory) -> int:
     """Return the total size of the store's files."""
     total = 0
-    for folder, _, names in os.walk(place.store):
+    for folder, _, names in os.walk(journal.store):
         for name in names:
             try:
                 total += os.stat(os.path.join(folder, name)).st_size
@@ -234,7 +242,7 @@ class SupervisedStore:
 
     def __init__(self, options: conf.JournalOptions) -> None:
         self._options = options
-        self._journal = place_of(options)
+        self._journal = journal_directory(options)
         self._owner: Owner | None = None
         self._remote = remote_store(options, connections=6, start=self._take_over)
         self._take_over()
@@ -262,11 +270,11 @@ class SupervisedStore:
         An owner can stop by itself, for example when the disk is full or its writer process dies.
         """
         owner = self._owner
-        return self._remote if owner is None or owner.ended.is_set() else owner.storage
+        return self._remote if owner is None or owner.stopped.is_set() else owner.storage
 
     def _take_over(self) -> None:
         if self._owner is not None:
-            self._journal.check_still_there()
-        owner = serve_from_here(self._journal, self._options)
+            self._journal.check_store_exists()
+        owner = try_serve(self._journal, self._options)
         if owner is not None:  # Otherwise another process is the owner, and the connection is retried.
             self._owner = owner

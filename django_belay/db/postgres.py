@@ -26,8 +26,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_belay import conf
 from django_belay.contract.job import NewJob
 from django_belay.contract.masking import mask_secrets
-from django_belay.contract.workflow_graph import duplicate_member, id_taken
-from django_belay.db.client_storage import Insertion, Then
+from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
+from django_belay.db.client_storage import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
 from django_belay.db.transactions import CallersTransaction
 from django_belay.exceptions import ConfigurationError, SchemaMissing
@@ -44,8 +44,8 @@ from django_belay.storage.postgres.session import (
     Session,
     Transaction,
     atomically,
-    retried,
-    translated,
+    run_with_retries,
+    translate_errors,
 )
 from django_belay.storage.postgres.statements import is_unprepared, statement
 from django_belay.storage.postgres.store import PostgresStore
@@ -70,18 +70,18 @@ class DjangoSession(CallersTransaction):
         self._pooled: WeakKeyDictionary[psycopg.Connection[Any], bool] = WeakKeyDictionary()
 
     def is_joined(self) -> bool:
-        with translated(), _driver_errors():  # Django may have to connect first.
+        with translate_errors(), _driver_errors():  # Django may have to connect first.
             return super().is_joined()
 
     def is_in_callers_transaction(self) -> bool:
-        with translated(), _driver_errors():
+        with translate_errors(), _driver_errors():
             return super().is_in_callers_transaction()
 
     def run(self, name: str, params: Params | None = None) -> Rows:
-        return retried(self, lambda: self._run(name, params))
+        return run_with_retries(self, lambda: self._run(name, params))
 
     def _run(self, name: str, params: Params | None) -> Rows:
-        with translated(), _driver_errors(), self._cursor(is_unprepared(name)) as cursor:
+        with translate_errors(), _driver_errors(), self._cursor(is_unprepared(name)) as cursor:
             if (
                 params is not None
                 and self.connection.execute_wrappers
@@ -143,16 +143,16 @@ class DjangoSession(CallersTransaction):
     def run_together(self, names: Sequence[str], params: Params) -> list[Rows]:
         if self.is_joined() or not self._can_pipeline():
             return atomically(self, lambda transaction: [transaction.run(name, params) for name in names])
-        return retried(self, lambda: self._run_pipeline(names, params))
+        return run_with_retries(self, lambda: self._run_pipeline(names, params))
 
     def _can_pipeline(self) -> bool:
-        with translated(), _driver_errors():  # Django may have to connect first.
+        with translate_errors(), _driver_errors():  # Django may have to connect first.
             return self._can_prepare() and psycopg.capabilities.has_pipeline()
 
     def _run_pipeline(self, names: Sequence[str], params: Params) -> list[Rows]:
         """Run a whole transaction in one round trip. Each statement still gets its own snapshot."""
         try:
-            with translated(), _driver_errors(), ExitStack() as stack:
+            with translate_errors(), _driver_errors(), ExitStack() as stack:
                 skip_prepare = any(map(is_unprepared, names))
                 begin, *cursors = [stack.enter_context(self._cursor(skip_prepare)) for _ in ("BEGIN", *names)]
                 with self.connection.connection.pipeline():
@@ -174,7 +174,7 @@ class DjangoSession(CallersTransaction):
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
         in_transaction = self.is_joined()
-        with translated(), _driver_errors(), transaction.atomic(using=self.alias, savepoint=False):
+        with translate_errors(), _driver_errors(), transaction.atomic(using=self.alias, savepoint=False):
             if not in_transaction:
                 self._set_read_committed()
             yield self
@@ -184,7 +184,7 @@ class DjangoSession(CallersTransaction):
         connection = self.connection
         wrappers, connection.execute_wrappers = connection.execute_wrappers, []
         try:
-            with translated(), _driver_errors(), connection.cursor() as cursor:
+            with translate_errors(), _driver_errors(), connection.cursor() as cursor:
                 cursor.execute(statement("set_read_committed"))
         finally:
             connection.execute_wrappers = wrappers
@@ -216,7 +216,7 @@ class _UncountedSession(DjangoSession):
 
     def _run(self, name: str, params: Params | None) -> Rows:
         connection = self.connection
-        with translated(), _driver_errors(), driver_connection(connection).cursor() as cursor:
+        with translate_errors(), _driver_errors(), driver_connection(connection).cursor() as cursor:
             register_loaders(cursor)
             cursor.execute(statement(name), params)
             return cursor.fetchall() if cursor.description else []
@@ -265,7 +265,7 @@ class PostgresClient:
         self.storage = storage
         self.session = session
 
-    def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: Then) -> Insertion:
+    def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: InsertCallback) -> Insertion:
         """Insert the jobs in chunks, within one transaction.
 
         Rows are sorted by unique key, so that concurrent callers with the same keys do not deadlock. If this
@@ -290,7 +290,7 @@ class PostgresClient:
         return results
 
     def insert_workflow(
-        self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: Then
+        self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: InsertCallback
     ) -> Insertion:
         """Insert a workflow atomically. If it is rejected, the caller's transaction remains usable."""
 
@@ -310,18 +310,18 @@ class PostgresClient:
             # Serialize inserts with the same workflow id, so that the second one sees the first.
             lock(opened, workflows=[workflow_id])
             if self.storage.workflow_states(workflow_id):
-                raise id_taken(workflow_id)
+                raise duplicate_workflow_error(workflow_id)
             inserted = self.storage.insert_jobs(jobs, now=now)
         for job, result in zip(jobs, inserted, strict=True):
             if result.duplicate:
-                raise duplicate_member(job, result.job_id, result.state)
+                raise duplicate_member_error(job, result.job_id, result.state)
         return inserted
 
     def is_uncommitted(self, job_id: int) -> bool:
         """Return whether the job's row was written by the current transaction."""
         return self.session.run("is_uncommitted", {"id": job_id}) == [(True,)]
 
-    def is_tests_own(self, job_id: int) -> bool:
+    def is_test_only(self, job_id: int) -> bool:
         """Return whether the job's row was written in a ``TestCase`` transaction, which never commits."""
         return self.session.is_in_tests_transaction() and self.is_uncommitted(job_id)
 
@@ -348,14 +348,14 @@ def storage_for_worker(*, pool_size: int = 4, application_name: str = "belay") -
     """Open a pooled storage that the caller must close. The ``pool_size`` setting takes precedence."""
     options = conf.get().postgres
     session = worker_session(pool_size=pool_size, application_name=application_name)
-    return _postgres_store(session, options, combines=True)
+    return _postgres_store(session, options, coalesce=True)
 
 
 @contextmanager
 def storage_for_supervisor(*, pool_size: int, application_name: str) -> Iterator[Storage]:
     """Yield a pooled storage that keeps one connection open, to renew leases on a full server."""
     session = worker_session(pool_size=pool_size, min_size=1, application_name=application_name)
-    storage = _postgres_store(session, conf.get().postgres, combines=True)
+    storage = _postgres_store(session, conf.get().postgres, coalesce=True)
     try:
         yield storage
     finally:
@@ -441,15 +441,15 @@ def _check_schema_once(alias: str) -> None:
 
 
 def _postgres_store(
-    session: Session, options: conf.PostgresOptions, *, combines: bool = False
+    session: Session, options: conf.PostgresOptions, *, coalesce: bool = False
 ) -> DjangoStore:
     return DjangoStore(
         session,
-        combines=combines,
+        coalesce=coalesce,
         alias=options.database,
         poke=conf.poke_policy(),
         listen_params=listen_source(options),
-        listen_vouched=options.listen_dsn is not None,
+        listen_allow_pooler=options.listen_dsn is not None,
     )
 
 

@@ -26,7 +26,7 @@ from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import dump_jsonb, loads
 from django_belay.deferred import JoiningDeferred
 from django_belay.storage.base import Inserted
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.index.direct import DirectIndex
@@ -146,7 +146,7 @@ class _TemporaryJournal:
             if not self._savepoints:
                 self._replace(None)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Delete the journal and its savepoints. The next use creates an empty journal."""
         with self._lock:
             while self._savepoints:
@@ -173,7 +173,7 @@ class _BorrowedStore:
         """Keep the store open for the rest of the test."""
 
 
-def unclosed() -> Any:
+def borrow_store() -> Any:
     """Return the temporary store for callers, such as commands, that close their storage afterward."""
     return _BorrowedStore()
 
@@ -181,26 +181,26 @@ def unclosed() -> Any:
 _journal = _TemporaryJournal()
 store = _journal.store
 index = _journal.index
-forget = _journal.forget
+reset = _journal.reset
 finish_test = _journal.finish_test
 
 
 def _reset_on_flush(**arguments: Any) -> None:
     if "plan" not in arguments:  # migrate sends the same signal, with a plan
-        forget()
+        reset()
 
 
 post_migrate.connect(_reset_on_flush, dispatch_uid=__name__)
-atexit.register(forget)
+atexit.register(reset)
 os.register_at_fork(after_in_child=_journal.detach)
 
 
-def use(is_on: bool) -> None:
+def set_enabled(enabled: bool) -> None:
     """Enable or disable the temporary journal. Disable it to share the configured one with real workers."""
-    _journal.is_disabled = not is_on
+    _journal.is_disabled = not enabled
 
 
-def is_wanted() -> bool:
+def is_active() -> bool:
     """Return whether Django's test environment is set up and the temporary journal is enabled."""
     utils = sys.modules.get("django.test.utils")
     is_testing = utils is not None and hasattr(getattr(utils, "_TestState", None), "saved_data")
@@ -214,6 +214,6 @@ def _temporary_directory() -> Path:
 def _open(root: Path) -> JournalStore:
     path = str(root.resolve())
     if not root.exists():
-        initialise(path, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
+        create_store(path, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
     options = JournalOptions(durability="write", validated_filesystem=True, writer="inline")
     return _CopyingStore(open_journal(path, options), now=conf.clock().now())

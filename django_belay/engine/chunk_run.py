@@ -43,15 +43,15 @@ class _OpenChunk:
     members: list[Run] = field(default_factory=list)
 
 
-class Gatherer:
+class ChunkCollector:
     """Collects claimed jobs into chunks, which start when they are full or their gather time has passed.
 
     Waiting jobs hold leases, so ``max_wait_s`` caps the gather time. Only ``interrupt()`` may be called
     from outside the claim loop.
     """
 
-    def __init__(self, *, longest_s: float, monotonic: Callable[[], float] = time.monotonic) -> None:
-        self._max_wait_s = longest_s
+    def __init__(self, *, max_wait_s: float, monotonic: Callable[[], float] = time.monotonic) -> None:
+        self._max_wait_s = max_wait_s
         self._monotonic = monotonic
         self._open: dict[tuple[str, str], _OpenChunk] = {}
         self._full: list[ChunkRun] = []
@@ -70,7 +70,7 @@ class Gatherer:
             self._full.append(ChunkRun(self._open.pop(key).members))
         return is_new
 
-    def due(self, *, all_: bool = False) -> list[ChunkRun]:
+    def pop_due(self, *, all_: bool = False) -> list[ChunkRun]:
         """Remove and return the chunks that are ready to start, or all chunks if ``all_`` is true."""
         now = self._monotonic()
         due_keys = [key for key, open_chunk in self._open.items() if all_ or open_chunk.due_at <= now]
@@ -83,13 +83,13 @@ class Gatherer:
         """Whether any chunk accepts more jobs."""
         return bool(self._open)
 
-    def room(self, queue: str) -> int:
+    def capacity(self, queue: str) -> int:
         """Return how many more jobs the queue's open chunks accept."""
         return sum(
             chunk.size - len(chunk.members) for (name, _), chunk in self._open.items() if name == queue
         )
 
-    def next_s(self) -> float | None:
+    def seconds_until_due(self) -> float | None:
         """Return the seconds until the next chunk is due, or ``None`` if there are no chunks."""
         if self._full:
             return 0.0

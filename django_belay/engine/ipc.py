@@ -54,21 +54,21 @@ class ChannelClosed(Exception):
 class Channel:
     """One end of a socket pair. Any thread may send, but only one may receive."""
 
-    def __init__(self, end: socket.socket) -> None:
-        end.setblocking(True)  # gevent creates non-blocking sockets.
-        self._socket = end
+    def __init__(self, sock: socket.socket) -> None:
+        sock.setblocking(True)  # gevent creates non-blocking sockets.
+        self._socket = sock
         self._send_lock = threading.Lock()
         self._buffer = bytearray()
-        self.limit_send(SEND_TIMEOUT_S)
+        self.set_send_timeout(SEND_TIMEOUT_S)
 
-    def limit_send(self, seconds: float) -> None:
+    def set_send_timeout(self, seconds: float) -> None:
         """Set how long a send may block before the channel is treated as closed."""
         whole, part = divmod(seconds, 1.0)
         limit = struct.pack("@ll", int(whole), int(part * 1_000_000))
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
 
     @property
-    def end(self) -> socket.socket:
+    def sock(self) -> socket.socket:
         """The underlying socket, for callers that use their own protocol."""
         return self._socket
 
@@ -80,7 +80,7 @@ class Channel:
         with self._send_lock:
             self._send(_encode(message))
 
-    def offer(self, message: Message) -> bool:
+    def try_send(self, message: Message) -> bool:
         """Send a message unless that would block, and return whether it was sent."""
         data = _encode(message)
         if not self._send_lock.acquire(timeout=_LOCK_TIMEOUT_S):

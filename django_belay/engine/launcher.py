@@ -62,7 +62,7 @@ def child_environment() -> dict[str, str]:
     return environment
 
 
-def begin_service() -> None:
+def set_up_service_process() -> None:
     """Set up a process that serves other processes and runs no job code.
 
     A short thread switch interval keeps a busy thread from delaying responses by the default 5 ms.

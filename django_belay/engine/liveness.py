@@ -9,16 +9,16 @@ from typing import Final, Literal, TypeAlias
 from django_belay.storage.base import NodeRow
 
 #: Spans several heartbeats. The row remains after its process exits, so only its age shows liveness.
-SILENT_AFTER: Final = timedelta(seconds=20)
+GONE_AFTER: Final = timedelta(seconds=20)
 #: Longer than a claim takes on a slow but working database.
 STUCK_AFTER: Final = timedelta(seconds=30)
 
-Standing: TypeAlias = Literal["working", "draining", "stuck", "gone"]
+WorkerStatus: TypeAlias = Literal["working", "draining", "stuck", "gone"]
 
 
-def standing_of(node: NodeRow, *, now: datetime) -> Standing:
+def get_worker_status(node: NodeRow, *, now: datetime) -> WorkerStatus:
     """Return a worker process's status. A "stuck" process has a heartbeat, but its claim loop has stopped."""
-    if now - node.beat_at > SILENT_AFTER:
+    if now - node.beat_at > GONE_AFTER:
         return "gone"
     if isinstance(node.facts, Mapping) and node.facts.get("state") == "draining":
         return "draining"

@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Callable
 
-from django_belay.contract.backoff import Patience
+from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import Unavailable
 
@@ -21,19 +21,19 @@ class Loop:
     def __init__(
         self,
         name: str,
-        turn: Callable[[], object],
+        callback: Callable[[], object],
         *,
         interval_s: float = 0.0,
         log: logging.Logger = worker_log,
         wake: Callable[[], None] = lambda: None,
-        longest_delay_s: float = 10.0,
+        max_delay_s: float = 10.0,
     ) -> None:
         self.name = name
-        self._callback = turn
+        self._callback = callback
         self._interval_s = interval_s
         self._log = log
         self._wake = wake
-        self._max_delay_s = longest_delay_s
+        self._max_delay_s = max_delay_s
         self._stopping = threading.Event()
         self._is_down = False
         self._thread = threading.Thread(target=self._run, name=f"belay-{name}", daemon=True)
@@ -57,7 +57,7 @@ class Loop:
         return self._thread.is_alive()
 
     def _run(self) -> None:
-        backoff = Patience(min(0.1, self._max_delay_s), self._max_delay_s)
+        backoff = ExponentialBackoff(min(0.1, self._max_delay_s), self._max_delay_s)
         delay_s = 0.0
         while not (self._stopping.wait(delay_s) if delay_s else self._stopping.is_set()):
             try:

@@ -56,7 +56,7 @@ class WorkerOptions:
     """
 
     queues: Mapping[str, QueueOptions] = field(default_factory=lambda: {"default": QueueOptions()})
-    serves_rows: bool = True
+    serves_dynamic_queues: bool = True
     concurrency: int = 100
     processes: int = 1
     lease_ttl: timedelta = timedelta(seconds=30)
@@ -88,17 +88,17 @@ class WorkerOptions:
         """Leases are renewed every third of their time to live (§6)."""
         return self.lease_ttl.total_seconds() / 3
 
-    def with_queues(self, chosen: Mapping[str, int | None]) -> WorkerOptions:
+    def with_queues(self, limits: Mapping[str, int | None]) -> WorkerOptions:
         """Return options that serve only the given queues, or unchanged options if none are given.
 
         Each value overrides its queue's concurrency unless it is ``None``. Unknown queues get the defaults.
         """
-        if not chosen:
+        if not limits:
             return self
         queues = {}
-        for name, limit in chosen.items():
+        for name, limit in limits.items():
             queue = self.queues.get(name, QueueOptions())
             queues[name] = (
                 queue if limit is None else replace(queue, limit=limit, min_limit=None, is_fixed=True)
             )
-        return replace(self, queues=queues, serves_rows=False)
+        return replace(self, queues=queues, serves_dynamic_queues=False)

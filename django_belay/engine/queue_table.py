@@ -36,7 +36,7 @@ class QueueTable:
     def __init__(self, options: WorkerOptions, *, reports: bool = False) -> None:
         self._static = options.queues
         self._node = options.node_name
-        self._serves_dynamic_queues = options.serves_rows
+        self._serves_dynamic_queues = options.serves_dynamic_queues
         self._reports = reports
         self._reported: dict[str, tuple[str, ...]] = {}
         self.state = QueueState(

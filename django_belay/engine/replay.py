@@ -12,11 +12,11 @@ from typing import Any, Final, Literal, NoReturn, TypeAlias, cast
 
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.job import JSON, Job, Lease, Standing, Step
+from django_belay.contract.job import JSON, Job, Lease, RunStatus, Step
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, await_step, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
-from django_belay.engine.context.steps import Journaled, Steps, check_step_name, refuse_foreign
+from django_belay.engine.context.steps import RecordedValue, Steps, check_step_name, reject_foreign_step
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import Run
@@ -32,7 +32,7 @@ from django_belay.exceptions import (
 )
 from django_belay.storage.base import NewStep, Storage
 
-Ending: TypeAlias = Literal["done", "blocked", "raised", "cancelled", "failed", "snoozed"]
+ReplayOutcome: TypeAlias = Literal["done", "blocked", "raised", "cancelled", "failed", "snoozed"]
 
 _HOLDER: Final = "replay"
 _MAX_FRAMES: Final = 20
@@ -40,7 +40,7 @@ _CHILDREN_WAIT_PREFIX: Final = await_step(CHILDREN_SIGNAL, 0)[:-1]
 # The storage methods that a replay may call. Any other method is treated as a write.
 _READS: Final = frozenset(
     {
-        "child_ends", "children", "find_signal", "find_spawned", "find_step", "get_job", "get_steps",
+        "child_outcomes", "children", "find_signal", "find_spawned", "find_step", "get_job", "get_steps",
         "has_incomplete_child", "list_events", "list_signals", "workflow_jobs", "workflow_states",
     }
 )  # fmt: skip
@@ -93,7 +93,7 @@ class Replay:
     job_id: int
     kind: str
     state: State
-    ending: Ending
+    ending: ReplayOutcome
     value: JSON = None
     matches: bool | None = None
     blocked: Blocked | None = None
@@ -204,7 +204,7 @@ def _compare(result: Replay, job: Job, steps: ReplaySteps) -> None:
     result.misfit = _find_mismatch(result.ending, job)
 
 
-def _find_mismatch(ending: Ending, job: Job) -> str | None:
+def _find_mismatch(ending: ReplayOutcome, job: Job) -> str | None:
     """Describe the job's state if it contradicts the replay's outcome.
 
     Failed, cancelled and unfinished jobs may legitimately get further in a replay than they have so far.
@@ -229,13 +229,13 @@ class ReplaySteps(Steps):
 
     blocks = False
 
-    def __init__(self, run: Run, services: Services, edge: _Stopper) -> None:
+    def __init__(self, run: Run, services: Services, stopper: _Stopper) -> None:
         super().__init__(run, services)
         steps = services.storage.get_steps(run.job.id)
         for step in steps:
-            refuse_foreign(step)
+            reject_foreign_step(step)
         self._history = {step.name: step for step in steps}
-        self._stopper = edge
+        self._stopper = stopper
         self._requested: set[str] = set()
         self.recorded = [step.name for step in steps if not is_reserved(step.name)]
         self.read: dict[str, None] = {}
@@ -252,7 +252,7 @@ class ReplaySteps(Steps):
             if name.removesuffix(":until") not in used and not name.startswith(_CHILDREN_WAIT_PREFIX):
                 yield name
 
-    def look_up(self, name: str) -> Journaled | None:
+    def look_up(self, name: str) -> RecordedValue | None:
         """Return a step's recorded value, or stop the replay if there is none."""
         check_step_name(name)
         step = self._load().get(name)
@@ -265,7 +265,7 @@ class ReplaySteps(Steps):
         if isinstance(value, Opaque):
             # Omit the bytes, because the reader may lack permission to view payloads.
             self._stopper.stop(Blocked(on="step", name=name, detail=f"opaque: {value.reason}"))
-        return Journaled(value)
+        return RecordedValue(value)
 
     def find(self, name: str) -> Step | None:
         """Return a reserved step. Stop the replay at an unrecorded ``spawn()`` or ``clear_signal()``."""
@@ -281,10 +281,10 @@ class ReplaySteps(Steps):
         """Stop the replay instead of recording a step."""
         self._stopper.stop(_describe_unrecorded(name))
 
-    def note_use(self, name: str) -> None:
+    def track_name(self, name: str) -> None:
         """Do nothing, because a replay does not log reused names."""
 
-    def check_standing(self) -> None:
+    def check_status(self) -> None:
         """Do nothing, because a replay has no lease and spends no budget."""
 
 
@@ -323,17 +323,17 @@ class _Stopper:
 class _ReadOnlyStorage:
     """A storage wrapper that allows reads, ignores repeatable writes and stops the replay at other writes."""
 
-    def __init__(self, storage: Storage, edge: _Stopper) -> None:
+    def __init__(self, storage: Storage, stopper: _Stopper) -> None:
         self._storage = storage
-        self._stopper = edge
+        self._stopper = stopper
 
     @property
     def capabilities(self) -> Any:
         return self._storage.capabilities
 
-    def get_standing(self, job_id: int) -> Standing:
+    def get_standing(self, job_id: int) -> RunStatus:
         """Return a status with a valid lease, no budget and no cancel request."""
-        status = self._storage.get_standing(job_id)
+        status = self._storage.get_run_status(job_id)
         return replace(
             status,
             state="running",
@@ -378,25 +378,25 @@ class _ReadOnlyStorage:
         return stop_replay
 
 
-def as_facts(found: Replay) -> Mapping[str, JSON]:
+def replay_to_json(result: Replay) -> Mapping[str, JSON]:
     """Convert a replay to JSON data."""
-    blocked = found.blocked
+    blocked = result.blocked
     return {
-        "job_id": found.job_id,
-        "kind": found.kind,
-        "state": found.state,
-        "ending": found.ending,
-        "agrees": found.agrees,
-        "value": found.value,
-        "matches": found.matches,
+        "job_id": result.job_id,
+        "kind": result.kind,
+        "state": result.state,
+        "ending": result.ending,
+        "agrees": result.agrees,
+        "value": result.value,
+        "matches": result.matches,
         "blocked": None
         if blocked is None
         else {"on": blocked.on, "name": blocked.name, "detail": blocked.detail},
-        "error": found.error,
-        "trace": found.trace,
-        "read": found.read,
-        "unread": found.unread,
-        "out_of_order": found.out_of_order,
-        "repeated": found.repeated,
-        "misfit": found.misfit,
+        "error": result.error,
+        "trace": result.trace,
+        "read": result.read,
+        "unread": result.unread,
+        "out_of_order": result.out_of_order,
+        "repeated": result.repeated,
+        "misfit": result.misfit,
     }

@@ -36,7 +36,7 @@ class RowLimits(Protocol):
     def encryption_keys(self) -> tuple[Key, ...]: ...
 
 
-def ambient_meta(sources: Iterable[MetaSource]) -> dict[str, JSON]:
+def collect_meta(sources: Iterable[MetaSource]) -> dict[str, JSON]:
     """Call the ``BELAY["META"]`` functions and merge their results. Later functions take precedence.
 
     Raises:
@@ -56,7 +56,7 @@ def ambient_meta(sources: Iterable[MetaSource]) -> dict[str, JSON]:
 
 
 @dataclass(slots=True)
-class Outgoing:
+class PendingInsert:
     """The rows of one insert and, once it has returned, its results."""
 
     jobs: Sequence[NewJob]
@@ -64,12 +64,12 @@ class Outgoing:
 
 
 @contextmanager
-def inserting(jobs: Sequence[NewJob], sources: Iterable[MetaSource]) -> Iterator[Outgoing]:
+def wrap_insert(jobs: Sequence[NewJob], sources: Iterable[MetaSource]) -> Iterator[PendingInsert]:
     """Wrap an insert in the ``around_insert(pending)`` context manager of each source that has one.
 
     A source may replace ``pending.jobs``. The caller inserts those rows and sets ``pending.inserted``.
     """
-    pending = Outgoing(jobs)
+    pending = PendingInsert(jobs)
     with ExitStack() as stack:
         for source in sources:
             if around_insert := getattr(source, "around_insert", None):
@@ -77,7 +77,7 @@ def inserting(jobs: Sequence[NewJob], sources: Iterable[MetaSource]) -> Iterator
         yield pending
 
 
-class RowMaker:
+class RowBuilder:
     """Builds job rows that share a kind, options and timestamp. Shared columns are computed only once.
 
     ``decode`` converts an input back to the arguments that callable unique and partition keys receive.
@@ -101,7 +101,7 @@ class RowMaker:
         self._shared: dict[str, Any] = {
             "kind": kind,
             "queue": options.queue,
-            "meta": {**ambient_meta(meta_sources), **options.meta},
+            "meta": {**collect_meta(meta_sources), **options.meta},
             "priority": options.priority,
             "max_attempts": options.max_attempts or self._limits.max_attempts,
             "ready_at": _ready_at(options.run_after, now),
@@ -174,7 +174,7 @@ class Spawnable(Protocol):
     def options(self) -> JobOptions: ...
 
 
-class ChildRows:
+class ChildRowBuilder:
     """Builds the rows of the child jobs of one spawn.
 
     An unregistered kind is assumed to belong to another SDK, so its input is not checked against a signature.
@@ -186,7 +186,7 @@ class ChildRows:
         self._max_depth = options.max_depth
         self.kind, self._definition, job_options = _resolve(job, registry)
         decode: Decode = dict if self._definition is None else self._definition.codec.decode
-        self._rows = RowMaker(
+        self._rows = RowBuilder(
             self.kind, job_options, limits=options, meta_sources=options.meta_sources, now=now, decode=decode
         )
 

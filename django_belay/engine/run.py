@@ -102,7 +102,7 @@ class Run:
     def __init__(self, job: Job, definition: JobDefinition, *, claimed_at: datetime) -> None:
         self.job = job
         self.definition = definition
-        self.lease = Lease.of(job)
+        self.lease = Lease.from_job(job)
         self.claimed_at = claimed_at
         self.prefetched_steps: Sequence[Step] | None = None
         self._lock = threading.Lock()
@@ -179,7 +179,7 @@ class Run:
             self._ended = True
         self._defer_interrupts()
 
-    def end_fork(self) -> None:
+    def exit_if_forked(self) -> None:
         """Exit if this process was forked by the job, because only the original process may ack."""
         if self._is_forked():
             os._exit(1)

@@ -37,14 +37,14 @@ _OUTCOME_NAMES: dict[type[Any], str] = {
 
 
 @dataclass(slots=True, frozen=True)
-class Stored:
+class StoredOutcome:
     """The outcome that an ack stored, and the storage backend's response."""
 
     outcome: Outcome
     result: Applied
 
     @classmethod
-    def of(cls, ack: Ack, result: AckResult | None) -> Stored | None:
+    def from_ack(cls, ack: Ack, result: AckResult | None) -> StoredOutcome | None:
         """Return the stored outcome, or ``None`` if the ack was not applied."""
         return cls(ack.outcome, result) if isinstance(result, Applied) else None
 
@@ -72,7 +72,7 @@ class Hooks:
     after_job: Callable[[], None] | None = None
     thread_ended: Callable[[], None] | None = None
     job_started: Callable[[JobContext], None] | None = None
-    job_finished: Callable[[Job, Stored | None, float], None] | None = None
+    job_finished: Callable[[Job, StoredOutcome | None, float], None] | None = None
     wants_outcome: Callable[[str], bool] = lambda kind: False
     attempt_failed: Callable[[Job, Retried | Failed, BaseException], None] | None = None
     around_attempt: Callable[[Job], AbstractContextManager[object]] = nullcontext
@@ -103,7 +103,9 @@ def outcome_name(outcome: Outcome | None) -> str:
     return "lost" if outcome is None else _OUTCOME_NAMES[type(outcome)]
 
 
-def job_facts(job: Job, outcome: Outcome | None = None, duration_s: float | None = None) -> dict[str, Any]:
+def job_log_fields(
+    job: Job, outcome: Outcome | None = None, duration_s: float | None = None
+) -> dict[str, Any]:
     """Return the ``extra`` fields for a log record about a job."""
     fields: dict[str, Any] = {
         "belay_job_id": job.id,

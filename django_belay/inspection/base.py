@@ -61,7 +61,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         """The path of the index file. During tests, this is the temporary journal's index."""
         from django_belay.db import storage_for_client, temporary_journal
 
-        if not temporary_journal.is_wanted():
+        if not temporary_journal.is_active():
             return Path(self.settings_dict["NAME"])
         if conf.get_for_checks().journal is not None:
             storage_for_client()  # applies the writes of atomic() blocks that exited inside a TestCase

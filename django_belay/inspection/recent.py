@@ -14,19 +14,19 @@ from typing import Any, Final
 from django_belay import conf
 from django_belay.db import storage_for_client
 from django_belay.inspection.connection import index_connection
-from django_belay.storage.journal.index.rows import instant_text
+from django_belay.storage.journal.index.rows import format_sqlite_timestamp
 from django_belay.storage.journal.index.statements import statement
 from django_belay.storage.journal.store.timestamps import floor_ms
 
 #: The maximum number of finished jobs to read per outcome, which takes about 30 ms on PostgreSQL.
-MOST_ENDS: Final = 20_000
-MOST_STEPS: Final = 20_000
+MAX_OUTCOMES: Final = 20_000
+MAX_STEPS: Final = 20_000
 MAX_SPENDER_STEPS: Final = 2_000
 SLOTS: Final = 30
 
 
 @dataclass(slots=True)
-class QueueEnds:
+class QueueOutcomes:
     """A queue's succeeded and failed jobs per time slot, oldest slot first.
 
     ``failures`` counts the whole requested period, even if the slots cover less.
@@ -38,24 +38,24 @@ class QueueEnds:
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class Ends:
+class RecentOutcomes:
     """Job outcomes by queue, and the period that their time slots cover."""
 
-    queues: Mapping[str, QueueEnds]
+    queues: Mapping[str, QueueOutcomes]
     covered: timedelta
 
 
-def recent_ends(*, now: datetime, within: timedelta) -> Ends:
+def recent_outcomes(*, now: datetime, within: timedelta) -> RecentOutcomes:
     """Count the jobs that finished in the period ``within`` before ``now``, by queue and time slot."""
-    rows = _run("recent_ends", now=now, since=now - within, most=MOST_ENDS, slots=SLOTS)
-    queues: defaultdict[str, QueueEnds] = defaultdict(QueueEnds)
+    rows = _run("recent_outcomes", now=now, since=now - within, most=MAX_OUTCOMES, slots=SLOTS)
+    queues: defaultdict[str, QueueOutcomes] = defaultdict(QueueOutcomes)
     for queue, slot, succeeded, failed, _ in rows:
         outcomes = queues[queue]
         outcomes.failures += failed
         if slot >= 0:
             outcomes.succeeded[slot] += succeeded
             outcomes.failed[slot] += failed
-    return Ends(queues=queues, covered=timedelta(seconds=rows[0][4]) if rows else within)
+    return RecentOutcomes(queues=queues, covered=timedelta(seconds=rows[0][4]) if rows else within)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -73,12 +73,12 @@ class Spend:
 def recent_spend(*, now: datetime, hours: int) -> Spend:
     """Return the hourly cost of the steps recorded in the last ``hours`` hours."""
     since = now - timedelta(hours=hours)
-    rows = _run("recent_spend", now=now, since=since, most=MOST_STEPS, slot_s=3600)
+    rows = _run("recent_spend", now=now, since=since, most=MAX_STEPS, slot_s=3600)
     usd_micros, tokens = [0] * hours, [0] * hours
     for slot, usd, count, _, _ in rows:
         usd_micros[min(slot, hours - 1)] += int(usd)
         tokens[min(slot, hours - 1)] += int(count)
-    is_complete = sum(row[3] for row in rows) < MOST_STEPS
+    is_complete = sum(row[3] for row in rows) < MAX_STEPS
     covered = timedelta(hours=hours) if is_complete else timedelta(seconds=max(row[4] for row in rows))
     return Spend(usd_micros=usd_micros, tokens=tokens, covered=covered)
 
@@ -106,7 +106,9 @@ def _run(name: str, **params: Any) -> list[tuple[Any, ...]]:
         rows: list[tuple[Any, ...]] = storage.session.run(name, params)
         return rows
     timestamps = {
-        key: instant_text(floor_ms(value)) for key, value in params.items() if isinstance(value, datetime)
+        key: format_sqlite_timestamp(floor_ms(value))
+        for key, value in params.items()
+        if isinstance(value, datetime)
     }
     with index_connection(journal).cursor() as cursor:
         cursor.execute(statement(name), {**params, **timestamps})

@@ -23,7 +23,7 @@ def add_payload(parser: CommandParser) -> None:
     )
 
 
-def target_of(text: str) -> int | str:
+def parse_target(text: str) -> int | str:
     """Return a numeric target as a job id, and any other target as a scope name."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= 19 else text
 

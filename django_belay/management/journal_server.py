@@ -11,17 +11,17 @@ from pathlib import Path
 
 from django_belay import conf
 from django_belay.db import journal_connection
-from django_belay.engine.launcher import begin_service
+from django_belay.engine.launcher import set_up_service_process
 from django_belay.exceptions import ConfigurationError, JournalLocked
-from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 
 #: How long to wait for a killed or exiting owner to release the journal's lock.
-WAIT_S = 2.0
+LOCK_TIMEOUT_S = 2.0
 #: The last threshold is so high that a full collection never runs.
 _GC_THRESHOLDS = 10_000, 5, 2**31 - 1
 
 
-def serve(directory: str | None, *, idle_exit_s: float | None, say: Callable[[str], object]) -> bool:
+def serve(directory: str | None, *, idle_exit_s: float | None, log: Callable[[str], object]) -> bool:
     """Serve the journal until SIGTERM, SIGINT, or ``idle_exit_s`` seconds without clients.
 
     ``directory`` overrides the configured directory. Return ``False`` if another process is the owner.
@@ -30,26 +30,30 @@ def serve(directory: str | None, *, idle_exit_s: float | None, say: Callable[[st
         ConfigurationError: The journal backend is not configured.
         JournalError: The store is invalid or can no longer be written.
     """
-    begin_service()
+    set_up_service_process()
     options = conf.get().journal
     if options is None:
         raise ConfigurationError(
             f'There is no journal to serve, because BELAY["STORAGE"]["BACKEND"] is {conf.get().backend!r}. '
             f'Set it to {conf.JOURNAL!r} and add a "directory" option.'
         )
-    journal = Place(Path(directory)) if directory else journal_connection.place_of(options)
+    journal = (
+        JournalDirectory(Path(directory)) if directory else journal_connection.journal_directory(options)
+    )
     stop = _install_stop_handlers()
     try:
-        owner = journal_connection.open_owner(journal, options, wait_s=WAIT_S, idle_exit_s=idle_exit_s)
+        owner = journal_connection.open_owner(
+            journal, options, wait_s=LOCK_TIMEOUT_S, idle_exit_s=idle_exit_s
+        )
     except JournalLocked:
-        say(f"Another process is already serving the journal {journal.directory}")
+        log(f"Another process is already serving the journal {journal.directory}")
         return False
     _disable_full_collections()
     with owner:
         owner.start()
-        say(f"Process {os.getpid()} is serving the journal {journal.directory}")
+        log(f"Process {os.getpid()} is serving the journal {journal.directory}")
         owner.join_until_idle(stop)
-        say(f"Process {os.getpid()} is releasing the journal {journal.directory}")
+        log(f"Process {os.getpid()} is releasing the journal {journal.directory}")
     return True
 
 

@@ -58,10 +58,10 @@ def command_errors() -> Iterator[None]:
     try:
         yield
     except BelayError as error:
-        raise refusal(error) from error
+        raise to_command_error(error) from error
 
 
-def refusal(error: Exception, *, returncode: int = 1) -> CommandError:
+def to_command_error(error: Exception, *, returncode: int = 1) -> CommandError:
     """Convert an exception to a ``CommandError``, escaping terminal control characters in each line."""
     return CommandError("\n".join(map(one_line, str(error).split("\n"))), returncode=returncode)
 
@@ -101,7 +101,7 @@ def add_filters(parser: CommandParser) -> None:
     )
 
 
-def filters(options: Mapping[str, Any]) -> dict[str, Any]:
+def parse_filters(options: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the filter flags to keyword arguments for ``client.list_jobs()``."""
     values = {
         "states": options["state"],
@@ -127,7 +127,7 @@ def parse_since(text: str | None) -> datetime | None:
     )
 
 
-def parse_instant(option: str, text: str) -> datetime:
+def parse_timestamp(option: str, text: str) -> datetime:
     """Parse ``now``, a delay such as ``+2h``, a date or an ISO 8601 timestamp."""
     if text == "now":
         return conf.clock().now()
@@ -172,17 +172,17 @@ def parse_object(option: str, text: str) -> dict[str, Any]:
     return value
 
 
-def at_least_one(text: str) -> int:
+def positive_int(text: str) -> int:
     number = int(text)
     if number < 1:
         raise ValueError(text)
     return number
 
 
-at_least_one.__name__ = "positive integer"  # argparse uses this name in its error message
+positive_int.__name__ = "positive integer"  # argparse uses this name in its error message
 
 
-def job_facts(job: Job) -> dict[str, Any]:
+def job_as_json(job: Job) -> dict[str, Any]:
     """Return all fields of a job, with the result decoded."""
     fields = {field.name: getattr(job, field.name) for field in dataclasses.fields(job)}
     fields["result"] = envelope.decode_or_opaque(job.result)
@@ -230,33 +230,33 @@ def printable(value: Any) -> str:
 
 def write_items(
     out: OutputWrapper,
-    form: str,
+    output_format: str,
     name: str,
     items: Sequence[Any],
     *,
-    facts: Callable[[Any], Any],
+    as_json: Callable[[Any], Any],
     columns: Sequence[str],
     row: Callable[[Any], Sequence[Any]],
-    **more: Any,
+    **extra: Any,
 ) -> None:
     """Write items as a table, as JSON Lines, or as one JSON object that also has the ``extra`` keys."""
-    if form == "json":
-        out.write(dump({name: [facts(item) for item in items], **more}))
-    elif form == "jsonl":
+    if output_format == "json":
+        out.write(dump({name: [as_json(item) for item in items], **extra}))
+    elif output_format == "jsonl":
         for item in items:
-            out.write(dump(facts(item)))
+            out.write(dump(as_json(item)))
     else:
         write_table(out, columns, [row(item) for item in items])
 
 
-def write_answers(
+def write_results(
     out: OutputWrapper,
-    form: str,
+    output_format: str,
     name: str,
-    answers: Iterator[ResultT],
+    results: Iterator[ResultT],
     *,
-    facts: Callable[[ResultT], dict[str, Any]],
-    line: Callable[[ResultT], str],
+    as_json: Callable[[ResultT], dict[str, Any]],
+    as_text: Callable[[ResultT], str],
 ) -> list[ResultT]:
     """Write the result of an action for each item as it arrives, followed by the totals.
 
@@ -264,22 +264,22 @@ def write_answers(
     """
     written: list[ResultT] = []
     try:
-        for result in answers:
+        for result in results:
             written.append(result)
-            if form == "jsonl":
-                out.write(dump(facts(result)))
-            elif form == "text":
-                out.write(line(result))
+            if output_format == "jsonl":
+                out.write(dump(as_json(result)))
+            elif output_format == "text":
+                out.write(as_text(result))
     except BrokenPipeError:
-        if facts(written[-1])["what"] != "would be done":
-            deque(answers, maxlen=0)  # Finish the changes even though the output is closed.
+        if as_json(written[-1])["what"] != "would be done":
+            deque(results, maxlen=0)  # Finish the changes even though the output is closed.
         raise
     finally:
-        entries = [facts(result) for result in written]
+        entries = [as_json(result) for result in written]
         skipped = sum(entry["what"] == "skipped" for entry in entries)
-        if form == "json":
+        if output_format == "json":
             out.write(dump({name: entries, "done": len(entries) - skipped, "skipped": skipped}))
-        elif form == "text":
+        elif output_format == "text":
             status = "would be done" if any(entry["what"] == "would be done" for entry in entries) else "done"
             out.write(f"{len(entries) - skipped} {status}, {skipped} skipped")
     return written

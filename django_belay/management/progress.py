@@ -12,7 +12,7 @@ _WIDTH: Final = 30
 _INTERVAL_S: Final = 0.1
 
 
-class Bar:
+class ProgressBar:
     """A progress bar that redraws at most ten times per second, and whenever a step starts or finishes."""
 
     def __init__(self, out: OutputWrapper) -> None:
@@ -31,7 +31,7 @@ class Bar:
         filled = "#" * int(fraction * _WIDTH)
         self._draw(f"[{filled:<{_WIDTH}}] {int(fraction * 100):>3}% {text}")
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Finish the bar's line, so that further output starts on a new line."""
         if self._length:
             self._out.write("", str, ending="\n")

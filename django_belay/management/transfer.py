@@ -74,7 +74,7 @@ def _load(target: Transferable, table: str, rows: list[Row], now: datetime) -> N
 def _batches(path: Path) -> Iterator[tuple[str, list[Row]]]:
     """Yield the file's rows in batches, each from a single table."""
     table, batch = "", list[Row]()
-    for name, row in transfer_file.rows(path):
+    for name, row in transfer_file.read_rows(path):
         if batch and (name != table or len(batch) == BATCH_SIZE):
             yield table, batch
             batch = []
@@ -85,12 +85,12 @@ def _batches(path: Path) -> Iterator[tuple[str, list[Row]]]:
 
 
 def _check_not_in_use(storage: Transferable) -> None:
-    if running := storage.running():
+    if running := storage.count_running():
         raise TransferError(
             f"Jobs are still running ({running:,}). Stop the workers, wait for any remaining leases to "
             "expire, and run 'manage.py belay_sweeper' to reclaim those jobs."
         )
-    if alive := storage.alive(since=conf.clock().now() - WORKER_TIMEOUT):
+    if alive := storage.list_live_workers(since=conf.clock().now() - WORKER_TIMEOUT):
         raise TransferError(
             f"Workers are still running: {', '.join(sorted(alive))}. "
             f"Stop them and try again in {WORKER_TIMEOUT.seconds} seconds."
@@ -117,9 +117,9 @@ def _open_storage(*, is_importing: bool) -> Iterator[Transferable]:
 
     if options.profile == "strict" and is_importing:
         raise TransferError("Cannot import into a journal with the 'strict' profile. Use 'belay' instead.")
-    journal = journal_connection.place_of(options)
+    journal = journal_connection.journal_directory(options)
     try:
-        owner = journal_connection.open_owner(journal, options, wait_s=journal_connection.WAIT_S)
+        owner = journal_connection.open_owner(journal, options, wait_s=journal_connection.LOCK_TIMEOUT_S)
     except JournalLocked as error:
         raise TransferError(
             f"Another process is serving the journal {journal.directory}. Stop all workers and "

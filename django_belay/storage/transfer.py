@@ -23,7 +23,7 @@ Row: TypeAlias = dict[str, JSON]
 TABLES: Final = ("jobs", "steps", "events", "signals", "rate", "queues", "crons", "slots")
 
 #: The timestamp columns of each table.
-INSTANTS: Final[Mapping[str, tuple[str, ...]]] = {
+TIMESTAMP_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
     "jobs": ("ready_at", "lease_until", "cron_slot", "inserted_at", "started_at", "finished_at"),
     "steps": ("inserted_at",),
     "events": ("inserted_at",),
@@ -34,7 +34,7 @@ INSTANTS: Final[Mapping[str, tuple[str, ...]]] = {
     "slots": ("slot", "fired_at"),
 }
 #: Columns that hold bytes, by table.
-BYTES: Final[Mapping[str, str]] = {"jobs": "result", "steps": "value"}
+BYTES_COLUMNS: Final[Mapping[str, str]] = {"jobs": "result", "steps": "value"}
 
 
 class Transferable(Protocol):
@@ -44,11 +44,11 @@ class Transferable(Protocol):
         """Return the row count of each table, excluding steps and events of deleted jobs."""
         ...
 
-    def running(self) -> int:
+    def count_running(self) -> int:
         """Return the number of running jobs."""
         ...
 
-    def alive(self, *, since: datetime) -> list[str]:
+    def list_live_workers(self, *, since: datetime) -> list[str]:
         """Return the worker processes that have sent a heartbeat at or after ``since``."""
         ...
 
@@ -65,7 +65,7 @@ class Transferable(Protocol):
         ...
 
 
-def row_of(job: Job) -> Row:
+def job_to_row(job: Job) -> Row:
     """Convert a job to an export row.
 
     Raises:
@@ -79,19 +79,19 @@ def row_of(job: Job) -> Row:
                 f"Cannot export job {job.id} because its {field.name} column cannot be decoded "
                 f"({value.reason}). Fix or delete the row."
             )
-        row[field.name] = plain(value)
+        row[field.name] = encode_column(value)
     row["wf_deps"], row["wf_ignore"] = list(job.wf_deps), list(job.wf_ignore)
     return row
 
 
-def plain(value: Any) -> JSON:
+def encode_column(value: Any) -> JSON:
     """Convert a column value to JSON."""
     if isinstance(value, datetime):
         return iso(value)
-    return packed(value) if isinstance(value, bytes) else value
+    return encode_bytes(value) if isinstance(value, bytes) else value
 
 
-def packed(data: bytes | None) -> JSON:
+def encode_bytes(data: bytes | None) -> JSON:
     """Encode bytes as text, or as a base64 object if they are not valid UTF-8."""
     if data is None:
         return None
@@ -101,13 +101,13 @@ def packed(data: bytes | None) -> JSON:
         return {"base64": base64.b64encode(data).decode()}
 
 
-def unpacked(value: JSON) -> bytes | None:
+def decode_bytes(value: JSON) -> bytes | None:
     """Decode a value returned by :func:`encode_bytes`."""
     if value is None:
         return None
     return value.encode() if isinstance(value, str) else base64.b64decode(value["base64"])
 
 
-def instant(text: str | None) -> datetime | None:
+def parse_timestamp(text: str | None) -> datetime | None:
     """Parse an optional ISO 8601 timestamp and convert it to UTC."""
     return None if text is None else datetime.fromisoformat(text).astimezone(UTC)

@@ -175,7 +175,7 @@ def _check_footer(
         )
 
 
-def rows(path: Path) -> Iterator[tuple[str, Row]]:
+def read_rows(path: Path) -> Iterator[tuple[str, Row]]:
     """Yield ``(table, row)`` pairs from a file that has passed :func:`check`."""
     with path.open("rb") as file:
         for data in file:

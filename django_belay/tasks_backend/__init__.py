@@ -18,8 +18,8 @@ from django.core import checks
 
 from django_belay import client, conf
 from django_belay._api import enqueue
-from django_belay._api.timezones import as_projects
-from django_belay._options import merge
+from django_belay._api.timezones import to_project_time
+from django_belay._options import merge_options
 from django_belay.contract.job import JSON
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, JobNotFound
@@ -41,7 +41,7 @@ from django_belay.tasks_backend._compat import (
     task_signals,
     to_json,
 )
-from django_belay.tasks_backend._result import META_BACKEND, amend, flip_priority, result_of
+from django_belay.tasks_backend._result import META_BACKEND, build_task_result, flip_priority, update_result
 from django_belay.tasks_backend._run import BelayTaskContext, UnstorableResult, find_task, register
 
 __all__ = ["BelayBackend", "BelayTask", "BelayTaskContext", "UnstorableResult"]
@@ -147,7 +147,7 @@ class BelayBackend(BaseTaskBackend):
         now = conf.clock().now()
         options = self._options(task)
         options = replace(options, meta={**options.meta, META_BACKEND: self.alias})
-        job = enqueue.CallMaker(registry.get(task.module_path), options, now).make((), arguments)
+        job = enqueue.JobBuilder(registry.get(task.module_path), options, now).make((), arguments)
 
         @cache  # The signal's receivers and the caller get the same object.
         def result(job_id: int) -> AnyResult:
@@ -155,7 +155,7 @@ class BelayBackend(BaseTaskBackend):
                 task=task,
                 id=str(job_id),
                 status=TaskResultStatus.READY,
-                enqueued_at=as_projects(now),
+                enqueued_at=to_project_time(now),
                 started_at=None,
                 finished_at=None,
                 last_attempted_at=None,
@@ -173,10 +173,10 @@ class BelayBackend(BaseTaskBackend):
                     signal.send(sender=type(self), task_result=result(inserted[0].job_id))
             elif returned:  # The journal backend detects duplicates only after the commit.
                 existing = self.get_result(str(inserted[0].job_id))
-                amend(returned[0], **{f.name: getattr(existing, f.name) for f in fields(existing)})
-            enqueue.announce([job], inserted)
+                update_result(returned[0], **{f.name: getattr(existing, f.name) for f in fields(existing)})
+            enqueue.send_job_enqueued([job], inserted)
 
-        (row,) = enqueue.insert_many([job], now, then=send_signals).answers
+        (row,) = enqueue.insert_many([job], now, then=send_signals).results
         returned.append(self.get_result(str(row.job_id)) if row.duplicate else result(row.job_id))
         return returned[0]
 
@@ -192,7 +192,7 @@ class BelayBackend(BaseTaskBackend):
             raise task_exception(
                 TaskResultDoesNotExist, f"Job {row.id} has kind {row.kind!r}, which is not a registered task."
             )
-        return result_of(row, task, steps=client.get_steps(row.id) if row.attempt else ())
+        return build_task_result(row, task, steps=client.get_steps(row.id) if row.attempt else ())
 
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         """Run the system checks for this backend's entry in ``TASKS``."""
@@ -207,12 +207,12 @@ class BelayBackend(BaseTaskBackend):
             "priority": flip_priority(int(task.priority)),
             "run_after": task.run_after,
         }
-        return merge(
+        return merge_options(
             self._defaults(), options, where=f"Task {task.module_path}", allowed=(*options, *ROW_OPTIONS)
         )
 
     def _defaults(self) -> JobOptions:
-        return merge(
+        return merge_options(
             JobOptions(), self.options, where=f'TASKS["{self.alias}"]["OPTIONS"]', allowed=BACKEND_OPTIONS
         )
 

@@ -9,9 +9,9 @@ from datetime import datetime
 from typing import Any
 
 from django_belay import conf
-from django_belay._api.timezones import as_projects
+from django_belay._api.timezones import to_project_time
 from django_belay.contract import envelope
-from django_belay.contract.encryption import plain
+from django_belay.contract.encryption import decrypt_if_needed
 from django_belay.contract.error_entry import STORED_CLASS_PATHS
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import ATTEMPT_STEP
@@ -60,50 +60,50 @@ def flip_priority(priority: int) -> int:
     return -priority
 
 
-def status_of(state: State) -> TaskResultStatus:
+def to_task_status(state: State) -> TaskResultStatus:
     """Return the task status for a job state. An unknown state from another SDK counts as ready."""
     return _STATUS.get(state, TaskResultStatus.READY)
 
 
-def result_of(job: Job, task: AnyTask, *, steps: Sequence[Step] = ()) -> AnyResult:
+def build_task_result(job: Job, task: AnyTask, *, steps: Sequence[Step] = ()) -> AnyResult:
     """Build the ``TaskResult`` for a job. The recorded ``steps`` identify the worker of each attempt."""
     attempts = {step.name: step for step in steps if step.name.startswith(ATTEMPT_STEP)}
-    args, kwargs = arguments_of(job)
+    args, kwargs = get_task_arguments(job)
     result: AnyResult = TaskResult(
         task=_as_enqueued(task, job),
         id=str(job.id),
-        status=status_of(job.state),
-        enqueued_at=as_projects(job.inserted_at),
+        status=to_task_status(job.state),
+        enqueued_at=to_project_time(job.inserted_at),
         started_at=_project_time(job.started_at),
         finished_at=_project_time(job.finished_at),
         last_attempted_at=_project_time(_last_attempt(job, attempts)),
         args=args,
         kwargs=kwargs,
-        backend=backend_of(job) or task.backend,
+        backend=get_backend_alias(job) or task.backend,
         errors=_errors(job.errors),
         worker_ids=_worker_ids(job, attempts),
     )
     if job.state == "succeeded":
-        amend(result, _return_value=envelope.decode(job.result))
+        update_result(result, _return_value=envelope.decode(job.result))
     return result
 
 
-def amend(result: AnyResult, **changes: Any) -> None:
+def update_result(result: AnyResult, **changes: Any) -> None:
     """Set fields on a frozen ``TaskResult``, as Django's own backends do."""
     for name, value in changes.items():
         object.__setattr__(result, name, value)
 
 
-def arguments_of(job: Job) -> tuple[list[Any], dict[str, Any]]:
+def get_task_arguments(job: Job) -> tuple[list[Any], dict[str, Any]]:
     """Return the task's ``args`` and ``kwargs``, which are empty if the input has a different format."""
-    value = plain(job.input, conf.get().encryption_keys)
+    value = decrypt_if_needed(job.input, conf.get().encryption_keys)
     if not isinstance(value, dict):
         return [], {}
     args, kwargs = value.get("args", []), value.get("kwargs", {})
     return args if isinstance(args, list) else [], kwargs if isinstance(kwargs, dict) else {}
 
 
-def backend_of(job: Job) -> str | None:
+def get_backend_alias(job: Job) -> str | None:
     """Return the ``TASKS`` alias through which the job was enqueued."""
     alias = job.meta.get(META_BACKEND) if isinstance(job.meta, dict) else None
     return alias if isinstance(alias, str) else None
@@ -114,14 +114,14 @@ def worker_id(leased_by: str) -> str:
     return leased_by.rpartition(":")[0] or leased_by
 
 
-def error_of(path: str, text: str) -> TaskError:
+def build_task_error(path: str, text: str) -> TaskError:
     """Return a ``TaskError``. A class path without a module refers to a builtin."""
     return _StoredTaskError(exception_class_path=path if "." in path else f"builtins.{path}", traceback=text)
 
 
-def named_error(name: str, text: str) -> TaskError:
+def build_belay_error(name: str, text: str) -> TaskError:
     """Return a ``TaskError`` for the class ``name`` in ``django_belay.exceptions``."""
-    return error_of(f"{_EXCEPTIONS_MODULE}.{name}", text)
+    return build_task_error(f"{_EXCEPTIONS_MODULE}.{name}", text)
 
 
 def _as_enqueued(task: AnyTask, job: Job) -> AnyTask:
@@ -133,7 +133,7 @@ def _as_enqueued(task: AnyTask, job: Job) -> AnyTask:
         "queue_name": job.queue,
         "priority": flip_priority(job.priority),
         "run_after": _project_time(_run_after(job)),
-        "backend": backend_of(job) or task.backend,
+        "backend": get_backend_alias(job) or task.backend,
     }
     copied = object.__new__(type(task))
     for field in fields(task):
@@ -142,7 +142,7 @@ def _as_enqueued(task: AnyTask, job: Job) -> AnyTask:
 
 
 def _project_time(timestamp: datetime | None) -> datetime | None:
-    return None if timestamp is None else as_projects(timestamp)
+    return None if timestamp is None else to_project_time(timestamp)
 
 
 def _run_after(job: Job) -> datetime | None:
@@ -182,12 +182,14 @@ def _read_errors(entries: Iterable[dict[str, Any]]) -> Iterable[TaskError]:
         text = str(entry.get("error", entry.get("reason", "")))
         detail = f"{text}: {entry['detail']}" if "detail" in entry else text
         if "type" in entry:
-            yield error_of(str(entry["type"]), str(entry.get("traceback", text)))
+            yield build_task_error(str(entry["type"]), str(entry.get("traceback", text)))
         elif "reason" in entry:
-            yield named_error("JobCancelled", text)
+            yield build_belay_error("JobCancelled", text)
         elif text == "lease_expired":
-            yield named_error("LeaseLost", "The job's lease expired before its worker finished the attempt.")
+            yield build_belay_error(
+                "LeaseLost", "The job's lease expired before its worker finished the attempt."
+            )
         elif text == "budget_exceeded":
-            yield named_error("BudgetExceeded", detail)
+            yield build_belay_error("BudgetExceeded", detail)
         elif text:
-            yield named_error("JobFailed", detail)
+            yield build_belay_error("JobFailed", detail)

@@ -10,7 +10,7 @@ from typing import Any
 
 from django_belay import conf
 from django_belay._api.run_signals import task_listeners
-from django_belay._api.timezones import as_projects
+from django_belay._api.timezones import to_project_time
 from django_belay.contract import envelope
 from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.inputs import InputCodec
@@ -25,7 +25,7 @@ from django_belay.exceptions import StorageError
 from django_belay.registry import JobDefinition, JobOptions, registry
 from django_belay.storage.base import NewStep
 from django_belay.tasks_backend._compat import AnyResult, AnyTask, TaskContext, task_signals, to_json
-from django_belay.tasks_backend._result import amend, result_of, status_of, worker_id
+from django_belay.tasks_backend._result import build_task_result, to_task_status, update_result, worker_id
 
 #: Returns the sender of task signals, which is the backend class, for a ``TASKS`` alias.
 GetSender = Callable[[str], type]
@@ -82,7 +82,7 @@ def _run(
 ) -> Any:
     with ctx._run.engine():
         steps = _record_attempt(ctx)
-    result = _thread.result = result_of(ctx.job, task, steps=steps)
+    result = _thread.result = build_task_result(ctx.job, task, steps=steps)
     for signal in task_signals("task_started"):
         signal.send_robust(sender=get_sender(result.backend), task_result=result)
     leading = (BelayTaskContext(task_result=result, job=ctx),) if task.takes_context else ()
@@ -123,11 +123,15 @@ def _task_finished(get_sender: GetSender, job: Job, state: State, value: bytes |
         return
     if state == "succeeded" and result is not None and result.id == str(job.id):
         # The common case needs no query: a success adds no error and no attempt.
-        amend(result, _return_value=envelope.decode(value), finished_at=as_projects(conf.clock().now()))
+        update_result(
+            result, _return_value=envelope.decode(value), finished_at=to_project_time(conf.clock().now())
+        )
     else:
         storage = storage_for_client().storage
         row = job if job.state == state else storage.get_job(job.id)
-        result = result_of(row, _tasks[job.kind], steps=storage.get_steps(job.id) if row.attempt else ())
-    amend(result, status=status_of(state))
+        result = build_task_result(
+            row, _tasks[job.kind], steps=storage.get_steps(job.id) if row.attempt else ()
+        )
+    update_result(result, status=to_task_status(state))
     for signal in task_signals("task_finished"):
         signal.send_robust(sender=get_sender(result.backend), task_result=result)

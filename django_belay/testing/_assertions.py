@@ -8,7 +8,7 @@ from dataclasses import MISSING, dataclass, fields
 from typing import Any
 
 from django_belay import conf
-from django_belay.contract.encryption import is_encrypted, plain
+from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.job import Job
 from django_belay.db import storage_for_client
@@ -136,7 +136,7 @@ def _check_names(kind: str, arguments: Mapping[str, Any]) -> None:
 
 def _arguments(row: Job) -> dict[str, Any]:
     """Return a job's decoded arguments by name, including default values."""
-    value = plain(row.input, conf.get().encryption_keys)
+    value = decrypt_if_needed(row.input, conf.get().encryption_keys)
     definition = registry.find(row.kind)
     if definition is None:
         return value if isinstance(value, dict) else {}

@@ -15,7 +15,7 @@ from django_belay.routers import index_alias
 from django_belay.testing._assertions import assert_enqueued, assert_not_enqueued
 from django_belay.testing._crons import Crons
 from django_belay.testing._drain import DrainReport, drain
-from django_belay.testing._flush import jobs_flushed
+from django_belay.testing._flush import flush_job_tables
 from django_belay.testing._inline import run_inline
 from django_belay.testing._time import simulated_time
 from django_belay.testing.clock import SimClock
@@ -36,7 +36,7 @@ class BelayTestMixin(unittest.TestCase):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Run the test, and include the job tables when a ``TransactionTestCase`` flushes the database."""
-        with jobs_flushed():
+        with flush_job_tables():
             return super().__call__(*args, **kwargs)
 
     def run(self, result: unittest.TestResult | None = None) -> unittest.TestResult | None:

@@ -20,19 +20,18 @@ from django_belay.contract.state import State
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
 from django_belay.engine.context.sync_context import JobContext
-from django_belay.engine.execution.on_failure import plain_failure
-from django_belay.engine.execution.runner import Runner, unreadable
+from django_belay.engine.execution.on_failure import build_fallback_ack
+from django_belay.engine.execution.runner import Runner, build_start_failure
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.sweeper import Sweeper
-from django_belay.engine.telemetry import outcome_name
-from django_belay.engine.worker.acks import Stored
+from django_belay.engine.telemetry import StoredOutcome, outcome_name
 from django_belay.engine.worker.process import new_incarnation
 from django_belay.exceptions import ConfigurationError, Interrupt, JobFailed, Unavailable
 from django_belay.queues import QueueInfo
 from django_belay.registry import registry
 from django_belay.storage.base import Ack, AckResult, Applied, ClaimRound, Demand, JobFilter
-from django_belay.testing._isolation import job_on_a_tests_connection
+from django_belay.testing._isolation import emulate_autocommit
 from django_belay.testing.clock import SimClock
 
 #: Prevents an endless loop when jobs keep enqueueing more jobs.
@@ -264,18 +263,18 @@ class _Drain:
             prepared = self._runner.prepare(job, claimed_at=now)
         except Exception as error:
             self._error = error
-            prepared = unreadable(job, error, now=now)
+            prepared = build_start_failure(job, error, now=now)
         if isinstance(prepared, Run):
             self._runner.execute(prepared)
         else:
             self._written = self._write(prepared)
 
-    def _submit(self, acks: Sequence[Ack], _wait: bool) -> list[Stored | None]:
+    def _submit(self, acks: Sequence[Ack], _wait: bool) -> list[StoredOutcome | None]:
         if not acks:
             return []
         [ack] = acks
         self._written = self._write(ack)
-        return [Stored.of(*self._written)]
+        return [StoredOutcome.from_ack(*self._written)]
 
     def _write(self, ack: Ack) -> tuple[Ack, AckResult]:
         """Store an ack. If the storage backend rejects it, fail the job, as a worker does."""
@@ -285,7 +284,7 @@ class _Drain:
             raise
         except Exception as error:
             self._error = error
-            failure = plain_failure(self._services, ack, error)
+            failure = build_fallback_ack(self._services, ack, error)
             return failure, self._storage.ack(failure, now=self._clock.now())
 
     def _record_error(self, _job: Job, _outcome: Outcome, error: BaseException) -> None:
@@ -337,7 +336,7 @@ class _OffsetClock:
 
 
 def _savepoint_middleware(context: JobContext, call_next: Callable[[JobContext], Any]) -> Any:
-    with job_on_a_tests_connection():
+    with emulate_autocommit():
         return call_next(context)
 
 

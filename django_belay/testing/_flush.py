@@ -11,7 +11,7 @@ from django.db import connections
 from django.db.models.signals import post_migrate
 
 #: Without the timeout, a transaction that a test left open would block TRUNCATE forever.
-EMPTY = """
+TRUNCATE_SQL = """
 SET lock_timeout = '20s';
 TRUNCATE belay_jobs, belay_steps, belay_events, belay_signals, belay_rate, belay_queues, belay_crons,
          belay_x_nodes, belay_x_cron_slots, belay_x_waiters, belay_x_queues, belay_x_queue_pauses, belay_x_crons;
@@ -20,7 +20,7 @@ RESET lock_timeout
 
 
 @contextmanager
-def jobs_flushed() -> Iterator[None]:
+def flush_job_tables() -> Iterator[None]:
     """Make the ``flush`` command also empty the job tables within this block."""
     uid = object()  # Unique per call, because the pytest plugin and the mixin nest these blocks.
     post_migrate.connect(_truncate_job_tables, dispatch_uid=uid)
@@ -38,4 +38,4 @@ def _truncate_job_tables(sender: AppConfig, using: str, **kwargs: Any) -> None:
         # The job tables may be in another database.
         cursor.execute("SELECT to_regclass('belay_x_queue_pauses') IS NOT NULL")
         if cursor.fetchone() == (True,):
-            cursor.execute(EMPTY)
+            cursor.execute(TRUNCATE_SQL)

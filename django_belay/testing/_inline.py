@@ -12,7 +12,7 @@ from django_belay import conf
 from django_belay._api import enqueue
 from django_belay.contract.job import NewJob
 from django_belay.db import Insertion
-from django_belay.db.client_storage import Then
+from django_belay.db.client_storage import InsertCallback
 from django_belay.storage.base import Inserted
 from django_belay.testing._drain import drain, is_draining
 
@@ -28,14 +28,14 @@ def run_inline(*, raise_failures: bool = True) -> Iterator[None]:
     Args:
         raise_failures: Whether ``enqueue()`` raises the exception of a failed attempt.
     """
-    announce = enqueue.announce
+    announce = enqueue.send_job_enqueued
 
     def announce_and_run(jobs: Sequence[NewJob], inserted: Sequence[Inserted]) -> Any:
         announce(jobs, inserted)
         if not is_draining():
             drain(raise_failures=raise_failures)
 
-    with mock.patch.object(enqueue, "announce", announce_and_run), _insert_immediately():
+    with mock.patch.object(enqueue, "send_job_enqueued", announce_and_run), _insert_immediately():
         yield
 
 
@@ -48,7 +48,13 @@ def _insert_immediately() -> Iterator[None]:
     from django_belay.db.journal import JournalClient
 
     def insert_now(
-        client: JournalClient, jobs: Sequence[NewJob], insert: Any, *, now: datetime, then: Then, **_: Any
+        client: JournalClient,
+        jobs: Sequence[NewJob],
+        insert: Any,
+        *,
+        now: datetime,
+        then: InsertCallback,
+        **_: Any,
     ) -> Insertion:
         results = insert(client.storage.reserve_ids(len(jobs), now=now))
         then(results)

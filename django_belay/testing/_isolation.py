@@ -21,7 +21,7 @@ logger = logging.getLogger("django_belay.testing")
 
 
 @contextmanager
-def job_on_a_tests_connection() -> Iterator[None]:
+def emulate_autocommit() -> Iterator[None]:
     """Wrap a job in a savepoint in each open transaction, then run its ``on_commit()`` callbacks."""
     savepoints = [
         _JobSavepoint(connection)

@@ -61,19 +61,19 @@ class Account:
 
     uid: int
     gid: int
-    is_other: bool  # True if the current user is root, so commands must switch to this account.
+    is_other_user: bool  # True if the current user is root, so commands must switch to this account.
 
 
 def server_account() -> Account:
     if os.geteuid() != 0:
-        return Account(os.geteuid(), os.getegid(), is_other=False)
+        return Account(os.geteuid(), os.getegid(), is_other_user=False)
     try:
         nobody = pwd.getpwnam("nobody")
     except KeyError as error:
         raise ClusterError(
             "PostgreSQL cannot run as root and the user 'nobody' does not exist. Run as a regular user."
         ) from error
-    return Account(nobody.pw_uid, nobody.pw_gid, is_other=True)
+    return Account(nobody.pw_uid, nobody.pw_gid, is_other_user=True)
 
 
 def find_installation(major: int | None = None) -> Path:
@@ -138,7 +138,7 @@ def _choose_parent(account: Account) -> Path:
 def _is_usable(parent: Path, account: Account) -> bool:
     if not os.access(parent, os.W_OK | os.X_OK):
         return False
-    return not account.is_other or all(path.stat().st_mode & 0o001 for path in (parent, *parent.parents))
+    return not account.is_other_user or all(path.stat().st_mode & 0o001 for path in (parent, *parent.parents))
 
 
 def _make_directory(parent: Path, account: Account) -> Path:
@@ -146,7 +146,7 @@ def _make_directory(parent: Path, account: Account) -> Path:
     base = Path(tempfile.mkdtemp(prefix="belay-new-", dir=parent))
     for name in ("users.lock", "start.lock"):
         (base / name).touch(0o600)
-    if account.is_other:
+    if account.is_other_user:
         os.chown(base, account.uid, account.gid)
     return base
 
@@ -246,7 +246,7 @@ class Cluster:
         try:
             with _locked(self.base / "start.lock"):
                 if self._is_last_user():
-                    self.end_server()
+                    self.stop_server()
         finally:
             os.close(self.users_lock)
             self.users_lock = -1
@@ -254,7 +254,7 @@ class Cluster:
         if not self.is_kept:
             shutil.rmtree(self.base, ignore_errors=True)
 
-    def end_server(self) -> None:
+    def stop_server(self) -> None:
         """Stop the server, escalating from a fast shutdown to SIGKILL."""
         for mode in ("fast", "immediate"):
             if self.find_pid() is None:
@@ -278,7 +278,7 @@ class Cluster:
             return None
 
     def _ensure_runnable(self) -> None:
-        if not self.account.is_other:
+        if not self.account.is_other_user:
             return
         try:
             self._run(self.installation / "bin" / "postgres", "--version")
@@ -328,7 +328,7 @@ class Cluster:
 def run_as_server(command: Sequence[str], *, account: Account, base: Path) -> None:
     """Run a program as the server's user. If it fails, raise ``ClusterError`` with its output and the log."""
     environment = {key: value for key, value in os.environ.items() if not key.startswith("PG")}
-    run_as = {"user": account.uid, "group": account.gid, "extra_groups": []} if account.is_other else {}
+    run_as = {"user": account.uid, "group": account.gid, "extra_groups": []} if account.is_other_user else {}
     result = subprocess.run(  # noqa: S603 - our own programs with our own arguments
         command,
         cwd=base,

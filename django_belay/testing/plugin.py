@@ -35,9 +35,9 @@ def pytest_runtest_protocol() -> Iterator[None]:
     if not _is_django_ready():
         yield
         return
-    from django_belay.testing._flush import jobs_flushed
+    from django_belay.testing._flush import flush_job_tables
 
-    with jobs_flushed():
+    with flush_job_tables():
         yield
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 
 from django_belay import conf
-from django_belay._api.async_wrappers import twin
+from django_belay._api.async_wrappers import make_async
 from django_belay.contract.job import NewJob
 from django_belay.contract.workflow_graph import check_ignore, topological_order
 from django_belay.db import storage_for_client
@@ -167,4 +167,4 @@ def get(workflow_id: str) -> WorkflowHandle:
     return WorkflowHandle(workflow_id)
 
 
-aget = twin(get)
+aget = make_async(get)

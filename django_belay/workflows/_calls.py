@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, TypeAlias
 
 from django_belay._api import enqueue
-from django_belay._options import OF_THE_ROW, check_name, merge
+from django_belay._options import OF_THE_ROW, check_name, merge_options
 from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.job import JSON, NewJob
 from django_belay.exceptions import ConfigurationError
@@ -34,7 +34,7 @@ class Call:
 
     def row(self, now: datetime, *, path: str) -> NewJob:
         """Validate the arguments and return the row to insert."""
-        builder = enqueue.CallMaker(self.job.definition, self.job.options, now)
+        builder = enqueue.JobBuilder(self.job.definition, self.job.options, now)
         return builder.make(self.args, self.kwargs, path)
 
 
@@ -76,7 +76,7 @@ def call_kind(kind: str, input: Mapping[str, JSON] | None = None, **options: Any
     check_name("kind", kind)
     if input is not None:
         enqueue.check_mapping(input)
-    merged = merge(JobOptions(), options, where=f"call_kind({kind!r})", allowed=OF_THE_ROW)
+    merged = merge_options(JobOptions(), options, where=f"call_kind({kind!r})", allowed=OF_THE_ROW)
     return ForeignCall(kind, input or {}, merged)
 
 

@@ -14,7 +14,7 @@ from asgiref.sync import sync_to_async
 
 from django_belay import conf
 from django_belay._api import control, enqueue
-from django_belay._api.results import pauses, refuse_endless_wait, refuse_tests_own
+from django_belay._api.results import poll_delays, reject_wait_for_test_job, reject_wait_in_transaction
 from django_belay._options import check_name
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job, NewJob
@@ -140,10 +140,10 @@ class WorkflowHandle:
             ConfigurationError: There is no timeout inside a transaction or for jobs only a test can see.
         """
         if timeout is None:
-            refuse_endless_wait()
+            reject_wait_in_transaction()
             if self._is_unfinished():
-                refuse_tests_own(self._states()[-1].job_id)
-        for delay in pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
+                reject_wait_for_test_job(self._states()[-1].job_id)
+        for delay in poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
             if not self._is_unfinished():
                 return self.status()
             time.sleep(delay)
@@ -152,8 +152,8 @@ class WorkflowHandle:
     async def await_end(self, timeout: float | None = None) -> WorkflowStatus:
         """Async variant of ``wait()``. ``await handle`` is a shortcut for calling it without a timeout."""
         if timeout is None:
-            await sync_to_async(refuse_endless_wait)()
-        for delay in pauses(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
+            await sync_to_async(reject_wait_in_transaction)()
+        for delay in poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
             if not await sync_to_async(self._is_unfinished)():
                 return await self.astatus()
             await asyncio.sleep(delay)
@@ -186,7 +186,7 @@ class WorkflowHandle:
         """
         control.check_text("reason", reason)
         return control.after_commit(
-            lambda: self._cancel(reason), what=f"cancelling workflow {self.id!r}", join=join
+            lambda: self._cancel(reason), description=f"cancelling workflow {self.id!r}", join=join
         )
 
     def retry_failed(
@@ -201,7 +201,7 @@ class WorkflowHandle:
             A ``Controlled`` for each selected member, with dependencies first.
         """
         return control.after_commit(
-            lambda: self._retry_failed(cancelled), what=f"retrying workflow {self.id!r}", join=join
+            lambda: self._retry_failed(cancelled), description=f"retrying workflow {self.id!r}", join=join
         )
 
     def signal(

@@ -10,13 +10,13 @@ from pathlib import Path
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Succeeded
 from django_belay.storage.base import Ack, ClaimRound, Demand
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.format.definition import define_job
 from django_belay.storage.journal.format.event_v1 import Finished, Inserted, Started
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.manifest import INFINITY
-from django_belay.storage.journal.format.pair import Payload
+from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.store.store import JournalStore
 
 KIND = "shop.send_receipt"
@@ -29,7 +29,7 @@ def make_history(path: Path, *, core: int, extended: int) -> None:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     now = datetime.now(UTC)
     begin = now - timedelta(hours=1)
-    initialise(
+    create_store(
         str(path), now_ms=_ms(begin), retention=INFINITY, durability="write", validated_filesystem=True
     )
     options = JournalOptions(durability="write", validated_filesystem=True, writer="inline")
@@ -69,7 +69,7 @@ def _work(store: JournalStore, jobs: int) -> None:
         round_ = ClaimRound(leased_by="history", lease_until=now + timedelta(minutes=1))
         claimed = store.claim(round_, demands=[Demand(queue="default", take=500)], now=now).jobs
         assert len(claimed) == len(new)
-        acks = [Ack(lease=Lease.of(job), outcome=Succeeded(b'{"sent":true}')) for job in claimed]
+        acks = [Ack(lease=Lease.from_job(job), outcome=Succeeded(b'{"sent":true}')) for job in claimed]
         store.ack_group(acks, now=datetime.now(UTC))
 
 

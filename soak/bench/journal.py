@@ -24,16 +24,16 @@ from collections.abc import Callable
 from functools import partial
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.files.compaction import compact, keep_share
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.compaction import compact, make_throttle
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.ownership import acquire
 from django_belay.storage.journal.files.recovery import recover
 from django_belay.storage.journal.format.definition import define_job
 from django_belay.storage.journal.format.event_v1 import Finished, Inserted, JobEvent, Started
 from django_belay.storage.journal.format.manifest import INFINITY
-from django_belay.storage.journal.format.pair import encode_payload
-from django_belay.storage.journal.format.record import frame
+from django_belay.storage.journal.format.payloads import encode_payload
+from django_belay.storage.journal.format.record import pack_record
 from django_belay.storage.journal.state.store_state import StoreState
 
 BATCH = 64
@@ -59,7 +59,7 @@ def life(number: int, order: int, now: int) -> list[JobEvent]:
 def new_store(parent: str, name: str, **options: object) -> Journal:
     path = os.path.join(parent, name)
     shutil.rmtree(path, ignore_errors=True)
-    initialise(path, now_ms=1, retention=INFINITY, validated_filesystem=True)
+    create_store(path, now_ms=1, retention=INFINITY, validated_filesystem=True)
     return open_journal(path, JournalOptions(validated_filesystem=True, **options))  # type: ignore[arg-type]
 
 
@@ -87,7 +87,7 @@ def bench_append(parent: str, jobs: int) -> None:
 
     def bare() -> None:
         for start in range(1, len(events), BATCH):
-            os.write(fd, b"".join(frame(8, 1, start + step, payload) for step in range(BATCH)))
+            os.write(fd, b"".join(pack_record(8, 1, start + step, payload) for step in range(BATCH)))
 
     print(f"  beside pack + crc32c + write alone: {len(events) / timed(bare):,.0f} records/s")
     os.close(fd)
@@ -124,7 +124,7 @@ class Appends:
 
     def loop(self, seconds: float) -> None:
         """Each client asks again once it is answered; nobody waits for a single record."""
-        leave = self.journal.follow(lambda through, error: self._told.put(through))
+        leave = self.journal.subscribe(lambda through, error: self._told.put(through))
         pending = deque(self.journal.submit(self.one(self.journal.state)) for _ in range(CLIENTS))
         end = time.perf_counter() + seconds
         while pending:
@@ -140,7 +140,7 @@ def bench_sync(parent: str) -> None:
     """Rounds of each way by turns, with the disk measured before and after: it changes from second to second."""
     fd = os.open(os.path.join(parent, "single"), os.O_RDWR | os.O_CREAT | os.O_TRUNC)
     kind, schema, payload = encode_payload(life(0, 1, 5)[0])
-    data = frame(kind, schema, 1, payload)
+    data = pack_record(kind, schema, 1, payload)
     waiting = Appends(new_store(parent, "sync", durability="sync", writer="scribe"))
     followed = Appends(new_store(parent, "sync-loop", durability="sync", writer="scribe"))
     ways = {
@@ -219,20 +219,20 @@ def bench_compaction(parent: str, jobs: int) -> None:
     report: list[object] = []
 
     def work() -> None:
-        report.append(compact(journal, now_ms=2000, retention=INFINITY, pace=keep_share(0.25)))
+        report.append(compact(journal, now_ms=2000, retention=INFINITY, throttle=make_throttle(0.25)))
 
     thread = threading.Thread(target=work)
     start_s = time.perf_counter()
     thread.start()
 
     def watch() -> bool:
-        return not thread.is_alive() or not journal.admits
+        return not thread.is_alive() or not journal.accepts_writes
 
     first, closed_s = number, 0.0
     while thread.is_alive():
         append_for(0.5, watch)
         closed = time.perf_counter()
-        while thread.is_alive() and not journal.admits:
+        while thread.is_alive() and not journal.accepts_writes:
             time.sleep(0.001)
             closed_s = time.perf_counter() - closed
     thread.join()

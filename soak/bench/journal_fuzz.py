@@ -23,19 +23,19 @@ with atheris.instrument_imports(include=["django_belay.storage.journal"]):
     from django_belay.storage.journal.format.event_v1 import decode_event_v1, encode_event_v1
     from django_belay.storage.journal.format.manifest import decode_manifest, encode_manifest
     from django_belay.storage.journal.format.metadata import (
+        append_crc,
         decode_current,
         decode_marker,
         encode_current,
         encode_marker,
-        sealed,
     )
-    from django_belay.storage.journal.format.pair import (
+    from django_belay.storage.journal.format.payloads import (
         BASE_PAIRS,
         TAIL_PAIRS,
         decode_payload,
         encode_payload,
     )
-    from django_belay.storage.journal.format.record import Incomplete, decode_record, encode_record
+    from django_belay.storage.journal.format.record import IncompleteRecord, decode_record, encode_record
     from django_belay.storage.journal.format.scan import SegmentScan
     from django_belay.storage.journal.format.value import decode_value, encode_value
 
@@ -45,13 +45,13 @@ MEMORY_BASE, MEMORY_FACTOR = 2_000_000, 400
 
 def record(data: bytes) -> None:
     found = decode_record(data)
-    if not isinstance(found, Incomplete):
+    if not isinstance(found, IncompleteRecord):
         assert encode_record(found.record) == data[: found.size]
 
 
 def segment(data: bytes) -> None:
     scan = SegmentScan(
-        lambda at, size: data[at : at + size], len(data), expected_id=1, expected_store=None, highest=True
+        lambda at, size: data[at : at + size], len(data), expected_id=1, expected_store=None, is_last=True
     )
     for _ in scan:
         continue
@@ -73,7 +73,7 @@ def events(data: bytes) -> None:
 
 
 def current(data: bytes) -> None:
-    for whole in (data, sealed(data)):
+    for whole in (data, append_crc(data)):
         try:
             assert encode_current(decode_current(whole)) == whole
         except JournalError:
@@ -81,7 +81,7 @@ def current(data: bytes) -> None:
 
 
 def marker(data: bytes) -> None:
-    for whole in (data, sealed(data)):
+    for whole in (data, append_crc(data)):
         try:
             assert encode_marker(decode_marker(whole)) == whole
         except JournalError:
@@ -90,7 +90,7 @@ def marker(data: bytes) -> None:
 
 def manifest(data: bytes) -> None:
     head = b"TAYM\x01\x00\x00\x00" + len(data).to_bytes(4)
-    for whole in (data, sealed(head + data)):
+    for whole in (data, append_crc(head + data)):
         try:
             assert encode_manifest(decode_manifest(whole)) == whole
         except JournalError:

@@ -56,9 +56,9 @@ def journal_site(directory: Path, durability: str, concurrency: int) -> Iterator
 
 
 def _end_owner(directory: Path) -> None:
-    from django_belay.storage.journal.rpc.directory import Place
+    from django_belay.storage.journal.rpc.directory import JournalDirectory
 
-    if (pid := Place(directory).find_owner()) is not None:
+    if (pid := JournalDirectory(directory).find_owner()) is not None:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
 
@@ -106,7 +106,7 @@ def roundtrip(count: int) -> None:
 
     job = noop.enqueue()
     storage = storage_for_client().storage
-    raw, ours = echo(count), timed(lambda: storage.get_standing(job.id), count)
+    raw, ours = echo(count), timed(lambda: storage.get_run_status(job.id), count)
     ratio = statistics.median(ours) / statistics.median(raw)
     print(f"read round trip: {told(ours)}; a bare echo {told(raw)}: {ratio:.1f} times")
     job.cancel("measured")
@@ -176,10 +176,10 @@ class Owned:
 
     def __init__(self, directory: Path) -> None:
         from django_belay.storage.journal.rpc.client import RemoteStore
-        from django_belay.storage.journal.rpc.connector import Dialer
-        from django_belay.storage.journal.rpc.directory import Place
+        from django_belay.storage.journal.rpc.connector import Connector
+        from django_belay.storage.journal.rpc.directory import JournalDirectory
 
-        self.place = Place(directory)
+        self.place = JournalDirectory(directory)
         begin = time.perf_counter()
         self.process = subprocess.Popen(
             [sys.executable, "-m", "django", "belay_journal", "serve", str(directory)],
@@ -191,7 +191,7 @@ class Owned:
         self.opened = (
             f"{time.perf_counter() - begin:.1f} s, {self.cpu_s():.1f} of CPU, {self.mib('VmRSS')} MiB"
         )
-        self.store = RemoteStore(Dialer(self.place, start=None), patience_s=60.0)
+        self.store = RemoteStore(Connector(self.place, start=None), timeout_s=60.0)
 
     def mib(self, name: str) -> int:
         """``VmRSS`` now, or ``VmHWM``, the most there ever was."""
@@ -238,7 +238,7 @@ class Owned:
         demands = [Demand(queue=QUEUE, take=jobs)]
         claimed = take("claim", lambda: self.store.claim(round_, demands=demands, now=now)).jobs
         assert len(claimed) == jobs
-        acks = [Ack(lease=Lease.of(job), outcome=Succeeded(None)) for job in claimed]
+        acks = [Ack(lease=Lease.from_job(job), outcome=Succeeded(None)) for job in claimed]
         take("end", lambda: self.store.ack_group(acks, now=now))
         return taken
 

@@ -219,7 +219,7 @@ def test_a_search_for_a_key_that_is_gone_by_now_means_no_kind(admin_client: Clie
     others = fail_all(2)
     old = timezone.now() - timedelta(days=2)
     storage().insert_jobs([NewJob(kind="k", unique_key="belay_testapp.echo")], now=old)
-    storage().ack(Ack(lease=Lease.of(*claim(now=old)), outcome=FAILED), now=old)
+    storage().ack(Ack(lease=Lease.from_job(*claim(now=old)), outcome=FAILED), now=old)
     wait_for_index()
     page = act(admin_client, "erase", query="q=belay_testapp.echo")
     assert "Erase the payload of 1 job" in text_of(page)

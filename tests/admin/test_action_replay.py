@@ -14,7 +14,7 @@ from django_belay import client as belay
 from django_belay.contract.outcome import Succeeded
 from django_belay.databases import INDEX
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.management.processes.replay import replay_apart
+from django_belay.management.processes.replay import replay_in_subprocess
 from django_belay.testing import override_belay
 from tests.admin.helpers import act, confirm, signed, text_of, user_with
 from tests.app import jobs
@@ -71,5 +71,5 @@ def test_several_jobs_are_replayed_one_a_request(admin_client: Client) -> None:
 
 
 def test_a_replay_that_takes_too_long_or_finds_no_job_says_so() -> None:
-    assert replay_apart(2**40, timeout_s=0.01) == {"refused": "it was not done within 0.01 s"}
-    assert str(2**40) in str(replay_apart(2**40)["refused"])
+    assert replay_in_subprocess(2**40, timeout_s=0.01) == {"refused": "it was not done within 0.01 s"}
+    assert str(2**40) in str(replay_in_subprocess(2**40)["refused"])

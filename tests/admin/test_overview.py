@@ -55,7 +55,7 @@ def beat(**options: Any) -> None:
     now = timezone.now()
     facts = {"queues": {"default": 10, "mail": 5, "ai": 5}, "running": 0, "free": 100}
     node = {"incarnation": "web-1:1", "node": "web-1", "started_at": now - timedelta(hours=1)}
-    storage().beat(NodeRow(**{**node, "beat_at": now, "claimed_at": now, "facts": facts, **options}))
+    storage().heartbeat(NodeRow(**{**node, "beat_at": now, "claimed_at": now, "facts": facts, **options}))
 
 
 def test_whoever_may_see_jobs_finds_it_on_the_admins_pages(viewer: Client) -> None:

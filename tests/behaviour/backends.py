@@ -13,7 +13,7 @@ from psycopg import sql
 
 from django_belay.contract.notification import PokePolicy
 from django_belay.storage.base import Storage
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.store.store import JournalStore
@@ -77,7 +77,7 @@ class Worlds:
 
     def _new_store(self) -> str:
         path = str(self._root / f"store-{next(self._numbers)}")
-        initialise(path, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
+        create_store(path, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
         return path
 
     def _open(self, path: str, clock: SimClock) -> JournalStore:

@@ -176,7 +176,7 @@ class World:
         """Compare the journal and the children of a job."""
         self.look(f"the steps of #{number}", lambda s: s.reading().get_steps(s.id(number)))
         self.look(f"the events of #{number}", lambda s: s.reading().list_events(s.id(number)))
-        self.look(f"the standing of #{number}", lambda s: s.reading().get_standing(s.id(number)))
+        self.look(f"the standing of #{number}", lambda s: s.reading().get_run_status(s.id(number)))
         self.look(
             f"the children of #{number}", lambda s: [job.id for job in s.reading().children(s.id(number))]
         )

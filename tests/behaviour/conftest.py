@@ -18,7 +18,7 @@ from psycopg import sql
 from django_belay.contract.notification import PokePolicy
 from django_belay.engine.clock import SystemClock
 from django_belay.storage.base import Storage
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.rpc.client import RemoteStore
@@ -74,7 +74,7 @@ def store(request: pytest.FixtureRequest) -> Storage:
 def own_journal(tmp_path: Path, clock: SimClock) -> Callable[[], JournalStore]:
     """Opens one journal anew each time; its owner is this process."""
     root = str(tmp_path / "store")
-    initialise(root, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
+    create_store(root, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
     options = JournalOptions(durability="write", validated_filesystem=True, writer="inline")
     return lambda: JournalStore(open_journal(root, options), now=clock.now())
 

@@ -26,7 +26,7 @@ from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, S
 from django_belay.contract.wait_record import wait_record
 from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.store.memory import Profile
@@ -47,7 +47,7 @@ class Book:
         self.profile = profile
         self.clock = SimClock()
         self.rounds = 0
-        initialise(
+        create_store(
             str(root), now_ms=0, retention=Retention(), durability="write", validated_filesystem=True,
             store_id=hashlib.md5(root.name.encode(), usedforsecurity=False).digest(),
         )  # fmt: skip
@@ -191,7 +191,7 @@ def strict(book: Book) -> None:
     done, failed, lost, back, _running = book.claim()
     book.end(done, Succeeded(b'"done"'))
     book.end(failed, Retried(ready_at=clock.now(), error={"error": "boom"}))
-    store.hand_back([Lease.of(back)], now=clock.now())
+    store.release([Lease.from_job(back)], now=clock.now())
     clock.advance(LEASE_TTL * 2)
     store.reclaim_expired(now=clock.now(), backoff=lambda attempt: timedelta(seconds=attempt))
     clock.advance(5)
@@ -285,7 +285,7 @@ def _limits(book: Book) -> None:
         book.round(), demand=Demand(queue="limited", take=5), limits=limits, local_limit=1, now=clock.now()
     )
     store.ack_group(
-        [Ack(lease=Lease.of(job), outcome=Cancelled(reason="enough")) for job in taken], now=clock.now()
+        [Ack(lease=Lease.from_job(job), outcome=Cancelled(reason="enough")) for job in taken], now=clock.now()
     )
     store.debit_rate("resource:api", amount=3, period_s=60, now=clock.now())
 

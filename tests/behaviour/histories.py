@@ -494,7 +494,7 @@ class Histories(RuleBasedStateMachine):
             return
         self.world.do(
             f"hand back {list(leases)}",
-            lambda s: s.store.hand_back([s.lease(one) for one in leases.values()], now=now),
+            lambda s: s.store.release([s.lease(one) for one in leases.values()], now=now),
         )
 
     @rule(seconds=st.sampled_from([0.001, 0.5, 1, 5, 60, 200]))
@@ -789,7 +789,7 @@ class Histories(RuleBasedStateMachine):
         look(
             f"the ends of the children {chosen} of #{parent}",
             lambda s: sorted(
-                s.reading().child_ends(s.id(parent), [s.id(one) for one in chosen]),
+                s.reading().child_outcomes(s.id(parent), [s.id(one) for one in chosen]),
                 key=lambda end: end.job_id,
             ),
         )

@@ -45,7 +45,7 @@ def running(store: Storage, clock: SimClock, count: int = 1, **fields: Any) -> l
 
 
 def ack_of(job: Job, outcome: Outcome | None = None, *enqueue: NewJob) -> Ack:
-    return Ack(lease=Lease.of(job), outcome=outcome or Succeeded(), enqueue=enqueue)
+    return Ack(lease=Lease.from_job(job), outcome=outcome or Succeeded(), enqueue=enqueue)
 
 
 def end(store: Storage, clock: SimClock, job: Job, outcome: Outcome | None = None) -> AckResult:

@@ -11,7 +11,7 @@ from django_belay.storage.base import Claimed, Renewal
 from django_belay.storage.journal.store.store import JournalStore
 
 # Held in the owner's memory alone, as the mapping page says: nothing to find after it.
-OF_THE_OWNER = frozenset({"beat", "listener", "list_nodes", "prune_nodes", "register_waiter"})
+OF_THE_OWNER = frozenset({"heartbeat", "listener", "list_nodes", "prune_nodes", "register_waiter"})
 
 
 class RecoveringStore:
@@ -47,7 +47,7 @@ class RecoveringStore:
             answer = getattr(self._owner, name)(*args, **kwargs)
             if name in ("claim", "claim_limited"):
                 jobs: list[Job] = answer.jobs if isinstance(answer, Claimed) else answer
-                self._leases.update({job.id: (Lease.of(job), job.lease_until) for job in jobs})
+                self._leases.update({job.id: (Lease.from_job(job), job.lease_until) for job in jobs})
             if name == "renew_leases":
                 self._note_renewed(answer, kwargs["until"])
             return answer
@@ -55,7 +55,7 @@ class RecoveringStore:
         return call
 
     def _replace_owner(self) -> None:
-        hidden = self._owner.memory.hidden
+        hidden = self._owner.memory.pruned
         self._owner.close()
         self._owner = self._own()
         self._hide(hidden)
@@ -69,7 +69,7 @@ class RecoveringStore:
         for job_id in sorted(pruned):
             row = memory.find(job_id)
             if row is not None:
-                memory.hide(row)
+                memory.prune(row)
 
     def _note_renewed(self, answer: Renewal, until: datetime) -> None:
         for job_id, _ in answer.renewed:

@@ -49,7 +49,7 @@ class Serving:
 def served(store: JournalStore, path: Path) -> Iterator[RemoteStore]:
     """The store through a socket, closed at the end."""
     serving = Serving(store, path)
-    remote = RemoteStore(serving.dial, patience_s=30.0)
+    remote = RemoteStore(serving.dial, timeout_s=30.0)
     try:
         yield remote
     finally:

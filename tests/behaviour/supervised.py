@@ -11,13 +11,13 @@ from typing import Any
 from django_belay.contract.job import NewJob
 from django_belay.engine.ipc import Channel, Message
 from django_belay.engine.queue_table import rows_to_json
-from django_belay.engine.worker.process import Child
+from django_belay.engine.worker.process import WorkerProcess
 from tests.behaviour.workbench import Workbench
 
 DEADLINE_S = 20.0
 
 #: Children that have ended: their sockets and event loops are closed by the end of a process, which is not here.
-_ended: list[Child] = []
+_ended: list[WorkerProcess] = []
 
 
 class Supervised:
@@ -28,7 +28,7 @@ class Supervised:
         self.bench = bench
         self.channel = Channel(ours)
         self.messages: list[Message] = []
-        self.child = Child(bench.services, Channel(theirs), incarnation="bench:1", once=once)
+        self.child = WorkerProcess(bench.services, Channel(theirs), incarnation="bench:1", once=once)
         self._threads = [
             threading.Thread(target=self.child.run, daemon=True),
             threading.Thread(target=self._read, daemon=True),

@@ -9,7 +9,7 @@ from datetime import datetime
 from inspect import iscoroutinefunction
 from typing import Any
 
-from django_belay._api.chunk_items import chunk_items
+from django_belay._api.chunk_items import inspect_chunk_function
 from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import Job, NewJob
 from django_belay.engine.execution.runner import Runner
@@ -45,7 +45,7 @@ class Workbench:
 
     def define(self, function: Callable[..., Any], kind: str = "k", **options: Any) -> None:
         is_chunk = options.get("chunk") is not None
-        items = chunk_items(function, where=kind, context="ctx") if is_chunk else None
+        items = inspect_chunk_function(function, where=kind, context="ctx") if is_chunk else None
         codec = items.codec if items else InputCodec.for_function(function)
         self.services.registry.register(
             JobDefinition(

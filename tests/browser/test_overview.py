@@ -107,7 +107,7 @@ def make_evening() -> None:
                 store.put_step(job.id, step, now=at)
             failed = Failed(error={"error": "HTTPError: 503 Service Unavailable"})
             outcome = failed if chance.random() < share else Succeeded(b"null")
-            store.ack(Ack(lease=Lease.of(job), outcome=outcome), now=at)
+            store.ack(Ack(lease=Lease.from_job(job), outcome=outcome), now=at)
     queues.put(
         "ai", limit=10, global_limit=4, rate={"allowed": 2_000_000, "period": 60, "resource": "llm_tokens"}
     )
@@ -119,7 +119,7 @@ def make_evening() -> None:
     limits = {"default": 10, "mail": 5, "ai": 10}
     for name, claimed_ago, running, ran in (("web-1:4711", 1, 4, 3120), ("web-2:977", 400, 0, 88)):
         facts = {"queues": limits, "running": running, "free": 100 - running, "ran": ran}
-        store.beat(
+        store.heartbeat(
             NodeRow(
                 incarnation=name,
                 node=name.partition(":")[0],

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.format.event_v2 import decode_event_v2
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
-from django_belay.storage.journal.format.pair import Payload
+from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.state.store_state import StoreState
 from tests.unit.journal import reference_codec
 from tests.unit.journal.history import History
@@ -124,7 +124,7 @@ class Mixed:
 @pytest.mark.parametrize("seed", range(3))
 def test_reader_agrees_on_the_projects_own_records(seed: int, tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "store"
-    initialise(str(root), now_ms=1, retention=INFINITY, durability="write")
+    create_store(str(root), now_ms=1, retention=INFINITY, durability="write")
     mixed = Mixed(seed)
     for generation in range(3):
         with open_journal(str(root), OPTIONS) as journal:
@@ -149,7 +149,7 @@ def test_reader_agrees_on_the_projects_own_records(seed: int, tmp_path: Path) ->
                 journal,
                 now_ms=mixed.core.now if generation else later,
                 retention=INFINITY if generation else hour,
-                pace=pace if generation else None,
+                throttle=pace if generation else None,
             )
         with open_journal(str(root), OPTIONS) as journal:
             want = ours(journal)
@@ -160,7 +160,7 @@ def test_reader_agrees_on_the_projects_own_records(seed: int, tmp_path: Path) ->
 @pytest.mark.parametrize("seed", [1, 2])
 def test_reader_agrees_over_a_long_history(seed: int, tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "store"
-    initialise(str(root), now_ms=1, retention=INFINITY, durability="write")
+    create_store(str(root), now_ms=1, retention=INFINITY, durability="write")
     history = History(seed=seed)
     for generation in range(3):
         with open_journal(str(root), OPTIONS) as journal:
@@ -175,7 +175,7 @@ def test_reader_agrees_over_a_long_history(seed: int, tmp_path: Path) -> None:
         with open_journal(str(root), OPTIONS) as journal:
             retention = INFINITY if generation else Retention(unit="hours", amount=1)
             now = history.now if generation else history.now + 3_000_000
-            compact(journal, now_ms=now, retention=retention, at_rest=generation == 1)
+            compact(journal, now_ms=now, retention=retention, offline=generation == 1)
         # The members of a schedule are cut to open jobs by the base; read them back.
         with open_journal(str(root), OPTIONS) as journal:
             want = ours(journal)

@@ -12,7 +12,7 @@ from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.files.ownership import acquire
-from django_belay.storage.journal.files.recovery import Recovered, recover
+from django_belay.storage.journal.files.recovery import RecoveredStore, recover
 from django_belay.storage.journal.format.manifest import INFINITY
 
 from .test_store_v2_vectors import by_id, load
@@ -35,7 +35,7 @@ def read_tree(root: Path) -> dict[str, bytes]:
     }
 
 
-def open_store(root: Path, **options: Any) -> Recovered:
+def open_store(root: Path, **options: Any) -> RecoveredStore:
     with acquire(str(root)) as ownership:
         return recover(ownership, **options)
 
@@ -57,7 +57,7 @@ def test_shared_store(case: dict[str, Any], keep: bool, tmp_path: Path) -> None:
     assert read_tree(root) == before
 
 
-def check_accepted(recovered: Recovered, expect: dict[str, Any]) -> None:
+def check_accepted(recovered: RecoveredStore, expect: dict[str, Any]) -> None:
     assert recovered.state.count_states() == expect["jobs"]
     assert recovered.next_sequence == expect["next_sequence"]
     if "next_availability_order" in expect:
@@ -77,8 +77,8 @@ def test_base_is_byte_for_byte_the_references(tmp_path: Path) -> None:
     write_store(cases["lifecycles"], root)
     options = JournalOptions(durability="write", writer="inline", reserve_bytes=0)
     with open_journal(str(root), options) as journal:
-        compact(journal, now_ms=1_790_000_100_000, retention=INFINITY, at_rest=True)
-        segments = Path(journal.recovered.authority.segments.path)
+        compact(journal, now_ms=1_790_000_100_000, retention=INFINITY, offline=True)
+        segments = Path(journal.recovered.generation.segments.path)
         ours = (segments / "00000000000000000001.tay").read_bytes()
     files = cases["compacted-infinity"]["files"]
     theirs = bytes.fromhex(next(data for path, data in files.items() if path.endswith("0001.tay")))

@@ -18,9 +18,9 @@ from django_belay.storage.journal.format.limits import ValueLimits
 from django_belay.storage.journal.format.manifest import decode_manifest, encode_manifest
 from django_belay.storage.journal.format.metadata import decode_current, encode_current
 from django_belay.storage.journal.format.mutation import decode_mutation, encode_mutation
-from django_belay.storage.journal.format.record import Decoded, Incomplete, decode_record
+from django_belay.storage.journal.format.record import DecodedRecord, IncompleteRecord, decode_record
 from django_belay.storage.journal.format.scan import SegmentScan
-from django_belay.storage.journal.format.segment import check_topology
+from django_belay.storage.journal.format.segment import check_continuity
 from django_belay.storage.journal.format.snapshot import decode_snapshot, encode_snapshot
 from django_belay.storage.journal.format.value import decode_value, encode_value
 from tests.unit.journal.helpers import decode_legacy_marker, encode_event_v1, encode_record
@@ -75,11 +75,11 @@ def test_record_vector(case: dict[str, Any]) -> None:
         return
     found = decode_record(data)
     if expect["outcome"] == "incomplete":
-        assert isinstance(found, Incomplete)
+        assert isinstance(found, IncompleteRecord)
         for name in set(expect) - {"outcome"}:
             assert str(getattr(found, name)) == str(expect[name]), name
         return
-    assert isinstance(found, Decoded)
+    assert isinstance(found, DecodedRecord)
     record = found.record
     assert (record.format_version, record.record_type, record.flags, record.payload_schema) == (
         expect["format_version"], expect["record_type"], expect["flags"], expect["payload_schema"],
@@ -101,7 +101,7 @@ def scan_hex(hex_bytes: str, context: dict[str, Any]) -> SegmentScan:
         len(data),
         expected_id=context["expect_id"],
         expected_store=bytes.fromhex(store) if store else None,
-        highest=context["highest"],
+        is_last=context["highest"],
     )
     list(scan)
     return scan
@@ -140,10 +140,10 @@ def test_segment_topology_vector(case: dict[str, Any]) -> None:
         assert summary is not None
         summaries.append((summary.segment_id, summary.first_sequence, summary.record_count))
     if case["expect"]["outcome"] == "accept":
-        assert check_topology(summaries) == case["expect"]["next_sequence"]
+        assert check_continuity(summaries) == case["expect"]["next_sequence"]
         return
     with pytest.raises(JournalError) as caught:
-        check_topology(summaries)
+        check_continuity(summaries)
     assert [caught.value.refusal, *caught.value.details] == case["expect"]["reason"]
 
 
@@ -208,7 +208,7 @@ def test_value_refusal_vector(name: str, reason: str) -> None:
 @pytest.mark.parametrize(("name", "size"), [("E1", 404), ("E2", 104), ("E4", 269), ("E5", 105)])
 def test_event_vector(name: str, size: int) -> None:
     found = decode_record(event_bytes(name))
-    assert isinstance(found, Decoded)
+    assert isinstance(found, DecodedRecord)
     record = found.record
     assert len(record.payload) == size
     event = decode_event_v1(record.record_type, record.payload_schema, record.payload)
@@ -220,7 +220,7 @@ def test_event_vector(name: str, size: int) -> None:
 
 def test_event_e1_needs_exactly_its_budgets() -> None:
     found = decode_record(event_bytes("E1"))
-    assert isinstance(found, Decoded)
+    assert isinstance(found, DecodedRecord)
     payload = found.record.payload
     exact = {"depth": 4, "nodes": 35, "binary_bytes": 185, "encoded_bytes": 404}
     decode_event_v1(1, 1, payload, ValueLimits(**exact))
@@ -239,7 +239,7 @@ def test_event_n5_lacks_a_key() -> None:
 
 def test_event_n7_is_good_by_itself() -> None:
     found = decode_record(event_bytes("N7"))
-    assert isinstance(found, Decoded)
+    assert isinstance(found, DecodedRecord)
     event = decode_event_v1(3, 1, found.record.payload)
     assert event.expected_revision == 2
 
@@ -248,7 +248,7 @@ def test_event_n7_is_good_by_itself() -> None:
 def test_store_record_vector(label: str) -> None:
     data = labelled("v2/records.hex", ":")[label]
     found = decode_record(data)
-    assert isinstance(found, Decoded)
+    assert isinstance(found, DecodedRecord)
     assert encode_record(found.record) == data
     payload = found.record.payload
     if label == "snapshot":

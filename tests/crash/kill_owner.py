@@ -13,11 +13,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.files.writer import ScribePen
+from django_belay.storage.journal.files.writer import SubprocessWriter
 from django_belay.storage.journal.format.definition import define_job
 from django_belay.storage.journal.format.event_v1 import Inserted
 from django_belay.storage.journal.format.extension import Operation, encode_body
-from django_belay.storage.journal.format.pair import Payload
+from django_belay.storage.journal.format.payloads import Payload
 
 BATCH = 400
 SMALL = define_job(worker_key="w", args={"text": "x" * 300})
@@ -49,8 +49,8 @@ def main() -> None:
         reserve_bytes=0,
     )
     with open_journal(sys.argv[1], options) as journal:
-        assert isinstance(journal.pen, ScribePen)
-        Path(sys.argv[2]).write_text(str(journal.pen.pid))
+        assert isinstance(journal.writer, SubprocessWriter)
+        Path(sys.argv[2]).write_text(str(journal.writer.pid))
         number = journal.recovered.records
         while True:
             items = large_record(number + 1, size) if size else small_records(journal, number + 1)

@@ -19,9 +19,9 @@ from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Succeeded
 from django_belay.storage.base import Ack, Applied, ClaimRound, Demand, NewStep
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connector import Dialer
-from django_belay.storage.journal.rpc.directory import Place
-from django_belay.storage.journal.rpc.handshake import USUAL, Terms
+from django_belay.storage.journal.rpc.connector import Connector
+from django_belay.storage.journal.rpc.directory import JournalDirectory
+from django_belay.storage.journal.rpc.handshake import DEFAULT_WRITE_SETTINGS, WriteSettings
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVE = Path(__file__).with_name("serve_owner.py")
@@ -34,7 +34,7 @@ class Owners:
     def __init__(
         self, directory: Path, *, durability: str = "write", idle_exit_s: float = 60.0, **options: object
     ) -> None:
-        self.place = Place(directory)
+        self.place = JournalDirectory(directory)
         self._command = [
             sys.executable, str(SERVE), str(directory), durability, str(idle_exit_s), json.dumps(options),
         ]  # fmt: skip
@@ -58,10 +58,15 @@ class Owners:
     def started(self) -> int:
         return len(self.processes)
 
-    def dial(self, *, connections: int = 2, patience_s: float = 30.0, terms: Terms = USUAL) -> RemoteStore:
+    def dial(
+        self, *, connections: int = 2, patience_s: float = 30.0, terms: WriteSettings = DEFAULT_WRITE_SETTINGS
+    ) -> RemoteStore:
         """A client with connections of its own."""
         return RemoteStore(
-            Dialer(self.place, start=self.start), connections=connections, patience_s=patience_s, terms=terms
+            Connector(self.place, start=self.start),
+            connections=connections,
+            timeout_s=patience_s,
+            write_settings=terms,
         )
 
     def pid(self) -> int:
@@ -185,7 +190,7 @@ class Client(threading.Thread):
         for job in claimed.jobs:
             result = f'"{self.name} {self.done}"'.encode()
             following = (NewJob(kind="following", input={"after": job.id}),) * self._rng.randrange(2)
-            ack = Ack(lease=Lease.of(job), outcome=Succeeded(result), enqueue=following)
+            ack = Ack(lease=Lease.from_job(job), outcome=Succeeded(result), enqueue=following)
             answer = self._store.ack(ack, now=datetime.now(UTC))
             assert isinstance(answer, Applied), answer
             assert job.id not in self.told.ended

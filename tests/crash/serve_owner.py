@@ -25,7 +25,7 @@ from typing import Any
 
 from django_belay.exceptions import JournalLocked
 from django_belay.storage.journal.rpc import maintenance
-from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.maintenance import Policy
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions, Progress
 
@@ -42,7 +42,7 @@ def main() -> None:
     )
     if "file_bytes" in told:
         resource.setrlimit(resource.RLIMIT_FSIZE, (told["file_bytes"], told["file_bytes"]))
-    place = Place(Path(sys.argv[1]))
+    place = JournalDirectory(Path(sys.argv[1]))
     try:
         owner = Owner.open(place, options, now=datetime.now(UTC), wait_s=2.0, progress=holding(told))
     except JournalLocked as error:
@@ -72,7 +72,7 @@ def compacting(told: dict[str, Any]) -> dict[str, Any]:
     """Compactions one after the other."""
     if "compact" not in told:
         return {}
-    maintenance._LOOK_EVERY_S = 0.01  # type: ignore[misc]
+    maintenance._CHECK_INTERVAL_S = 0.01  # type: ignore[misc]
     kept = timedelta(hours=told["compact"])
     return {
         "retention": {"succeeded": kept, "failed": kept, "cancelled": kept},

@@ -21,7 +21,7 @@ from django_belay.storage.journal import files
 from django_belay.storage.journal.files import failpoints
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.salvage import salvage
@@ -69,7 +69,7 @@ def passed(tmp_path: Path) -> set[str]:
     base = os.path.realpath(tmp_path)
     store, history, recorder = f"{base}/store", History(seed=1), Recorder()
     with failpoints.arm(recorder):
-        initialise(store, now_ms=1, retention=INFINITY, durability="sync", validated_filesystem=True)
+        create_store(store, now_ms=1, retention=INFINITY, durability="sync", validated_filesystem=True)
         with open_journal(store, SYNC) as journal:
             for _ in range(40):
                 journal.append([history.draw(journal.state)])
@@ -80,7 +80,7 @@ def passed(tmp_path: Path) -> set[str]:
                 if not done:
                     done.append(journal.append([history.draw(journal.state)]))
 
-            compact(journal, now_ms=history.now, retention=INFINITY, pace=pace)
+            compact(journal, now_ms=history.now, retention=INFINITY, throttle=pace)
         backup(store, f"{base}/copy", f"{base}/copy.json", COPYING)
         restore(f"{base}/copy", f"{base}/again", f"{base}/again.json", f"{base}/copy.json", COPYING)
         salvage(store, f"{base}/saved", durability="sync", validated_filesystem=True)
@@ -107,7 +107,7 @@ def test_only_the_guarded_modules_change_a_disk() -> None:
 
 Act = Callable[[str], object]
 ACTS: dict[str, Act] = {
-    "initialise": lambda b: initialise(f"{b}/new", now_ms=1, retention=INFINITY, durability="write"),
+    "initialise": lambda b: create_store(f"{b}/new", now_ms=1, retention=INFINITY, durability="write"),
     "backup": lambda b: backup(f"{b}/store", f"{b}/new", f"{b}/new.json", COPYING),
     "restore": lambda b: restore(f"{b}/copy", f"{b}/new", f"{b}/new.json", f"{b}/copy.json", COPYING),
     "salvage": lambda b: salvage(f"{b}/store", f"{b}/new", durability="write"),
@@ -124,7 +124,7 @@ def test_a_call_that_fails_is_refused_by_name_and_spoils_no_source(
     origin, base = f"{os.path.realpath(tmp_path)}/origin", f"{os.path.realpath(tmp_path)}/base"
     os.mkdir(origin)
     history = History(seed=1)
-    initialise(f"{origin}/store", now_ms=1, retention=INFINITY, durability="write")
+    create_store(f"{origin}/store", now_ms=1, retention=INFINITY, durability="write")
     with open_journal(f"{origin}/store", SYNC) as journal:
         for _ in range(15):
             journal.append([history.draw(journal.state)])

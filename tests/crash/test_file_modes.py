@@ -14,8 +14,8 @@ import pytest
 from django.core.management import call_command
 
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connector import Dialer
-from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.connector import Connector
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 
 from .owners import ROOT
 from .test_owners import add, until
@@ -38,7 +38,7 @@ def serving(directory: Path) -> Iterator[None]:
     environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.settings", "BELAY_TEST_STORAGE": "journal"}
     with subprocess.Popen(command, cwd=ROOT, env={**environment, "PYTHONPATH": str(ROOT)}) as process:
         try:
-            until(Place(directory).has_owner)
+            until(JournalDirectory(directory).has_owner)
             yield
         finally:
             process.terminate()
@@ -55,9 +55,9 @@ def _umask(request: pytest.FixtureRequest) -> Iterator[None]:
 def test_a_journal_and_its_copies_are_for_one_user(tmp_path: Path) -> None:
     directory = tmp_path / "belay"
     directory.mkdir(mode=0o755)  # by somebody who did not think of it
-    place = Place(directory)
+    place = JournalDirectory(directory)
     os.close(place.open_log())
-    with serving(directory), closing(RemoteStore(Dialer(place, start=None), patience_s=30.0)) as store:
+    with serving(directory), closing(RemoteStore(Connector(place, start=None), timeout_s=30.0)) as store:
         add(store)
         until(lambda: place.index.exists() and place.index.stat().st_size > 0)
         assert open_to_others(directory) == []

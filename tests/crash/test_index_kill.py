@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import open_journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.index.indexer import start_index
@@ -39,7 +39,7 @@ def kill_while_it_works(directory: Path, rounds: int) -> None:
 @pytest.mark.parametrize("kills", [KILLS, pytest.param(MANY_KILLS, marks=pytest.mark.stress)])
 def test_the_index_is_the_stores_after_every_kill(tmp_path: Path, kills: int) -> None:
     store_path, index_path = tmp_path / "store", tmp_path / "index.sqlite3"
-    initialise(
+    create_store(
         str(store_path), now_ms=0, retention=Retention(), durability="write", validated_filesystem=True
     )
     seed = random.randrange(2**32)

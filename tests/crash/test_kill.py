@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.inspection import Summary, inspect
 from django_belay.storage.journal.files.ownership import acquire
 from django_belay.storage.journal.files.recovery import recover
@@ -128,11 +128,11 @@ def test_killed_owner_leaves_a_store_that_opens(base: str) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)
     store = f"{base}/store"
-    initialise(store, now_ms=1, retention=INFINITY, durability="write")
+    create_store(store, now_ms=1, retention=INFINITY, durability="write")
     for number in range(ROUNDS):
         if number % 20 == 19:
             shutil.rmtree(store)
-            initialise(store, now_ms=1, retention=INFINITY, durability="write")
+            create_store(store, now_ms=1, retention=INFINITY, durability="write")
         acknowledged = run_and_kill(store, f"{base}/pid", rng, scribe_too=False)
         summary = look(store)
         assert summary.records >= acknowledged
@@ -146,7 +146,7 @@ def test_killing_owner_and_scribe_opens_or_is_salvaged(base: str) -> None:
     torn = 0
     for number in range(ROUNDS):
         store = f"{base}/store{number}"
-        initialise(store, now_ms=1, retention=INFINITY, durability="write")
+        create_store(store, now_ms=1, retention=INFINITY, durability="write")
         acknowledged = run_and_kill(store, f"{base}/pid", rng, scribe_too=True)
         found = look_or_refusal(store)
         if isinstance(found, JournalError):
@@ -172,7 +172,7 @@ def latest_number(store: str) -> int:
 def kill_inside_a_large_write(base: str, rng: random.Random, size: int) -> bool:
     """Kill owner and scribe together; whether that tore a record, which is then refused and salvaged."""
     store = f"{base}/store"
-    initialise(store, now_ms=1, retention=INFINITY, durability="write")
+    create_store(store, now_ms=1, retention=INFINITY, durability="write")
     acknowledged = run_and_kill_inside_a_write(store, f"{base}/pid", size, rng.randrange(8))
     found = look_or_refusal(store)
     if isinstance(found, JournalError):

@@ -16,8 +16,8 @@ from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import JobFilter, NewStep, Storage
 from django_belay.storage.journal.rpc import maintenance
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connector import Dialer
-from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.connector import Connector
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.maintenance import Policy
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 from django_belay.testing.clock import SimClock
@@ -31,7 +31,7 @@ HOUR = timedelta(hours=1)
 RETENTION: dict[State, timedelta | None] = {"succeeded": HOUR, "failed": HOUR, "cancelled": HOUR}
 #: Only jobs that expired are a reason.
 EXPIRED = Policy(
-    check_every_s=0.0, min_interval_s=0.0, min_bytes=2**40, most_segments=2**20, min_expired=100, share=0.5
+    check_every_s=0.0, min_interval_s=0.0, min_bytes=2**40, max_segments=2**20, min_expired=100, share=0.5
 )
 CLIENTS = 4
 
@@ -42,19 +42,19 @@ def clock() -> SimClock:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
-    return Place(tmp_path / "belay")
+def place(tmp_path: Path) -> JournalDirectory:
+    return JournalDirectory(tmp_path / "belay")
 
 
 @pytest.fixture
-def owner(place: Place, clock: SimClock, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
-    monkeypatch.setattr(maintenance, "_LOOK_EVERY_S", 0.01)
+def owner(place: JournalDirectory, clock: SimClock, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
+    monkeypatch.setattr(maintenance, "_CHECK_INTERVAL_S", 0.01)
     with open_owner(place, clock) as owner:
         owner.start()
         yield owner
 
 
-def open_owner(place: Place, clock: SimClock) -> Owner:
+def open_owner(place: JournalDirectory, clock: SimClock) -> Owner:
     options = OwnerOptions(
         durability="write", validated_filesystem=True, retention=RETENTION, policy=EXPIRED, clock=clock.now,
         segment_bytes=1 << 18,
@@ -62,7 +62,7 @@ def open_owner(place: Place, clock: SimClock) -> Owner:
     return Owner.open(place, options, now=clock.now(), wait_s=5.0)
 
 
-def size_of(place: Place) -> int:
+def size_of(place: JournalDirectory) -> int:
     return sum(path.stat().st_size for path in place.store.rglob("*") if path.is_file())
 
 
@@ -80,7 +80,7 @@ def finish(store: Storage, clock: SimClock, count: int) -> list[int]:
 class Appender(threading.Thread):
     """Inserts jobs, notes events, ends what it claims: until it is stopped."""
 
-    def __init__(self, place: Place, clock: SimClock, number: int) -> None:
+    def __init__(self, place: JournalDirectory, clock: SimClock, number: int) -> None:
         super().__init__(daemon=True)
         self.done = 0
         self.open: list[int] = []
@@ -89,7 +89,7 @@ class Appender(threading.Thread):
         self.error: BaseException | None = None
         self._clock = clock
         self._queue = f"queue-{number}"
-        self._store = RemoteStore(Dialer(place, start=None), connections=1)
+        self._store = RemoteStore(Connector(place, start=None), connections=1)
         self.stopping = threading.Event()
 
     def run(self) -> None:
@@ -121,9 +121,9 @@ class Appender(threading.Thread):
 
 
 def test_expired_jobs_go_with_all_they_had_while_clients_go_on(
-    owner: Owner, place: Place, clock: SimClock
+    owner: Owner, place: JournalDirectory, clock: SimClock
 ) -> None:
-    with closing(RemoteStore(Dialer(place, start=None))) as store:
+    with closing(RemoteStore(Connector(place, start=None))) as store:
         old = finish(store, clock, 200)
         clients = [Appender(place, clock, number) for number in range(CLIENTS)]
         clock.advance(HOUR + timedelta(minutes=1))
@@ -153,7 +153,7 @@ def test_expired_jobs_go_with_all_they_had_while_clients_go_on(
         tables = again.storage.memory.state.tables
         assert len(tables.get("steps", {})) == 0
         assert len(tables.get("events", {})) == sum(len(client.notes) for client in clients)
-        assert again.storage.memory.hidden == set()
+        assert again.storage.memory.pruned == set()
 
 
 def compaction_is_under_way(owners: Owners) -> bool:

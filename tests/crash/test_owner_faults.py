@@ -25,11 +25,11 @@ from django_belay.exceptions import JournalError, JournalFull, StorageError, Una
 from django_belay.storage.base import ClaimRound, Demand, JobFilter, Storage
 from django_belay.storage.journal.files import filesystem
 from django_belay.storage.journal.files.salvage import salvage
-from django_belay.storage.journal.files.writer import ScribePen
+from django_belay.storage.journal.files.writer import SubprocessWriter
 from django_belay.storage.journal.rpc import owner
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connector import Dialer
-from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.connector import Connector
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
 from .owners import ROOT, Owners, owners_of
@@ -79,15 +79,15 @@ def fill(path: Path) -> None:
 
 
 def test_owner_ends_though_its_disk_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(owner, "LONGEST_END_S", 0.5)
-    place = Place(tmp_path / "belay")
+    monkeypatch.setattr(owner, "SHUTDOWN_TIMEOUT_S", 0.5)
+    place = JournalDirectory(tmp_path / "belay")
     owned = Owner.open(place, OPTIONS, now=NOW)
-    pen = owned.storage.journal.pen
-    assert isinstance(pen, ScribePen)
+    pen = owned.storage.journal.writer
+    assert isinstance(pen, SubprocessWriter)
     os.kill(pen.pid, signal.SIGSTOP)
     adding = threading.Thread(target=add, args=(owned.storage,), daemon=True)
     adding.start()
-    until(lambda: bool(owned.storage.memory.view.open))
+    until(lambda: bool(owned.storage.memory.indexes.open))
     ending = threading.Thread(target=owned.close, daemon=True)
     ending.start()
     ending.join(10.0)
@@ -104,7 +104,7 @@ def test_owner_hands_over_where_the_system_gives_no_thread(
     def refuse(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    place = Place(tmp_path / "belay")
+    place = JournalDirectory(tmp_path / "belay")
     owned = Owner.open(place, OPTIONS, now=NOW)
     with monkeypatch.context() as at_the_limit:
         at_the_limit.setattr(threading.Thread, "start", refuse)
@@ -135,12 +135,12 @@ def test_full_disk_refuses_writes_and_work_resumes_when_there_is_room(tmp_path: 
 def test_room_that_others_take_is_noticed_before_the_next_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = Place(tmp_path / "belay")
+    place = JournalDirectory(tmp_path / "belay")
     with Owner.open(place, OPTIONS, now=NOW) as owner:
         owner.start()
-        with closing(RemoteStore(Dialer(place, start=None))) as store:
+        with closing(RemoteStore(Connector(place, start=None))) as store:
             [first] = add(store)
-            monkeypatch.setattr(filesystem, "_LOOK_AGAIN_S", 0.0)
+            monkeypatch.setattr(filesystem, "_CACHE_TTL_S", 0.0)
             with monkeypatch.context() as full:
                 full.setattr(filesystem.os, "fstatvfs", lambda fd: SimpleNamespace(f_bavail=9, f_frsize=4096))
                 with pytest.raises(JournalFull, match="free space"):
@@ -188,7 +188,7 @@ def test_write_that_is_cut_short_unforeseen_is_named_and_salvaged(tmp_path: Path
         ),
     ):
         add_for_ever(store)
-    salvaged = Place(tmp_path / "salvaged")
+    salvaged = JournalDirectory(tmp_path / "salvaged")
     salvaged.prepare()
     salvage(str(owners.place.store), str(salvaged.store), durability="write", validated_filesystem=True)
     with Owner.open(salvaged, OPTIONS, now=datetime.now(UTC)) as owner:
@@ -199,14 +199,14 @@ def test_write_that_is_cut_short_unforeseen_is_named_and_salvaged(tmp_path: Path
 
 def test_read_only_file_system_is_named_to_owners_and_clients(tmp_path: Path) -> None:
     with mounted(tmp_path / "disk", "96m") as disk:
-        place = Place(disk / "belay")
+        place = JournalDirectory(disk / "belay")
         with Owner.open(place, OPTIONS, now=NOW) as owner:
             owner.storage.insert_jobs([NewJob(kind="k")], now=NOW)
         subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
         with pytest.raises(JournalError, match=os.strerror(errno.EROFS)):
             Owner.open(place, OPTIONS, now=NOW)
         with (
-            closing(RemoteStore(Dialer(place, start=lambda: None), patience_s=1.0)) as store,
+            closing(RemoteStore(Connector(place, start=lambda: None), timeout_s=1.0)) as store,
             pytest.raises(Unavailable, match=os.strerror(errno.EROFS)),
         ):
             ids(store)
@@ -383,7 +383,7 @@ def test_long_opening_is_told_to_clients_and_then_they_are_served(tmp_path: Path
         for thread in waiting:
             thread.start()
         with (
-            closing(RemoteStore(Dialer(owners.place, start=None), patience_s=0.3)) as hasty,
+            closing(RemoteStore(Connector(owners.place, start=None), timeout_s=0.3)) as hasty,
             pytest.raises(Unavailable, match="try again later"),
         ):
             ids(hasty)
@@ -470,23 +470,23 @@ def claim_all(store: Storage, now: datetime) -> list[int]:
 
 
 def test_ids_ascend_and_jobs_run_when_the_clock_goes_back_between_owners(tmp_path: Path) -> None:
-    place = Place(tmp_path / "belay")
+    place = JournalDirectory(tmp_path / "belay")
     given: list[int] = []
     for day in (3, 2, 1):
         now = NOW + timedelta(days=day)
         with Owner.open(place, OPTIONS, now=now) as owner:
             owner.start()
-            with closing(RemoteStore(Dialer(place, start=None))) as store:
+            with closing(RemoteStore(Connector(place, start=None))) as store:
                 given += [one.job_id for one in store.insert_jobs([NewJob(kind="k")] * 3, now=now)]
                 assert claim_all(store, now) == given[-3:]
     assert given == sorted(set(given))
 
 
 def test_clock_that_goes_back_under_an_owner_loses_no_job_and_no_lease(tmp_path: Path) -> None:
-    place = Place(tmp_path / "belay")
+    place = JournalDirectory(tmp_path / "belay")
     with Owner.open(place, OPTIONS, now=NOW) as owner:
         owner.start()
-        with closing(RemoteStore(Dialer(place, start=None))) as store:
+        with closing(RemoteStore(Connector(place, start=None))) as store:
             earlier, later = NOW - timedelta(hours=1), NOW + timedelta(minutes=1)
             [first] = [one.job_id for one in store.insert_jobs([NewJob(kind="k")], now=NOW)]
             [second] = [one.job_id for one in store.insert_jobs([NewJob(kind="k")], now=earlier)]

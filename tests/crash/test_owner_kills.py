@@ -18,7 +18,7 @@ from django_belay.contract.job import NewJob
 from django_belay.storage.base import JobFilter
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.store.store import JournalStore
 from tests.unit.journal import reference_codec
 
@@ -54,12 +54,12 @@ def all_go_on(clients: list[Client]) -> None:
     until(are_on)
 
 
-def open_store(place: Place) -> JournalStore:
+def open_store(place: JournalDirectory) -> JournalStore:
     options = JournalOptions(durability="write", validated_filesystem=True, lock_wait_s=20.0)
     return JournalStore(open_journal(str(place.store), options), now=datetime.now(UTC))
 
 
-def check(place: Place, clients: list[Client]) -> None:
+def check(place: JournalDirectory, clients: list[Client]) -> None:
     """Compare what clients were told with what is there."""
     with closing(open_store(place)) as store:
         there = {job.id: job for job in store.list_jobs(JobFilter(kind="k"), limit=10**6)}

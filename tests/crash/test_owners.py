@@ -19,13 +19,13 @@ from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Succeeded
 from django_belay.exceptions import JournalLocked, StorageError
 from django_belay.storage.base import Ack, ClaimRound, Demand, JobFilter
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.definition import define_job
 from django_belay.storage.journal.format.event_v1 import Inserted
 from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
 from .owners import Owners, owners_of
@@ -77,7 +77,7 @@ def test_of_processes_that_race_one_owns_and_the_others_end(owners: Owners) -> N
 
 
 def test_living_owner_is_not_waited_for(tmp_path: Path) -> None:
-    place = Place(tmp_path / "belay")
+    place = JournalDirectory(tmp_path / "belay")
     with Owner.open(place, OPTIONS, now=datetime.now(UTC)) as owner:
         owner.start()
         began = time.monotonic()
@@ -87,7 +87,7 @@ def test_living_owner_is_not_waited_for(tmp_path: Path) -> None:
 
 
 def test_owner_that_closes_is_waited_for(tmp_path: Path) -> None:
-    place = Place(tmp_path / "belay")
+    place = JournalDirectory(tmp_path / "belay")
     first = Owner.open(place, OPTIONS, now=datetime.now(UTC))  # for its own operation: it serves nobody
     with pytest.raises(JournalLocked):
         Owner.open(place, OPTIONS, now=datetime.now(UTC), wait_s=0.01)
@@ -99,9 +99,9 @@ def test_owner_that_closes_is_waited_for(tmp_path: Path) -> None:
 
 
 def test_store_of_another_writer_is_owned(tmp_path: Path) -> None:
-    place = Place(tmp_path / "belay")
+    place = JournalDirectory(tmp_path / "belay")
     place.prepare()
-    initialise(
+    create_store(
         str(place.store), now_ms=1, retention=INFINITY, durability="write", store_id=b"another's store!"
     )
     options = JournalOptions(durability="write", writer="inline")
@@ -123,13 +123,13 @@ def test_ids_that_an_owner_gave_out_are_not_given_out_by_the_next(tmp_path: Path
     given: list[int] = []
     for number in range(20):
         now = NOW + number * timedelta(seconds=step_s)
-        with Owner.open(Place(tmp_path / "belay"), OPTIONS, now=now) as owner:
+        with Owner.open(JournalDirectory(tmp_path / "belay"), OPTIONS, now=now) as owner:
             given += owner.storage.reserve_ids(5000 if number % 2 else 2, now=now)
     assert given == sorted(set(given))
 
 
 def test_owner_whose_run_directory_was_lost_draws_a_second_ahead(tmp_path: Path) -> None:
-    place = Place(tmp_path / "belay")
+    place = JournalDirectory(tmp_path / "belay")
     given: list[int] = []
     for _ in range(3):
         with Owner.open(place, OPTIONS, now=NOW) as owner:
@@ -140,7 +140,7 @@ def test_owner_whose_run_directory_was_lost_draws_a_second_ahead(tmp_path: Path)
 
 def test_ids_stay_near_the_clock_however_often_the_owner_changes(tmp_path: Path) -> None:
     for number in range(20):
-        with Owner.open(Place(tmp_path / "belay"), OPTIONS, now=NOW) as owner:
+        with Owner.open(JournalDirectory(tmp_path / "belay"), OPTIONS, now=NOW) as owner:
             [job_id] = owner.storage.reserve_ids(1, now=NOW)
         if not number:
             first = job_id
@@ -239,7 +239,9 @@ def test_moved_directory_ends_its_owner(owners: Owners, tmp_path: Path) -> None:
         assert owners.wait_for_end(pid) == 1
         with pytest.raises(StorageError, match="is gone"):  # no other store is made there
             add(store)
-    with Owner.open(Place(tmp_path / "moved"), OPTIONS, now=datetime.now(UTC), wait_s=10.0) as owner:
+    with Owner.open(
+        JournalDirectory(tmp_path / "moved"), OPTIONS, now=datetime.now(UTC), wait_s=10.0
+    ) as owner:
         assert owner.storage.get_job(job_id).state == "ready"
 
 
@@ -269,14 +271,14 @@ def scribe_of(pid: int) -> int:
 
 def test_what_was_pruned_does_not_come_back_with_the_next_owner(tmp_path: Path) -> None:
     """It would hold its unique key again: who enqueues with that key would be told of a job long gone."""
-    place = Place(tmp_path / "belay")
+    place = JournalDirectory(tmp_path / "belay")
     options = replace(OPTIONS, retention={"succeeded": timedelta(days=1)})
     job = NewJob(kind="k", unique_key="one", unique_mode="always")
     with Owner.open(place, options, now=NOW) as owner:
         [old] = owner.storage.insert_jobs([job], now=NOW)
         round_ = ClaimRound(leased_by="n:1:1", lease_until=NOW)
         claimed = owner.storage.claim(round_, demands=[Demand(queue="default", take=1)], now=NOW)
-        owner.storage.ack(Ack(lease=Lease.of(claimed.jobs[0]), outcome=Succeeded()), now=NOW)
+        owner.storage.ack(Ack(lease=Lease.from_job(claimed.jobs[0]), outcome=Succeeded()), now=NOW)
     later = NOW + timedelta(days=2)
     with Owner.open(place, options, now=later) as owner:
         assert owner.storage.list_jobs(JobFilter(), limit=9) == []

@@ -19,7 +19,7 @@ from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files import failpoints
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.ownership import acquire
 from django_belay.storage.journal.files.recovery import recover
@@ -52,7 +52,7 @@ def base(tmp_path: Path) -> str:
 
 def new_store(base: str, records: int = 0, seed: int = 1) -> tuple[str, History]:
     path = f"{base}/store"
-    initialise(path, now_ms=1_000, retention=INFINITY, durability="write")
+    create_store(path, now_ms=1_000, retention=INFINITY, durability="write")
     history = History(seed=seed)
     with open_journal(path, SYNC) as journal:
         for _ in range(records):
@@ -166,7 +166,7 @@ def test_compaction(base: str) -> None:
                 journal.append([history.draw(journal.state)])
                 run.acknowledge(journal)
 
-        compact(journal, now_ms=history.now, retention=INFINITY, pace=pace)
+        compact(journal, now_ms=history.now, retention=INFINITY, throttle=pace)
         run.acknowledge(journal)
         journal.append([history.draw(journal.state)])
         run.acknowledge(journal)
@@ -208,7 +208,7 @@ def test_initialisation_has_no_half_state(base: str) -> None:
     run = Run(f"{base}/store")
     run.disk = Disk(base)
     with failpoints.arm(run.recorder):
-        initialise(f"{base}/store", now_ms=1, retention=INFINITY, durability="write")
+        create_store(f"{base}/store", now_ms=1, retention=INFINITY, durability="write")
     assert {"init.mkdir", "init.lock.create", "init.marker.rename", "init.generation.rename",
             "init.current.rename", "init.current.fsync_dir"} <= set(run.recorder.points)  # fmt: skip
     last_rename = max(

@@ -13,9 +13,9 @@ from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Outcome, Succeeded
 from django_belay.storage.base import Ack, ClaimRound, Demand, JobFilter, Storage
 from django_belay.storage.journal.files.journal import Journal
-from django_belay.storage.journal.format.pair import Payload, encode_payload
+from django_belay.storage.journal.format.payloads import Payload, encode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
-from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
 OPTIONS = OwnerOptions(durability="write", validated_filesystem=True)
@@ -39,12 +39,12 @@ def ends_of_records(monkeypatch: pytest.MonkeyPatch, sizes: list[int]) -> None:
     monkeypatch.setattr(Journal, "submit", noting)
 
 
-def cut_copies(place: Place, sizes: list[int]) -> Iterator[Place]:
+def cut_copies(place: JournalDirectory, sizes: list[int]) -> Iterator[JournalDirectory]:
     """Copies of the store that end before each of its last records."""
     [tail] = (place.store / "epochs").glob("e-*/segments/*.tay")
     end = tail.stat().st_size - sum(sizes)
     for number in range(len(sizes)):
-        copy = Place(place.directory.with_name(f"cut-{number}"))
+        copy = JournalDirectory(place.directory.with_name(f"cut-{number}"))
         shutil.copytree(place.directory, copy.directory)
         with (copy.directory / tail.relative_to(place.directory)).open("r+b") as file:
             file.truncate(end + sum(sizes[:number]))
@@ -56,7 +56,7 @@ def cut_copies(place: Place, sizes: list[int]) -> Iterator[Place]:
 def test_ack_and_what_it_enqueues_are_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outcome: Outcome, count: int
 ) -> None:
-    place = Place(tmp_path / "belay")
+    place = JournalDirectory(tmp_path / "belay")
     sizes: list[int] = []
     with Owner.open(place, OPTIONS, now=NOW) as owner:
         store = owner.storage
@@ -66,7 +66,8 @@ def test_ack_and_what_it_enqueues_are_one(
         before = seen(store)
         ends_of_records(monkeypatch, sizes)
         store.ack(
-            Ack(lease=Lease.of(job), outcome=outcome, enqueue=(NewJob(kind="following"),) * count), now=NOW
+            Ack(lease=Lease.from_job(job), outcome=outcome, enqueue=(NewJob(kind="following"),) * count),
+            now=NOW,
         )
         after = seen(store)
     assert after == ("succeeded", getattr(outcome, "result", None), ["ready"] * count)

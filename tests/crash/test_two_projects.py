@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 
 from .owners import ROOT
 from .test_owners import until
@@ -48,7 +48,7 @@ class Projects:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self.place = Place(folder / "belay")
+        self.place = JournalDirectory(folder / "belay")
         for name in ("first", "second"):
             self.write(name)
 

@@ -11,19 +11,19 @@ import pytest
 
 from django_belay.exceptions import Unavailable
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connector import Dialer
-from django_belay.storage.journal.rpc.directory import Place
-from django_belay.storage.journal.rpc.handshake import Terms
+from django_belay.storage.journal.rpc.connector import Connector
+from django_belay.storage.journal.rpc.directory import JournalDirectory
+from django_belay.storage.journal.rpc.handshake import WriteSettings
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
 from .owners import owners_of
 from .test_owners import add, until
 
-SYNC, WRITE = Terms(durability="sync"), Terms(durability="write")
-STRICT = Terms(durability="write", profile="strict")
+SYNC, WRITE = WriteSettings(durability="sync"), WriteSettings(durability="write")
+STRICT = WriteSettings(durability="write", profile="strict")
 
 
-def own(place: Place, terms: Terms) -> Owner:
+def own(place: JournalDirectory, terms: WriteSettings) -> Owner:
     options = OwnerOptions(
         durability=terms.durability, profile=terms.profile, validated_filesystem=True, idle_exit_s=60.0
     )
@@ -42,10 +42,17 @@ def own(place: Place, terms: Terms) -> Owner:
     ],
 )
 def test_who_would_get_less_than_it_asks_for_is_refused(
-    tmp_path: Path, given: Terms, asked: Terms, said: str | None, caplog: pytest.LogCaptureFixture
+    tmp_path: Path,
+    given: WriteSettings,
+    asked: WriteSettings,
+    said: str | None,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    place = Place(tmp_path / "belay")
-    with own(place, given) as owner, closing(RemoteStore(Dialer(place, start=None), terms=asked)) as store:
+    place = JournalDirectory(tmp_path / "belay")
+    with (
+        own(place, given) as owner,
+        closing(RemoteStore(Connector(place, start=None), write_settings=asked)) as store,
+    ):
         owner.start()
         if said is None:
             assert add(store)

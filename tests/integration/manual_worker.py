@@ -26,7 +26,7 @@ def claim(queue: str = "default", *, take: int = 10, now: datetime | None = None
 
 def end(job: Job, outcome: Outcome) -> AckResult:
     """End a claimed job."""
-    return storage().ack(Ack(lease=Lease.of(job), outcome=outcome), now=timezone.now())
+    return storage().ack(Ack(lease=Lease.from_job(job), outcome=outcome), now=timezone.now())
 
 
 def run(outcome: Outcome, queue: str = "default") -> Job:

@@ -19,7 +19,7 @@ from django.test import override_settings
 
 from django_belay.db import temporary_journal
 from django_belay.exceptions import Unavailable
-from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -188,17 +188,17 @@ def journal_site(path: Path) -> Iterator[dict[str, Any]]:
     options = {**belay["STORAGE"]["OPTIONS"], "directory": str(directory)}
     storage = {"STORAGE": {**belay["STORAGE"], "OPTIONS": options}}
     with override_settings(BELAY={**belay, **storage}):
-        temporary_journal.use(False)
+        temporary_journal.set_enabled(False)
         try:
             yield storage
         finally:
-            temporary_journal.use(True)
+            temporary_journal.set_enabled(True)
             end_owner(directory)
 
 
 def owner_pid(directory: Path) -> int | None:
     """Who serves a journal; ``None`` for nobody."""
-    return Place(directory).find_owner()
+    return JournalDirectory(directory).find_owner()
 
 
 def end_owner(directory: Path) -> None:
@@ -206,4 +206,4 @@ def end_owner(directory: Path) -> None:
     with suppress(ProcessLookupError, Unavailable):
         if (pid := owner_pid(directory)) is not None:
             os.kill(pid, signal.SIGTERM)
-            eventually(lambda: not Place(directory).has_owner(), what=f"the end of owner {pid}")
+            eventually(lambda: not JournalDirectory(directory).has_owner(), what=f"the end of owner {pid}")

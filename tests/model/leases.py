@@ -24,7 +24,7 @@ from django_belay.contract.outcome import (
     apply_outcome,
     reclaim_outcome,
 )
-from django_belay.contract.state import State, is_terminal, sources
+from django_belay.contract.state import State, is_terminal, source_states
 
 MAX_ATTEMPTS: Final = 2
 ROUNDS: Final = 4
@@ -117,7 +117,7 @@ class Leases:
             yield f"the run of round {run.round} {end}", world._replace(runs=runs)
 
     def _pass_time(self, world: World) -> Iterator[tuple[str, World]]:
-        if not fence.has_run_out(world.lease_until, NOW):
+        if not fence.is_lease_expired(world.lease_until, NOW):
             yield "the lease runs out", world._replace(lease_until=PAST)
             return
         holder = world.runs[-1]
@@ -129,14 +129,14 @@ class Leases:
     def _reclaim(self, world: World, seen: Run) -> tuple[str, World]:
         line, after = "the sweeper locks the row", world._replace(seen=None)
         if self.looks_again and not (
-            self._is_held(world, seen) and fence.has_run_out(world.lease_until, NOW)
+            self._is_held(world, seen) and fence.is_lease_expired(world.lease_until, NOW)
         ):
             return f"{line} and leaves it", after
         outcome = reclaim_outcome(
             attempt=seen.attempt, max_attempts=world.max_attempts, now=NOW, ready_at=NOW
         )
         changes = apply_outcome(outcome, now=NOW, cancel_requested=world.cancel_requested)
-        if not fence.has_run_out(world.lease_until, NOW):
+        if not fence.is_lease_expired(world.lease_until, NOW):
             after = after._replace(wrong="a lease was taken back that is in force")
         return f"{line} and takes the lease back", _written(after, seen, changes)
 
@@ -162,10 +162,10 @@ def _written(world: World, run: Run, changes: Changes) -> World:
 def _control(world: World) -> Iterator[tuple[str, World]]:
     if world.state == "running" and not world.cancel_requested:
         yield "somebody asks to cancel the job", world._replace(cancel_requested=True)
-    elif world.state in sources("cancel"):
+    elif world.state in source_states("cancel"):
         changes = apply_outcome(Cancelled(reason="enough"), now=NOW, cancel_requested=False)
         yield "somebody cancels the job", world._replace(state=changes.state)
-    elif world.state in sources("retry") and world.retries:
+    elif world.state in source_states("retry") and world.retries:
         yield (
             "somebody retries the job",
             world._replace(

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from django_belay.contract import names, transition
 from django_belay.contract.outcome import Awaiting, Changes, apply_outcome
-from django_belay.contract.state import State, sources
+from django_belay.contract.state import State, source_states
 from tests.model import locks
 from tests.model.locks import NO_LOCKS, Locks
 
@@ -111,7 +111,7 @@ class Parks:
             yield _run(world, job)
         if job.state == "paused":
             yield f"somebody thaws job {job.id}", _with_job(world, job, doing="thaws")
-        elif job.freezes and job.state in sources("freeze"):
+        elif job.freezes and job.state in source_states("freeze"):
             scope = job.await_scope if job.state == "awaiting" else None
             yield (
                 f"somebody freezes job {job.id}",

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from django_belay.contract import transition
 from django_belay.contract.outcome import Cancelled, Changes, Failed, Succeeded, apply_outcome
 from django_belay.contract.settlement import Member, Settlement, settle
-from django_belay.contract.state import State, is_terminal, sources
+from django_belay.contract.state import State, is_terminal, source_states
 
 NOW: Final = datetime(2030, 1, 1, tzinfo=UTC)
 
@@ -71,13 +71,13 @@ class Workflows:
             for outcome in (Succeeded(), Failed(error={})):
                 changes = apply_outcome(outcome, now=NOW, cancel_requested=False)
                 yield f"{member.name} has {changes.state}", world._replace(writes=begun(changes))
-        elif state in sources("cancel") and world.cancels:
+        elif state in source_states("cancel") and world.cancels:
             changes = apply_outcome(Cancelled(reason="enough"), now=NOW, cancel_requested=False)
             yield (
                 f"somebody cancels {member.name}",
                 world._replace(writes=begun(changes), cancels=world.cancels - 1),
             )
-        elif state in sources("retry") and world.retries:
+        elif state in source_states("retry") and world.retries:
             changes = self.retry(workflow_id="w", has_deps=bool(member.deps), now=NOW)
             yield (
                 f"somebody retries {member.name}",

@@ -93,4 +93,4 @@ logfile = {self._log}
 
 def _as(account: Account) -> dict[str, object]:
     """It refuses to run as root, too."""
-    return {"user": account.uid, "group": account.gid, "extra_groups": []} if account.is_other else {}
+    return {"user": account.uid, "group": account.gid, "extra_groups": []} if account.is_other_user else {}

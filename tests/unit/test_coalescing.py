@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from django_belay.storage.postgres import coalescing
-from django_belay.storage.postgres.coalescing import Combiner
+from django_belay.storage.postgres.coalescing import Coalescer
 
 
 class Server:
@@ -43,7 +43,7 @@ class Server:
 class Crowd:
     """Threads that ask, and what they got."""
 
-    def __init__(self, combiner: Combiner[int, int]) -> None:
+    def __init__(self, combiner: Coalescer[int, int]) -> None:
         self._combiner = combiner
         self.answers: dict[int, Any] = {}
         self._threads: list[threading.Thread] = []
@@ -55,7 +55,7 @@ class Crowd:
 
     def _ask(self, number: int) -> None:
         try:
-            self.answers[number] = self._combiner.ask(number)
+            self.answers[number] = self._combiner.submit(number)
         except Exception as error:
             self.answers[number] = repr(error)
 
@@ -70,11 +70,13 @@ def server() -> Server:
     return Server()
 
 
-def piled(server: Server, numbers: Sequence[int], key: Any = lambda n: n) -> tuple[Crowd, Combiner[int, int]]:
+def piled(
+    server: Server, numbers: Sequence[int], key: Any = lambda n: n
+) -> tuple[Crowd, Coalescer[int, int]]:
     """A crowd whose questions wait behind slow statements, as many as may be on their way."""
-    combiner: Combiner[int, int] = Combiner(server.one, server.many, key=key)
+    combiner: Coalescer[int, int] = Coalescer(server.one, server.many, key=key)
     crowd = Crowd(combiner)
-    for number in range(coalescing.WIDTH):
+    for number in range(coalescing.MAX_IN_FLIGHT):
         crowd.ask(1001 + number)
         assert server.arrived.acquire(timeout=20)
     for number in numbers:
@@ -87,21 +89,21 @@ def piled(server: Server, numbers: Sequence[int], key: Any = lambda n: n) -> tup
 
 def test_a_question_alone_is_asked_alone(server: Server) -> None:
     server.go.release()
-    assert Combiner(server.one, server.many, key=lambda n: n).ask(3) == 9
+    assert Coalescer(server.one, server.many, key=lambda n: n).submit(3) == 9
     assert server.statements == [[3]]
 
 
 def test_what_piles_up_is_asked_together(server: Server) -> None:
     crowd, _ = piled(server, range(10))
-    server.go.release(coalescing.WIDTH + 1)
+    server.go.release(coalescing.MAX_IN_FLIGHT + 1)
     crowd.join()
     assert {n: crowd.answers[n] for n in range(10)} == {n: n * n for n in range(10)}
-    assert [len(numbers) for numbers in server.statements] == [*[1] * coalescing.WIDTH, 10]
+    assert [len(numbers) for numbers in server.statements] == [*[1] * coalescing.MAX_IN_FLIGHT, 10]
 
 
 def test_each_gets_its_own_error(server: Server) -> None:
     crowd, _ = piled(server, [-1, 2, -3])
-    server.go.release(coalescing.WIDTH + 1)
+    server.go.release(coalescing.MAX_IN_FLIGHT + 1)
     crowd.join()
     assert [crowd.answers[n] for n in (-1, 2, -3)] == ["LookupError('-1')", 4, "LookupError('-3')"]
 
@@ -112,14 +114,14 @@ def test_a_statement_that_fails_leaves_each_to_ask_alone(server: Server) -> None
     server.go.release(10)
     crowd.join()
     assert [crowd.answers[n] for n in (-1, 2, 3)] == ["LookupError('-1')", 4, 9]
-    assert combiner.ask(5) == 25
+    assert combiner.submit(5) == 25
 
 
 def test_questions_of_one_key_are_never_together(server: Server) -> None:
     crowd, _ = piled(server, [1, 3, 2], key=lambda n: n % 2)
     server.go.release(10)
     crowd.join()
-    assert sorted(len(numbers) for numbers in server.statements[coalescing.WIDTH :]) == [1, 2]
+    assert sorted(len(numbers) for numbers in server.statements[coalescing.MAX_IN_FLIGHT :]) == [1, 2]
     assert {n: crowd.answers[n] for n in (1, 2, 3)} == {1: 1, 2: 4, 3: 9}
 
 
@@ -129,11 +131,11 @@ def test_a_statement_holds_a_bounded_number(server: Server, monkeypatch: pytest.
     server.go.release(20)
     crowd.join()
     assert max(map(len, server.statements)) == 4
-    assert len(crowd.answers) == 10 + coalescing.WIDTH
+    assert len(crowd.answers) == 10 + coalescing.MAX_IN_FLIGHT
 
 
 def test_a_slow_statement_holds_up_no_others(server: Server) -> None:
-    crowd = Crowd(Combiner(server.one, server.many, key=lambda n: n))
+    crowd = Crowd(Coalescer(server.one, server.many, key=lambda n: n))
     crowd.ask(1)
     assert server.arrived.acquire(timeout=20)
     crowd.ask(2)
@@ -144,7 +146,7 @@ def test_a_slow_statement_holds_up_no_others(server: Server) -> None:
 
 
 def test_a_waiter_that_is_interrupted_hangs_nobody(server: Server) -> None:
-    combiner: Combiner[int, int] = Combiner(server.one, server.many, key=lambda n: n)
+    combiner: Coalescer[int, int] = Coalescer(server.one, server.many, key=lambda n: n)
     crowd = Crowd(combiner)
     crowd.ask(1)
     assert server.arrived.acquire(timeout=20)
@@ -152,7 +154,7 @@ def test_a_waiter_that_is_interrupted_hangs_nobody(server: Server) -> None:
 
     def ask() -> None:
         try:
-            combiner.ask(2)
+            combiner.submit(2)
         except KeyboardInterrupt:
             interrupted.set()
 

@@ -57,7 +57,7 @@ def test_explicit_storage_disables_the_default(database, storage):
 def test_only_the_deploy_check_reports_the_file_system(
     database, monkeypatch, settings, kind, durability, is_durable
 ):
-    monkeypatch.setattr(filesystem, "filesystem_of", lambda directory: kind)
+    monkeypatch.setattr(filesystem, "get_filesystem_type", lambda directory: kind)
     monkeypatch.setattr(filesystem, "SWEPT", ())
     journal = conf.get().journal
     assert journal.durability == durability

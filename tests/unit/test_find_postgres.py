@@ -225,8 +225,8 @@ def test_directory_whose_socket_path_would_be_too_long_is_passed_over(
 def test_directory_that_the_servers_user_cannot_enter_is_passed_over(tmp_path: Path) -> None:
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o700)
-    other = embedded.Account(uid=os.getuid() + 1, gid=os.getgid(), is_other=True)
-    own = embedded.Account(uid=os.getuid(), gid=os.getgid(), is_other=False)
+    other = embedded.Account(uid=os.getuid() + 1, gid=os.getgid(), is_other_user=True)
+    own = embedded.Account(uid=os.getuid(), gid=os.getgid(), is_other_user=False)
     assert not embedded._is_usable(closed, other)
     assert embedded._is_usable(closed, own)
 

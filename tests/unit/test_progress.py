@@ -10,7 +10,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.core.management.base import OutputWrapper
 
-from django_belay.management.progress import Bar
+from django_belay.management.progress import ProgressBar
 
 
 class Terminal(io.StringIO):
@@ -77,12 +77,12 @@ def test_nothing_is_drawn_where_nobody_looks(store: str) -> None:
 def test_a_line_never_wraps_and_covers_the_one_before(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "40")
     out = Terminal()
-    bar = Bar(OutputWrapper(out))
+    bar = ProgressBar(OutputWrapper(out))
     bar.show(0, 2, "a long text about what is done")
     bar.show(1, 2, "", step="another step is drawn at once")
     bar.show(2, 2, "")
-    bar.end()
-    bar.end()
+    bar.finish()
+    bar.finish()
     lines = out.getvalue().rstrip("\n").split("\r")[1:]
     assert [len(line) for line in lines] == [39, 39, 38]
     assert "  50%" in lines[1]
@@ -91,5 +91,5 @@ def test_a_line_never_wraps_and_covers_the_one_before(monkeypatch: pytest.Monkey
 
 def test_a_total_of_nothing_is_whole() -> None:
     out = Terminal()
-    Bar(OutputWrapper(out)).show(0, 0, "records")
+    ProgressBar(OutputWrapper(out)).show(0, 0, "records")
     assert "100% records" in out.getvalue()

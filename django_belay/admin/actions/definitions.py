@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy as _
 from django_belay import bulk, client, conf
 from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import JobListQuerySet
-from django_belay.contract.state import INCOMPLETE, MOVABLE, STATES, TERMINAL, State, sources
+from django_belay.contract.state import INCOMPLETE, MOVABLE, STATES, TERMINAL, State, source_states
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Controlled
 
@@ -115,7 +115,7 @@ _ALL: Final = (
         label=_("Retry"),
         permission="retry_job",
         effects=_effects(
-            sources("retry"), _("Runs again with at least one more attempt. Completed steps are kept.")
+            source_states("retry"), _("Runs again with at least one more attempt. Completed steps are kept.")
         ),
         title=ngettext_lazy("Retry %(count)s job", "Retry %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was retried.", "%(count)s jobs were retried.", "count"),
@@ -143,7 +143,7 @@ _ALL: Final = (
         label=_("Cancel"),
         permission="cancel_job",
         effects={
-            **_effects(sources("cancel"), _("Cancelled immediately.")),
+            **_effects(source_states("cancel"), _("Cancelled immediately.")),
             "running": _("Stops at its next step."),
         },
         title=ngettext_lazy("Cancel %(count)s job", "Cancel %(count)s jobs", "count"),
@@ -162,7 +162,7 @@ _ALL: Final = (
         label=_("Cancel with descendants"),
         permission="cancel_job",
         effects={
-            **_effects(sources("cancel"), _("Cancelled immediately, along with its descendants.")),
+            **_effects(source_states("cancel"), _("Cancelled immediately, along with its descendants.")),
             "running": _("Stops at its next step. Its descendants are also cancelled."),
             **_effects(TERMINAL, _("Already finished. Its descendants are cancelled.")),
         },
@@ -263,7 +263,9 @@ _ALL: Final = (
         name="unfreeze",
         label=_("Unfreeze"),
         permission="freeze_job",
-        effects=_effects(sources("unfreeze"), _("Becomes ready again, or continues waiting for its signal.")),
+        effects=_effects(
+            source_states("unfreeze"), _("Becomes ready again, or continues waiting for its signal.")
+        ),
         title=ngettext_lazy("Unfreeze %(count)s job", "Unfreeze %(count)s jobs", "count"),
         success_message=ngettext_lazy(
             "%(count)s job was unfrozen.", "%(count)s jobs were unfrozen.", "count"

@@ -16,7 +16,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import queues
 from django_belay._api.control import MAX_TEXT, check_payload
-from django_belay._options import INT4
+from django_belay._options import MAX_INT4
 from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.contract.job import JSON
@@ -177,8 +177,8 @@ class MoveForm(ActionForm):
     priority = forms.IntegerField(
         label=_("Priority"),
         required=False,
-        min_value=-INT4 - 1,
-        max_value=INT4,
+        min_value=-MAX_INT4 - 1,
+        max_value=MAX_INT4,
         help_text=_("Jobs with lower numbers run first. Leave blank to keep the current priority."),
     )
 

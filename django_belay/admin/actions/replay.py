@@ -9,7 +9,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_belay.management.output import printable
-from django_belay.management.processes.replay import REFUSED, replay_apart
+from django_belay.management.processes.replay import REFUSED, replay_in_subprocess
 
 from .results import Skip
 
@@ -25,7 +25,7 @@ _OUTCOME_MESSAGES = {
 
 def compare(job_id: int) -> Skip | None:
     """Replay a job. Return ``None`` if it matches its step history, or else the reason to report."""
-    report = replay_apart(job_id)
+    report = replay_in_subprocess(job_id)
     if REFUSED in report:
         return Skip(job_id, "other", str(report[REFUSED]))
     return None if report["agrees"] else Skip(job_id, "replay_diverged")
@@ -33,7 +33,7 @@ def compare(job_id: int) -> Skip | None:
 
 def describe(job_id: int, with_payload: bool) -> dict[str, Any]:
     """Replay a job and return the context for the result page."""
-    report: Mapping[str, Any] = replay_apart(job_id)
+    report: Mapping[str, Any] = replay_in_subprocess(job_id)
     if REFUSED in report:
         return {"error": report[REFUSED]}
     return {

@@ -24,7 +24,13 @@ from django_belay.admin.formatting import (
 )
 from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
 from django_belay.admin.urls import JobUrls
-from django_belay.contract.names import CHILDREN_SIGNAL, STEER_SIGNAL, is_reserved, job_scope, spawn_stem
+from django_belay.contract.names import (
+    CHILDREN_SIGNAL,
+    STEER_SIGNAL,
+    is_reserved,
+    job_scope,
+    spawn_key_prefix,
+)
 from django_belay.models import Job
 
 from .payload_view import signal_key
@@ -206,7 +212,7 @@ class Timeline:
     def _spawned(self, name: str | None) -> Sequence[str]:
         if name is None:
             return ()
-        stem = spawn_stem(self.job.pk, name) + ":"
+        stem = spawn_key_prefix(self.job.pk, name) + ":"
         children = [
             child for child in self.history.children.sample if (child.unique_key or "").startswith(stem)
         ]

@@ -11,17 +11,17 @@ from django.db.models import Q
 from django.utils.timezone import get_default_timezone, is_aware, make_aware
 
 from django_belay import client, conf, queues, schedules
-from django_belay.contract.admission import Rate, WindowUse, units_spent, window_start
+from django_belay.contract.admission import Rate, WindowUsage, units_spent, window_start
 from django_belay.contract.cron import parse_schedule
 from django_belay.contract.job import JSON
 from django_belay.db import storage_for_client
-from django_belay.engine.liveness import Standing, standing_of
+from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.inspection.recent import (
-    Ends,
-    QueueEnds,
+    QueueOutcomes,
+    RecentOutcomes,
     Spend,
     Spender,
-    recent_ends,
+    recent_outcomes,
     recent_spend,
     recent_spenders,
 )
@@ -42,7 +42,7 @@ class Worker:
     """A worker process and its liveness status."""
 
     node: NodeRow
-    status: Standing
+    status: WorkerStatus
 
     @property
     def stats(self) -> Mapping[str, Any]:
@@ -71,7 +71,7 @@ class QueueMetrics:
     name: str
     stats: QueueStats
     info: QueueInfo
-    outcomes: QueueEnds = field(default_factory=QueueEnds)
+    outcomes: QueueOutcomes = field(default_factory=QueueOutcomes)
     slots: int | None = None
     rate_spent: int = 0
 
@@ -105,7 +105,7 @@ class Metrics:
     queues: Sequence[QueueMetrics]
     workers: Sequence[Worker]
     schedules: Sequence[ScheduleMetrics]
-    outcomes: Ends
+    outcomes: RecentOutcomes
     spend: Spend
     spenders: Sequence[Spender]
     oldest_expired_lease: datetime | None
@@ -121,8 +121,8 @@ def read_metrics() -> Metrics:
     """
     now = conf.clock().now()
     storage = storage_for_client().storage
-    workers = [Worker(node=node, status=standing_of(node, now=now)) for node in storage.list_nodes()]
-    outcomes = recent_ends(now=now, within=_reporting_window())
+    workers = [Worker(node=node, status=get_worker_status(node, now=now)) for node in storage.list_nodes()]
+    outcomes = recent_outcomes(now=now, within=_reporting_window())
     return Metrics(
         now=now,
         queues=_queues(workers, outcomes, now),
@@ -132,7 +132,7 @@ def read_metrics() -> Metrics:
         spend=recent_spend(now=now, hours=24),
         spenders=recent_spenders(now=now, within=HOUR),
         oldest_expired_lease=_oldest_expired_lease(now),
-        storage=storage.facts(),
+        storage=storage.stats(),
     )
 
 
@@ -152,7 +152,7 @@ def _oldest_expired_lease(now: datetime) -> datetime | None:
     return make_aware(expiry, get_default_timezone())  # Without USE_TZ, model fields hold local times.
 
 
-def _queues(workers: Sequence[Worker], outcomes: Ends, now: datetime) -> list[QueueMetrics]:
+def _queues(workers: Sequence[Worker], outcomes: RecentOutcomes, now: datetime) -> list[QueueMetrics]:
     stats = {item.queue: item for item in client.stats()}
     infos = {item.name: item for item in queues.list()}
     spent = _rates_spent(infos, now)
@@ -166,7 +166,7 @@ def _queues(workers: Sequence[Worker], outcomes: Ends, now: datetime) -> list[Qu
             name=name,
             stats=stats.get(name) or QueueStats(queue=name),
             info=infos.get(name) or QueueInfo(name=name),
-            outcomes=outcomes.queues.get(name) or QueueEnds(),
+            outcomes=outcomes.queues.get(name) or QueueOutcomes(),
             slots=slots.get(name),
             rate_spent=spent.get(name, 0),
         )
@@ -197,7 +197,7 @@ def _rates_spent(infos: Mapping[str, QueueInfo], now: datetime) -> dict[str, int
 
 def _spent(rate: Rate, bucket: str, counts: Mapping[tuple[str, int], int], now: datetime) -> int:
     start = window_start(now, rate.period_s)
-    used = WindowUse(
+    used = WindowUsage(
         current=counts.get((bucket, start), 0), previous=counts.get((bucket, start - rate.period_s), 0)
     )
     return units_spent(rate, used, now=now)

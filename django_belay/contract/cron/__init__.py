@@ -26,7 +26,7 @@ from cronsim import CronSim, CronSimError
 from django_belay.contract.cron import wall_clock
 from django_belay.exceptions import InvalidCron
 
-NICKNAMES = {
+CRON_ALIASES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@midnight": "0 0 * * *",
@@ -41,7 +41,7 @@ MAX_EXPRESSION = 500
 
 _SYNTAX_HINT = (
     "Use five fields (minute, hour, day of the month, month, day of the week) containing *, numbers, "
-    f"ranges, lists or steps such as */5 or 8-18/2, or use one of {', '.join(NICKNAMES)}."
+    f"ranges, lists or steps such as */5 or 8-18/2, or use one of {', '.join(CRON_ALIASES)}."
 )
 
 
@@ -156,7 +156,7 @@ def _split(expression: object) -> list[str]:
         )
     text = expression.strip(" \t")
     if text.startswith("@"):
-        text = NICKNAMES.get(text.lower(), text)
+        text = CRON_ALIASES.get(text.lower(), text)
     if text.startswith("@"):
         raise _syntax_error(expression, "unknown alias")
     texts = text.upper().replace("\t", " ").split(" ")

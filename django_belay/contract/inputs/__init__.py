@@ -14,8 +14,8 @@ from typing import Any, NoReturn
 
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.inputs.compiler import Compiler, allow_default
-from django_belay.contract.inputs.containers import name_problems
-from django_belay.contract.inputs.scalars import ANY, TypeCodec, misfit
+from django_belay.contract.inputs.containers import describe_name_mismatch
+from django_belay.contract.inputs.scalars import ANY, TypeCodec, wrong_type_error
 from django_belay.contract.inputs.signatures import read_signature, resolve_annotation
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb
 from django_belay.exceptions import ConfigurationError, InvalidInput
@@ -147,7 +147,7 @@ class InputCodec:
             ConfigurationError: An annotation is undefined or unsupported.
         """
         if not isinstance(input, Mapping):
-            raise InvalidInput(misfit(input, "a JSON object of job arguments").message, path=path)
+            raise InvalidInput(wrong_type_error(input, "a JSON object of job arguments").message, path=path)
         return self._convert(input, (self._compiled or self._compile()).decoders, path)
 
     def check_names(self, names: Collection[str], *, path: str = "input") -> None:
@@ -155,7 +155,7 @@ class InputCodec:
         if (self._compiled or self._compile()).encoders.extra is None and not set(names) <= set(
             self.parameters
         ):
-            problems = name_problems(names, self.parameters, frozenset())
+            problems = describe_name_mismatch(names, self.parameters, frozenset())
             raise InvalidInput(f"{problems}; {self._describe()}", path=path)
 
     def describe_arguments(self) -> str:
@@ -176,7 +176,7 @@ class InputCodec:
                     self._reject_names(arguments, path)
                 converted[name] = convert(value)
         except JsonError as error:
-            raise error.inside(name).as_invalid_input(path) from error.__cause__
+            raise error.prepend_path(name).as_invalid_input(path) from error.__cause__
         except RecursionError:
             raise InvalidInput("contains itself or is nested too deeply", path=f"{path}.{name}") from None
         if not self.required <= converted.keys():
@@ -203,7 +203,7 @@ class InputCodec:
     def _reject_names(self, arguments: Mapping[str, Any], path: str) -> NoReturn:
         has_var_keyword = (self._compiled or self._compile()).encoders.extra is not None
         allowed = arguments.keys() if has_var_keyword else self.parameters
-        problems = f"{name_problems(arguments, allowed, self.required)}; {self._describe()}"
+        problems = f"{describe_name_mismatch(arguments, allowed, self.required)}; {self._describe()}"
         if (self.required - arguments.keys()) & {"ctx", "context"}:
             problems += ". To receive the job context, name the first parameter 'ctx'."
         raise InvalidInput(problems, path=path, has_unknown_name=not arguments.keys() <= set(allowed))

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from django_belay.contract.inputs.scalars import KINDS, TypeCodec, misfit
-from django_belay.contract.json_encoding import set_form
+from django_belay.contract.inputs.scalars import KINDS, TypeCodec, wrong_type_error
+from django_belay.contract.json_encoding import sort_set_items
 from django_belay.contract.json_value import JsonError
 
 
@@ -17,7 +17,7 @@ def _convert_items(values: Any, convert: Callable[[Any], Any]) -> list[Any]:
         for value in values:
             converted.append(convert(value))
     except JsonError as error:
-        error.inside(len(converted))
+        error.prepend_path(len(converted))
         raise
     return converted
 
@@ -25,7 +25,7 @@ def _convert_items(values: Any, convert: Callable[[Any], Any]) -> list[Any]:
 def _require_array(value: Any, name: str) -> list[Any]:
     if type(value) is list:
         return value
-    raise misfit(value, name)
+    raise wrong_type_error(value, name)
 
 
 def list_codec(item: TypeCodec, kind: type[list[Any]] | type[tuple[Any, ...]]) -> TypeCodec:
@@ -34,7 +34,7 @@ def list_codec(item: TypeCodec, kind: type[list[Any]] | type[tuple[Any, ...]]) -
 
     def encode(value: Any) -> list[Any]:
         if not isinstance(value, kind):
-            raise misfit(value, name)
+            raise wrong_type_error(value, name)
         return _convert_items(value, item.encode)
 
     def decode(value: Any) -> Any:
@@ -55,7 +55,7 @@ def tuple_codec(items: list[TypeCodec]) -> TypeCodec:
 
     def encode(value: Any) -> list[Any]:
         if not isinstance(value, tuple):
-            raise misfit(value, name)
+            raise wrong_type_error(value, name)
         return convert(value, [item.encode for item in items])
 
     def decode(value: Any) -> tuple[Any, ...]:
@@ -70,8 +70,8 @@ def set_codec(item: TypeCodec, kind: type[set[Any]] | type[frozenset[Any]]) -> T
 
     def encode(value: Any) -> list[Any]:
         if not isinstance(value, kind):
-            raise misfit(value, name)
-        return set_form(_convert_items(value, item.encode))
+            raise wrong_type_error(value, name)
+        return sort_set_items(_convert_items(value, item.encode))
 
     def decode(value: Any) -> Any:
         try:
@@ -94,18 +94,18 @@ def dict_codec(key: TypeCodec, value: TypeCodec) -> TypeCodec:
             try:
                 converted[_convert_key(item_key, convert_key)] = convert_value(member)
             except JsonError as error:
-                error.inside(item_key if isinstance(item_key, str) else str(item_key))
+                error.prepend_path(item_key if isinstance(item_key, str) else str(item_key))
                 raise
         return converted
 
     def encode(mapping: Any) -> Any:
         if not isinstance(mapping, dict):
-            raise misfit(mapping, name)
+            raise wrong_type_error(mapping, name)
         return convert(mapping, key.encode, value.encode)
 
     def decode(mapping: Any) -> Any:
         if type(mapping) is not dict:
-            raise misfit(mapping, name)
+            raise wrong_type_error(mapping, name)
         return convert(mapping, key.decode, value.decode)
 
     return TypeCodec(name, encode, decode, frozenset({"object"}), rank=1)
@@ -130,7 +130,7 @@ def integer_key_codec(codec: TypeCodec) -> TypeCodec:
     return TypeCodec(codec.name, lambda value: str(codec.encode(value)), decode, frozenset({"str"}))
 
 
-def name_problems(names: Iterable[str], known: Iterable[str], required: Iterable[str]) -> str:
+def describe_name_mismatch(names: Iterable[str], known: Iterable[str], required: Iterable[str]) -> str:
     """Return a message listing the missing and unexpected names, or an empty string if there are none."""
     provided = {name if isinstance(name, str) else repr(name) for name in names}
     missing = sorted(set(required) - provided)
@@ -139,11 +139,11 @@ def name_problems(names: Iterable[str], known: Iterable[str], required: Iterable
     if missing:
         problems.append("missing " + ", ".join(missing))
     if unexpected:
-        problems.append("unexpected " + ", ".join(map(ascii_name, unexpected)))
+        problems.append("unexpected " + ", ".join(map(escape_name, unexpected)))
     return "; ".join(problems)
 
 
-def ascii_name(name: str) -> str:
+def escape_name(name: str) -> str:
     """Escape and truncate an untrusted name for use in an error message."""
     return name if name.isidentifier() and len(name) <= 80 else ascii(name[:80])
 
@@ -156,7 +156,7 @@ def _convert_members(
         try:
             converted[name] = converters[name](value)
         except JsonError as error:
-            error.inside(name)
+            error.prepend_path(name)
             raise
     return converted
 
@@ -169,7 +169,7 @@ def _check_names(
     if not all(isinstance(key, str) for key in mapping):
         raise JsonError(f"expected {name}, got a dict with non-string keys")
     raise JsonError(
-        f"{name_problems(mapping, members, required)}; {name} takes {', '.join(members) or 'no fields'}",
+        f"{describe_name_mismatch(mapping, members, required)}; {name} takes {', '.join(members) or 'no fields'}",
         has_unknown_name=not mapping.keys() <= members.keys(),
     )
 
@@ -182,12 +182,12 @@ def dataclass_codec(cls: type, members: dict[str, TypeCodec], required: frozense
 
     def encode(value: Any) -> dict[str, Any]:
         if type(value) is not cls:  # A subclass's extra fields would be lost.
-            raise misfit(value, name)
+            raise wrong_type_error(value, name)
         return _convert_members({field: getattr(value, field) for field in members}, encoders)
 
     def decode(value: Any) -> Any:
         if type(value) is not dict:
-            raise misfit(value, f"{name} as a JSON object")
+            raise wrong_type_error(value, f"{name} as a JSON object")
         _check_names(value, members, required, name)
         fields = _convert_members(value, decoders)
         try:
@@ -206,7 +206,7 @@ def typed_dict_codec(name: str, members: dict[str, TypeCodec], required: frozens
 
     def convert(value: Any, converters: Mapping[str, Callable[[Any], Any]]) -> dict[str, Any]:
         if not isinstance(value, dict):
-            raise misfit(value, name)
+            raise wrong_type_error(value, name)
         _check_names(value, members, required, name)
         return _convert_members(value, converters)
 
@@ -256,7 +256,7 @@ def union_codec(arms: list[TypeCodec]) -> TypeCodec:
             raise JsonError(
                 f"this {type(value).__name__} is ambiguous in {name} and would be read back as another type"
             )
-        raise misfit(value, name)
+        raise wrong_type_error(value, name)
 
     def decode(value: Any) -> Any:
         kind = KINDS.get(type(value))
@@ -266,7 +266,7 @@ def union_codec(arms: list[TypeCodec]) -> TypeCodec:
                     return arm.decode(value)
                 except JsonError:
                     continue
-        raise misfit(value, name)
+        raise wrong_type_error(value, name)
 
     return TypeCodec(name, encode, decode, kinds, max(arm.rank for arm in arms))
 

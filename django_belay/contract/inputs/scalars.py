@@ -12,8 +12,8 @@ from operator import or_
 from typing import Any, Literal
 from uuid import UUID
 
-from django_belay.contract.json_encoding import enum_form, format_duration, is_enum_by_value, parse_duration
-from django_belay.contract.json_value import JsonError, plain_float
+from django_belay.contract.json_encoding import encode_enum, format_duration, is_enum_by_value, parse_duration
+from django_belay.contract.json_value import JsonError, require_finite_float
 
 JsonKind = Literal["null", "bool", "int", "float", "str", "array", "object"]
 
@@ -49,7 +49,7 @@ class TypeCodec:
     rank: int = 0
 
 
-def misfit(value: Any, expected: str) -> JsonError:
+def wrong_type_error(value: Any, expected: str) -> JsonError:
     """Return the error for a value of the wrong type. The value is omitted because it may be secret."""
     return JsonError(f"expected {expected}, got {type(value).__name__}")
 
@@ -60,13 +60,13 @@ def _any(value: Any) -> Any:
 
 def _none(value: Any) -> None:
     if value is not None:
-        raise misfit(value, "None")
+        raise wrong_type_error(value, "None")
 
 
 def _bool(value: Any) -> bool:
     if value is True or value is False:
         return bool(value)
-    raise misfit(value, "bool")
+    raise wrong_type_error(value, "bool")
 
 
 def _int(value: Any) -> int:
@@ -74,7 +74,7 @@ def _int(value: Any) -> int:
         return value
     if isinstance(value, int) and not isinstance(value, bool):
         return int(value)
-    raise misfit(value, "int")
+    raise wrong_type_error(value, "int")
 
 
 def _str(value: Any) -> str:
@@ -82,12 +82,12 @@ def _str(value: Any) -> str:
         return value
     if isinstance(value, str):
         return str.__str__(value)
-    raise misfit(value, "str")
+    raise wrong_type_error(value, "str")
 
 
 def _encode_float(value: Any) -> float | int:
     if isinstance(value, float):
-        return plain_float(value)
+        return require_finite_float(value)
     integer = _require_integer(value)
     if _to_float(integer) != integer:
         raise JsonError("expected float, got an int that a float cannot represent exactly")
@@ -102,7 +102,7 @@ def _decode_float(value: Any) -> float:
 def _require_integer(value: Any) -> int:
     if isinstance(value, int) and not isinstance(value, bool):
         return int(value)
-    raise misfit(value, "float")
+    raise wrong_type_error(value, "float")
 
 
 def _to_float(value: int) -> float:
@@ -131,12 +131,12 @@ def text_codec(
 
     def encode(value: Any) -> str:
         if not isinstance(value, kind) or (exclude is not None and isinstance(value, exclude)):
-            raise misfit(value, name)
+            raise wrong_type_error(value, name)
         return format(value)
 
     def decode(value: Any) -> Any:
         if not isinstance(value, str):
-            raise misfit(value, f"{name} as a string")
+            raise wrong_type_error(value, f"{name} as a string")
         try:
             return parse(value)
         except (ValueError, InvalidOperation):
@@ -189,8 +189,8 @@ def enum_codec(enum: type[Enum]) -> TypeCodec:
 
     def encode(value: Any) -> Any:
         if not isinstance(value, enum):
-            raise misfit(value, enum.__name__)
-        return _plain_scalar(enum_form(value))
+            raise wrong_type_error(value, enum.__name__)
+        return _plain_scalar(encode_enum(value))
 
     def decode(value: Any) -> Any:
         return _decode_choice(by_encoding, value, enum.__name__)
@@ -201,7 +201,7 @@ def enum_codec(enum: type[Enum]) -> TypeCodec:
 def _flag_codec(enum: type[Flag]) -> TypeCodec:
     def encode(value: Any) -> Any:
         if not isinstance(value, enum):
-            raise misfit(value, enum.__name__)
+            raise wrong_type_error(value, enum.__name__)
         return int(value.value)
 
     # Reject unknown bits unless the flag uses FlagBoundary.KEEP. Otherwise the class might silently drop
@@ -226,7 +226,7 @@ def literal_codec(values: Iterable[Any]) -> TypeCodec:
     choices = list(values)
     name = "one of " + ", ".join(repr(choice) for choice in choices)
     by_encoding = {
-        _lookup_key(_plain_scalar(enum_form(value) if isinstance(value, Enum) else value)): value
+        _lookup_key(_plain_scalar(encode_enum(value) if isinstance(value, Enum) else value)): value
         for value in choices
     }
 
@@ -234,7 +234,7 @@ def literal_codec(values: Iterable[Any]) -> TypeCodec:
         for (_, encoded), choice in by_encoding.items():
             if choice == value and isinstance(value, type(choice)) and _is_bool(value) == _is_bool(choice):
                 return encoded
-        raise misfit(value, name)
+        raise wrong_type_error(value, name)
 
     def decode(value: Any) -> Any:
         return _decode_choice(by_encoding, value, name)
@@ -268,7 +268,7 @@ def _decode_choice(by_encoding: dict[tuple[type, Any], Any], value: Any, expecte
             choice = by_encoding.get((float, value), by_encoding)
         if choice is not by_encoding:
             return choice
-    raise misfit(value, _describe_choices(by_encoding, expected))
+    raise wrong_type_error(value, _describe_choices(by_encoding, expected))
 
 
 def _describe_choices(by_encoding: dict[tuple[type, Any], Any], expected: str) -> str:

@@ -14,7 +14,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 from asgiref.sync import sync_to_async
 
 from django_belay.contract.job import JSON, Job
-from django_belay.engine.context.blocking import carried
+from django_belay.engine.context.blocking import call_for_future
 from django_belay.engine.context.steps import CostOption
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.rows import Spawnable
@@ -31,7 +31,7 @@ class Caller(Protocol):
 
 async def call_sync(function: Callable[[], T]) -> T:
     """Call a function in the thread that runs the job's ORM calls."""
-    return await sync_to_async(carried)(function)
+    return await sync_to_async(call_for_future)(function)
 
 
 class AsyncJobContext:
@@ -105,9 +105,9 @@ class AsyncJobContext:
                 return result
             try:
                 value = await _perform(function, args, kwargs)
-                return await self._call(lambda: steps.conclude(name, value, cost=cost))
+                return await self._call(lambda: steps.record_result(name, value, cost=cost))
             except Exception:
-                steps.forget_use(name)
+                steps.untrack_name(name)
                 raise
 
     async def wait_signal(
@@ -207,7 +207,7 @@ class AsyncJobContext:
         try:
             yield
         except asyncio.CancelledError:  # The job may retry the step, for example after asyncio.timeout().
-            self._context._steps.forget_use(name)
+            self._context._steps.untrack_name(name)
             raise
         finally:
             del self._open_steps[finished]
@@ -221,7 +221,11 @@ async def _perform(function: Callable[..., Any], args: tuple[Any, ...], kwargs: 
     is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
         getattr(function, "__call__", None)  # noqa: B004 - an object whose call is async
     )
-    value = function(*args, **kwargs) if is_async else await sync_to_async(carried)(function, *args, **kwargs)
+    value = (
+        function(*args, **kwargs)
+        if is_async
+        else await sync_to_async(call_for_future)(function, *args, **kwargs)
+    )
     while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
         value = await value
     return value

@@ -17,7 +17,7 @@ from django_belay.engine.telemetry import Hooks, call_hook
 T = TypeVar("T")
 
 
-def carried(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+def call_for_future(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
     """Call a function, converting ``StopIteration`` to ``RuntimeError``.
 
     Python 3.11 cannot set ``StopIteration`` on an asyncio future, so the awaiting task would hang.
@@ -62,7 +62,7 @@ class BlockingCalls:
                 raise cancelled
             return value
 
-    def staff(self) -> None:
+    def ensure_threads(self) -> None:
         """Start a thread per pending call, up to the pool size. Raise ``RuntimeError`` if that fails."""
         with self._lock:
             while len(self._threads) < min(self._busy, self._size):
@@ -82,7 +82,7 @@ class BlockingCalls:
             self._busy += 1
         self._calls.put((future, function))
         with suppress(RuntimeError):  # The call stays queued until a thread is available.
-            self.staff()
+            self.ensure_threads()
         return future
 
     def _work(self) -> None:
@@ -95,7 +95,7 @@ class BlockingCalls:
 
     def _perform(self, future: Future[Any], function: Callable[[], Any]) -> None:
         try:
-            value = carried(function)
+            value = call_for_future(function)
         except BaseException as error:
             future.set_exception(error)
         else:

@@ -11,17 +11,17 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from django_belay.contract import envelope, names
-from django_belay.contract.erasure import refuse_erased_result
+from django_belay.contract.erasure import check_result_not_erased
 from django_belay.contract.job import JSON, NewJob, Step
 from django_belay.contract.job_error import job_error
 from django_belay.contract.state import is_terminal
 from django_belay.contract.wait_record import wait_record
-from django_belay.engine.context.outage import persist
+from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.context.steps import Steps
-from django_belay.engine.rows import ChildRows, Spawnable, inserting
+from django_belay.engine.rows import ChildRowBuilder, Spawnable, wrap_insert
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import call_hook, format_count, job_facts, worker_log
+from django_belay.engine.telemetry import call_hook, format_count, job_log_fields, worker_log
 from django_belay.exceptions import (
     ChildrenFailed,
     ChildrenGone,
@@ -32,12 +32,12 @@ from django_belay.exceptions import (
     Park,
     SpawnChanged,
 )
-from django_belay.storage.base import ChildEnd
+from django_belay.storage.base import ChildOutcome
 
 T = TypeVar("T")
 
 #: Rows per insert. The first child jobs can run while later ones are still being inserted.
-CHUNK = 1_000
+INSERT_BATCH = 1_000
 #: The child ids of a spawn must fit in one step value of at most 1 MiB.
 MAX_CHILDREN = 50_000
 
@@ -45,7 +45,7 @@ _SPAWN_PREFIX = names.spawn_step("")
 _WAIT_PREFIX = names.await_step(names.CHILDREN_SIGNAL, 0)[:-1]
 
 
-class Children:
+class ChildJobs:
     """The child jobs that one run spawns and waits for."""
 
     def __init__(self, run: Run, services: Services, steps: Steps) -> None:
@@ -60,10 +60,10 @@ class Children:
         input_list = list(inputs)
         with self._run.engine():
             step_name = names.spawn_step(name)
-            self._steps.note_use(step_name)
+            self._steps.track_name(step_name)
             step = self._steps.find(step_name)
             if step is None:
-                self._steps.check_standing()
+                self._steps.check_status()
                 self._steps.record(step_name, self._insert(name, job, input_list))
                 step = self._steps.find(step_name)
                 assert step is not None
@@ -81,7 +81,7 @@ class Children:
                 path=f"spawn {name!r}",
             )
         rows = self._build_rows(name, job, inputs)
-        for chunk in _chunks(rows, CHUNK):
+        for chunk in _chunks(rows, INSERT_BATCH):
             self._retry(lambda chunk=chunk: self._insert_chunk(chunk))  # type: ignore[misc]
         return self._find_child_ids(name, len(rows))
 
@@ -90,7 +90,7 @@ class Children:
     ) -> list[NewJob]:
         """Build all rows up front, so that an invalid input prevents every insert."""
         services, parent_id = self._services, self._run.job.id
-        builder = ChildRows(job, services.registry, services.options, now=services.clock.now())
+        builder = ChildRowBuilder(job, services.registry, services.options, now=services.clock.now())
         return [
             builder.make(
                 arguments,
@@ -104,7 +104,7 @@ class Children:
 
     def _insert_chunk(self, rows: Sequence[NewJob]) -> None:
         services = self._services
-        with inserting(rows, services.options.meta_sources) as pending, services.gate:
+        with wrap_insert(rows, services.options.meta_sources) as pending, services.gate:
             pending.inserted = services.storage.insert_jobs(pending.jobs, now=services.clock.now())
         call_hook(services.hooks.jobs_enqueued, rows, pending.inserted)
 
@@ -133,7 +133,7 @@ class Children:
             format_count(input_count, "input"),
             name,
             format_count(child_count, "child job"),
-            extra=job_facts(self._run.job),
+            extra=job_log_fields(self._run.job),
         )
 
     def wait(self, name: str | None, *, return_exceptions: bool) -> list[JSON]:
@@ -157,10 +157,10 @@ class Children:
             raise ValueError(f"Unknown spawn {name!r} in wait_children(). Spawns so far: {known}.")
         return [name]
 
-    def _wait_for_outcomes(self, spawns: Sequence[str], ids: Sequence[int]) -> dict[int, ChildEnd]:
+    def _wait_for_outcomes(self, spawns: Sequence[str], ids: Sequence[int]) -> dict[int, ChildOutcome]:
         self._park_if_unfinished(spawns)
         parent_id = self._run.job.id
-        outcomes = self._retry(lambda: self._services.storage.child_ends(parent_id, ids))
+        outcomes = self._retry(lambda: self._services.storage.child_outcomes(parent_id, ids))
         by_id = {outcome.job_id: outcome for outcome in outcomes}
         if missing := [job_id for job_id in ids if job_id not in by_id]:
             raise ChildrenGone(parent_id, missing)
@@ -225,13 +225,13 @@ class Children:
         return self._park() if self._recheck_unfinished(sorted(spawns)) else None
 
     def _retry(self, operation: Callable[[], T]) -> T:
-        return persist(self._run, operation, for_s=self._services.options.ack_retry_s)
+        return retry_during_outage(self._run, operation, timeout_s=self._services.options.ack_retry_s)
 
 
-def _decode_result(outcome: ChildEnd) -> JSON:
+def _decode_result(outcome: ChildOutcome) -> JSON:
     if outcome.state == "succeeded":
         value = envelope.decode(outcome.result)
-        refuse_erased_result(outcome.job_id, value)
+        check_result_not_erased(outcome.job_id, value)
         return value
     return job_error(
         outcome.job_id,

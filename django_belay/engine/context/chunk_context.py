@@ -12,7 +12,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.engine.context.debits import Debits
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import format_count, job_facts
+from django_belay.engine.telemetry import format_count, job_log_fields
 from django_belay.exceptions import Cancel, Fail, Snooze
 
 
@@ -28,7 +28,7 @@ class Result:
 
 
 #: The outcome of one job in a chunk. An exception is handled as if the job had raised it.
-Ending: TypeAlias = Result | BaseException
+ItemOutcome: TypeAlias = Result | BaseException
 
 
 class ChunkContext:
@@ -54,14 +54,14 @@ class ChunkContext:
         self.kind = run.job.kind
         self._run = run
         self._services = services
-        self._outcomes: dict[int, Ending] = {}
+        self._outcomes: dict[int, ItemOutcome] = {}
         self._debits: Debits | None = None
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
         """The logger of the job's module, adapted to add the first job's fields and the chunk size."""
         logger = logging.getLogger(self._run.definition.function.__module__)
-        return logging.LoggerAdapter(logger, {**job_facts(self.job), "belay_chunk": len(self.jobs)})
+        return logging.LoggerAdapter(logger, {**job_log_fields(self.job), "belay_chunk": len(self.jobs)})
 
     def succeed(self, index: int, result: JSON = None) -> None:
         """Mark the job at ``index`` as succeeded, with the JSON-serializable ``result``."""
@@ -84,7 +84,7 @@ class ChunkContext:
         """Rerun the job at ``index`` after ``delay`` (seconds or a timedelta), consuming no attempt."""
         self._set_outcome(index, self._snooze(delay))
 
-    def _set_outcome(self, index: int, outcome: Ending) -> None:
+    def _set_outcome(self, index: int, outcome: ItemOutcome) -> None:
         if type(index) is not int or not 0 <= index < len(self.jobs):
             raise IndexError(f"index must be an integer from 0 to {len(self.jobs) - 1}, got {index!r:.40}.")
         self._outcomes[index] = outcome
@@ -114,16 +114,16 @@ class ChunkContext:
         wait = delay if isinstance(delay, timedelta) else timedelta(seconds=delay)
         return Snooze(self._services.clock.now() + max(wait, timedelta(0)))
 
-    def endings(self, returned: object) -> list[Ending]:
+    def endings(self, returned: object) -> list[ItemOutcome]:
         """Return each job's outcome, given the function's return value. Internal."""
         outcomes = self._parse_return_value(returned)
         return [self._outcomes.get(index, outcome) for index, outcome in enumerate(outcomes)]
 
-    def endings_after(self, error: BaseException) -> list[Ending]:
+    def endings_after(self, error: BaseException) -> list[ItemOutcome]:
         """Return each job's outcome, given the exception that the function raised. Internal."""
         return [self._outcomes.get(index, error) for index in range(len(self.jobs))]
 
-    def _parse_return_value(self, returned: object) -> list[Ending]:
+    def _parse_return_value(self, returned: object) -> list[ItemOutcome]:
         if returned is None:
             return [Result(None)] * len(self.jobs)
         if isinstance(returned, Mapping):
@@ -147,7 +147,7 @@ class ChunkContext:
 _MISSING = object()
 
 
-def _to_outcome(value: object) -> Ending:
+def _to_outcome(value: object) -> ItemOutcome:
     if value is _MISSING:
         # An omitted job is retried rather than assumed to have succeeded.
         return LookupError("The mapping returned by the chunk function has no entry for this job's id.")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from django_belay.contract.admission import MAX_COUNT, Rate
 from django_belay.contract.names import resource_bucket
-from django_belay.engine.context.outage import persist
+from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import job_facts, worker_log
+from django_belay.engine.telemetry import job_log_fields, worker_log
 
 
 class Debits:
@@ -57,12 +57,12 @@ class Debits:
         if claimed_at.timestamp() // rate.period_s == now.timestamp() // rate.period_s:
             self._add(bucket, rate, amount - estimate)
             return
-        persist(
+        retry_during_outage(
             self._run,
             lambda: self._services.storage.debit_rate(
                 bucket, amount=-estimate, period_s=rate.period_s, now=claimed_at
             ),
-            for_s=self._services.options.ack_retry_s,
+            timeout_s=self._services.options.ack_retry_s,
         )
         self._add(bucket, rate, amount)
 
@@ -70,10 +70,10 @@ class Debits:
         if not amount:
             return
         now = self._services.clock.now()
-        persist(
+        retry_during_outage(
             self._run,
             lambda: self._services.storage.debit_rate(bucket, amount=amount, period_s=rate.period_s, now=now),
-            for_s=self._services.options.ack_retry_s,
+            timeout_s=self._services.options.ack_retry_s,
         )
 
     def _warn(self, resource: str | None) -> None:
@@ -83,7 +83,7 @@ class Debits:
                 "Ignoring a debit by job %s: none of this worker's queues has a rate limit for %r.",
                 self._run.job.id,
                 resource_bucket(resource),
-                extra=job_facts(self._run.job),
+                extra=job_log_fields(self._run.job),
             )
 
 

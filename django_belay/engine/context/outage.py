@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TypeVar
 
-from django_belay.contract.backoff import Patience
+from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.engine.run import Run
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import Unavailable
@@ -16,10 +16,10 @@ from django_belay.exceptions import Unavailable
 T = TypeVar("T")
 
 #: Shorter outages are not logged.
-SAY_AFTER_S = 1.0
+LOG_AFTER_S = 1.0
 
 
-def persist(run: Run, operation: Callable[[], T], *, for_s: float) -> T:
+def retry_during_outage(run: Run, operation: Callable[[], T], *, timeout_s: float) -> T:
     """Call a storage operation, retrying while the storage backend is unavailable.
 
     The operation must be safe to repeat, because it may have succeeded although its response was lost.
@@ -29,7 +29,7 @@ def persist(run: Run, operation: Callable[[], T], *, for_s: float) -> T:
         Interrupt: The run was interrupted while waiting.
     """
     started = time.monotonic()
-    backoff = Patience(0.05, 2.0)
+    backoff = ExponentialBackoff(0.05, 2.0)
     with ExitStack() as stack:
         is_logged = False
         while True:
@@ -37,9 +37,9 @@ def persist(run: Run, operation: Callable[[], T], *, for_s: float) -> T:
                 return operation()
             except Unavailable as error:
                 waited_s = time.monotonic() - started
-                if waited_s >= for_s:
+                if waited_s >= timeout_s:
                     raise
-                if not is_logged and waited_s >= SAY_AFTER_S:
+                if not is_logged and waited_s >= LOG_AFTER_S:
                     is_logged = True
                     stack.enter_context(_outage_log.waiting(error))
             time.sleep(backoff.next_s())

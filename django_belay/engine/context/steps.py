@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from django_belay.contract import envelope
-from django_belay.contract.job import Standing, Step
+from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.money import Cost, to_dollars
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
-from django_belay.engine.context.outage import persist
+from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import job_facts, worker_log
+from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
     BudgetStop,
     Cancel,
@@ -29,14 +29,14 @@ from django_belay.storage.base import NewStep, StepWritten, Storage
 
 CostOption: TypeAlias = Cost | Callable[[Any], Cost] | None
 
-MAX_NAME = 255
+MAX_NAME_LENGTH = 255
 
 # Marks a step name whose reuse has already been logged.
 _WARNED = object()
 
 
 @dataclass(frozen=True, slots=True)
-class Journaled:
+class RecordedValue:
     """A step's recorded value, wrapped to distinguish a recorded ``None`` from a missing step."""
 
     value: Any
@@ -71,23 +71,23 @@ class Steps:
         try:
             if atomic:
                 return self._perform_atomically(name, body, cost)
-            return self.conclude(name, body(), cost=cost)
+            return self.record_result(name, body(), cost=cost)
         except Exception:
-            self.forget_use(name)
+            self.untrack_name(name)
             raise
 
-    def look_up(self, name: str) -> Journaled | None:
+    def look_up(self, name: str) -> RecordedValue | None:
         """Return a step's recorded value. If there is none, check that the run may continue."""
         check_step_name(name)
         with self._run.engine():
-            self.note_use(name)
+            self.track_name(name)
             recorded = self._load().get(name)
             if recorded is not None:
-                return Journaled(envelope.decode(recorded.value))
-            self.check_standing()
+                return RecordedValue(envelope.decode(recorded.value))
+            self.check_status()
             return None
 
-    def conclude(self, name: str, value: Any, *, cost: CostOption) -> Any:
+    def record_result(self, name: str, value: Any, *, cost: CostOption) -> Any:
         """Record a step's result and cost, and return the value as later runs will read it."""
         price = _resolve_cost(cost, value)
         with self._run.engine():
@@ -110,20 +110,20 @@ class Steps:
         step = NewStep(name=name, value=data)
         written = self._write(step)
         self._remember(step, written.value)
-        refuse_foreign(self._load()[name])
-        self._raise_if_stopped(written.standing)
+        reject_foreign_step(self._load()[name])
+        self._raise_if_stopped(written.status)
         return envelope.decode(written.value)
 
-    def check_standing(self) -> None:
+    def check_status(self) -> None:
         """Raise ``Interrupt`` if the job has lost its lease, exceeded its budget or been cancelled."""
-        self._raise_if_stopped(persist(self._run, self._read_status, for_s=self._retry_s))
+        self._raise_if_stopped(retry_during_outage(self._run, self._read_status, timeout_s=self._retry_s))
 
     def check_budget(self) -> None:
         """Raise ``BudgetStop`` again if the job's code caught it and continued (§8.2)."""
         if self._budget_stop is not None:
             raise self._budget_stop
 
-    def forget_use(self, name: str) -> None:
+    def untrack_name(self, name: str) -> None:
         """Allow a failed step to be retried under the same name in this run."""
         self._used.pop(name, None)
 
@@ -135,7 +135,7 @@ class Steps:
     def _retry_s(self) -> float:
         return self._services.options.ack_retry_s
 
-    def note_use(self, name: str) -> None:
+    def track_name(self, name: str) -> None:
         """Track a step name. If the run has used it before, warn or, with ``STRICT_STEPS``, raise."""
         marker = object()
         # setdefault() is atomic, so reuse by concurrent steps is detected too.
@@ -153,7 +153,7 @@ class Steps:
             "Job %s used the step name %r twice in one run; reusing the first step's result.",
             self._run.job.id,
             name,
-            extra=job_facts(self._run.job),
+            extra=job_log_fields(self._run.job),
         )
 
     def _load(self) -> dict[str, Step]:
@@ -167,19 +167,21 @@ class Steps:
         job_id = self._run.job.id
         steps = self._run.prefetched_steps
         if steps is None:
-            steps = persist(self._run, lambda: self._services.storage.get_steps(job_id), for_s=self._retry_s)
+            steps = retry_during_outage(
+                self._run, lambda: self._services.storage.get_steps(job_id), timeout_s=self._retry_s
+            )
         self._run.prefetched_steps = None
         for step in steps:
-            refuse_foreign(step)
+            reject_foreign_step(step)
         return {step.name: step for step in steps}
 
-    def _read_status(self) -> Standing:
+    def _read_status(self) -> RunStatus:
         try:
-            return self._services.storage.get_standing(self._run.job.id)
+            return self._services.storage.get_run_status(self._run.job.id)
         except JobNotFound:
             raise LeaseLost from None
 
-    def _raise_if_stopped(self, status: Standing) -> None:
+    def _raise_if_stopped(self, status: RunStatus) -> None:
         if not status.is_held_by(self._run.lease):
             raise LeaseLost
         if status.over_budget:
@@ -206,7 +208,7 @@ class Steps:
             name,
             database,
             ", or use atomic=True" if self._services.storage.capabilities.transactional_enqueue else "",
-            extra=job_facts(self._run.job),
+            extra=job_log_fields(self._run.job),
         )
 
     def _write(self, step: NewStep) -> StepWritten:
@@ -219,7 +221,7 @@ class Steps:
                 earlier = self._find_earlier_write(step) if tries > 1 else None
                 return earlier or self._put(self._services.storage, step)
 
-        return persist(self._run, write, for_s=self._retry_s)
+        return retry_during_outage(self._run, write, timeout_s=self._retry_s)
 
     def _put(self, storage: Storage, step: NewStep) -> StepWritten:
         try:
@@ -236,12 +238,12 @@ class Steps:
             step.tokens,
         ):
             return None
-        return StepWritten(value=recorded.value, inserted=True, standing=self._read_status())
+        return StepWritten(value=recorded.value, inserted=True, status=self._read_status())
 
     def _after_write(self, step: NewStep, written: StepWritten) -> Any:
         """Cache a written step, check that the run may continue, and return the stored value."""
         self._remember(step, written.value)
-        self._raise_if_stopped(written.standing)
+        self._raise_if_stopped(written.status)
         return envelope.decode(written.value)
 
     def _remember(self, step: NewStep, value: bytes | None) -> None:
@@ -298,9 +300,9 @@ def check_step_name(name: object) -> None:
         raise ValueError(f"A step name must be a non-empty string, got {name!r}.")
     if is_reserved(name):
         raise ValueError(f"Invalid step name {name!r}: names that start with '$' are reserved.")
-    if len(name) > MAX_NAME or "\x00" in name or not _is_encodable(name):
+    if len(name) > MAX_NAME_LENGTH or "\x00" in name or not _is_encodable(name):
         raise ValueError(
-            f"Invalid step name {name[:40]!r}: use at most {MAX_NAME} characters, "
+            f"Invalid step name {name[:40]!r}: use at most {MAX_NAME_LENGTH} characters, "
             "without NUL characters or lone surrogates."
         )
 
@@ -313,7 +315,7 @@ def _is_encodable(text: str) -> bool:
     return True
 
 
-def refuse_foreign(step: Step) -> None:
+def reject_foreign_step(step: Step) -> None:
     """Raise ``ForeignReservedStep`` for a reserved step that the Elixir SDK recorded."""
     if is_reserved(step.name) and step.value is not None and envelope.is_etf(step.value):
         raise ForeignReservedStep(
@@ -334,7 +336,7 @@ def _resolve_cost(cost: CostOption, value: Any) -> Cost:
 _FREE = Cost()
 
 
-def _describe_spend(status: Standing) -> str:
+def _describe_spend(status: RunStatus) -> str:
     parts = []
     if status.budget_usd_micros is not None:
         parts.append(

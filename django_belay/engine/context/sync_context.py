@@ -12,15 +12,15 @@ import orjson
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.names import STEER_SIGNAL
-from django_belay.engine.context.child_jobs import Children
+from django_belay.engine.context.child_jobs import ChildJobs
 from django_belay.engine.context.debits import Debits
-from django_belay.engine.context.outage import persist
+from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.context.steps import CostOption, Steps, check_step_name
 from django_belay.engine.context.waits import Waits, as_timeout, check_scope, check_signal_name
 from django_belay.engine.rows import Spawnable
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import job_facts
+from django_belay.engine.telemetry import job_log_fields
 from django_belay.exceptions import Cancel, Fail, JobNotFound, LeaseLost, Park, PayloadTooLarge, Snooze
 
 T = TypeVar("T")
@@ -49,7 +49,7 @@ class JobContext:
         self._services = services
         self._steps = Steps(run, services) if steps is None else steps
         self._waits: Waits | None = None
-        self._children: Children | None = None
+        self._children: ChildJobs | None = None
         self._debits: Debits | None = None
         self._log: logging.LoggerAdapter[logging.Logger] | None = None
 
@@ -63,7 +63,7 @@ class JobContext:
         """The logger of the job's module, adapted to add the job's id to each message."""
         if self._log is None:
             logger = logging.getLogger(self._run.definition.function.__module__)
-            self._log = JobLog(logger, job_facts(self.job))
+            self._log = JobLog(logger, job_log_fields(self.job))
         return self._log
 
     def step(
@@ -254,9 +254,9 @@ class JobContext:
         return self._waits
 
     @property
-    def _lazy_children(self) -> Children:
+    def _lazy_children(self) -> ChildJobs:
         if self._children is None:
-            self._children = Children(self._run, self._services, self._steps)
+            self._children = ChildJobs(self._run, self._services, self._steps)
         return self._children
 
     def emit(self, payload: JSON) -> int:
@@ -270,7 +270,9 @@ class JobContext:
         """
         with self._run.engine():
             stored = orjson.loads(self._check_event(payload))
-            return persist(self._run, lambda: self._append(stored), for_s=self._services.options.ack_retry_s)
+            return retry_during_outage(
+                self._run, lambda: self._append(stored), timeout_s=self._services.options.ack_retry_s
+            )
 
     def _check_event(self, payload: JSON) -> bytes:
         data = dump_jsonb(payload, path="payload")

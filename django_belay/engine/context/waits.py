@@ -17,8 +17,8 @@ from django_belay.contract import envelope, names
 from django_belay.contract.job import JSON, Signal, Step
 from django_belay.contract.names import check_signal_key
 from django_belay.contract.outcome import iso
-from django_belay.contract.wait_record import instant_of, wait_record
-from django_belay.engine.context.outage import persist
+from django_belay.contract.wait_record import parse_utc_timestamp, wait_record
+from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.context.steps import Steps
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -42,7 +42,7 @@ class Wait:
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class WaitEnd:
+class WaitOutcome:
     """The payload and timestamp of the signal that ended a wait. Both are ``None`` after a timeout."""
 
     payload: JSON = None
@@ -54,7 +54,7 @@ class WaitEnd:
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class Record:
+class RecordedWait:
     """The parameters that a wait recorded before it first parked."""
 
     until: datetime | None
@@ -112,25 +112,27 @@ class Waits:
             signal = self._find(names.read_scopes(job.id, job.workflow_id), name, None)
             return None if signal is None else signal.payload
 
-    def _find_outcome(self, wait: Wait) -> WaitEnd | None:
+    def _find_outcome(self, wait: Wait) -> WaitOutcome | None:
         step = self._steps.find(names.await_step(wait.name, wait.occurrence))
         return None if step is None else _read_outcome(step)
 
-    def _resolve_or_park(self, wait: Wait) -> WaitEnd:
+    def _resolve_or_park(self, wait: Wait) -> WaitOutcome:
         """Record and return the outcome if the signal has arrived or the wait timed out. Otherwise park."""
         record = self._find_record(wait)
         newer_than = record.newer_than if record is not None else self._last_seen(wait)
         signal = self._find(wait.read_scopes, wait.name, newer_than)
         if signal is not None:
-            return self._record_outcome(wait, WaitEnd(payload=signal.payload, inserted_at=signal.inserted_at))
+            return self._record_outcome(
+                wait, WaitOutcome(payload=signal.payload, inserted_at=signal.inserted_at)
+            )
         now = self._services.clock.now()
         if record is None:
             until = None if wait.timeout is None else now + wait.timeout
             if until is not None and until <= now:
-                return self._record_outcome(wait, WaitEnd())
+                return self._record_outcome(wait, WaitOutcome())
             record = self._record_start(wait, until, newer_than)
         elif (record.until is not None and record.until <= now) or self._was_timed_out(wait, record):
-            return self._record_outcome(wait, WaitEnd())
+            return self._record_outcome(wait, WaitOutcome())
         raise Park(
             scope=names.job_scope(self._run.job.id) if wait.scope is None else wait.scope,
             name=wait.name,
@@ -139,11 +141,11 @@ class Waits:
             newer_than=record.newer_than,
         )
 
-    def _find_record(self, wait: Wait) -> Record | None:
+    def _find_record(self, wait: Wait) -> RecordedWait | None:
         step = self._steps.find(names.await_until_step(wait.name, wait.occurrence))
         return None if step is None else _read_record(step)
 
-    def _record_start(self, wait: Wait, until: datetime | None, newer_than: datetime | None) -> Record:
+    def _record_start(self, wait: Wait, until: datetime | None, newer_than: datetime | None) -> RecordedWait:
         value = wait_record(until=until, newer_than=newer_than, attempt=self._run.job.attempt)
         step = names.await_until_step(wait.name, wait.occurrence)
         self._steps.record(step, value)
@@ -151,7 +153,7 @@ class Waits:
         assert written is not None
         return written
 
-    def _record_outcome(self, wait: Wait, outcome: WaitEnd) -> WaitEnd:
+    def _record_outcome(self, wait: Wait, outcome: WaitOutcome) -> WaitOutcome:
         """Record and return a wait's outcome. An outcome that another run recorded first takes precedence."""
         step = names.await_step(wait.name, wait.occurrence)
         self._steps.record(step, _encode_outcome(outcome))
@@ -169,7 +171,7 @@ class Waits:
                 return outcome.inserted_at
         return None
 
-    def _was_timed_out(self, wait: Wait, record: Record) -> bool:
+    def _was_timed_out(self, wait: Wait, record: RecordedWait) -> bool:
         """Return whether an operator forced the wait to time out early.
 
         A timeout leaves the job's await columns set, whereas a signal clears them. The columns can also be
@@ -191,7 +193,7 @@ class Waits:
         """Record the wake-up time on the first call, and snooze the job until that time has passed."""
         step_name = names.sleep_step(name)
         with self._run.engine():
-            self._steps.note_use(step_name)
+            self._steps.track_name(step_name)
             step = self._steps.find(step_name)
             now = self._services.clock.now()
             if step is None:
@@ -223,7 +225,7 @@ class Waits:
         return recorded
 
     def _retry(self, operation: Callable[[], T]) -> T:
-        return persist(self._run, operation, for_s=self._services.options.ack_retry_s)
+        return retry_during_outage(self._run, operation, timeout_s=self._services.options.ack_retry_s)
 
 
 def check_signal_name(name: object) -> None:
@@ -264,33 +266,35 @@ def as_timeout(value: float | timedelta | None) -> timedelta | None:
     return duration
 
 
-def _encode_outcome(outcome: WaitEnd) -> dict[str, JSON]:
+def _encode_outcome(outcome: WaitOutcome) -> dict[str, JSON]:
     if outcome.inserted_at is None:
         return {"timeout": True}
     return {"payload": outcome.payload, "inserted_at": iso(outcome.inserted_at)}
 
 
-def _read_outcome(step: Step) -> WaitEnd:
+def _read_outcome(step: Step) -> WaitOutcome:
     match _decode(step):
         case {"timeout": True}:
-            return WaitEnd()
-        case {"payload": payload, "inserted_at": text} if (timestamp := instant_of(text)) is not None:
-            return WaitEnd(payload=payload, inserted_at=timestamp)
+            return WaitOutcome()
+        case {"payload": payload, "inserted_at": text} if (
+            timestamp := parse_utc_timestamp(text)
+        ) is not None:
+            return WaitOutcome(payload=payload, inserted_at=timestamp)
     raise _foreign_step_error(step)
 
 
-def _read_record(step: Step) -> Record:
+def _read_record(step: Step) -> RecordedWait:
     value = _decode(step)
     if not isinstance(value, dict) or "until" not in value:
         raise _foreign_step_error(step)
-    until, newer_than = (instant_of(value.get(key)) for key in ("until", "newer_than"))
+    until, newer_than = (parse_utc_timestamp(value.get(key)) for key in ("until", "newer_than"))
     if until is None and value["until"] is not None:
         raise _foreign_step_error(step)
-    return Record(until=until, newer_than=newer_than, attempt=value.get("attempt"))
+    return RecordedWait(until=until, newer_than=newer_than, attempt=value.get("attempt"))
 
 
 def _read_timestamp(step: Step) -> datetime:
-    timestamp = instant_of(_decode(step))
+    timestamp = parse_utc_timestamp(_decode(step))
     if timestamp is None:
         raise _foreign_step_error(step)
     return timestamp

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from django_belay.engine.chunk_run import ChunkRun
-from django_belay.engine.context.chunk_context import ChunkContext, Ending, Result
+from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.finishing import AttemptResult
 from django_belay.engine.execution.middleware import with_middleware
@@ -44,7 +44,7 @@ class ChunkRunner:
         results = [_result(member, outcome) for member, outcome in outcomes.items()]
         return self._runner.finisher.finish(run, results, started=started)
 
-    def _decode(self, member: Run) -> Ending:
+    def _decode(self, member: Run) -> ItemOutcome:
         try:
             definition = member.definition
             fields = self._runner.decode_input(member)
@@ -52,7 +52,7 @@ class ChunkRunner:
         except (Exception, Snooze) as error:
             return error
 
-    def _call(self, run: ChunkRun, valid: Sequence[tuple[Run, Any]]) -> list[Ending]:
+    def _call(self, run: ChunkRun, valid: Sequence[tuple[Run, Any]]) -> list[ItemOutcome]:
         context = ChunkContext(run, [member.job for member, _ in valid], self._services)
         try:
             returned = self._call_function(run, context, [value for _, value in valid])
@@ -73,10 +73,10 @@ class ChunkRunner:
             return call(context)  # type: ignore[arg-type]
         finally:
             run.end()
-            run.end_fork()
+            run.exit_if_forked()
 
 
-def _result(member: Run, outcome: Ending) -> AttemptResult:
+def _result(member: Run, outcome: ItemOutcome) -> AttemptResult:
     member.end()
     if member.is_interrupted:
         return AttemptResult(member, error=LeaseLost())

@@ -13,7 +13,7 @@ from datetime import timedelta
 
 from django_belay.contract.job import Job, Signal
 from django_belay.contract.names import ON_FAILURE_SCOPE
-from django_belay.engine.execution.on_failure import follow_ups, on_failure_of
+from django_belay.engine.execution.on_failure import build_follow_ups, get_on_failure
 from django_belay.engine.services import Services
 from django_belay.exceptions import JobNotFound, NotSupportedByProfile
 
@@ -23,7 +23,7 @@ DEPLOYMENT_WINDOW = timedelta(hours=1)
 
 def defer_failure(services: Services, job: Job) -> None:
     """Record that a reclaimed job failed, unless this process has already enqueued its ``on_failure`` job."""
-    if on_failure_of(services, job.kind) is not None:
+    if get_on_failure(services, job.kind) is not None:
         return
     payload = {"id": job.id, "kind": job.kind, "attempt": job.attempt, "known": job.kind in services.registry}
     with suppress(NotSupportedByProfile):
@@ -36,7 +36,7 @@ def enqueue_deferred(services: Services) -> int:
     """Handle the recorded failures whose kinds have ``on_failure`` here, and return their number."""
     handled = 0
     for record in services.storage.list_signals(ON_FAILURE_SCOPE):
-        if on_failure_of(services, record.payload["kind"]) is not None:
+        if get_on_failure(services, record.payload["kind"]) is not None:
             with suppress(JobNotFound):
                 _enqueue(services, record)
             handled += services.storage.clear_signal(ON_FAILURE_SCOPE, record.name)
@@ -49,7 +49,7 @@ def _enqueue(services: Services, record: Signal) -> None:
         return  # The job has been retried.
     if record.payload["known"] and now - (job.finished_at or now) > DEPLOYMENT_WINDOW:
         return
-    for new in follow_ups(services, job.id, job.kind, job.meta, error="lease_expired"):
+    for new in build_follow_ups(services, job.id, job.kind, job.meta, error="lease_expired"):
         # Another sweeper may insert the same follow-up after this one has finished.
         unique = replace(new, unique_key=f"{new.unique_key}:{job.attempt}", unique_mode="always")
         services.storage.insert_jobs([unique], now=now)

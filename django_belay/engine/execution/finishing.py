@@ -10,19 +10,26 @@ from typing import Any
 
 from django_belay.contract import envelope
 from django_belay.contract.encryption import is_encrypted
-from django_belay.contract.error_entry import clean_text, told
+from django_belay.contract.error_entry import clean_text, format_error_entry
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried, Succeeded
-from django_belay.engine.execution.on_failure import follow_ups
-from django_belay.engine.execution.outcomes import describe, judge
+from django_belay.engine.execution.on_failure import build_follow_ups
+from django_belay.engine.execution.outcomes import build_error_entry, classify_exception
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import Stored, call_hook, job_facts, lease_log, outcome_name, worker_log
+from django_belay.engine.telemetry import (
+    StoredOutcome,
+    call_hook,
+    job_log_fields,
+    lease_log,
+    outcome_name,
+    worker_log,
+)
 from django_belay.exceptions import BudgetStop, Cancel, Fail, LeaseLost, Shutdown, Timeout
 from django_belay.storage.base import Ack
 
 #: Writes acks. If its second argument is true, it waits and returns what each ack stored.
-Submit = Callable[[Sequence[Ack], bool], Sequence[Stored | None]]
+Submit = Callable[[Sequence[Ack], bool], Sequence[StoredOutcome | None]]
 
 _STOPS = (BudgetStop, Cancel, LeaseLost, Shutdown)
 
@@ -77,7 +84,7 @@ class Finisher:
         if type(outcome) is not Failed:
             return Ack(lease=result.run.lease, outcome=outcome)
         error = str(outcome.error.get("error", ""))
-        follow_up_jobs = follow_ups(self._services, job.id, job.kind, job.meta, error=error)
+        follow_up_jobs = build_follow_ups(self._services, job.id, job.kind, job.meta, error=error)
         return Ack(lease=result.run.lease, outcome=outcome, enqueue=follow_up_jobs)
 
     def _outcome(self, result: AttemptResult) -> Outcome | None:
@@ -92,12 +99,12 @@ class Finisher:
             # An exception that is sent to a thread cannot have arguments.
             result.error.args = (f"The job exceeded its timeout of {options.timeout:g} s.",)
         try:
-            return judge(result.error, job, options, now=now, default_backoff=backoff)
+            return classify_exception(result.error, job, options, now=now, default_backoff=backoff)
         except BaseException as failure:
             worker_log.exception("Could not classify the exception of job %s; marking it as failed.", job.id)
-            return Failed(error=describe(failure, job, now=now))
+            return Failed(error=build_error_entry(failure, job, now=now))
 
-    def _report(self, result: AttemptResult, stored: Stored | None, duration_s: float) -> None:
+    def _report(self, result: AttemptResult, stored: StoredOutcome | None, duration_s: float) -> None:
         if result.error is None:
             call_hook(self._hooks.job_finished, result.run.job, stored, duration_s)
             return
@@ -118,7 +125,7 @@ def _log_outcome(
             job.id,
             job.kind,
             duration_s,
-            extra=job_facts(job, outcome, duration_s),
+            extra=job_log_fields(job, outcome, duration_s),
         )
     elif type(outcome) is Failed:
         is_secret = is_encrypted(job.input)
@@ -134,7 +141,7 @@ def _log_outcome(
             detail,
             " (details omitted because the input is encrypted; see the job's errors)" if is_secret else "",
             exc_info=None if is_secret or is_deliberate else error,
-            extra=job_facts(job, outcome, duration_s),
+            extra=job_log_fields(job, outcome, duration_s),
         )
     elif type(outcome) is Retried:
         worker_log.warning(
@@ -145,7 +152,7 @@ def _log_outcome(
             job.max_attempts,
             f"{outcome.ready_at:%Y-%m-%d %H:%M:%S}Z",
             _summarize_error(job, outcome),
-            extra=job_facts(job, outcome, duration_s),
+            extra=job_log_fields(job, outcome, duration_s),
         )
     elif worker_log.isEnabledFor(level):
         worker_log.log(
@@ -155,7 +162,7 @@ def _log_outcome(
             job.kind,
             duration_s,
             outcome_name(outcome),
-            extra=job_facts(job, outcome, duration_s),
+            extra=job_log_fields(job, outcome, duration_s),
         )
 
 
@@ -163,5 +170,5 @@ def _summarize_error(job: Job, outcome: Retried | Failed) -> str:
     """Return a one-line summary of an attempt's error, or only its type if the input is encrypted."""
     if is_encrypted(job.input):
         return str(outcome.error.get("type", "unknown error"))
-    first, *_ = told(outcome.error).splitlines() or ["unknown error"]
+    first, *_ = format_error_entry(outcome.error).splitlines() or ["unknown error"]
     return clean_text(first, max_bytes=300)

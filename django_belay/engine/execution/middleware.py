@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import async_to_sync, sync_to_async
 
-from django_belay.engine.context.blocking import carried
+from django_belay.engine.context.blocking import call_for_future
 from django_belay.engine.options import CallNext, Middleware
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ async def _handle_in_thread(handler: Middleware, call_next: CallNext, context: J
             return call_next(context)
         return async_to_sync(_resolve)(call_next, context)
 
-    return await sync_to_async(carried)(handler, context, wait_for_next)
+    return await sync_to_async(call_for_future)(handler, context, wait_for_next)
 
 
 async def _resolve(call: CallNext, context: JobContext) -> Any:

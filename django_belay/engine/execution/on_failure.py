@@ -9,24 +9,24 @@ from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.outcome import Failed
-from django_belay.engine.rows import RowMaker
+from django_belay.engine.rows import RowBuilder
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
 from django_belay.exceptions import BelayError, Unavailable
 from django_belay.storage.base import Ack, inherit_meta
 
 
-def on_failure_of(services: Services, kind: str) -> str | None:
+def get_on_failure(services: Services, kind: str) -> str | None:
     """Return a kind's ``on_failure`` option, or ``None`` if it is unset or the kind is not registered."""
     definition = services.registry.find(kind)
     return None if definition is None else definition.options.on_failure
 
 
-def follow_ups(
+def build_follow_ups(
     services: Services, job_id: int, kind: str, meta: JSON = None, *, error: str
 ) -> tuple[NewJob, ...]:
     """Return the ``on_failure`` job for a failed job, or an empty tuple if none can be built."""
-    if (on_failure := on_failure_of(services, kind)) is None:
+    if (on_failure := get_on_failure(services, kind)) is None:
         return ()
     try:
         return tuple(inherit_meta([_build_follow_up(services, job_id, kind, on_failure, error)], meta))
@@ -46,7 +46,7 @@ def _build_follow_up(services: Services, job_id: int, kind: str, on_failure: str
     fields = {"job_id": job_id, "kind": kind, "error": error}
     parameters = definition.codec.parameters
     value: dict[str, Any] = {name: field for name, field in fields.items() if name in parameters}
-    builder = RowMaker(
+    builder = RowBuilder(
         definition.kind,
         replace(definition.options, unique=None),
         limits=services.options,
@@ -62,7 +62,7 @@ def _build_follow_up(services: Services, job_id: int, kind: str, on_failure: str
     )
 
 
-def plain_failure(services: Services, ack: Ack, error: Exception) -> Ack:
+def build_fallback_ack(services: Services, ack: Ack, error: Exception) -> Ack:
     """Return a failure ack for an outcome that the storage rejected, such as an oversized result.
 
     If the outcome was already a failure, omit its ``on_failure`` job, which may have caused the rejection.
@@ -86,4 +86,4 @@ def _load_follow_ups(services: Services, job_id: int, *, error: str) -> tuple[Ne
         raise
     except BelayError:  # The ack must be written even if the row is missing or unreadable.
         return ()
-    return follow_ups(services, job_id, job.kind, job.meta, error=error)
+    return build_follow_ups(services, job_id, job.kind, job.meta, error=error)

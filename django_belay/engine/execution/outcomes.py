@@ -13,7 +13,7 @@ from django_belay.contract.error_entry import error_entry, named_entry
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed
 from django_belay.engine.options import Backoff
-from django_belay.engine.telemetry import job_facts, worker_log
+from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
     BudgetStop,
     Cancel,
@@ -36,7 +36,7 @@ from django_belay.registry import JobOptions
 
 # These errors are not retried, because another attempt would repeat its work and fail the same way.
 # An operator who retries failed child jobs must also retry their parent.
-PERMANENT = (
+PERMANENT_ERRORS = (
     StepTooLarge,
     EnvelopeError,
     ForeignReservedStep,
@@ -51,7 +51,7 @@ PERMANENT = (
 MAX_DELAY = timedelta(days=366)
 
 
-def judge(
+def classify_exception(
     error: BaseException,
     job: Job,
     options: JobOptions,
@@ -67,7 +67,7 @@ def judge(
         case Shutdown():
             return Snoozed(until=now)
         case Park():
-            return awaiting(error)
+            return park_to_outcome(error)
         case Snooze(until=until):
             return Snoozed(until=until)
         case Cancel(reason=reason):
@@ -76,7 +76,7 @@ def judge(
             return Failed(error=named_entry(str(reason), attempt=job.attempt, at=now))
         case BudgetStop(detail=detail):
             return Failed(error=named_entry("budget_exceeded", attempt=job.attempt, at=now, detail=detail))
-    entry = describe(error, job, now=now)
+    entry = build_error_entry(error, job, now=now)
     if is_final(error, job, options):
         return Failed(error=entry)
     delay = backoff_delay(options.backoff or default_backoff, job)
@@ -102,7 +102,7 @@ def _flatten(error: BaseException) -> list[BaseException]:
     return [leaf for exc in error.exceptions for leaf in _flatten(exc)]
 
 
-def awaiting(park: Park) -> Awaiting:
+def park_to_outcome(park: Park) -> Awaiting:
     return Awaiting(
         scope=park.scope,
         name=park.name,
@@ -112,7 +112,7 @@ def awaiting(park: Park) -> Awaiting:
     )
 
 
-def describe(error: BaseException, job: Job, *, now: datetime) -> dict[str, JSON]:
+def build_error_entry(error: BaseException, job: Job, *, now: datetime) -> dict[str, JSON]:
     """Return an entry for the job's ``errors``, with only the type name if formatting ``error`` fails."""
     try:
         return error_entry(error, attempt=job.attempt, at=now)
@@ -125,7 +125,7 @@ def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
     if job.attempt >= job.max_attempts:
         return True
     errors = _flatten(error)
-    if any(isinstance(exc, (*PERMANENT, *options.give_up_on)) for exc in (error, *errors)):
+    if any(isinstance(exc, (*PERMANENT_ERRORS, *options.give_up_on)) for exc in (error, *errors)):
         return True
     if options.retry_on is None or isinstance(error, options.retry_on):
         return False
@@ -142,8 +142,8 @@ def backoff_delay(backoff: Backoff | None, job: Job) -> timedelta:
                 "Could not compute the backoff for job %s (%s: %s); using the default.",
                 job.id,
                 type(error).__name__,
-                describe(error, job, now=job.inserted_at)["error"],
-                extra=job_facts(job),
+                build_error_entry(error, job, now=job.inserted_at)["error"],
+                extra=job_log_fields(job),
             )
     return default_delay(job.attempt)
 

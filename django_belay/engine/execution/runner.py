@@ -11,8 +11,8 @@ from typing import Any
 from asgiref.sync import async_to_sync
 
 from django_belay.contract.backoff import unknown_kind_delay
-from django_belay.contract.encryption import is_encrypted, plain
-from django_belay.contract.erasure import refuse_erased
+from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
+from django_belay.contract.erasure import check_input_not_erased
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import CANCEL_REQUESTED, Cancelled, Failed, Snoozed
@@ -24,11 +24,11 @@ from django_belay.engine.decided_run import DecidedRun
 from django_belay.engine.execution.chunk_runner import ChunkRunner
 from django_belay.engine.execution.finishing import AttemptResult, Finisher, Submit
 from django_belay.engine.execution.middleware import call_async_job, with_middleware
-from django_belay.engine.execution.outcomes import awaiting, describe
+from django_belay.engine.execution.outcomes import build_error_entry, park_to_outcome
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run, current_run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import call_hook, job_facts, worker_log
+from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
 from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, Park, Snooze
 from django_belay.registry import JobDefinition
 from django_belay.storage.base import Ack
@@ -93,7 +93,7 @@ class Runner:
             if isinstance(run, ChunkRun):
                 return self._chunks.execute(run)
             context = JobContext(run, self._services)
-            return self.before(run, context) or self.conclude(
+            return self.start_or_park(run, context) or self.finish_attempt(
                 run, context, lambda: self._run_user_code(run, context), started=time.perf_counter()
             )
 
@@ -101,17 +101,17 @@ class Runner:
         """Call the job's code with empty context variables and return its result, without acking."""
         return Context().run(self._run_user_code, run, context)
 
-    def before(self, run: Run, context: JobContext) -> list[Ack]:
+    def start_or_park(self, run: Run, context: JobContext) -> list[Ack]:
         """Announce the job's start, or park it again and return that ack if its children are unfinished."""
         if (park := self._park_again(context)) is None:
             call_hook(self._services.hooks.job_started, context)
             return []
         run.end()
-        acks = [Ack(lease=run.lease, outcome=awaiting(park))]
+        acks = [Ack(lease=run.lease, outcome=park_to_outcome(park))]
         self.finisher.submit(acks, False)
         return acks
 
-    def conclude(
+    def finish_attempt(
         self, run: Run, context: JobContext, perform: Callable[[], Any], *, started: float
     ) -> list[Ack]:
         """Finish the attempt with what ``perform`` returns or raises."""
@@ -139,7 +139,7 @@ class Runner:
             return self._call(context)
         finally:
             run.end()
-            run.end_fork()
+            run.exit_if_forked()
 
     def _call_function(self, context: JobContext) -> Any:
         definition = context._run.definition
@@ -159,9 +159,11 @@ class Runner:
 
     def decode_input(self, run: Run) -> dict[str, Any]:
         """Decrypt a job's input and convert it to keyword arguments."""
-        refuse_erased(run.job.id, run.job.input)
+        check_input_not_erased(run.job.id, run.job.input)
         try:
-            return run.definition.codec.decode(plain(run.job.input, self._services.options.encryption_keys))
+            return run.definition.codec.decode(
+                decrypt_if_needed(run.job.input, self._services.options.encryption_keys)
+            )
         except InvalidInput as error:
             if error.has_unknown_name:
                 snooze_for_newer_code(self._services, run.job, error)
@@ -174,9 +176,9 @@ class Runner:
             job.id,
             job.kind,
             delay.total_seconds(),
-            extra=job_facts(job),
+            extra=job_log_fields(job),
         )
-        return Ack(lease=Lease.of(job), outcome=Snoozed(until=now + delay))
+        return Ack(lease=Lease.from_job(job), outcome=Snoozed(until=now + delay))
 
 
 def snooze_for_newer_code(services: Services, job: Job, error: Exception) -> None:
@@ -192,15 +194,17 @@ def snooze_for_newer_code(services: Services, job: Job, error: Exception) -> Non
         job.kind,
         delay.total_seconds(),
         "its input is encrypted" if is_encrypted(job.input) else error,
-        extra=job_facts(job),
+        extra=job_log_fields(job),
     )
     raise Snooze(now + delay)
 
 
-def unreadable(job: Job, error: BaseException, *, now: datetime) -> Ack:
+def build_start_failure(job: Job, error: BaseException, *, now: datetime) -> Ack:
     """Return a failure ack for a claimed job that could not be prepared to run."""
     entry = named_entry(f"the job could not be started: {type(error).__name__}", attempt=job.attempt, at=now)
-    return Ack(lease=Lease.of(job), outcome=Failed(error={**entry, **describe(error, job, now=now)}))
+    return Ack(
+        lease=Lease.from_job(job), outcome=Failed(error={**entry, **build_error_entry(error, job, now=now)})
+    )
 
 
 def _run_type(definition: JobDefinition) -> type[Run]:

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 
-class Sources:
+class SourceWatcher:
     """Tracks the modification times of the source files in ``sys.modules``."""
 
     def __init__(self) -> None:

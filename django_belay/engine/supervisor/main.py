@@ -26,8 +26,8 @@ from django_belay.engine.loop import Loop
 from django_belay.engine.programs import kill_programs
 from django_belay.engine.queue_table import rows_to_json
 from django_belay.engine.services import Services
-from django_belay.engine.supervisor.autoreload import Sources
-from django_belay.engine.supervisor.process_pool import CannotStart, Crew, Member, Spawn
+from django_belay.engine.supervisor.autoreload import SourceWatcher
+from django_belay.engine.supervisor.process_pool import CannotStart, PoolMember, ProcessPool, Spawn
 from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import (
@@ -42,18 +42,18 @@ from django_belay.exceptions import Unavailable
 from django_belay.storage.base import Listener, NodeRow
 
 TICK_S = 0.25
-BEAT_S = 5.0
+HEARTBEAT_S = 5.0
 CHECK_S = 1.0
 # The time that a worker process gets after the grace period to clean up, release its jobs and exit.
 STOP_MARGIN_S = 12.0
 # Signals this close together count as one, because a terminal and a wrapper script may both send them.
-AGAIN_S = 0.75
+SIGNAL_DEBOUNCE_S = 0.75
 # Print a notice if storage has not responded this long after startup.
-SILENT_START_S = 2.0
+STARTUP_NOTICE_S = 2.0
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class WorkPlan:
+class SupervisorOptions:
     """The command-line options that control the supervisor."""
 
     max_jobs: int | None = None
@@ -74,17 +74,17 @@ class Supervisor:
         self,
         services: Services,
         spawn: Spawn,
-        plan: WorkPlan,
+        plan: SupervisorOptions,
         *,
         cron_tick: Callable[[], None] | None = None,
-        say: Callable[[str], object] = lambda _text: None,
+        echo: Callable[[str], object] = lambda _text: None,
     ) -> None:
         self._services = services
         self._options = services.options
         self._plan = plan
-        self._echo = say
+        self._echo = echo
         self._warned_of_rss = False
-        self._pool = Crew(spawn, services.options.processes)
+        self._pool = ProcessPool(spawn, services.options.processes)
         self._leases = HeldLeases()
         self._rows: list[list[Any]] | None = None
         self._is_paused = False
@@ -100,7 +100,7 @@ class Supervisor:
         self._check_at = 0.0
         self._alive_at = 0.0
         self._has_started = False
-        self._sources = Sources() if plan.reload else None
+        self._sources = SourceWatcher() if plan.reload else None
         self._listener: Listener | None = None
         self._sweeper = Sweeper(services)
         self._loops = self._make_loops(cron_tick)
@@ -117,14 +117,14 @@ class Supervisor:
         loops = [
             Loop(
                 "renew",
-                self._renewer.turn,
+                self._renewer.run_once,
                 interval_s=options.renew_interval_s,
                 # Retry quickly, because leases are close to expiry after an outage.
-                longest_delay_s=options.renew_interval_s / 2,
+                max_delay_s=options.renew_interval_s / 2,
                 log=lease_log,
             ),
             Loop("sweep", self._sweep, interval_s=options.sweep_interval_s, log=sweeper_log),
-            Loop("beat", self._write_heartbeats, interval_s=BEAT_S),
+            Loop("beat", self._write_heartbeats, interval_s=HEARTBEAT_S),
             Loop("sync", self._sync, interval_s=options.sync_interval_s),
             Loop("listen", self._listen, log=notify_log),
         ]
@@ -163,7 +163,7 @@ class Supervisor:
                 self._services.storage.check_schema()
             except Unavailable as error:
                 if not self._plan.once:
-                    self._sweeper.note_outage()
+                    self._sweeper.record_outage()
                     raise
                 failures.append(error)
             except Exception as error:  # Re-raised below, instead of being logged and retried by the loop.
@@ -175,7 +175,7 @@ class Supervisor:
         failures: list[Exception] = []
         loop = Loop("schema", check)
         loop.start()
-        notice_at = time.monotonic() + SILENT_START_S
+        notice_at = time.monotonic() + STARTUP_NOTICE_S
         while not ready.is_set() and not self._signals:
             self._receive(TICK_S)
             if time.monotonic() > notice_at and not ready.is_set():
@@ -231,7 +231,7 @@ class Supervisor:
         elif not self._pool.members:
             self._begin_stop()
 
-    def _register(self, members: Sequence[Member]) -> None:
+    def _register(self, members: Sequence[PoolMember]) -> None:
         for member in members:
             self._selector.register(member.channel, selectors.EVENT_READ, member)
 
@@ -244,7 +244,7 @@ class Supervisor:
                 if member not in self._pool.members:
                     self._unregister(member)
 
-    def _unregister(self, member: Member) -> None:
+    def _unregister(self, member: PoolMember) -> None:
         for key in list(self._selector.get_map().values()):
             if key.data is member:
                 self._selector.unregister(key.fileobj)
@@ -262,7 +262,7 @@ class Supervisor:
         if self._plan.once and member.state == "starting":
             self._exit_code = 1
 
-    def _recycle_reason(self, member: Member) -> str | None:
+    def _recycle_reason(self, member: PoolMember) -> str | None:
         if member.state != "ready" or member.is_replaced:
             return None
         plan, status = self._plan, member.status
@@ -278,7 +278,7 @@ class Supervisor:
             return "its event loop is blocked"
         return None
 
-    def _exceeds_memory(self, member: Member, limit: int) -> bool:
+    def _exceeds_memory(self, member: PoolMember, limit: int) -> bool:
         """Return whether a process exceeds ``limit``. Exempt unused processes to avoid a restart loop."""
         rss, status = rss_bytes(member.process.pid) or 0, member.status
         if rss <= limit:
@@ -334,7 +334,7 @@ class Supervisor:
                 continue
             self._receive_from(key.data)
 
-    def _receive_from(self, member: Member) -> None:
+    def _receive_from(self, member: PoolMember) -> None:
         try:
             messages = member.channel.receive_some()
         except ChannelClosed:
@@ -343,7 +343,7 @@ class Supervisor:
         for message in messages:
             self._handle(member, message)
 
-    def _handle(self, member: Member, message: Message) -> None:
+    def _handle(self, member: PoolMember, message: Message) -> None:
         match message:
             case {"t": "held", "r": leased_by, "j": entries}:
                 self._leases.add(member.number, leased_by, entries)
@@ -351,10 +351,10 @@ class Supervisor:
                 self._leases.remove((job_id, leased_by) for job_id, leased_by in pairs)
             case {"t": "late", "j": pairs}:
                 self._leases.limit(
-                    ((job_id, leased_by) for job_id, leased_by in pairs), to_s=self._options.ack_retry_s
+                    ((job_id, leased_by) for job_id, leased_by in pairs), duration_s=self._options.ack_retry_s
                 )
             case {"t": "extend", "j": pairs, "s": seconds}:
-                self._leases.limit(((job_id, leased_by) for job_id, leased_by in pairs), to_s=seconds)
+                self._leases.limit(((job_id, leased_by) for job_id, leased_by in pairs), duration_s=seconds)
             case {"t": "status"}:
                 member.status = message
                 member.claimed_at = self._services.clock.now()
@@ -365,28 +365,28 @@ class Supervisor:
             case {"t": "ready", "incarnation": incarnation}:
                 self._on_ready(member, incarnation)
 
-    def _on_ready(self, member: Member, incarnation: str) -> None:
+    def _on_ready(self, member: PoolMember, incarnation: str) -> None:
         worker_log.info("%s is ready.", member)
         member.incarnation = incarnation
-        member.born_at = member.claimed_at = self._services.clock.now()
+        member.ready_at = member.claimed_at = self._services.clock.now()
         if self._rows is not None:
-            member.tell({"t": "queues", "q": self._rows})
+            member.send({"t": "queues", "q": self._rows})
         if self._is_paused:
-            member.tell({"t": "hold", "on": True})
+            member.send({"t": "hold", "on": True})
         if self._is_stopping():
-            member.tell({"t": "stop", "grace": self._options.shutdown_grace_s})
+            member.send({"t": "stop", "grace": self._options.shutdown_grace_s})
             return
-        self._pool.became_ready(member)
+        self._pool.mark_ready(member)
 
     def _broadcast(self, message: Message) -> None:
         for member in list(self._pool.members):
             if member.state == "ready":
-                member.tell(message)
+                member.send(message)
 
     def _send_lost(self, owner: int, leases: Sequence[Lease]) -> None:
         for member in list(self._pool.members):
             if member.number == owner:
-                member.tell({"t": "lost", "j": [lease.key for lease in leases]})
+                member.send({"t": "lost", "j": [lease.key for lease in leases]})
 
     def _touch_alive_file(self) -> None:
         """Set the liveness file's modification time to the last activity of the slowest claim loop."""
@@ -394,7 +394,7 @@ class Supervisor:
         if file is None or time.monotonic() < self._alive_at:
             return
         self._alive_at = time.monotonic() + CHECK_S
-        timestamp = last_turn(self._pool.members, now=self._services.clock.now()).timestamp()
+        timestamp = oldest_claim_time(self._pool.members, now=self._services.clock.now()).timestamp()
         with contextlib.suppress(OSError):  # The liveness probe will report the stale file.
             file.touch()
             os.utime(file, (timestamp, timestamp))
@@ -416,9 +416,9 @@ class Supervisor:
         try:
             self._renewer.catch_up()
         except Unavailable:
-            self._sweeper.note_outage()
+            self._sweeper.record_outage()
             raise
-        self._sweeper.turn()
+        self._sweeper.run_once()
 
     def _sync(self) -> None:
         """Reload the stored queue options and send any changes to the worker processes (§3)."""
@@ -431,10 +431,10 @@ class Supervisor:
 
     def _write_heartbeats(self) -> None:
         for member in list(self._pool.members):
-            if member.born_at is not None:
-                self._services.storage.beat(self._node_row(member))
+            if member.ready_at is not None:
+                self._services.storage.heartbeat(self._node_row(member))
 
-    def _node_row(self, member: Member) -> NodeRow:
+    def _node_row(self, member: PoolMember) -> NodeRow:
         counts: dict[str, Any] = {
             key: member.status[key] for key in ("running", "free", "stuck", "ran") if key in member.status
         }
@@ -448,7 +448,7 @@ class Supervisor:
         return NodeRow(
             incarnation=member.incarnation,
             node=self._options.node_name,
-            started_at=member.born_at or now,
+            started_at=member.ready_at or now,
             beat_at=now,
             claimed_at=member.claimed_at,
             facts=stats,
@@ -486,7 +486,7 @@ class Supervisor:
         self._broadcast({"t": "hold", "on": self._is_paused})
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        if not self._signals or time.monotonic() - self._signalled_at > AGAIN_S:
+        if not self._signals or time.monotonic() - self._signalled_at > SIGNAL_DEBOUNCE_S:
             self._signals += 1
             self._signalled_at = time.monotonic()
         self._wake()
@@ -498,7 +498,7 @@ class Supervisor:
 
     def _handle_signals(self) -> None:
         if self._signals and not self._is_stopping():
-            text = stop_text(len(self._leases), self._options.shutdown_grace_s)
+            text = format_stop_message(len(self._leases), self._options.shutdown_grace_s)
             worker_log.debug("%s", text)
             self._echo(text)
             self._begin_stop()
@@ -529,7 +529,7 @@ class Supervisor:
             self._pool.kill_all()
 
 
-def last_turn(members: Iterable[Member], *, now: datetime) -> datetime:
+def oldest_claim_time(members: Iterable[PoolMember], *, now: datetime) -> datetime:
     """Return when the slowest claim loop was last active, or ``now`` if no process is ready.
 
     Draining processes are excluded, because they no longer claim and may take hours to finish their jobs.
@@ -538,7 +538,7 @@ def last_turn(members: Iterable[Member], *, now: datetime) -> datetime:
     return min((timestamp for timestamp in times if timestamp is not None), default=now)
 
 
-def stop_text(running: int, grace_s: float) -> str:
+def format_stop_message(running: int, grace_s: float) -> str:
     if not running:
         return "Stopping. No jobs are running."
     jobs = format_count(running, "job")

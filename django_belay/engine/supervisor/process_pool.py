@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
-from django_belay.contract.backoff import Patience
+from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
 from django_belay.engine.launcher import MarkedProcess, describe_exit
 from django_belay.engine.telemetry import worker_log
@@ -17,14 +17,14 @@ from django_belay.engine.telemetry import worker_log
 #: The exit code of a worker process whose settings are invalid, so that a restart would not help.
 EXIT_CONFIG = 78
 START_TIMEOUT_S = 120.0
-FAILED_STARTS = 5
-STEADY_S = 60.0
+MAX_FAILED_STARTS = 5
+BACKOFF_RESET_S = 60.0
 
 Spawn = Callable[[], tuple[MarkedProcess, Channel]]
 
 
 @dataclass(slots=True, eq=False)
-class Member:
+class PoolMember:
     """The supervisor's record of one worker process."""
 
     number: int
@@ -33,18 +33,20 @@ class Member:
     started_at: float
     state: Literal["starting", "ready", "draining"] = "starting"
     incarnation: str = ""
-    born_at: datetime | None = None
+    ready_at: datetime | None = None
     claimed_at: datetime | None = None
     status: dict[str, Any] = field(default_factory=dict)
-    replaces: Member | None = None
+    replaces: PoolMember | None = None
     is_replaced: bool = False
     is_dismissed: bool = False  # Killed during startup because the worker is stopping.
 
-    def tell(self, message: Message) -> None:
+    def send(self, message: Message) -> None:
         """Send a message to the process. Ignore a closed channel, because ``reap()`` detects the exit."""
         with suppress(ChannelClosed):
             if message["t"] == "poke":
-                self.channel.offer(message)  # If the poke is dropped, the process finds the jobs by polling.
+                self.channel.try_send(
+                    message
+                )  # If the poke is dropped, the process finds the jobs by polling.
             else:
                 self.channel.send(message)
 
@@ -56,7 +58,7 @@ class CannotStart(Exception):
     """Worker processes exit during startup, and restarting them does not help."""
 
 
-class Crew:
+class ProcessPool:
     """Keeps a fixed number of worker processes running.
 
     A crashed process is restarted with backoff. A recycled process works until its replacement is ready.
@@ -65,18 +67,18 @@ class Crew:
     def __init__(self, spawn: Spawn, size: int) -> None:
         self._spawn = spawn
         self._size = size
-        self._backoff = Patience(0.5, 30.0)
+        self._backoff = ExponentialBackoff(0.5, 30.0)
         self._start_at = 0.0
         self._failed_starts = 0
         self._last_number = 0
-        self.members: list[Member] = []
+        self.members: list[PoolMember] = []
 
-    def fill(self) -> list[Member]:
+    def fill(self) -> list[PoolMember]:
         """Start and return the processes needed to reach the pool's size."""
         serving = [m for m in self.members if m.state != "draining" and not self._is_pending_replacement(m)]
         if len(serving) >= self._size or time.monotonic() < self._start_at:
             return []
-        started: list[Member] = []
+        started: list[PoolMember] = []
         try:
             while len(serving) + len(started) < self._size:
                 started.append(self._start(None))
@@ -85,11 +87,11 @@ class Crew:
             worker_log.error("Could not start a worker process; will retry: %s", error)
         return started
 
-    def recycle(self, member: Member, why: str) -> Member | None:
+    def recycle(self, member: PoolMember, reason: str) -> PoolMember | None:
         """Start and return a replacement for a process, or return ``None`` if that is not possible now."""
         if member.is_replaced or member.state != "ready" or time.monotonic() < self._start_at:
             return None
-        worker_log.info("%s is being replaced because %s.", member, why)
+        worker_log.info("%s is being replaced because %s.", member, reason)
         try:
             replacement = self._start(member)
         except OSError as error:
@@ -98,7 +100,7 @@ class Crew:
         member.is_replaced = True
         return replacement
 
-    def became_ready(self, member: Member) -> None:
+    def mark_ready(self, member: PoolMember) -> None:
         """Mark a process as ready, and drain the process that it replaces."""
         self._failed_starts = 0
         member.state = "ready"
@@ -107,20 +109,20 @@ class Crew:
         if old is not None and old in self.members:
             self.drain(old)
 
-    def drain(self, member: Member) -> None:
+    def drain(self, member: PoolMember) -> None:
         member.state = "draining"
-        member.tell({"t": "drain"})
+        member.send({"t": "drain"})
 
-    def stop(self, member: Member, grace_s: float) -> None:
+    def stop(self, member: PoolMember, grace_s: float) -> None:
         """Stop a process gracefully, or kill it if it is still starting and therefore has no jobs."""
         if member.state == "starting":
             member.process.kill()
             member.is_dismissed = True
         else:
-            member.tell({"t": "stop", "grace": grace_s})
+            member.send({"t": "stop", "grace": grace_s})
         member.state = "draining"
 
-    def reap(self) -> list[Member]:
+    def reap(self) -> list[PoolMember]:
         """Remove and return the processes that have exited. Raise ``CannotStart`` if none can start."""
         self._kill_slow_starters()
         exited = [member for member in self.members if member.process.poll() is not None]
@@ -138,15 +140,15 @@ class Crew:
     def has_ready(self) -> bool:
         return any(member.state == "ready" for member in self.members)
 
-    def _is_pending_replacement(self, member: Member) -> bool:
+    def _is_pending_replacement(self, member: PoolMember) -> bool:
         """Return whether this process replaces another that is still claiming jobs."""
         old = member.replaces
         return old is not None and old in self.members and old.state != "draining"
 
-    def _start(self, replaces: Member | None) -> Member:
+    def _start(self, replaces: PoolMember | None) -> PoolMember:
         process, channel = self._spawn()
         self._last_number += 1
-        member = Member(
+        member = PoolMember(
             number=self._last_number,
             process=process,
             channel=channel,
@@ -162,7 +164,7 @@ class Crew:
                 worker_log.error("%s did not start within %.0f s; killing it.", member, START_TIMEOUT_S)
                 member.process.kill()
 
-    def _handle_exit(self, member: Member) -> None:
+    def _handle_exit(self, member: PoolMember) -> None:
         code = member.process.returncode
         if member.is_dismissed or (member.state == "draining" and code == 0):
             worker_log.info("%s stopped.", member)
@@ -171,16 +173,16 @@ class Crew:
             self._handle_failed_start(member, code)
         else:
             worker_log.error("%s stopped unexpectedly: it %s.", member, describe_exit(code))
-            if time.monotonic() - member.started_at > STEADY_S:
+            if time.monotonic() - member.started_at > BACKOFF_RESET_S:
                 self._backoff.reset()
         self._start_at = time.monotonic() + self._backoff.next_s()
 
-    def _handle_failed_start(self, member: Member, code: int) -> None:
+    def _handle_failed_start(self, member: PoolMember, code: int) -> None:
         self._failed_starts += 1
         worker_log.error("%s %s during startup.", member, describe_exit(code))
         if member.replaces is not None:
             member.replaces.is_replaced = False  # Keep the old process and try to replace it again later.
-        is_fatal = code == EXIT_CONFIG or self._failed_starts >= FAILED_STARTS
+        is_fatal = code == EXIT_CONFIG or self._failed_starts >= MAX_FAILED_STARTS
         if is_fatal and not self.has_ready():
             if code == EXIT_CONFIG:
                 raise CannotStart("The settings are invalid. See the errors above.")

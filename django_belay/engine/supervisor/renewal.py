@@ -14,7 +14,7 @@ from django_belay.engine.telemetry import lease_log
 from django_belay.storage.base import Storage
 
 BATCH = 500
-ASK_AGAIN = 4
+MAX_TRIES = 4
 
 
 @dataclass(slots=True)
@@ -53,9 +53,9 @@ class HeldLeases:
             for pair in pairs:
                 self._by_lease.pop(pair, None)
 
-    def limit(self, pairs: Iterable[LeaseKey], *, to_s: float) -> None:
+    def limit(self, pairs: Iterable[LeaseKey], *, duration_s: float) -> None:
         """Renew these leases for only ``duration_s`` more seconds, replacing any previous limit."""
-        until = time.monotonic() + to_s
+        until = time.monotonic() + duration_s
         with self._lock:
             for pair in pairs:
                 if (held := self._by_lease.get(pair)) is not None:
@@ -114,12 +114,12 @@ class Renewer:
     def catch_up(self) -> None:
         """Renew immediately if renewal is overdue, for example after the machine was suspended."""
         if self._is_late():
-            self.turn()
+            self.run_once()
 
     def _is_late(self) -> bool:
         return self._clock.now() - self._renewed_at > self._ttl * 2 / 3
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         for lease in self._held.take_expired():
             lease_log.warning(
                 "Stopped renewing the lease of job %s: it timed out, or its outcome could not be stored.",
@@ -136,7 +136,7 @@ class Renewer:
 
     def _renew(self, held: list[tuple[Lease, int]]) -> None:
         remaining = dict(held)
-        for tries in range(ASK_AGAIN):
+        for tries in range(MAX_TRIES):
             until = self._clock.now() + self._ttl
             renewal = self._storage.renew_leases(list(remaining), until=until)
             self._report_lost([(lease, remaining[lease]) for lease in remaining if lease.key in renewal.lost])

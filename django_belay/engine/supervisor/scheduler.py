@@ -25,11 +25,11 @@ JobBuilder: TypeAlias = Callable[[CronRow, datetime], NewJob]
 # A slot counts as on time for this long, regardless of the scheduler's interval.
 ON_TIME = timedelta(minutes=1)
 # A timestamp this far in the future comes from a wrong clock rather than normal skew.
-AHEAD = timedelta(hours=1)
+MAX_CLOCK_SKEW = timedelta(hours=1)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class Fired:
+class FiredSlot:
     """A scheduled time for which this scheduler enqueued a job."""
 
     name: str
@@ -89,7 +89,7 @@ class Scheduler:
     def tick(self) -> None:
         self.fire_due()
 
-    def fire_due(self) -> list[Fired]:
+    def fire_due(self) -> list[FiredSlot]:
         """Fire the slots since the last tick, and missed slots according to each catch-up policy.
 
         An invalid schedule is logged once and does not affect the others.
@@ -102,7 +102,7 @@ class Scheduler:
         last_slots = self._storage.last_cron_slots()
         self._edited_at = self._edits.sync((entries[name] for name in self._settings), last_slots, now)
         self._forget_all_but(entries)
-        fired: list[Fired] = []
+        fired: list[FiredSlot] = []
         blocked: Unavailable | None = None
         for entry in entries.values():
             try:
@@ -117,7 +117,7 @@ class Scheduler:
         self._ticked_at = now
         return fired
 
-    def _try_entry(self, entry: CronRow, last: datetime | None, now: datetime) -> list[Fired]:
+    def _try_entry(self, entry: CronRow, last: datetime | None, now: datetime) -> list[FiredSlot]:
         try:
             fired = self._fire_entry(entry, last, now)
         except Unavailable:
@@ -132,7 +132,7 @@ class Scheduler:
             self._logged.pop(entry.name, None)
         return fired
 
-    def _fire_entry(self, entry: CronRow, last: datetime | None, now: datetime) -> list[Fired]:
+    def _fire_entry(self, entry: CronRow, last: datetime | None, now: datetime) -> list[FiredSlot]:
         if entry.paused:
             # Slots that pass during a pause are not caught up.
             self._handled_until[entry.name] = now
@@ -160,7 +160,7 @@ class Scheduler:
 
     def _fire_slots(
         self, entry: CronRow, slots: list[datetime], last: datetime | None, now: datetime
-    ) -> list[Fired]:
+    ) -> list[FiredSlot]:
         job = self._build(entry, now)
         fired = []
         for slot in slots:
@@ -170,7 +170,7 @@ class Scheduler:
                 continue
             inserted = self._storage.fire_cron(replace(job, cron_name=entry.name, cron_slot=slot), now=now)
             if inserted is not None:
-                fired.append(Fired(name=entry.name, slot=slot, inserted=inserted))
+                fired.append(FiredSlot(name=entry.name, slot=slot, inserted=inserted))
                 _log_fired(entry, slot, inserted)
         return fired
 
@@ -208,7 +208,7 @@ class Scheduler:
 
 
 def _is_ahead(timestamp: datetime | None, now: datetime) -> bool:
-    return timestamp is not None and timestamp > now + AHEAD
+    return timestamp is not None and timestamp > now + MAX_CLOCK_SKEW
 
 
 def _changed_at(entry: CronRow, now: datetime) -> datetime:

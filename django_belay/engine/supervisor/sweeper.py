@@ -15,11 +15,11 @@ from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Retried
 from django_belay.engine.clock import Clock
 from django_belay.engine.execution.deferred_failures import defer_failure, enqueue_deferred
-from django_belay.engine.execution.on_failure import follow_ups
+from django_belay.engine.execution.on_failure import build_follow_ups
 from django_belay.engine.execution.outcomes import default_delay
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import Stored, call_hook, job_facts, sweeper_log
+from django_belay.engine.telemetry import StoredOutcome, call_hook, job_log_fields, sweeper_log
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import Applied, Reclaimed, Storage
 
@@ -51,7 +51,7 @@ class Sweeper:
         self._is_late = False
         self._warned_pid: object = None
 
-    def turn(self) -> int:
+    def run_once(self) -> int:
         """Sweep once, unless this node's clock is skewed, and return the number of changed rows.
 
         Raises:
@@ -64,12 +64,12 @@ class Sweeper:
         try:
             return self._sweep()
         except Unavailable:
-            self.note_outage()
+            self.record_outage()
             raise
         finally:
             self._swept_at = self._clock.now()
 
-    def note_outage(self) -> None:
+    def record_outage(self) -> None:
         """Record an outage, so that workers get time to renew their leases before the next reclaim."""
         self._had_outage = True
 
@@ -150,7 +150,7 @@ class Sweeper:
             batch = self._storage.reclaim_expired(
                 now=self._clock.now(),
                 backoff=default_delay,
-                follow_ups=partial(follow_ups, self._services, error="lease_expired"),
+                follow_ups=partial(build_follow_ups, self._services, error="lease_expired"),
                 limit=RECLAIM_BATCH,
             )
             if time.monotonic() - started > self._options.renew_interval_s:
@@ -173,7 +173,7 @@ class Sweeper:
                 if reclaimed.state == "ready"
                 else Failed(error=error)
             )
-            call_hook(hooks.job_finished, job, Stored(outcome, Applied(job.id, reclaimed.state)), 0.0)
+            call_hook(hooks.job_finished, job, StoredOutcome(outcome, Applied(job.id, reclaimed.state)), 0.0)
         if wanted:
             call_hook(hooks.thread_ended)  # Close the connections that receivers opened.
 
@@ -194,13 +194,15 @@ class Sweeper:
             reclaimed.kind,
             reclaimed.leased_by or "an unknown worker",
             reclaimed.state,
-            extra=job_facts(job) if job else {"belay_job_id": reclaimed.job_id, "belay_kind": reclaimed.kind},
+            extra=job_log_fields(job)
+            if job
+            else {"belay_job_id": reclaimed.job_id, "belay_kind": reclaimed.kind},
         )
         return job
 
     def _check_transactions(self) -> int:
         """Warn once about each long-running transaction, which blocks vacuum and slows claims."""
-        stats = self._storage.facts()
+        stats = self._storage.stats()
         age_s, pid = stats.get("transaction_s"), stats.get("transaction_pid")
         is_old = isinstance(age_s, float) and age_s > OLD_TRANSACTION_S
         if is_old and pid != self._warned_pid:

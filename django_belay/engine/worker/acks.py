@@ -10,19 +10,19 @@ from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from queue import Empty, SimpleQueue
 
-from django_belay.contract.backoff import Patience
+from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.job import Lease, LeaseKey
 from django_belay.engine.clock import Clock
-from django_belay.engine.telemetry import Stored, format_count, worker_log
+from django_belay.engine.telemetry import StoredOutcome, format_count, worker_log
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Storage
 
-GROUP = 200
+MAX_GROUP_SIZE = 200
 IDLE_WAIT_S = 0.5
 #: Under load, wait this long for more acks, because each group costs a commit.
 GATHER_S = 0.002
 #: The minimum retry period while storage is available. A lease renewal can briefly lock a job's row.
-LEAST_RETRY_S = 5.0
+MIN_RETRY_S = 5.0
 
 
 @dataclass(slots=True)
@@ -34,7 +34,7 @@ class _Delayed:
     is_simplified: bool = False
 
 
-class Acknowledger:
+class AckWriter:
     """Accepts acks from any thread and writes them from a single thread.
 
     Acks that arrive during a write form the next group, so groups grow with the load. During an outage, acks
@@ -62,10 +62,10 @@ class Acknowledger:
         self._delayed: deque[_Delayed] = deque()
         self._lock = threading.Lock()
         self._unwritten: dict[LeaseKey, Ack] = {}
-        self._awaited: dict[LeaseKey, Future[Stored | None]] = {}
+        self._awaited: dict[LeaseKey, Future[StoredOutcome | None]] = {}
         self._unwritten_lock = threading.Lock()
-        self._outage_backoff = Patience(0.1, 5.0)
-        self._contention_backoff = Patience(0.02, 5.0)
+        self._outage_backoff = ExponentialBackoff(0.1, 5.0)
+        self._contention_backoff = ExponentialBackoff(0.02, 5.0)
         self._retry_at = 0.0
         self._is_down = False
         self._is_busy = False
@@ -75,7 +75,7 @@ class Acknowledger:
         self._track(ack)
         self._inbox.put(ack)
 
-    def submit(self, acks: Sequence[Ack], wait: bool) -> list[Stored | None]:
+    def submit(self, acks: Sequence[Ack], wait: bool) -> list[StoredOutcome | None]:
         """Queue acks. With ``wait``, block until they are written and return what each one stored."""
         futures = [self._awaited.setdefault(ack.lease.key, Future()) for ack in acks if wait]
         for ack in acks:
@@ -105,7 +105,7 @@ class Acknowledger:
         """Wake the writer thread if it is waiting for acks."""
         self._inbox.put(None)
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         """Write one group of acks, or wait for acks to arrive."""
         if self._delayed and time.monotonic() >= self._retry_at:
             self._send_delayed()
@@ -135,7 +135,7 @@ class Acknowledger:
                 group.append(first)
                 if self._is_busy:
                     time.sleep(GATHER_S)
-            while len(group) < GROUP:
+            while len(group) < MAX_GROUP_SIZE:
                 ack = self._inbox.get_nowait()
                 if ack is not None:
                     group.append(ack)
@@ -146,7 +146,7 @@ class Acknowledger:
 
     def _send_delayed(self) -> None:
         with self._lock:
-            group = [self._delayed.popleft() for _ in range(min(GROUP, len(self._delayed)))]
+            group = [self._delayed.popleft() for _ in range(min(MAX_GROUP_SIZE, len(self._delayed)))]
         now = time.monotonic()
         if expired := [entry for entry in group if entry.give_up_at < now]:
             self._give_up(expired)
@@ -200,7 +200,7 @@ class Acknowledger:
             self._end_outage()
         for index, failure in error.failures.items():
             if isinstance(failure, Contended):
-                self._delay([entries[index]], min_retry_s=LEAST_RETRY_S)
+                self._delay([entries[index]], min_retry_s=MIN_RETRY_S)
             elif isinstance(failure, Unavailable):
                 self._delay([entries[index]])
             else:
@@ -214,7 +214,7 @@ class Acknowledger:
         written = [(entry.ack, result) for entry, result in pairs if result is not None]
         for ack, result in written:
             if future := self._awaited.pop(ack.lease.key, None):
-                future.set_result(Stored.of(ack, result))
+                future.set_result(StoredOutcome.from_ack(ack, result))
         self._finish([ack.lease for ack, _ in written])
 
     def _finish(self, leases: Sequence[Lease]) -> None:
@@ -260,7 +260,7 @@ class Acknowledger:
 
     def _replace(self, entry: _Delayed, fallback: Ack) -> None:
         self._track(fallback)
-        self._delay([_Delayed(fallback, self._give_up_at(LEAST_RETRY_S), is_simplified=True)])
+        self._delay([_Delayed(fallback, self._give_up_at(MIN_RETRY_S), is_simplified=True)])
 
     def _delay(self, entries: Sequence[_Delayed], *, min_retry_s: float = 0.0) -> None:
         fresh = [entry for entry in entries if not entry.give_up_at]

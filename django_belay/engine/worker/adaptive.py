@@ -17,12 +17,12 @@ class AdaptiveLimits:
     def __init__(self) -> None:
         self._current: dict[str, int] = {}
 
-    def of(self, queues: Mapping[str, QueueOptions]) -> dict[str, int]:
+    def get_limits(self, queues: Mapping[str, QueueOptions]) -> dict[str, int]:
         """Return each queue's current concurrency, clamped to its latest minimum and maximum."""
         return {name: self._current_limit(name, queue) for name, queue in queues.items()}
 
-    def note_round(
-        self, name: str, queue: QueueOptions, *, room: int, asked: int, got: int, is_idle: bool
+    def record_round(
+        self, name: str, queue: QueueOptions, *, capacity: int, requested: int, claimed: int, is_idle: bool
     ) -> None:
         """Adjust a queue's concurrency after a claim round.
 
@@ -34,7 +34,7 @@ class AdaptiveLimits:
         if queue.min_limit is None:
             return
         limit = self._current_limit(name, queue)
-        if got and got >= asked >= room:
+        if claimed and claimed >= requested >= capacity:
             self._current[name] = min(limit * 2, queue.limit)
         elif is_idle:
             self._current[name] = max(limit // 2, queue.min_limit)

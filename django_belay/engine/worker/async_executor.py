@@ -36,13 +36,13 @@ class AsyncExecutor:
         services: Services,
         runner: Runner,
         *,
-        ended: Callable[[AsyncRun, Sequence[Ack]], None],
-        failed: Callable[[AsyncRun, BaseException], Sequence[Ack]],
+        on_finished: Callable[[AsyncRun, Sequence[Ack]], None],
+        on_error: Callable[[AsyncRun, BaseException], Sequence[Ack]],
     ) -> None:
         self._services = services
         self._runner = runner
-        self._on_finished = ended
-        self._on_error = failed
+        self._on_finished = on_finished
+        self._on_error = on_error
         self._blocking = BlockingCalls(
             min(services.options.concurrency, MAX_BLOCKING_THREADS), services.hooks
         )
@@ -58,7 +58,7 @@ class AsyncExecutor:
         """Queue a run, which starts at the next call of ``ensure_threads()``."""
         self._queued.append(run)
 
-    def staff(self) -> None:
+    def ensure_threads(self) -> None:
         """Start the queued runs and the threads that they need.
 
         Raise ``RuntimeError`` or ``OSError`` if no thread or file descriptor is available.
@@ -72,7 +72,7 @@ class AsyncExecutor:
             self._thread = thread
         while self._queued and self._loop is not None:
             self._loop.call_soon_threadsafe(self._spawn, self._queued.popleft())
-        self._blocking.staff()
+        self._blocking.ensure_threads()
 
     def stop(self) -> None:
         """Stop the event loop and abandon the remaining tasks, whose jobs have already been released."""
@@ -99,7 +99,7 @@ class AsyncExecutor:
             return 0.0
         return time.monotonic() - self._pinged_at
 
-    def where(self) -> str:
+    def format_stack(self) -> str:
         """Return the innermost stack frames of the event loop's thread."""
         frame = sys._current_frames().get(self._thread.ident or 0) if self._thread else None
         return "".join(traceback.format_stack(frame)[-4:]) if frame else ""
@@ -135,7 +135,7 @@ class AsyncExecutor:
 
     async def _execute(self, run: AsyncRun) -> list[Ack]:
         context = JobContext(run, self._services)
-        park_acks = await self._blocking.call(lambda: self._runner.before(run, context))
+        park_acks = await self._blocking.call(lambda: self._runner.start_or_park(run, context))
         if park_acks:
             return park_acks
         started = time.perf_counter()
@@ -147,7 +147,7 @@ class AsyncExecutor:
             failure = error
         run.end()
         return await self._blocking.call(
-            lambda: self._runner.conclude(
+            lambda: self._runner.finish_attempt(
                 run, context, lambda: _return_or_raise(result, failure), started=started
             )
         )

@@ -17,12 +17,12 @@ from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, worker_log
-from django_belay.engine.worker.acks import Acknowledger
+from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.async_executor import AsyncExecutor
-from django_belay.engine.worker.isolated_executor import Isolation
-from django_belay.engine.worker.leases import LeaseBook
+from django_belay.engine.worker.isolated_executor import IsolatedExecutor
+from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.slots import Slots
-from django_belay.engine.worker.timeouts import RESEND_S, Watch
+from django_belay.engine.worker.timeouts import RESEND_S, Watchdog
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack
 
@@ -42,27 +42,27 @@ class Executor:
         services: Services,
         runner: Runner,
         *,
-        acks: Acknowledger,
-        leases: LeaseBook,
+        acks: AckWriter,
+        leases: LeaseTracker,
         slots: Slots,
-        watch: Watch,
+        watchdog: Watchdog,
     ) -> None:
         self._services = services
         self._runner = runner
         self._acks = acks
         self._leases = leases
         self._slots = slots
-        self._watchdog = watch
+        self._watchdog = watchdog
         self._queue: SimpleQueue[Run | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._threads_lock = threading.Lock()
         self._lacks_threads = False
         self._active: dict[LeaseKey, Run] = {}
-        self.isolation: Isolation | None = None  # If None, isolated jobs run in threads.
+        self.isolation: IsolatedExecutor | None = None  # If None, isolated jobs run in threads.
         self._async_runs: dict[LeaseKey, AsyncRun] = {}
-        self._async = AsyncExecutor(services, runner, ended=self._on_finished, failed=self._on_error)
+        self._async = AsyncExecutor(services, runner, on_finished=self._on_finished, on_error=self._on_error)
         self._abandoned: set[Run] = set()  # Each still occupies a thread.
-        watch.on_abandoned = self._finish_abandoned
+        watchdog.on_abandoned = self._finish_abandoned
 
     def start(self, run: Run) -> None:
         """Start a run for which the claim loop has reserved a slot."""
@@ -76,13 +76,13 @@ class Executor:
             self._async.start(run)
         else:
             self._queue.put(run)
-        self.staff()
+        self.ensure_threads()
 
-    def staff(self) -> None:
+    def ensure_threads(self) -> None:
         """Start the threads that the active runs need. If that fails, the next call tries again."""
         with self._threads_lock:
             try:
-                self._async.staff()  # First, so that a shortage of threads does not hold up async jobs.
+                self._async.ensure_threads()  # First, so that a shortage of threads does not hold up async jobs.
                 while len(self._threads) < self._threads_needed():
                     self._add_thread()
             except (RuntimeError, OSError) as error:  # A system limit was reached.
@@ -120,8 +120,8 @@ class Executor:
         """Return the seconds for which the event loop has been unresponsive."""
         return self._async.blocked_s()
 
-    def where_blocked(self) -> str:
-        return self._async.where()
+    def format_event_loop_stack(self) -> str:
+        return self._async.format_stack()
 
     def active(self) -> list[Run]:
         """Return the unfinished runs."""

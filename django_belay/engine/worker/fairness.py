@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 
 def share_slots(
-    free: int, rooms: Sequence[tuple[str, int]], *, quiet: Collection[str] = ()
+    free: int, capacities: Sequence[tuple[str, int]], *, quiet: Collection[str] = ()
 ) -> dict[str, int]:
     """Divide free slots equally among queues, redistributing the slots that a queue cannot use.
 
@@ -14,7 +14,7 @@ def share_slots(
         capacities: Each queue with the number of jobs it may still start. Earlier queues win scarce slots.
         quiet: Recently empty queues, which get at most one slot while other queues are busy.
     """
-    open_queues = [(queue, capacity) for queue, capacity in rooms if capacity > 0]
+    open_queues = [(queue, capacity) for queue, capacity in capacities if capacity > 0]
     if quiet and not all(queue in quiet for queue, _ in open_queues):
         open_queues = [(queue, 1 if queue in quiet else capacity) for queue, capacity in open_queues]
     shares: dict[str, int] = {}
@@ -32,18 +32,18 @@ def share_slots(
     return shares
 
 
-def in_turn(
-    rooms: Sequence[tuple[str, int]], turn: int, *, quiet: Collection[str] = ()
+def rotate_queues(
+    capacities: Sequence[tuple[str, int]], offset: int, *, quiet: Collection[str] = ()
 ) -> list[tuple[str, int]]:
     """Return the queues with capacity, rotated by ``offset``, with recently empty queues last.
 
     Busy queues rotate separately. Otherwise a queue listed after five empty, paused or full queues would get
     the only free slot six times as often as the others.
     """
-    busy = [entry for entry in rooms if entry[1] > 0 and entry[0] not in quiet]
+    busy = [entry for entry in capacities if entry[1] > 0 and entry[0] not in quiet]
     return [
-        *_rotate(busy, turn),
-        *_rotate([entry for entry in rooms if entry[1] > 0 and entry[0] in quiet], turn),
+        *_rotate(busy, offset),
+        *_rotate([entry for entry in capacities if entry[1] > 0 and entry[0] in quiet], offset),
     ]
 
 
@@ -54,7 +54,7 @@ def _rotate(capacities: Sequence[tuple[str, int]], offset: int) -> list[tuple[st
     return [*capacities[start:], *capacities[:start]]
 
 
-def rooms_of(
+def get_capacities(
     limits: Mapping[str, int], running: Mapping[str, int], order: Sequence[str]
 ) -> list[tuple[str, int]]:
     """Return each queue in ``order`` with the number of jobs it may still start in this process."""

@@ -23,7 +23,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 REQUEST: Final = struct.Struct("!cQ")
-ANSWER: Final = struct.Struct("!Qi")
+RESPONSE: Final = struct.Struct("!Qi")
 RUN: Final = b"r"
 KILL: Final = b"k"
 _BUFFERED_FILES: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
@@ -139,7 +139,7 @@ class ForkServer:
 
     def _report_exit(self, token: int, status: int) -> None:
         with contextlib.suppress(OSError):  # If the worker process is gone, the loop exits at its next read.
-            self._control.sendall(ANSWER.pack(token, status))
+            self._control.sendall(RESPONSE.pack(token, status))
 
 
 def _kill_group(pid: int) -> None:

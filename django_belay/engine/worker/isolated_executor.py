@@ -29,8 +29,8 @@ from django_belay.engine.queue_table import QueueState
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
-from django_belay.engine.worker.forkserver import ANSWER, KILL, REQUEST, RUN
-from django_belay.engine.worker.timeouts import Watch
+from django_belay.engine.worker.forkserver import KILL, REQUEST, RESPONSE, RUN
+from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import LeaseLost, Shutdown, Snooze, Timeout
 from django_belay.storage.base import Ack
 
@@ -40,7 +40,7 @@ Spawn = Callable[[], "tuple[subprocess.Popen[bytes], Channel]"]
 START_S = 60.0
 # The time that a job's process has to flush its buffers and exit.
 EXIT_S = 10.0
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,12 +53,12 @@ class Assignment:
     queues: QueueState
 
 
-class Isolation:
+class IsolatedExecutor:
     """Runs isolated jobs through a fork server, which is restarted if it exits."""
 
-    def __init__(self, services: Services, runner: Runner, watch: Watch, spawn: Spawn) -> None:
+    def __init__(self, services: Services, runner: Runner, watchdog: Watchdog, spawn: Spawn) -> None:
         self._services = services
-        self._watchdog = watch
+        self._watchdog = watchdog
         self._runner = runner
         self._spawn = spawn
         self._lock = threading.Lock()
@@ -136,7 +136,7 @@ class Isolation:
     def _await_message(self, connection: Connection, server: _ForkServerClient, token: int) -> bool:
         """Wait until a message or the end of the stream arrives. Return false if the process exits first."""
         # Processes that the job forked hold the socket too, so it may stay open after the exit.
-        while not connection.poll(LOOK_S):
+        while not connection.poll(POLL_INTERVAL_S):
             if server.has_exited(token):
                 return connection.poll()
         return True
@@ -184,7 +184,7 @@ class _ForkServerClient:
 
     def __init__(self, process: subprocess.Popen[bytes], channel: Channel) -> None:
         self._process = process
-        self._control = channel.end
+        self._control = channel.sock
         self._tokens = itertools.count(1)
         self._send_lock = threading.Lock()
         self._changed = threading.Condition()
@@ -192,11 +192,11 @@ class _ForkServerClient:
         self.is_gone = False
         threading.Thread(target=self._read, name="belay-forkserver", daemon=True).start()
 
-    def fork(self, end: socket.socket) -> int:
+    def fork(self, job_socket: socket.socket) -> int:
         """Request a process that runs a job over the given socket, and return the process's token."""
         token = next(self._tokens)
         with self._send_lock:
-            socket.send_fds(self._control, [REQUEST.pack(RUN, token)], [end.fileno()])
+            socket.send_fds(self._control, [REQUEST.pack(RUN, token)], [job_socket.fileno()])
         return token
 
     def kill(self, token: int) -> None:
@@ -219,9 +219,9 @@ class _ForkServerClient:
         try:
             while chunk := self._control.recv(4096):
                 data += chunk
-                while len(data) >= ANSWER.size:
-                    token, status = ANSWER.unpack_from(data)
-                    data = data[ANSWER.size :]
+                while len(data) >= RESPONSE.size:
+                    token, status = RESPONSE.unpack_from(data)
+                    data = data[RESPONSE.size :]
                     self._record_exit(token, status)
         except OSError:
             pass

@@ -18,7 +18,7 @@ from django_belay.engine.execution.runner import Runner
 from django_belay.engine.launcher import reset_signals_in_forks
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.services import Services
-from django_belay.engine.telemetry import Stored
+from django_belay.engine.telemetry import StoredOutcome
 from django_belay.engine.worker.isolated_executor import Assignment
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack
@@ -27,10 +27,10 @@ INTERRUPTIONS: dict[str, Interruption] = {"Timeout": Timeout, "Shutdown": Shutdo
 GATE_S = 1.0
 
 
-def run_job(end: socket.socket, make_services: Callable[[], Services]) -> int:
+def run_job(job_socket: socket.socket, make_services: Callable[[], Services]) -> int:
     """Run one job, send its ack and return the exit code, which is 1 if the job was interrupted."""
     reset_signals_in_forks()
-    connection = Connection(end.detach())
+    connection = Connection(job_socket.detach())
     assignment: Assignment = connection.recv()
     services = make_services()
     services.queues.state = assignment.queues
@@ -40,9 +40,9 @@ def run_job(end: socket.socket, make_services: Callable[[], Services]) -> int:
         run = ChunkRun([run])
     if assignment.memory_bytes is not None:
         limit_memory(assignment.memory_bytes)
-    replies: SimpleQueue[Sequence[Stored | None]] = SimpleQueue()
+    replies: SimpleQueue[Sequence[StoredOutcome | None]] = SimpleQueue()
 
-    def submit(acks: Sequence[Ack], wait: bool) -> Sequence[Stored | None]:
+    def submit(acks: Sequence[Ack], wait: bool) -> Sequence[StoredOutcome | None]:
         connection.send((acks, wait))
         return replies.get() if wait else ()
 
@@ -79,7 +79,10 @@ def data_bytes() -> int:
 
 
 def _handle_messages(
-    connection: Connection, run: Run, services: Services, on_stored: Callable[[Sequence[Stored | None]], None]
+    connection: Connection,
+    run: Run,
+    services: Services,
+    on_stored: Callable[[Sequence[StoredOutcome | None]], None],
 ) -> None:
     try:
         while True:

@@ -21,7 +21,7 @@ class Publisher(Protocol):
     def late(self, leases: Sequence[Lease]) -> None: ...
 
 
-class LeaseBook:
+class LeaseTracker:
     """The leases that a worker process currently holds."""
 
     def __init__(self, publisher: Publisher) -> None:

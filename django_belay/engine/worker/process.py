@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from django_belay.contract.job import Lease, LeaseKey
-from django_belay.engine.execution.on_failure import plain_failure
+from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
 from django_belay.engine.loop import Loop
@@ -21,20 +21,20 @@ from django_belay.engine.queue_table import rows_from_json
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import format_count, lease_log, worker_log
-from django_belay.engine.worker.acks import Acknowledger
+from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.executor import Executor
-from django_belay.engine.worker.isolated_executor import Isolation, Spawn
-from django_belay.engine.worker.leases import LeaseBook
+from django_belay.engine.worker.isolated_executor import IsolatedExecutor, Spawn
+from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.producer import Producer
 from django_belay.engine.worker.slots import Slots
-from django_belay.engine.worker.timeouts import Watch
+from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import LeaseLost, Shutdown, StorageError, Unavailable
 from django_belay.logs import Verbatim
 from django_belay.storage.base import AckGroupError, QueueRow
 
 STATUS_S = 1.0
 # The time that jobs get to run their finally blocks after the grace period, before they are released.
-LAST_CALL_S = 1.0
+CLEANUP_S = 1.0
 BLOCKED_WARNING_S = 2.0
 
 
@@ -74,7 +74,7 @@ class _SupervisorLink:
         self.send({"t": "extend", "j": [lease.key for lease in run.leases], "s": seconds})
 
 
-class Child:
+class WorkerProcess:
     """A process that claims, runs and acks jobs under a supervisor."""
 
     def __init__(
@@ -101,23 +101,23 @@ class Child:
         self.incarnation = incarnation
 
         self.slots = Slots()
-        self.watch = Watch(grace_s=self._options.shutdown_grace_s)
-        self.watch.on_postponed = self._link.extend
-        self.leases = LeaseBook(self._link)
-        self.acks = Acknowledger(
+        self.watchdog = Watchdog(grace_s=self._options.shutdown_grace_s)
+        self.watchdog.on_postponed = self._link.extend
+        self.leases = LeaseTracker(self._link)
+        self.acks = AckWriter(
             services.storage,
             services.clock,
             retry_s=self._options.ack_retry_s,
-            simplify=partial(plain_failure, services),
+            simplify=partial(build_fallback_ack, services),
             on_done=self.leases.release,
             on_delayed=self.leases.delay,
         )
         runner = Runner(services, self.acks.submit)
         self.executor = Executor(
-            services, runner, acks=self.acks, leases=self.leases, slots=self.slots, watch=self.watch
+            services, runner, acks=self.acks, leases=self.leases, slots=self.slots, watchdog=self.watchdog
         )
         if spawn_isolated is not None:
-            self.executor.isolation = Isolation(services, runner, self.watch, spawn_isolated)
+            self.executor.isolation = IsolatedExecutor(services, runner, self.watchdog, spawn_isolated)
         self.producer = Producer(
             services,
             runner,
@@ -125,19 +125,19 @@ class Child:
             acks=self.acks,
             leases=self.leases,
             slots=self.slots,
-            watch=self.watch,
+            watchdog=self.watchdog,
             incarnation=incarnation,
         )
-        self.producer.say_alive = self._send_status
+        self.producer.report_alive = self._send_status
         self._claim_loop = Loop("claim", self._claim, wake=self.slots.poke)
-        self._ack_loop = Loop("ack", self.acks.turn, wake=self.acks.wake)
-        self._timeout_loop = Loop("timeout", self.watch.turn, wake=self.watch.wake)
+        self._ack_loop = Loop("ack", self.acks.run_once, wake=self.acks.wake)
+        self._timeout_loop = Loop("timeout", self.watchdog.run_once, wake=self.watchdog.wake)
         self._receive_loop = Loop("link", self._receive)
         self._renew_loop = Loop(
             "renew",
             self._renew_leases,
             interval_s=self._options.renew_interval_s,
-            longest_delay_s=self._options.renew_interval_s / 2,
+            max_delay_s=self._options.renew_interval_s / 2,
         )
 
     def run(self) -> bool:
@@ -173,7 +173,7 @@ class Child:
             self._claim_once()
             return
         self._load_queues()
-        self.producer.turn()
+        self.producer.run_once()
         now = time.monotonic()
         if now - self._status_at >= STATUS_S or self.producer.is_idle:
             self._status_at = now
@@ -188,12 +188,12 @@ class Child:
         """Claim one round for ``--once`` and shut down. An outage makes the worker exit with an error."""
         try:
             self._load_queues()
-            self.producer.turn()
+            self.producer.run_once()
             is_down = self.producer.is_down
         except Unavailable as error:
             worker_log.warning("Storage is unavailable; no jobs were claimed: %s", error)
             is_down = True
-        self.producer.start_gathered(all_=True)
+        self.producer.start_due_chunks(all_=True)
         self._link.send({"t": "leaving", "down": is_down})
         self.stop(None)
 
@@ -207,7 +207,7 @@ class Child:
                 self.slots.poke()
 
     def _send_status(self) -> None:
-        stuck = self.watch.stuck
+        stuck = self.watchdog.stuck
         max_blocked_s = max(self._options.shutdown_grace_s, BLOCKED_WARNING_S)
         self._link.send(
             {
@@ -216,7 +216,7 @@ class Child:
                 "free": self._options.concurrency - self.slots.total,
                 "stuck": stuck,
                 "blocked": self.executor.blocked_s() > max_blocked_s,
-                "ran": self.slots.ended,
+                "ran": self.slots.finished,
                 "pending": self.acks.pending,
                 "idle": self.producer.is_idle,
             }
@@ -227,7 +227,7 @@ class Child:
         if is_blocked and not self._was_blocked:
             worker_log.error(
                 "A job is blocking the event loop, which stalls all async jobs in this process:\n%s",
-                Verbatim(self.executor.where_blocked()),
+                Verbatim(self.executor.format_event_loop_stack()),
             )
         self._was_blocked = is_blocked
 
@@ -266,7 +266,7 @@ class Child:
             case {"t": "queues", "q": rows}:
                 self._apply_queues(rows_from_json(rows), from_supervisor=True)
             case {"t": "hold", "on": is_on}:
-                self.producer.hold(is_on)
+                self.producer.set_paused(is_on)
             case {"t": "drain"}:
                 self.stop(None)
             case {"t": "stop", "grace": grace_s}:
@@ -292,25 +292,25 @@ class Child:
                 self._on_lease_lost(lease.key)
 
     def _on_lease_lost(self, lease: LeaseKey) -> None:
-        self.producer.gatherer.interrupt(lease, LeaseLost)
+        self.producer.chunks.interrupt(lease, LeaseLost)
         self.executor.interrupt(lease, LeaseLost)
 
     def _shut_down(self) -> bool:
         jobs_finished = self._wait_for_jobs()
         if not jobs_finished:
-            self._services.gate.close(LAST_CALL_S)
+            self._services.gate.close(CLEANUP_S)
             for run in self.executor.active():
                 run.interrupt(Shutdown)
-            self._wait(lambda: not self.executor.active(), LAST_CALL_S)
+            self._wait(lambda: not self.executor.active(), CLEANUP_S)
             self.executor.kill_isolated()
-            self._wait(lambda: not self.executor.has_isolated(), LAST_CALL_S)
+            self._wait(lambda: not self.executor.has_isolated(), CLEANUP_S)
         self._release_jobs()
         self.executor.stop_threads()
         self._ack_loop.stop()
         if not jobs_finished:
             return False  # Exit immediately, because the released jobs may already be running elsewhere.
         self._ack_loop.join(1.0)
-        return not self.watch.stuck and self.executor.join(0.2)
+        return not self.watchdog.stuck and self.executor.join(0.2)
 
     def _wait_for_jobs(self) -> bool:
         """Wait until all jobs are finished and acked, and return whether that happened in time."""
@@ -319,9 +319,9 @@ class Child:
                 return False
             if self.executor.is_stalled() and not self.acks.pending and not self._claim_loop.is_alive:
                 return False
-            self.executor.staff()
+            self.executor.ensure_threads()
             if not self._claim_loop.is_alive:
-                self.producer.start_gathered(all_=True)
+                self.producer.start_due_chunks(all_=True)
             time.sleep(0.02)
         return True
 
@@ -332,12 +332,12 @@ class Child:
 
     def _release_jobs(self) -> None:
         """Release unfinished jobs without consuming an attempt, and make a last try at the delayed acks."""
-        self.acks.flush(LAST_CALL_S)
+        self.acks.flush(CLEANUP_S)
         acks = self.acks.unwritten()
         finished = {ack.lease.key for ack in acks}
         leases = [lease for lease in self.leases.all() if lease.key not in finished]
         storage = self._services.storage
-        if leases and self._write_at_shutdown(storage.hand_back, leases, "release"):
+        if leases and self._write_at_shutdown(storage.release, leases, "release"):
             worker_log.info("Released %s for another worker to run.", format_count(len(leases), "job"))
             self.leases.release(leases)
         if acks:

@@ -9,38 +9,38 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 
-from django_belay.contract.backoff import Patience, spread
+from django_belay.contract.backoff import ExponentialBackoff, add_jitter
 from django_belay.contract.job import Job, Lease
 from django_belay.contract.outcome import Snoozed
-from django_belay.engine.chunk_run import Gatherer
-from django_belay.engine.execution.runner import Runner, unreadable
+from django_belay.engine.chunk_run import ChunkCollector
+from django_belay.engine.execution.runner import Runner, build_start_failure
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
-from django_belay.engine.worker.acks import Acknowledger
+from django_belay.engine.worker.acks import AckWriter
 from django_belay.engine.worker.adaptive import AdaptiveLimits
 from django_belay.engine.worker.executor import Executor
-from django_belay.engine.worker.fairness import in_turn, rooms_of, share_slots
+from django_belay.engine.worker.fairness import get_capacities, rotate_queues, share_slots
 from django_belay.engine.worker.isolated_executor import START_S
-from django_belay.engine.worker.leases import LeaseBook
+from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.slots import Slots
-from django_belay.engine.worker.timeouts import Watch
+from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand
 
 # The pause for a queue whose shared limits admitted no jobs. It is skipped while this process has
 # pending acks, because writing them may free capacity.
-REFUSED_PAUSE_S = 0.25
+THROTTLE_PAUSE_S = 0.25
 # The maximum backoff for a queue whose claim lock is contended. Each try delays the other queues, but
 # the backoff starts small because concurrent claims also hold the lock briefly.
-HELD_PAUSE_S = 10.0
+MAX_LOCK_BACKOFF_S = 10.0
 QUIET_AFTER = 2
 # Report liveness this often during a long wait, so that the process is not considered stuck.
-HEARD_S = 10.0
+ALIVE_INTERVAL_S = 10.0
 # Step histories are prefetched if a claim contains at least this many resumed jobs.
-MANY = 2
+MIN_PREFETCH = 2
 # The maximum number of jobs to claim from a chunk queue at once, which keeps claim rounds short.
 MAX_ROWS = 1000
 
@@ -58,10 +58,10 @@ class Producer:
         runner: Runner,
         executor: Executor,
         *,
-        acks: Acknowledger,
-        leases: LeaseBook,
+        acks: AckWriter,
+        leases: LeaseTracker,
         slots: Slots,
-        watch: Watch,
+        watchdog: Watchdog,
         incarnation: str,
     ) -> None:
         self._services = services
@@ -70,7 +70,7 @@ class Producer:
         self._acks = acks
         self._leases = leases
         self._slots = slots
-        self._watchdog = watch
+        self._watchdog = watchdog
         self._incarnation = incarnation
         self._queues: Mapping[str, QueueOptions] = {}  # A snapshot for the current round.
         self._limits: Mapping[str, int] = {}
@@ -84,41 +84,43 @@ class Producer:
             for definition in services.registry
             if definition.options.chunk is not None
         }
-        self.gatherer = Gatherer(longest_s=services.options.lease_ttl.total_seconds() / 2)
+        self.chunks = ChunkCollector(max_wait_s=services.options.lease_ttl.total_seconds() / 2)
         self._empty_rounds: dict[str, int] = {}
         self._throttled_until: dict[
             str, float
         ] = {}  # Queues at a shared limit. A finished job ends the pause.
         self._paused_until: dict[str, float] = {}  # Pauses that a finished job does not end.
-        self._lock_backoffs: defaultdict[str, Patience] = defaultdict(lambda: Patience(0.25, HELD_PAUSE_S))
+        self._lock_backoffs: defaultdict[str, ExponentialBackoff] = defaultdict(
+            lambda: ExponentialBackoff(0.25, MAX_LOCK_BACKOFF_S)
+        )
         self._rounds = 0
         # Rounds whose response was lost. They may have leased jobs that this process never received.
         self._unconfirmed: list[ClaimRound] = []
-        self._outage_backoff = Patience(0.1, 5.0)
+        self._outage_backoff = ExponentialBackoff(0.1, 5.0)
         self._last_success_at = time.monotonic()
-        self._idle_backoff = Patience(services.options.busy_poll_s, services.options.idle_poll_s)
+        self._idle_backoff = ExponentialBackoff(services.options.busy_poll_s, services.options.idle_poll_s)
         self.is_down = False
         self._is_paused = False
         self.is_idle = False
         self.claimed = 0
         #: Called periodically during a long wait.
-        self.say_alive: Callable[[], object] = lambda: None
+        self.report_alive: Callable[[], object] = lambda: None
 
-    def hold(self, is_on: bool) -> None:
+    def set_paused(self, is_paused: bool) -> None:
         """Pause or resume claiming from all queues in this process."""
-        self._is_paused = is_on
+        self._is_paused = is_paused
         self._slots.poke()
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         """Run one claim round, then wait until the next is due."""
-        for queue in self._slots.settle():
+        for queue in self._slots.apply_releases():
             if self._throttled_until.pop(queue, None) is not None:
                 self._idle_backoff.reset()  # The queue has capacity again as soon as the ack is written.
-        self._executor.staff()
-        self.start_gathered()
+        self._executor.ensure_threads()
+        self.start_due_chunks()
         free = self._free_slots()
-        if self._is_blocked() or (free <= 0 and not self.gatherer.is_open):
-            self._pause(spread(self._services.options.idle_poll_s), completions=1)
+        if self._is_blocked() or (free <= 0 and not self.chunks.is_open):
+            self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
             return
         try:
             if self.is_down:
@@ -143,7 +145,7 @@ class Producer:
         self._release_unconfirmed()
         self._rounds += 1
         self._queues = self._services.queues.served
-        self._limits = self._adaptive.of(self._queues)
+        self._limits = self._adaptive.get_limits(self._queues)
         shares = self._allocate_slots(free)
         requested = {queue: self._jobs_for_slots(queue, slots) for queue, slots in shares.items()}
         limited = [queue for queue in shares if self._queues[queue].limits.is_limited]
@@ -185,7 +187,7 @@ class Producer:
         lost = [lease for lease in leases if lease.key not in held]
         if lost:
             with suppress(AckGroupError):  # Jobs that cannot be released are reclaimed later.
-                storage.hand_back(lost, now=now)
+                storage.release(lost, now=now)
         self._unconfirmed = []
 
     def _jobs_for_slots(self, queue: str, slots: int) -> int:
@@ -193,7 +195,7 @@ class Producer:
         size = self._chunk_sizes.get(queue)
         if size is None:
             return slots
-        return min(slots * size, max(MAX_ROWS, size)) + self.gatherer.room(queue)
+        return min(slots * size, max(MAX_ROWS, size)) + self.chunks.capacity(queue)
 
     def _allocate_slots(self, free: int) -> dict[str, int]:
         now = time.monotonic()
@@ -205,12 +207,12 @@ class Producer:
             and max(self._throttled_until.get(queue, 0.0), self._paused_until.get(queue, 0.0)) <= now
         ]
         quiet = {queue for queue in order if self._empty_rounds.get(queue, 0) >= QUIET_AFTER}
-        capacities = rooms_of(self._limits, self._slots.running, order)
+        capacities = get_capacities(self._limits, self._slots.running, order)
         self._capacities = dict(capacities)
-        capacities = in_turn(capacities, self._rounds, quiet=quiet)
+        capacities = rotate_queues(capacities, self._rounds, quiet=quiet)
         shares = share_slots(free, capacities, quiet=quiet)
         # An open chunk already has a slot and can accept more jobs.
-        shares |= {queue: 0 for queue in order if queue not in shares and self.gatherer.room(queue)}
+        shares |= {queue: 0 for queue in order if queue not in shares and self.chunks.capacity(queue)}
         self._skipped = [
             queue for queue, capacity in capacities if min(capacity, free) > 0 and queue not in shares
         ]
@@ -230,14 +232,14 @@ class Producer:
         except Contended as error:
             pause_s = self._lock_backoffs[demand.queue].next_s()
             worker_log.log(
-                logging.WARNING if pause_s > HELD_PAUSE_S / 2 else logging.INFO,
+                logging.WARNING if pause_s > MAX_LOCK_BACKOFF_S / 2 else logging.INFO,
                 "Queue %r is locked; retrying the claim in %.1f s: %s", demand.queue, pause_s, error,
             )  # fmt: skip
             self._paused_until[demand.queue] = time.monotonic() + pause_s
             return []
         self._lock_backoffs.pop(demand.queue, None)
         if not jobs and all_acked:
-            self._throttled_until[demand.queue] = time.monotonic() + REFUSED_PAUSE_S
+            self._throttled_until[demand.queue] = time.monotonic() + THROTTLE_PAUSE_S
         return jobs
 
     def _record_round(
@@ -249,12 +251,12 @@ class Producer:
             self._empty_rounds[queue] = 0 if filled[queue] else self._empty_rounds.get(queue, 0) + 1
             if not requested:
                 continue
-            self._adaptive.note_round(
+            self._adaptive.record_round(
                 queue,
                 self._queues[queue],
-                room=self._capacities.get(queue, 0),
-                asked=requested,
-                got=filled[queue],
+                capacity=self._capacities.get(queue, 0),
+                requested=requested,
+                claimed=filled[queue],
                 is_idle=not filled[queue] and queue not in claimable,
             )
         for queue in self._skipped:
@@ -280,15 +282,15 @@ class Producer:
         self._prefetch_steps(resumed)
         for run in resumed:
             self._start(run)
-        self.start_gathered()
+        self.start_due_chunks()
         return jobs
 
     def _prefetch_steps(self, runs: Sequence[Run]) -> None:
         """Load the step histories of several resumed jobs in one query."""
-        if len(runs) < MANY:
+        if len(runs) < MIN_PREFETCH:
             return
         try:
-            histories = self._services.storage.get_short_journals([run.job.id for run in runs])
+            histories = self._services.storage.get_short_histories([run.job.id for run in runs])
         except StorageError:
             return  # Each run falls back to loading its own history.
         for run in runs:
@@ -297,12 +299,12 @@ class Producer:
     def _start(self, run: Run) -> None:
         if run.definition.options.chunk is None:
             if not self._has_slot(run.job.queue):
-                until = self._services.clock.now() + timedelta(seconds=REFUSED_PAUSE_S)
+                until = self._services.clock.now() + timedelta(seconds=THROTTLE_PAUSE_S)
                 self._acks.put(Ack(lease=run.lease, outcome=Snoozed(until=until)))
                 return
             self._slots.take(run.job.queue)
             self._executor.start(run)
-        elif self.gatherer.add(run):
+        elif self.chunks.add(run):
             self._slots.take(run.job.queue)
 
     def _has_slot(self, queue: str) -> bool:
@@ -315,9 +317,9 @@ class Producer:
         has_room = self._slots.running.get(queue, 0) < self._limits.get(queue, 1)
         return has_room and self._slots.total < self._services.options.concurrency
 
-    def start_gathered(self, *, all_: bool = False) -> None:
+    def start_due_chunks(self, *, all_: bool = False) -> None:
         """Start the chunks that are full or whose gather time has passed."""
-        for chunk in self.gatherer.due(all_=all_):
+        for chunk in self.chunks.pop_due(all_=all_):
             self._executor.start(chunk)
 
     def _prepare(self, job: Job, now: datetime) -> Run | Ack:
@@ -328,7 +330,7 @@ class Producer:
             return prepared
         except Exception as error:
             worker_log.exception("Could not start job %s; marking it as failed.", job.id)
-            return unreadable(job, error, now=now)
+            return build_start_failure(job, error, now=now)
 
     def _renewal(self, item: Run | Ack) -> tuple[Lease, float | None]:
         if not isinstance(item, Run):
@@ -361,15 +363,18 @@ class Producer:
         # jobs than requested, free slots do not help, so wait for a notification or the next poll.
         has_more = self._skipped_have_jobs or any(counts[queue] >= rows for queue, rows in requested.items())
         completions = max(self._slots.total // 2, 1) if has_more else 0
-        self._pause(spread(options.busy_poll_s), completions=completions)
+        self._pause(add_jitter(options.busy_poll_s), completions=completions)
 
     def _pause(self, seconds: float, *, completions: int) -> None:
         """Wait up to ``seconds``, or until enough jobs finish, a notification arrives or a chunk is due."""
-        gathered_s = self.gatherer.next_s()
+        gathered_s = self.chunks.seconds_until_due()
         remaining_s = seconds if gathered_s is None else min(seconds, gathered_s)
-        while not self._slots.wait(min(remaining_s, HEARD_S), ends=completions) and remaining_s > HEARD_S:
-            remaining_s -= HEARD_S
-            self.say_alive()
+        while (
+            not self._slots.wait(min(remaining_s, ALIVE_INTERVAL_S), completions=completions)
+            and remaining_s > ALIVE_INTERVAL_S
+        ):
+            remaining_s -= ALIVE_INTERVAL_S
+            self.report_alive()
 
     def _leave_time_to_renew(self) -> None:
         """Delay claims from queues with global or partition concurrency after a long outage.

@@ -16,7 +16,7 @@ class Slots:
     def __init__(self) -> None:
         self.running: dict[str, int] = {}
         self.total = 0
-        self.ended = 0
+        self.finished = 0
         self._released: deque[str] = deque()
         self._wake = threading.Event()
         self._wake_after = 0
@@ -31,21 +31,21 @@ class Slots:
         if 0 < self._wake_after <= len(self._released):
             self._wake.set()
 
-    def settle(self) -> set[str]:
+    def apply_releases(self) -> set[str]:
         """Subtract the released slots from the counts, and return the affected queues."""
         queues = set()
         while self._released:
             queue = self._released.popleft()
             self.running[queue] -= 1
             self.total -= 1
-            self.ended += 1
+            self.finished += 1
             queues.add(queue)
         return queues
 
-    def wait(self, timeout_s: float, *, ends: int) -> bool:
+    def wait(self, timeout_s: float, *, completions: int) -> bool:
         """Wait for ``poke()`` or, if nonzero, for ``completions`` jobs to finish. Return false on timeout."""
-        self._wake_after = ends
-        if 0 < ends <= len(self._released):
+        self._wake_after = completions
+        if 0 < completions <= len(self._released):
             self._wake.set()
         woken = self._wake.wait(timeout_s)
         self._wake_after = 0

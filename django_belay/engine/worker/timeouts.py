@@ -9,16 +9,16 @@ import time
 from collections.abc import Callable
 
 from django_belay.engine.run import Run
-from django_belay.engine.telemetry import job_facts, worker_log
+from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import Timeout
 
 RESEND_S = 1.0
 IDLE_WAIT_S = 5.0
 #: At this heap size, finished runs are removed before their deadlines to free their inputs.
-MANY = 100
+MIN_PRUNE_SIZE = 100
 
 
-class Watch:
+class Watchdog:
     """Enforces job timeouts.
 
     An overdue run is sent ``Timeout`` every second, because the job may catch it. A thread cannot be killed,
@@ -35,7 +35,7 @@ class Watch:
         self._due: list[tuple[float, int, float, Run]] = []
         self._order = itertools.count()
         self._stuck: list[Run] = []
-        self._prune_size = MANY
+        self._prune_size = MIN_PRUNE_SIZE
         self.on_abandoned: Callable[[Run], None] = lambda run: None
         self.on_postponed: Callable[[Run, float], None] = lambda run, seconds: None
 
@@ -46,7 +46,7 @@ class Watch:
             if len(self._due) >= self._prune_size:
                 self._due = [entry for entry in self._due if not entry[3].has_ended]
                 heapq.heapify(self._due)
-                self._prune_size = max(MANY, 2 * len(self._due))
+                self._prune_size = max(MIN_PRUNE_SIZE, 2 * len(self._due))
             heapq.heappush(self._due, (deadline, next(self._order), deadline, run))
             if self._due[0][3] is run:
                 self._changed.notify()
@@ -70,7 +70,7 @@ class Watch:
         with self._changed:
             self._changed.notify()
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         """Handle the next deadline, or wait for it."""
         with self._changed:
             wait_s = self._due[0][0] - time.monotonic() if self._due else IDLE_WAIT_S
@@ -107,6 +107,6 @@ class Watch:
             "Job %s (%s) did not stop when interrupted; abandoning its thread.",
             run.job.id,
             run.job.kind,
-            extra=job_facts(run.job),
+            extra=job_log_fields(run.job),
         )
         self.on_abandoned(run)

@@ -45,7 +45,7 @@ class Command(PrintingCommand):
         next_parser = actions.add_parser("next", help="Show a schedule's upcoming run times.")
         next_parser.add_argument("name", metavar="NAME", help="The name of the schedule.")
         next_parser.add_argument(
-            "--limit", type=output.at_least_one, default=5, help="The number of runs to show. Defaults to 5."
+            "--limit", type=output.positive_int, default=5, help="The number of runs to show. Defaults to 5."
         )
         output.add_format(next_parser)
 
@@ -59,7 +59,7 @@ class Command(PrintingCommand):
             options["format"],
             "schedules",
             schedules.list(),
-            facts=_as_json,
+            as_json=_as_json,
             columns=COLUMNS,
             row=_row,
         )
@@ -112,13 +112,13 @@ class Command(PrintingCommand):
 
     def _change(self, options: dict[str, Any], change: Change, *, skip: Skip) -> None:
         names = dict.fromkeys(options["names"])
-        results = output.write_answers(
+        results = output.write_results(
             self.stdout,
             options["format"],
             "schedules",
             (_apply_change(name, change, skip, dry_run=options["dry_run"]) for name in names),
-            facts=_Result.as_json,
-            line=_Result.as_text,
+            as_json=_Result.as_json,
+            as_text=_Result.as_text,
         )
         failed = [result for result in results if result.has_failed]
         if failed:

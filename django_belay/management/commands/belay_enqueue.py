@@ -62,4 +62,4 @@ def _job_options(options: dict[str, Any]) -> dict[str, Any]:
 def _parse_run_after(text: str) -> Any:
     if text.isascii() and text.isdigit() and len(text) <= 9:
         return timedelta(seconds=int(text))
-    return output.parse_instant("--run-after", text)
+    return output.parse_timestamp("--run-after", text)

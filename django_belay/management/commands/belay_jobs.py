@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import bulk, client
-from django_belay.contract.state import INCOMPLETE, MOVABLE, RESCHEDULABLE, TERMINAL, State, sources
+from django_belay.contract.state import INCOMPLETE, MOVABLE, RESCHEDULABLE, TERMINAL, State, source_states
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
 from django_belay.handles import JobHandle
@@ -32,7 +32,7 @@ class Command(PrintingCommand):
         output.add_filters(list_parser)
         list_parser.add_argument(
             "--limit",
-            type=output.at_least_one,
+            type=output.positive_int,
             default=50,
             help="The number of jobs per page. Defaults to 50.",
         )
@@ -54,7 +54,7 @@ class Command(PrintingCommand):
             )
             output.add_filters(subparser)
             subparser.add_argument(
-                "--limit", type=output.at_least_one, help="The maximum number of jobs that filters select."
+                "--limit", type=output.positive_int, help="The maximum number of jobs that filters select."
             )
             output.add_dry_run(subparser)
             output.add_format(subparser)
@@ -69,7 +69,7 @@ class Command(PrintingCommand):
                 getattr(self, f"_{options['action']}")(options)
 
     def _list(self, options: dict[str, Any]) -> None:
-        filters = output.filters(options)
+        filters = output.parse_filters(options)
         limit = min(options["limit"], client.MAX_LISTED)
         jobs = [
             handle.job for handle in client.list_jobs(**filters, before_id=options["before"], limit=limit)
@@ -77,14 +77,14 @@ class Command(PrintingCommand):
         cursor = jobs[-1].id if len(jobs) == limit else None
         output.write_items(
             self.stdout, options["format"], "jobs", jobs,
-            facts=output.job_facts, columns=COLUMNS, row=_row, next=cursor,
+            as_json=output.job_as_json, columns=COLUMNS, row=_row, next=cursor,
         )  # fmt: skip
         if cursor is not None and options["format"] == "text":
             self.stdout.write(f"For the next page, use --before {cursor}")
 
     def _show(self, options: dict[str, Any]) -> None:
         handle = client.get(options["id"])
-        fields = output.job_facts(handle.job)
+        fields = output.job_as_json(handle.job)
         steps, events = handle.steps(), handle.events(limit=MAX_EVENTS)
         if options["format"] != "text":
             self.stdout.write(output.dump({"job": fields, "steps": steps, "events": events}))
@@ -101,7 +101,7 @@ class Command(PrintingCommand):
             output.write_table(self.stdout, ("seq", "at", "payload"), stream)
 
     def _change(self, options: dict[str, Any], action: Action) -> None:
-        filters = output.filters(options)
+        filters = output.parse_filters(options)
         if options["ids"] and filters:
             raise CommandError("Specify either job ids or filters, not both.")
         if not options["ids"] and not filters:
@@ -112,8 +112,8 @@ class Command(PrintingCommand):
             results = self._preview_matches(options, action, filters)
         else:
             results = self._by_filter(options, action, filters)
-        written = output.write_answers(
-            self.stdout, options["format"], "jobs", results, facts=_Result.as_json, line=_Result.as_text
+        written = output.write_results(
+            self.stdout, options["format"], "jobs", results, as_json=_Result.as_json, as_text=_Result.as_text
         )
         missing = [result.id for result in written if result.state is None]
         if missing:
@@ -129,7 +129,7 @@ class Command(PrintingCommand):
             if options["dry_run"]:
                 yield _preview(handle, action)
             else:
-                yield _apply_change(handle, lambda handle: action.one(handle, options))
+                yield _apply_change(handle, lambda handle: action.apply(handle, options))
 
     def _preview_matches(
         self, options: dict[str, Any], action: Action, filters: dict[str, Any]
@@ -147,7 +147,7 @@ class Command(PrintingCommand):
     def _by_filter(
         self, options: dict[str, Any], action: Action, filters: dict[str, Any]
     ) -> Iterator[_Result]:
-        for result in action.many(bulk.where(**filters), options):
+        for result in action.apply_bulk(bulk.where(**filters), options):
             yield _to_result(result)
 
 
@@ -201,27 +201,27 @@ class Action:
 
     help: str
     states: frozenset[State]
-    one: Callable[[JobHandle, Any], Controlled | Deferred[Controlled]]
-    many: Callable[[JobFilter, Any], Iterator[Controlled]]
+    apply: Callable[[JobHandle, Any], Controlled | Deferred[Controlled]]
+    apply_bulk: Callable[[JobFilter, Any], Iterator[Controlled]]
     flags: dict[str, dict[str, Any]] = field(default_factory=dict)
 
 
 def _parse_at(options: dict[str, Any]) -> datetime:
-    return output.parse_instant("--at", options["at"])
+    return output.parse_timestamp("--at", options["at"])
 
 
 ACTIONS = {
     "retry": Action(
         help="Run failed or cancelled jobs again.",
-        states=sources("retry"),
-        one=lambda handle, options: handle.retry(),
-        many=lambda jobs, options: bulk.retry(jobs, limit=options["limit"]),
+        states=source_states("retry"),
+        apply=lambda handle, options: handle.retry(),
+        apply_bulk=lambda jobs, options: bulk.retry(jobs, limit=options["limit"]),
     ),
     "cancel": Action(
         help="Cancel unfinished jobs.",
         states=INCOMPLETE,
-        one=lambda handle, options: handle.cancel(options["reason"], tree=options["tree"]),
-        many=lambda jobs, options: bulk.cancel(
+        apply=lambda handle, options: handle.cancel(options["reason"], tree=options["tree"]),
+        apply_bulk=lambda jobs, options: bulk.cancel(
             jobs, reason=options["reason"], tree=options["tree"], limit=options["limit"]
         ),
         flags={
@@ -232,8 +232,8 @@ ACTIONS = {
     "reschedule": Action(
         help="Change when ready jobs run or when waiting jobs time out.",
         states=RESCHEDULABLE,
-        one=lambda handle, options: handle.reschedule(_parse_at(options)),
-        many=lambda jobs, options: bulk.reschedule(jobs, _parse_at(options), limit=options["limit"]),
+        apply=lambda handle, options: handle.reschedule(_parse_at(options)),
+        apply_bulk=lambda jobs, options: bulk.reschedule(jobs, _parse_at(options), limit=options["limit"]),
         flags={
             "--at": {
                 "required": True,
@@ -245,8 +245,8 @@ ACTIONS = {
     "move": Action(
         help="Change the queue or priority of jobs that are not running.",
         states=MOVABLE,
-        one=lambda handle, options: handle.move(queue=options["to_queue"], priority=options["to_priority"]),
-        many=lambda jobs, options: bulk.move(
+        apply=lambda handle, options: handle.move(queue=options["to_queue"], priority=options["to_priority"]),
+        apply_bulk=lambda jobs, options: bulk.move(
             jobs, queue=options["to_queue"], priority=options["to_priority"], limit=options["limit"]
         ),
         flags={
@@ -256,21 +256,21 @@ ACTIONS = {
     ),
     "freeze": Action(
         help="Keep ready and waiting jobs from running until they are unfrozen.",
-        states=sources("freeze"),
-        one=lambda handle, options: handle.freeze(),
-        many=lambda jobs, options: bulk.freeze(jobs, limit=options["limit"]),
+        states=source_states("freeze"),
+        apply=lambda handle, options: handle.freeze(),
+        apply_bulk=lambda jobs, options: bulk.freeze(jobs, limit=options["limit"]),
     ),
     "unfreeze": Action(
         help="Allow frozen jobs to run again.",
-        states=sources("unfreeze"),
-        one=lambda handle, options: handle.unfreeze(),
-        many=lambda jobs, options: bulk.unfreeze(jobs, limit=options["limit"]),
+        states=source_states("unfreeze"),
+        apply=lambda handle, options: handle.unfreeze(),
+        apply_bulk=lambda jobs, options: bulk.unfreeze(jobs, limit=options["limit"]),
     ),
     "erase": Action(
         help="Erase the input, result, step values, events and error messages of finished jobs.",
         states=TERMINAL,
-        one=lambda handle, options: handle.erase_payload(),
-        many=lambda jobs, options: bulk.erase_payload(jobs, limit=options["limit"]),
+        apply=lambda handle, options: handle.erase_payload(),
+        apply_bulk=lambda jobs, options: bulk.erase_payload(jobs, limit=options["limit"]),
     ),
 }
 

@@ -15,22 +15,22 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
-from django_belay.management.output import PrintingCommand, add_format, printable, refusal
-from django_belay.management.progress import Bar
+from django_belay.management.output import PrintingCommand, add_format, printable, to_command_error
+from django_belay.management.progress import ProgressBar
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.diagnosis import look_at, look_at_denied
+from django_belay.storage.journal.files.creation import create_store
+from django_belay.storage.journal.files.diagnosis import diagnose_path, diagnose_permissions
 from django_belay.storage.journal.files.disk import io_error
-from django_belay.storage.journal.files.initialise import initialise
-from django_belay.storage.journal.files.inspection import inspect, refusal_as_json
+from django_belay.storage.journal.files.inspection import error_as_json, inspect
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.recovery import Progress
 from django_belay.storage.journal.files.salvage import salvage
-from django_belay.storage.journal.format.describe import KINDS, describe, is_kind
-from django_belay.storage.journal.format.errors import advised, explained
+from django_belay.storage.journal.format.describe import KINDS, describe, is_known_kind
+from django_belay.storage.journal.format.errors import with_advice, with_diagnosis
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, MAX_HOURS, Retention
-from django_belay.storage.journal.store.retention import prune_at_rest
+from django_belay.storage.journal.store.retention import prune_offline
 
 EXIT_FAILURE = 1
 EXIT_USAGE = 2
@@ -91,7 +91,7 @@ class Command(PrintingCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         action = options["action"]
-        self.bar = Bar(self.stderr) if options["format"] == "text" and self.stderr.isatty() else None
+        self.bar = ProgressBar(self.stderr) if options["format"] == "text" and self.stderr.isatty() else None
         try:
             report = getattr(self, f"do_{_METHODS.get(action, action)}")(options)
         except JournalError as error:
@@ -109,7 +109,7 @@ class Command(PrintingCommand):
 
     def do_init(self, options: dict[str, Any]) -> dict[str, Any]:
         path = self._path(options)
-        store_id = initialise(
+        store_id = create_store(
             path,
             now_ms=_now_ms(),
             retention=options["retention"] or Retention(unit="hours", amount=24),
@@ -126,7 +126,7 @@ class Command(PrintingCommand):
 
     def do_decode(self, options: dict[str, Any]) -> dict[str, Any]:
         kind = options["kind"]
-        if not is_kind(kind):
+        if not is_known_kind(kind):
             raise CommandError(
                 f"Unknown KIND {kind!r}. Use one of {', '.join(KINDS)}, for example event:8:1.\n"
                 "usage: belay_journal decode KIND [HEX | -]",
@@ -143,7 +143,7 @@ class Command(PrintingCommand):
         try:
             return {"kind": kind, "value": describe(kind, data)}
         except JournalError as error:
-            raise advised(error, _DECODE_ADVICE) from None
+            raise with_advice(error, _DECODE_ADVICE) from None
 
     def do_compact(self, options: dict[str, Any]) -> dict[str, Any]:
         journal_options = JournalOptions(
@@ -157,9 +157,9 @@ class Command(PrintingCommand):
                 journal,
                 now_ms=now_ms,
                 retention=retention,
-                at_rest=True,
-                keeper=prune_at_rest(journal, retention, now_ms=now_ms),
-                pace=self._compaction_progress(journal),
+                offline=True,
+                pruner=prune_offline(journal, retention, now_ms=now_ms),
+                throttle=self._compaction_progress(journal),
             )
         return {**asdict(report), "epoch_id": report.epoch_id.hex()}
 
@@ -181,11 +181,11 @@ class Command(PrintingCommand):
             durability=options["durability"],
             validated_filesystem=options["validated_filesystem"],
             progress=self._read_progress(),
-            written=self._record_progress("written"),
-            checked=self._record_progress("checked"),
+            write_progress=self._record_progress("written"),
+            verify_progress=self._record_progress("checked"),
         )
         return {
-            "fault": None if report.fault is None else refusal_as_json(report.fault),
+            "fault": None if report.fault is None else error_as_json(report.fault),
             "last_good_sequence": report.last_good_sequence,
             "bytes_behind": report.bytes_behind,
             "segments_behind": report.segments_behind,
@@ -201,9 +201,9 @@ class Command(PrintingCommand):
                 self.stderr.write(text, str)
 
         try:
-            served = serve(options["path"], idle_exit_s=options["idle_exit"], say=log)
+            served = serve(options["path"], idle_exit_s=options["idle_exit"], log=log)
         except (ConfigurationError, Unavailable) as error:
-            raise refusal(error, returncode=EXIT_USAGE) from error
+            raise to_command_error(error, returncode=EXIT_USAGE) from error
         return {"served": served}
 
     def do_export(self, options: dict[str, Any]) -> dict[str, Any]:
@@ -318,7 +318,7 @@ class Command(PrintingCommand):
         try:
             journal = conf.get().journal
         except ConfigurationError as error:
-            raise refusal(error, returncode=EXIT_USAGE) from error
+            raise to_command_error(error, returncode=EXIT_USAGE) from error
         if journal is None or not journal.directory:
             raise CommandError("No journal is configured. Specify the store's path.", returncode=EXIT_USAGE)
         return os.path.join(os.path.abspath(journal.directory), "store")
@@ -359,14 +359,14 @@ class Command(PrintingCommand):
         error = _add_diagnosis(error, options)
         message = str(error) + _describe_leftovers(error, options)
         if options["format"] == "json":
-            self.stdout.write(json.dumps({**refusal_as_json(error), "message": message}))
+            self.stdout.write(json.dumps({**error_as_json(error), "message": message}))
             sys.exit(EXIT_FAILURE)
         text = printable(f"{options['action'].capitalize()} failed: {message}")
         raise CommandError(text, returncode=EXIT_FAILURE) from error
 
     def _end_bar(self) -> None:
         if self.bar is not None:
-            self.bar.end()
+            self.bar.finish()
 
     def _read_progress(self) -> Progress | None:
         return self._record_progress("read")
@@ -420,14 +420,14 @@ def _add_diagnosis(error: JournalError, options: dict[str, Any]) -> JournalError
     """Add a description of the path to an error caused by a wrong path or missing permissions."""
     path = options.get("path") or options.get("source")
     if error.refusal in _PERMISSION_CODES and error.path is not None:
-        diagnosis = look_at_denied(error.path)
+        diagnosis = diagnose_permissions(error.path)
     elif error.refusal in _WRONG_PATH_CODES and path:
-        diagnosis = look_at(os.path.abspath(path))
+        diagnosis = diagnose_path(os.path.abspath(path))
         if error.refusal == "already_initialized":
-            return explained(error, "a store" if diagnosis is None else diagnosis.what)
+            return with_diagnosis(error, "a store" if diagnosis is None else diagnosis.description)
     else:
         return error
-    return error if diagnosis is None else explained(error, diagnosis.what, diagnosis.advice)
+    return error if diagnosis is None else with_diagnosis(error, diagnosis.description, diagnosis.advice)
 
 
 def _describe_leftovers(error: JournalError, options: dict[str, Any]) -> str:

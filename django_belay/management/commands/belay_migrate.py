@@ -9,7 +9,7 @@ from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from django_belay import conf
 from django_belay.contract.masking import mask_secrets
 from django_belay.exceptions import BelayError
-from django_belay.management.output import PrintingCommand, add_format, command_errors, refusal
+from django_belay.management.output import PrintingCommand, add_format, command_errors, to_command_error
 
 
 class Command(PrintingCommand):
@@ -54,7 +54,7 @@ class Command(PrintingCommand):
         try:
             return migrate_schema(connection, plan=plan)
         except (BelayError, OperationalError) as error:
-            raise refusal(error) from error
+            raise to_command_error(error) from error
 
 
 def _storage_alias() -> str:

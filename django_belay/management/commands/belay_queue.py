@@ -68,7 +68,13 @@ class Command(PrintingCommand):
 
     def _list(self, options: dict[str, Any]) -> None:
         output.write_items(
-            self.stdout, options["format"], "queues", queues.list(), facts=_as_json, columns=COLUMNS, row=_row
+            self.stdout,
+            options["format"],
+            "queues",
+            queues.list(),
+            as_json=_as_json,
+            columns=COLUMNS,
+            row=_row,
         )
 
     def _put(self, options: dict[str, Any]) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_belay import client
-from django_belay.engine.replay import Replay, as_facts
+from django_belay.engine.replay import Replay, replay_to_json
 from django_belay.management import output
 from django_belay.management.output import PrintingCommand
 
@@ -30,7 +30,7 @@ class Command(PrintingCommand):
             replay = client.replay(options["id"])
         if options["format"] == "json":
             self.stdout.write(
-                json.dumps(json.loads(output.dump(as_facts(replay))), indent=2, ensure_ascii=False)
+                json.dumps(json.loads(output.dump(replay_to_json(replay))), indent=2, ensure_ascii=False)
             )
         else:
             for line in _format_report(replay):

@@ -7,7 +7,7 @@ from django.core.management.base import CommandError, CommandParser
 from django_belay import client
 from django_belay.contract.job import Signal
 from django_belay.management import output
-from django_belay.management.delivery import add_payload, deliver, target_of
+from django_belay.management.delivery import add_payload, deliver, parse_target
 from django_belay.management.output import PrintingCommand
 
 COLUMNS = ("name", "sent", "payload")
@@ -36,7 +36,7 @@ class Command(PrintingCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         with output.command_errors():
-            getattr(self, f"_{options['action']}")(target_of(options["target"]), options)
+            getattr(self, f"_{options['action']}")(parse_target(options["target"]), options)
 
     def _send(self, target: int | str, options: dict[str, Any]) -> None:
         deliver(self.stdout, options, lambda payload: client.signal(target, options["name"], payload))
@@ -47,7 +47,7 @@ class Command(PrintingCommand):
             options["format"],
             "signals",
             client.signals(target),
-            facts=_as_json,
+            as_json=_as_json,
             columns=COLUMNS,
             row=lambda signal: (signal.name, signal.inserted_at, output.dump(signal.payload)),
         )

@@ -7,7 +7,7 @@ from django.core.management.base import CommandParser
 
 from django_belay import client, conf
 from django_belay.db import storage_for_client
-from django_belay.engine.liveness import standing_of
+from django_belay.engine.liveness import get_worker_status
 from django_belay.management import output
 from django_belay.management.output import PrintingCommand
 from django_belay.storage.base import QueueStats
@@ -39,8 +39,8 @@ class Command(PrintingCommand):
         with output.command_errors():
             queues = [queue for queue in client.stats() if options["queue"] in (None, queue.queue)]
             storage, now = storage_for_client().storage, conf.clock().now()
-            nodes = [(node, standing_of(node, now=now)) for node in storage.list_nodes()]
-            stats = storage.facts()
+            nodes = [(node, get_worker_status(node, now=now)) for node in storage.list_nodes()]
+            stats = storage.stats()
         is_journal = conf.get().journal is not None
         if options["format"] == "json":
             data = {

@@ -50,9 +50,9 @@ class Command(BaseCommand):
                 self._loop(sweeper, interval_s)
                 return
             storage.check_schema()
-            changed = sweeper.turn()
+            changed = sweeper.run_once()
         except (SchemaError, Unavailable) as error:
-            raise output.refusal(error) from error
+            raise output.to_command_error(error) from error
         finally:
             storage.close()
         is_text = flags["format"] == "text"
@@ -65,7 +65,7 @@ class Command(BaseCommand):
         for number in (signal.SIGTERM, signal.SIGINT):
             # The handler must not take a lock, because the interrupted main thread may hold it.
             signal.signal(number, lambda received, _frame: signals.append(received))
-        loop = Loop("sweep", sweeper.turn, interval_s=interval_s, log=sweeper_log)
+        loop = Loop("sweep", sweeper.run_once, interval_s=interval_s, log=sweeper_log)
         loop.start()
         while not signals:
             if loop.join(0.5):

@@ -11,13 +11,13 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from django_belay import conf, db, schedules
 from django_belay.contrib import sentry
-from django_belay.engine.launcher import begin_service, spawn
+from django_belay.engine.launcher import set_up_service_process, spawn
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
 from django_belay.engine.services import Services
-from django_belay.engine.supervisor.main import Supervisor, WorkPlan
+from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.exceptions import BelayError
-from django_belay.management.output import refusal
+from django_belay.management.output import to_command_error
 from django_belay.management.processes.hooks import supervisor_hooks
 from django_belay.management.processes.worker import Overrides
 from django_belay.management.worker_logging import configure_logging
@@ -25,8 +25,8 @@ from django_belay.registry import registry
 
 MIB = 1024 * 1024
 #: The maximum numbers of queues and job kinds to list in the startup message.
-NAMED = 10
-KINDS_SHOWN = 50
+MAX_QUEUES_SHOWN = 10
+MAX_KINDS_SHOWN = 50
 
 
 class Command(BaseCommand):
@@ -79,7 +79,7 @@ class Command(BaseCommand):
             if flags[name] is not None and flags[name] < 1:
                 raise CommandError(f"--{name.replace('_', '-')} must be at least 1, got {flags[name]}.")
         if flags["alive_file"] is not None:
-            make_file(flags["alive_file"])
+            create_alive_file(flags["alive_file"])
         overrides = Overrides(
             queues=dict(parse_queue(text) for text in flags["queue"]),
             concurrency=flags["concurrency"],
@@ -87,7 +87,7 @@ class Command(BaseCommand):
             once=flags["once"],
             verbosity=flags["verbosity"],
         )
-        plan = WorkPlan(
+        plan = SupervisorOptions(
             max_jobs=flags["max_jobs"],
             max_rss_bytes=flags["max_rss"] * MIB if flags["max_rss"] else None,
             until_empty=flags["until_empty"],
@@ -96,13 +96,13 @@ class Command(BaseCommand):
             alive_file=flags["alive_file"],
         )
         try:
-            banner = announcement(overrides.apply(conf.worker_options()))
+            banner = startup_message(overrides.apply(conf.worker_options()))
             log = self._log if flags["verbosity"] > 0 else lambda _text: None
             log(banner)
-            log(describe_kinds(limit=None if flags["verbosity"] > 1 else KINDS_SHOWN))
-            code = supervise(overrides, plan, say=log)
+            log(describe_kinds(limit=None if flags["verbosity"] > 1 else MAX_KINDS_SHOWN))
+            code = supervise(overrides, plan, log=log)
         except BelayError as error:
-            raise refusal(error) from error
+            raise to_command_error(error) from error
         if code:
             sys.exit(code)
 
@@ -111,11 +111,13 @@ class Command(BaseCommand):
             self.stderr.write(text, str)  # str replaces the red error style.
 
 
-def announcement(options: WorkerOptions) -> str:
+def startup_message(options: WorkerOptions) -> str:
     """Return the startup message, which lists the worker's queues and explains how to stop it."""
     served = [f"{name} (concurrency {queue.limit})" for name, queue in sorted(options.queues.items())]
-    queues = ", ".join(served[:NAMED]) + (f" and {len(served) - NAMED} more" if len(served) > NAMED else "")
-    added = ", plus any added with belay_queue" if options.serves_rows else ""
+    queues = ", ".join(served[:MAX_QUEUES_SHOWN]) + (
+        f" and {len(served) - MAX_QUEUES_SHOWN} more" if len(served) > MAX_QUEUES_SHOWN else ""
+    )
+    added = ", plus any added with belay_queue" if options.serves_dynamic_queues else ""
     processes = "1 process" if options.processes == 1 else f"{options.processes} processes"
     return (
         f"Starting worker with {processes}. Queues: {queues}{added}.\n"
@@ -135,10 +137,10 @@ def describe_kinds(*, limit: int | None) -> str:
 
 
 def supervise(
-    overrides: Overrides, plan: WorkPlan, *, say: Callable[[str], object] = lambda _text: None
+    overrides: Overrides, plan: SupervisorOptions, *, log: Callable[[str], object] = lambda _text: None
 ) -> int:
     """Run the supervisor until it stops, and return the exit code."""
-    begin_service()
+    set_up_service_process()
     configure_logging(overrides.verbosity)
     sentry.report_worker_errors()
     options = overrides.apply(conf.worker_options())
@@ -153,10 +155,10 @@ def supervise(
         )
         arguments = ("-m", "django_belay.management.processes.worker", overrides.dumps())
         scheduler = schedules.make_scheduler(storage, clock=services.clock)
-        return Supervisor(services, lambda: spawn(arguments), plan, cron_tick=scheduler.tick, say=say).run()
+        return Supervisor(services, lambda: spawn(arguments), plan, cron_tick=scheduler.tick, echo=log).run()
 
 
-def make_file(path: Path) -> None:
+def create_alive_file(path: Path) -> None:
     """Create the liveness file at startup, so that a bad path fails now rather than in a probe."""
     try:
         path.touch()

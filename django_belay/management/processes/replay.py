@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Mapping
 from typing import Any, Final
 
-from django_belay._interpreter import python
+from django_belay._interpreter import find_python
 from django_belay.contract.job import JSON
 from django_belay.engine.launcher import child_environment, open_standard_files
 from django_belay.management.startup import setup_django
@@ -25,7 +25,7 @@ TIMEOUT_S: Final = 30.0
 REFUSED: Final = "refused"
 
 
-def replay_apart(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mapping[str, JSON]:
+def replay_in_subprocess(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mapping[str, JSON]:
     """Replay a job in a subprocess and return the JSON report, or ``{"refused": reason}`` on failure.
 
     After ``timeout_s``, the subprocess and its process group are killed.
@@ -35,7 +35,7 @@ def replay_apart(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mapping[str, J
     open_standard_files()
     with tempfile.TemporaryFile() as report_file:
         process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-            [python(), "-P", "-m", __name__, str(job_id), str(report_file.fileno())],
+            [find_python(), "-P", "-m", __name__, str(job_id), str(report_file.fileno())],
             pass_fds=[report_file.fileno()],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
@@ -61,13 +61,13 @@ def main(arguments: list[str]) -> int:
     setup_django()
 
     from django_belay import client
-    from django_belay.engine.replay import as_facts
+    from django_belay.engine.replay import replay_to_json
     from django_belay.exceptions import BelayError
     from django_belay.management import output
 
     report: Mapping[str, Any]
     try:
-        report = as_facts(client.replay(int(arguments[0])))
+        report = replay_to_json(client.replay(int(arguments[0])))
     except BelayError as error:
         report = {REFUSED: str(error)}
     with open(int(arguments[1]), "w", encoding="utf-8") as report_file:

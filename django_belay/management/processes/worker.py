@@ -99,7 +99,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
     from django_belay.db.job_connections import JobConnections
     from django_belay.engine.launcher import reset_signals_in_forks, spawn
     from django_belay.engine.services import Services
-    from django_belay.engine.worker.process import Child, new_incarnation
+    from django_belay.engine.worker.process import WorkerProcess, new_incarnation
     from django_belay.management.processes.hooks import worker_hooks
     from django_belay.registry import registry
 
@@ -117,7 +117,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         hooks=worker_hooks(job_connections),
     )
     isolated = ("-m", "django_belay.management.processes.isolated", overrides.dumps())
-    process = Child(
+    process = WorkerProcess(
         services,
         channel,
         incarnation=new_incarnation(options.node_name),

@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from typing import Protocol
 
 from django_belay.contract.job import JSON
-from django_belay.contract.notification import Hint
+from django_belay.contract.notification import Notification
 from django_belay.storage.base.acks import Ack, AckGroupError, AckResult, AckStorage, Applied, Stale
 from django_belay.storage.base.claims import (
     Backoff,
@@ -28,12 +28,19 @@ from django_belay.storage.base.claims import (
     no_follow_ups,
 )
 from django_belay.storage.base.control import Controlled, ControlStorage, ReasonCode
-from django_belay.storage.base.jobs import ChildEnd, Inserted, JobFilter, JobStorage, MemberState, QueueStats
+from django_belay.storage.base.jobs import (
+    ChildOutcome,
+    Inserted,
+    JobFilter,
+    JobStorage,
+    MemberState,
+    QueueStats,
+)
 from django_belay.storage.base.maintenance import MaintenanceStorage
 from django_belay.storage.base.runtime import CronRow, NodeRow, QueueRow, RuntimeStorage
 from django_belay.storage.base.signals import SignalStorage
 from django_belay.storage.base.steps import (
-    SHORT_JOURNAL_STEPS,
+    SHORT_HISTORY_STEPS,
     SHORT_STEP_BYTES,
     NewStep,
     StepStorage,
@@ -41,7 +48,7 @@ from django_belay.storage.base.steps import (
 )
 
 __all__ = [
-    "SHORT_JOURNAL_STEPS",
+    "SHORT_HISTORY_STEPS",
     "SHORT_STEP_BYTES",
     "Ack",
     "AckGroupError",
@@ -49,7 +56,7 @@ __all__ = [
     "Applied",
     "Backoff",
     "Capabilities",
-    "ChildEnd",
+    "ChildOutcome",
     "ClaimRound",
     "Claimed",
     "Controlled",
@@ -80,14 +87,14 @@ class Capabilities:
     """The features that differ between storage backends."""
 
     transactional_enqueue: bool  # Whether inserts join the caller's database transaction.
-    hints: bool  # Whether listener() can return a listener.
+    notifications: bool  # Whether listener() can return a listener.
     resolution: timedelta  # The precision to which stored timestamps are truncated.
 
 
 class Listener(Protocol):
     """A receiver of notifications from other processes. Delivery is best effort, so also poll (§9)."""
 
-    def wait(self, timeout_s: float) -> list[Hint] | None:
+    def wait(self, timeout_s: float) -> list[Notification] | None:
         """Wait up to ``timeout_s`` seconds and return the notifications received.
 
         Return ``None`` once after connecting or reconnecting. Notifications may have been missed, so the
@@ -124,7 +131,7 @@ class Storage(
     def read_clock(self) -> datetime:
         """Return the backend's current time, to detect clock skew between nodes."""
 
-    def facts(self) -> dict[str, JSON]:
+    def stats(self) -> dict[str, JSON]:
         """Return backend-specific health statistics for monitoring."""
 
     def listener(self) -> Listener | None:

@@ -66,5 +66,5 @@ class AckStorage(Protocol):
             AckGroupError: Some acks could not be written. All the others were written.
         """
 
-    def hand_back(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
+    def release(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
         """Make claimed jobs ready again immediately, without consuming an attempt."""

@@ -52,7 +52,7 @@ class JobFilter:
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class ChildEnd:
+class ChildOutcome:
     """The state, encoded result and errors of a child job (§8.4).
 
     ``errors`` is empty if the job succeeded, even if earlier attempts failed.
@@ -134,7 +134,7 @@ class JobStorage(Protocol):
     def find_spawned(self, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
         """Map unique keys to the IDs of a job's children, omitting keys without a child (§8.4)."""
 
-    def child_ends(self, parent_id: int, ids: Sequence[int]) -> list[ChildEnd]:
+    def child_outcomes(self, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
         """Return one outcome per given child job, in any order, omitting deleted jobs."""
 
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:

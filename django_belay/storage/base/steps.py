@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Protocol
 
-from django_belay.contract.job import JSON, Event, Standing, Step
+from django_belay.contract.job import JSON, Event, RunStatus, Step
 
 #: A step history is short if neither its number of steps nor the size of any step exceeds these limits.
-SHORT_JOURNAL_STEPS: Final = 16
+SHORT_HISTORY_STEPS: Final = 16
 SHORT_STEP_BYTES: Final = 4096
 
 
@@ -34,17 +34,17 @@ class StepWritten:
 
     value: bytes | None
     inserted: bool
-    standing: Standing
+    status: RunStatus
 
 
 class StepStorage(Protocol):
-    def get_standing(self, job_id: int) -> Standing:
+    def get_run_status(self, job_id: int) -> RunStatus:
         """Return the job status that is checked before each step, or raise ``JobNotFound``."""
 
     def get_steps(self, job_id: int) -> list[Step]:
         """Return a job's recorded steps, ordered by ``seq``."""
 
-    def get_short_journals(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
+    def get_short_histories(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
         """Return the recorded steps of several jobs, ordered by ``seq``.
 
         To bound memory use, omit jobs with more than ``SHORT_HISTORY_STEPS`` steps or with a step larger

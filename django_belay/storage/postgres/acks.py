@@ -23,7 +23,13 @@ from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, St
 from django_belay.storage.postgres.changes import JobRow, serialize_error
 from django_belay.storage.postgres.grouping import create_wait_budget, send_grouped
 from django_belay.storage.postgres.insert import get_queues_to_poke, insert_in_transaction
-from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically, retried
+from django_belay.storage.postgres.session import (
+    Session,
+    StoreMixin,
+    Transaction,
+    atomically,
+    run_with_retries,
+)
 from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
 
 # Parking a job holds one lock per signal scope until commit. The server's lock table is shared and by
@@ -41,7 +47,7 @@ class AckMixin(StoreMixin):
                 raise result
             return result
 
-        return retried(self.session, send, retry_lock_timeout=False)
+        return run_with_retries(self.session, send, retry_lock_timeout=False)
 
     def ack_group(self, acks: Sequence[Ack], *, now: datetime) -> list[AckResult]:
         next_wait_ms = create_wait_budget(self.session)
@@ -62,7 +68,7 @@ class AckMixin(StoreMixin):
             raise AckGroupError([results.get(index) for index in range(len(acks))], failures)
         return [results[index] for index in range(len(acks))]
 
-    def hand_back(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
+    def release(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
         return self.ack_group([Ack(lease=lease, outcome=Snoozed(until=now)) for lease in leases], now=now)
 
 

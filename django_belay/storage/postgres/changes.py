@@ -10,7 +10,7 @@ from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.job import JSON
 from django_belay.contract.outcome import Changes
 from django_belay.contract.state import State
-from django_belay.storage.postgres.locks import patience
+from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Transaction
 
@@ -61,7 +61,7 @@ def lock_rows(
         "ids": list(ids),
         "parents": list(parents),
         "scopes": list(scopes),
-        **patience(wait_ms),
+        **timeout_params(wait_ms),
     }
     return _by_id(transaction.run("lock_rows", params))
 

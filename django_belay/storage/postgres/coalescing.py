@@ -17,7 +17,7 @@ R = TypeVar("R")
 
 #: The maximum number of concurrent statements. Another starts only if the running ones are slow, because
 #: running one at a time gives the largest batches.
-WIDTH = 4
+MAX_IN_FLIGHT = 4
 #: How long a request waits for a running statement before another statement is started.
 SLOW_S = 0.05
 #: The maximum number of requests per statement.
@@ -28,7 +28,7 @@ class RunSeparately(Exception):
     """A batch result indicating that the request would block the batch and must run separately."""
 
 
-class Combiner(Generic[Q, R]):
+class Coalescer(Generic[Q, R]):
     """A batcher for requests from multiple threads.
 
     A request runs immediately if no statement is running. Otherwise it waits until a statement finishes or
@@ -55,7 +55,7 @@ class Combiner(Generic[Q, R]):
         self._in_flight = 0
         self._waiting: deque[_Request[Q, R]] = deque()
 
-    def ask(self, query: Q) -> R:
+    def submit(self, query: Q) -> R:
         """Run a request and return its result, or raise its exception."""
         request = self._enqueue(query)
         try:
@@ -117,7 +117,7 @@ class Combiner(Generic[Q, R]):
     def _send_next(self) -> None:
         """Assign a batch to the first waiting thread, unless too many statements are running."""
         with self._lock:
-            if not self._waiting or self._in_flight >= WIDTH:
+            if not self._waiting or self._in_flight >= MAX_IN_FLIGHT:
                 return
             self._in_flight += 1
             leader = self._waiting[0]

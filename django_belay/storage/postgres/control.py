@@ -9,7 +9,7 @@ from typing import Any
 from django_belay.contract import transition
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Awaiting, Cancelled, Changes, apply_outcome
-from django_belay.contract.state import MOVABLE, RESCHEDULABLE, sources
+from django_belay.contract.state import MOVABLE, RESCHEDULABLE, source_states
 from django_belay.contract.wait_record import recorded_wait
 from django_belay.exceptions import Conflict
 from django_belay.storage.base import Controlled
@@ -21,7 +21,7 @@ from django_belay.storage.postgres.transitions import Intent, TransitionResult, 
 from django_belay.storage.postgres.waits import read_wait_thresholds
 
 # Jobs per transaction. Each job may lock a workflow and a signal scope.
-TREE_CHUNK = 250
+CHUNK_SIZE = 250
 # A running job can keep spawning children until it notices the cancellation, so limit the rescans.
 MAX_TREE_SCANS = 20
 
@@ -49,7 +49,7 @@ class ControlMixin(StoreMixin):
         results: dict[int, Controlled] = {}
 
         def retry_all(ids: Sequence[int]) -> None:
-            for chunk in chunks(ids, TREE_CHUNK):
+            for chunk in chunks(ids, CHUNK_SIZE):
                 for result in self._retry_chunk(chunk, now=now):
                     results[result.job_id] = result
 
@@ -62,7 +62,7 @@ class ControlMixin(StoreMixin):
                 for job_id in remaining
                 if results[job_id].done and results[job_id].state == "cancelled"
             ]
-            remaining = doomed if TREE_CHUNK < len(remaining) > len(doomed) else []
+            remaining = doomed if CHUNK_SIZE < len(remaining) > len(doomed) else []
         return [results[job_id] for job_id in job_ids]
 
     def _retry_chunk(self, ids: Sequence[int], *, now: datetime) -> list[Controlled]:
@@ -87,14 +87,14 @@ class ControlMixin(StoreMixin):
             remaining = [descendant for descendant in descendants if descendant not in seen]
             if not remaining:
                 break
-            for chunk in chunks(remaining, TREE_CHUNK):
+            for chunk in chunks(remaining, CHUNK_SIZE):
                 results += _cancel(self.session, chunk, reason=reason, poke=self.poke, now=now)
             seen.update(remaining)
         return results
 
     def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
         results: list[Controlled] = []
-        for chunk in chunks(job_ids, TREE_CHUNK):
+        for chunk in chunks(job_ids, CHUNK_SIZE):
             results += _cancel(self.session, chunk, reason=reason, poke=self.poke, now=now)
         return results
 
@@ -163,7 +163,7 @@ def _retry(
 
 
 def _find_key_holder(transaction: Transaction, row: JobRow) -> int | None:
-    if row.unique_mode != "incomplete" or row.unique_key is None or row.state not in sources("retry"):
+    if row.unique_mode != "incomplete" or row.unique_key is None or row.state not in source_states("retry"):
         return None
     rows = transaction.run("find_key_holder", {"unique_key": row.unique_key, "job_id": row.id})
     return rows[0][0] if rows else None
@@ -171,7 +171,7 @@ def _find_key_holder(transaction: Transaction, row: JobRow) -> int | None:
 
 def _retry_intent(job: JobRow, now: datetime) -> Intent:
     def decide(row: JobRow, _signal_present: bool) -> Changes | None:
-        if row.state not in sources("retry"):
+        if row.state not in source_states("retry"):
             return None
         return transition.retry(workflow_id=row.workflow_id, has_deps=row.has_deps, now=now)
 
@@ -197,7 +197,7 @@ def _cancel(
 
 def _cancel_intent(job: JobRow, reason: str, now: datetime) -> Intent:
     def decide(row: JobRow, _signal_present: bool) -> Changes | None:
-        if row.state not in sources("cancel"):
+        if row.state not in source_states("cancel"):
             return None
         return apply_outcome(Cancelled(reason=reason), now=now, cancel_requested=False)
 
@@ -216,7 +216,7 @@ def _get_cancel_result(result: TransitionResult, job_id: int, *, requested: bool
 
 def _unfreeze_intent(transaction: Transaction, job: JobRow, now: datetime) -> Intent:
     def decide(row: JobRow, signal_present: bool) -> Changes | None:
-        if row.state not in sources("unfreeze"):
+        if row.state not in source_states("unfreeze"):
             return None
         return transition.unfreeze(
             is_waiting=row.await_name is not None, signal_present=signal_present, now=now

@@ -36,8 +36,8 @@ def deliver(
             "scopes": [delivery.scope for delivery in deliveries],
             "names": [delivery.name for delivery in deliveries],
             "payloads": [json_text(delivery.payload) for delivery in deliveries],
-            "job_ids": [names.job_of_scope(delivery.scope) for delivery in deliveries],
-            "workflow_ids": [names.workflow_of_scope(delivery.scope) for delivery in deliveries],
+            "job_ids": [names.parse_job_scope(delivery.scope) for delivery in deliveries],
+            "workflow_ids": [names.parse_workflow_scope(delivery.scope) for delivery in deliveries],
             "now": now,
         },
     )

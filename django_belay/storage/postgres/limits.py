@@ -6,14 +6,14 @@ from datetime import datetime
 
 from django_belay.contract.admission import (
     Limits,
-    WindowUse,
+    WindowUsage,
     admit_under_global_limit,
     admit_under_rate,
     window_start,
 )
 from django_belay.contract.names import queue_lock, resource_lock
 from django_belay.storage.base import Demand
-from django_belay.storage.postgres.locks import patience
+from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.session import Run, StoreMixin, Transaction
 
 
@@ -29,7 +29,7 @@ def lock_queue(transaction: Transaction, queue: str, limits: Limits, *, wait_ms:
         Contended: A lock was held for longer than ``wait_ms``. With ``None``, only the statement timeout
             applies.
     """
-    transaction.run("lock_queue", {"queue_lock": queue_lock(queue), **patience(wait_ms)})
+    transaction.run("lock_queue", {"queue_lock": queue_lock(queue), **timeout_params(wait_ms)})
     if limits.rate is not None and limits.rate.resource is not None:
         transaction.run("lock_resource", {"resource_lock": resource_lock(limits.rate.resource)})
 
@@ -70,7 +70,9 @@ def _debit(run: Run, bucket: str, *, amount: int, period_s: int, now: datetime) 
     run("debit_rate", {"bucket": bucket, "window": window_start(now, period_s), "amount": amount})
 
 
-def _read_usage(transaction: Transaction, queue: str, limits: Limits, now: datetime) -> tuple[int, WindowUse]:
+def _read_usage(
+    transaction: Transaction, queue: str, limits: Limits, now: datetime
+) -> tuple[int, WindowUsage]:
     rate = limits.rate
     window = window_start(now, rate.period_s) if rate is not None else 0
     params = {
@@ -81,4 +83,4 @@ def _read_usage(transaction: Transaction, queue: str, limits: Limits, now: datet
         "previous": window - rate.period_s if rate is not None else 0,
     }
     [(running, current, previous)] = transaction.run("read_limit_usage", params)
-    return running, WindowUse(current=current or 0, previous=previous or 0)
+    return running, WindowUsage(current=current or 0, previous=previous or 0)

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import psycopg
 
-from django_belay.contract.backoff import Patience
+from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.names import channel
-from django_belay.contract.notification import Hint, decode_hint
+from django_belay.contract.notification import Notification, decode_notification
 from django_belay.logs import get_logger
 from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pooler import is_pooled
@@ -34,11 +34,11 @@ class PostgresListener:
         self._source = source
         self._connection: psycopg.Connection[Any] | None = None
         self._closed = threading.Event()
-        self._backoff = Patience(0.1, 15.0)
+        self._backoff = ExponentialBackoff(0.1, 15.0)
         self._is_lost = False
         self._retry_at = 0.0
 
-    def wait(self, timeout_s: float) -> list[Hint] | None:
+    def wait(self, timeout_s: float) -> list[Notification] | None:
         deadline = time.monotonic() + timeout_s
         if self._connection is None:
             return None if self._connect(deadline) else []
@@ -85,7 +85,7 @@ class PostgresListener:
             raise
         return connection
 
-    def _receive(self, connection: psycopg.Connection[Any], timeout_s: float) -> list[Hint] | None:
+    def _receive(self, connection: psycopg.Connection[Any], timeout_s: float) -> list[Notification] | None:
         """Wait for notifications and return them without duplicates, or ``None`` if disconnected."""
         try:
             arrived = list(connection.notifies(timeout=timeout_s, stop_after=1))
@@ -96,7 +96,7 @@ class PostgresListener:
             self._record_failure(error)
             self._disconnect()
             return None
-        decoded = (decode_hint(message.payload) for message in arrived)
+        decoded = (decode_notification(message.payload) for message in arrived)
         return [notification for notification in dict.fromkeys(decoded) if notification is not None]
 
     def _record_failure(self, error: psycopg.Error) -> None:

@@ -21,7 +21,7 @@ MAX_IDLE_MS = 60_000
 _WORKFLOW, _SCOPE = 1, 2
 
 
-def patience(wait_ms: int | None) -> dict[str, str | None]:
+def timeout_params(wait_ms: int | None) -> dict[str, str | None]:
     """Return the parameters of the ``{set_timeouts}`` SQL fragment.
 
     Pass ``None`` inside a caller's transaction, where the timeouts would remain in effect afterwards.
@@ -52,6 +52,6 @@ def lock(
             {
                 "classes": [key[0] for key in keys],
                 "names": [key[1] for key in keys],
-                **patience(None if wait_ms is None else wait_ms * ADVISORY_WAIT_FACTOR),
+                **timeout_params(None if wait_ms is None else wait_ms * ADVISORY_WAIT_FACTOR),
             },
         )

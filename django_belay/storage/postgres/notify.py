@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from datetime import datetime
 
-from django_belay.contract.notification import Poke, PokePolicy, encode_hint
+from django_belay.contract.notification import Poke, PokePolicy, encode_notification
 from django_belay.storage.postgres.session import Run
 
 # A longer payload makes PostgreSQL abort the whole transaction.
@@ -14,7 +14,7 @@ MAX_PAYLOAD_BYTES = 7999
 
 def build_payloads(queues: Iterable[str]) -> dict[str, str]:
     """Return the notification payload for each queue. Omit queues whose names are too long to send."""
-    pokes = {queue: encode_hint(Poke(queue)) for queue in queues}
+    pokes = {queue: encode_notification(Poke(queue)) for queue in queues}
     return {queue: text for queue, text in pokes.items() if len(text.encode()) <= MAX_PAYLOAD_BYTES}
 
 

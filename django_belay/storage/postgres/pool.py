@@ -14,14 +14,14 @@ import psycopg
 from psycopg import errors as pg
 from psycopg_pool import ConnectionPool, PoolTimeout
 
-from django_belay.contract.backoff import Patience
+from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.exceptions import Unavailable
 from django_belay.logs import get_logger
 from django_belay.storage.postgres.bounded import BoundedConnection
 from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.rows import register_loaders
-from django_belay.storage.postgres.session import Params, Rows, atomically, retried, translated
+from django_belay.storage.postgres.session import Params, Rows, atomically, run_with_retries, translate_errors
 from django_belay.storage.postgres.statements import is_unprepared, statement
 
 # psycopg-pool warns at every failed reconnection; the storage reports it once as Unavailable.
@@ -70,10 +70,10 @@ class PoolSession:
         )
 
     def run(self, name: str, params: Params | None = None) -> Rows:
-        return retried(self, lambda: self._run(name, params))
+        return run_with_retries(self, lambda: self._run(name, params))
 
     def _run(self, name: str, params: Params | None) -> Rows:
-        with translated(), self._connection() as connection:
+        with translate_errors(), self._connection() as connection:
             return _execute(connection, name, params)
 
     def run_together(self, names: Sequence[str], params: Params) -> list[Rows]:
@@ -81,7 +81,7 @@ class PoolSession:
 
     @contextmanager
     def transaction(self) -> Iterator[_PoolTransaction]:
-        with translated(), self._connection() as connection, connection.transaction():
+        with translate_errors(), self._connection() as connection, connection.transaction():
             yield _PoolTransaction(connection)
 
     def is_joined(self) -> bool:
@@ -130,7 +130,7 @@ class PoolSession:
         """
         started_at = time.monotonic()
         deadline = started_at + self._options.connect_timeout_s
-        backoff = Patience(0.05, 2.0)
+        backoff = ExponentialBackoff(0.05, 2.0)
         while True:
             connection = self._pool.getconn(deadline - time.monotonic())
             try:

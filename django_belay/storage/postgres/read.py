@@ -7,9 +7,9 @@ from datetime import datetime
 from typing import Any, TypeVar
 
 from django_belay.contract.job import Job
-from django_belay.contract.names import spawn_stem
+from django_belay.contract.names import spawn_key_prefix
 from django_belay.exceptions import JobNotFound
-from django_belay.storage.base import ChildEnd, JobFilter, MemberState, QueueStats
+from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
 from django_belay.storage.postgres.rows import job_from_row
 from django_belay.storage.postgres.session import Session, StoreMixin, Transaction
 
@@ -37,7 +37,7 @@ class ReadMixin(StoreMixin):
         return [job_from_row(row) for row in self.session.run("children", {"parent_id": parent_id})]
 
     def has_incomplete_child(self, parent_id: int, *, spawns: Sequence[str] | None = None) -> bool:
-        stems = None if spawns is None else [spawn_stem(parent_id, name) for name in spawns]
+        stems = None if spawns is None else [spawn_key_prefix(parent_id, name) for name in spawns]
         statement = "has_incomplete_child" if stems is None else "has_incomplete_spawned"
         [(exists,)] = self.session.run(statement, {"parent_id": parent_id, "stems": stems})
         return bool(exists)
@@ -46,10 +46,10 @@ class ReadMixin(StoreMixin):
         rows = self.session.run("find_spawned", {"parent_id": parent_id, "keys": list(keys)})
         return {key: job_id for job_id, key in rows}
 
-    def child_ends(self, parent_id: int, ids: Sequence[int]) -> list[ChildEnd]:
+    def child_outcomes(self, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
         rows = self.session.run("child_outcomes", {"parent_id": parent_id, "ids": list(ids)})
         return [
-            ChildEnd(
+            ChildOutcome(
                 job_id=job_id,
                 kind=kind,
                 state=state,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from django_belay.contract.fence import has_run_out, is_held
+from django_belay.contract.fence import is_held, is_lease_expired
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Changes, apply_outcome, reclaim_outcome
 from django_belay.exceptions import Contended, Unavailable
@@ -154,7 +154,7 @@ def _build_intent(job: _ExpiredJob, *, now: datetime, backoff: Backoff) -> Inten
 
 def _is_still_expired(row: JobRow, job: _ExpiredJob, now: datetime) -> bool:
     is_same_attempt = is_held(job, state=row.state, attempt=row.attempt, leased_by=row.leased_by)
-    return is_same_attempt and has_run_out(row.lease_until, now)
+    return is_same_attempt and is_lease_expired(row.lease_until, now)
 
 
 def _build_result(job: _ExpiredJob, change: Changes | None) -> Reclaimed | None:

@@ -16,7 +16,7 @@ from django_belay.storage.postgres.session import Session, StoreMixin, Transacti
 # Pages scanned per state and call. Jobs that must be kept should neither stop pruning nor cause a full scan.
 MAX_PAGES = 10
 # After this many failed deletions (caused by a project's foreign key, for example), start a new page.
-MAX_REFUSED = 10
+MAX_DELETE_FAILURES = 10
 
 logger = get_logger("django_belay.sweeper")
 
@@ -91,7 +91,7 @@ def _delete(
     If the database rejects a batch, bisect it to skip only the jobs that cannot be deleted.
     """
     deleted, failures, pending = 0, 0, [ids] if ids else []
-    while pending and failures < MAX_REFUSED:
+    while pending and failures < MAX_DELETE_FAILURES:
         batch = pending.pop()
         try:
             deleted += _delete_batch(session, batch, state, before=before)

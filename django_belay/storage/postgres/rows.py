@@ -16,7 +16,7 @@ from psycopg.pq import Format
 from psycopg.types.datetime import TimestamptzLoader
 
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.job import Job, flat_texts
+from django_belay.contract.job import Job, flatten_text_array
 from django_belay.contract.json_value import loads
 
 EARLIEST = datetime.min.replace(tzinfo=UTC)
@@ -54,7 +54,7 @@ class _TextArrayLoader(adapt.Loader):
         self._loader = loader_class(oid, context)
 
     def load(self, data: Buffer) -> list[str]:
-        return [] if data == b"{}" else flat_texts(self._loader.load(data))
+        return [] if data == b"{}" else flatten_text_array(self._loader.load(data))
 
 
 def register_loaders(context: AdaptContext) -> None:

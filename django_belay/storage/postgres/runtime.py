@@ -8,7 +8,7 @@ from django_belay.contract.job import JSON, NewJob
 from django_belay.storage.base import CronRow, Inserted, NodeRow, QueueRow
 from django_belay.storage.postgres.grouping import create_wait_budget
 from django_belay.storage.postgres.insert import get_queues_to_poke, insert_in_transaction
-from django_belay.storage.postgres.locks import patience
+from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import StoreMixin, Transaction, atomically
 
@@ -19,7 +19,7 @@ class RuntimeMixin(StoreMixin):
         assert isinstance(now, datetime)
         return now
 
-    def facts(self) -> dict[str, JSON]:
+    def stats(self) -> dict[str, JSON]:
         """Return vacuum statistics for ``belay_jobs`` and details of the oldest other open transaction.
 
         Row counts are estimates. ``vacuumed_s`` is the time since the last vacuum, or ``None`` if none ran.
@@ -106,7 +106,7 @@ class RuntimeMixin(StoreMixin):
         wait_ms = create_wait_budget(self.session)()
 
         def operation(transaction: Transaction) -> Inserted | None:
-            slot = {"name": job.cron_name, "slot": job.cron_slot, "now": now, **patience(wait_ms)}
+            slot = {"name": job.cron_name, "slot": job.cron_slot, "now": now, **timeout_params(wait_ms)}
             if not transaction.run("record_cron_slot", slot):
                 return None
             [inserted] = insert_in_transaction(transaction, [job], pokes=pokes, now=now)
@@ -114,7 +114,7 @@ class RuntimeMixin(StoreMixin):
 
         return atomically(self.session, operation, retry_lock_timeout=False)
 
-    def beat(self, node: NodeRow) -> None:
+    def heartbeat(self, node: NodeRow) -> None:
         self.session.run(
             "heartbeat",
             {

@@ -147,7 +147,7 @@ def _read_version(connection: Connection) -> int | None:
     """Return the schema version, or ``None`` if ``belay_meta`` does not exist."""
     if not _exists(connection, "belay_meta"):
         return None
-    version, major, database = _one(
+    version, major, database = _fetch_one(
         connection,
         "SELECT COALESCE(max(m.version), 0), COALESCE(max((to_jsonb(m) ->> 'contract_major')::int), 1), "
         "current_database()::text FROM belay_meta AS m",
@@ -182,7 +182,7 @@ LOCAL_TABLES: Final = (
 def _pending_index(connection: Connection, name: str, text: str, note: str = "") -> list[Step]:
     if not _exists(connection, name):
         return [Step(title=f"own index {name}{note}", script=text, index=name)]
-    (is_valid,) = _one(
+    (is_valid,) = _fetch_one(
         connection,
         "SELECT i.indisvalid FROM pg_catalog.pg_index AS i WHERE i.indexrelid = to_regclass(%(name)s::text)",
         name=name,
@@ -195,7 +195,7 @@ def _pending_index(connection: Connection, name: str, text: str, note: str = "")
 def _has_options(connection: Connection, table: str, text: str) -> bool:
     if not _exists(connection, table):
         return False
-    (options,) = _one(
+    (options,) = _fetch_one(
         connection,
         "SELECT c.reloptions FROM pg_catalog.pg_class AS c WHERE c.oid = to_regclass(%(name)s::text)",
         name=table,
@@ -216,7 +216,7 @@ def _apply(connection: Connection, step: Step) -> None:
 def _build(connection: Connection, step: Step, index: str) -> None:
     """Build an index, concurrently if the table has rows so that writers are not blocked."""
     table = _INDEX_TABLE.search(step.script)[1]  # type: ignore[index]
-    (has_rows,) = _one(connection, f"SELECT EXISTS (SELECT FROM {table})")  # noqa: S608 - a packaged name
+    (has_rows,) = _fetch_one(connection, f"SELECT EXISTS (SELECT FROM {table})")  # noqa: S608 - a packaged name
     if not has_rows:
         if step.is_invalid:
             connection.execute(f"DROP INDEX {index}".encode())
@@ -244,7 +244,9 @@ def _migration_lock(connection: Connection, source: ConnectionSource | None) -> 
     waits for all snapshots, so the two would deadlock.
     """
     if _in_transaction(connection):
-        _one(connection, "SELECT pg_advisory_xact_lock(hashtextextended(%(name)s::text, 0))", name=LOCK_NAME)
+        _fetch_one(
+            connection, "SELECT pg_advisory_xact_lock(hashtextextended(%(name)s::text, 0))", name=LOCK_NAME
+        )
         yield
         return
     if is_pooled(connection):
@@ -259,14 +261,16 @@ def _migration_lock(connection: Connection, source: ConnectionSource | None) -> 
         yield
     finally:
         if not connection.closed:
-            _one(connection, "SELECT pg_advisory_unlock(hashtextextended(%(name)s::text, 0))", name=LOCK_NAME)
+            _fetch_one(
+                connection, "SELECT pg_advisory_unlock(hashtextextended(%(name)s::text, 0))", name=LOCK_NAME
+            )
 
 
 def _wait_for_lock(connection: Connection, function: str) -> None:
     deadline = time.monotonic() + LOCK_TIMEOUT_S
     # Avoid parameters, because a bound statement keeps its snapshot until the next statement or the commit.
     query = f"SELECT {function}(hashtextextended('{LOCK_NAME}', 0))"
-    while not _one(connection, query)[0]:
+    while not _fetch_one(connection, query)[0]:
         if time.monotonic() > deadline:
             raise Unavailable(
                 f"Another migration has held the advisory lock {LOCK_NAME!r} for {LOCK_TIMEOUT_S / 60:.0f} "
@@ -280,11 +284,11 @@ def _in_transaction(connection: Connection) -> bool:
 
 
 def _exists(connection: Connection, relation: str) -> bool:
-    (exists,) = _one(connection, "SELECT to_regclass(%(name)s::text) IS NOT NULL", name=relation)
+    (exists,) = _fetch_one(connection, "SELECT to_regclass(%(name)s::text) IS NOT NULL", name=relation)
     return bool(exists)
 
 
-def _one(connection: Connection, query: str, **params: object) -> tuple[Any, ...]:
+def _fetch_one(connection: Connection, query: str, **params: object) -> tuple[Any, ...]:
     row: tuple[Any, ...] | None = connection.execute(query.encode(), params or None, prepare=False).fetchone()
     assert row is not None
     return row

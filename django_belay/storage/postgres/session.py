@@ -85,10 +85,10 @@ def atomically(
         with session.transaction() as transaction:
             return operation(transaction)
 
-    return retried(session, run_transaction, retry_lock_timeout=retry_lock_timeout)
+    return run_with_retries(session, run_transaction, retry_lock_timeout=retry_lock_timeout)
 
 
-def retried(session: Session, operation: Callable[[], T], *, retry_lock_timeout: bool = True) -> T:
+def run_with_retries(session: Session, operation: Callable[[], T], *, retry_lock_timeout: bool = True) -> T:
     """Run ``operation``, retrying after contention unless the caller has a transaction open.
 
     Single statements need this too. They use the database's default isolation level, and under REPEATABLE
@@ -127,7 +127,7 @@ _LIMIT_ERRORS = (pg.ProgramLimitExceeded, pg.StatementTooComplex, pg.TooManyColu
 
 
 @contextmanager
-def translated() -> Iterator[None]:
+def translate_errors() -> Iterator[None]:
     """Convert psycopg errors to django_belay exceptions."""
     try:
         yield

@@ -13,7 +13,7 @@ from django_belay.contract.job import JSON, Lease, Signal
 from django_belay.contract.notification import PokePolicy
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.postgres import notify
-from django_belay.storage.postgres.coalescing import Combiner
+from django_belay.storage.postgres.coalescing import Coalescer
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Run, Session, StoreMixin, Transaction, atomically
@@ -29,14 +29,14 @@ class SignalQuery:
 
 
 class SignalMixin(StoreMixin):
-    _signal_reader: Combiner[SignalQuery, Signal | None] | None
+    _signal_reader: Coalescer[SignalQuery, Signal | None] | None
 
     def find_signal(
         self, scopes: Sequence[str], name: str, *, newer_than: datetime | None = None
     ) -> Signal | None:
         query = SignalQuery(tuple(scopes), name, newer_than)
         if self._signal_reader is not None:
-            return self._signal_reader.ask(query)
+            return self._signal_reader.submit(query)
         return _find_signal(self.session, query)
 
     def list_signals(self, scope: str) -> list[Signal]:
@@ -62,7 +62,7 @@ class SignalMixin(StoreMixin):
     def write_signal(
         self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
     ) -> None:
-        job_id = names.job_of_scope(scope)
+        job_id = names.parse_job_scope(scope)
         params = {"scope": scope, "name": name, "payload": json_text(payload), "now": now}
         if not self.session.run("write_signal", {**params, "job_id": job_id, "to_job": to_job}):
             raise JobNotFound(job_id or 0)
@@ -93,9 +93,9 @@ class SignalMixin(StoreMixin):
         return bool(existed) if applied else None
 
 
-def create_signal_reader(session: Session) -> Combiner[SignalQuery, Signal | None]:
+def create_signal_reader(session: Session) -> Coalescer[SignalQuery, Signal | None]:
     """Return a coalescer that batches signal lookups from concurrent threads."""
-    return Combiner(partial(_find_signal, session), partial(_find_signals, session), key=lambda query: query)
+    return Coalescer(partial(_find_signal, session), partial(_find_signals, session), key=lambda query: query)
 
 
 def _find_signal(session: Session, query: SignalQuery) -> Signal | None:
@@ -125,8 +125,8 @@ def _wake_params(scope: str, name: str, now: datetime) -> dict[str, Any]:
     return {
         "scope": scope,
         "name": name,
-        "job_id": names.job_of_scope(scope),
-        "workflow_id": names.workflow_of_scope(scope),
+        "job_id": names.parse_job_scope(scope),
+        "workflow_id": names.parse_workflow_scope(scope),
         "now": now,
     }
 

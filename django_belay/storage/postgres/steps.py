@@ -8,10 +8,10 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from django_belay.contract.job import Standing, Step
+from django_belay.contract.job import RunStatus, Step
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import NewStep, StepWritten
-from django_belay.storage.postgres.coalescing import Combiner, RunSeparately
+from django_belay.storage.postgres.coalescing import Coalescer, RunSeparately
 from django_belay.storage.postgres.session import Session, StoreMixin
 
 
@@ -25,21 +25,21 @@ class StepWrite:
 
 
 class StepMixin(StoreMixin):
-    _status_reader: Combiner[int, Standing] | None
-    _history_reader: Combiner[int, list[Step]] | None
-    _step_writer: Combiner[StepWrite, StepWritten] | None
+    _status_reader: Coalescer[int, RunStatus] | None
+    _history_reader: Coalescer[int, list[Step]] | None
+    _step_writer: Coalescer[StepWrite, StepWritten] | None
 
-    def get_standing(self, job_id: int) -> Standing:
+    def get_run_status(self, job_id: int) -> RunStatus:
         if self._status_reader is not None:
-            return self._status_reader.ask(job_id)
+            return self._status_reader.submit(job_id)
         return _read_status(self.session, job_id)
 
     def get_steps(self, job_id: int) -> list[Step]:
         if self._history_reader is not None:
-            return self._history_reader.ask(job_id)
+            return self._history_reader.submit(job_id)
         return _read_history(self.session, job_id)
 
-    def get_short_journals(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
+    def get_short_histories(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
         histories: dict[int, list[Step]] = {job_id: [] for job_id in job_ids}
         for *row, is_long in self.session.run("get_short_histories", {"job_ids": list(job_ids)}):
             if is_long:
@@ -54,11 +54,11 @@ class StepMixin(StoreMixin):
     def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
         write = StepWrite(job_id, step, now)
         if self._step_writer is not None and not (step.usd_micros or step.tokens):
-            return self._step_writer.ask(write)
+            return self._step_writer.submit(write)
         return _put_step(self.session, write)
 
 
-def _read_status(session: Session, job_id: int) -> Standing:
+def _read_status(session: Session, job_id: int) -> RunStatus:
     rows = session.run("get_run_status", {"job_id": job_id})
     if not rows:
         raise JobNotFound(job_id)
@@ -99,21 +99,21 @@ def _get_write_result(session: Session, write: StepWrite, row: Sequence[Any]) ->
         # Another attempt committed the step after the statement took its snapshot.
         step = _find_step(session, write.job_id, write.step.name)
         value = None if step is None else step.value
-    return StepWritten(value=value, inserted=inserted, standing=_parse_status(status))
+    return StepWritten(value=value, inserted=inserted, status=_parse_status(status))
 
 
-def create_status_reader(session: Session) -> Combiner[int, Standing]:
+def create_status_reader(session: Session) -> Coalescer[int, RunStatus]:
     """Return a coalescer that batches run status reads from concurrent threads."""
 
-    def read_batch(job_ids: Sequence[int]) -> list[Standing | Exception]:
+    def read_batch(job_ids: Sequence[int]) -> list[RunStatus | Exception]:
         rows = session.run("get_run_statuses", {"job_ids": list(job_ids)})
         statuses = {row[0]: _parse_status(row[1:]) for row in rows}
         return [statuses.get(job_id) or JobNotFound(job_id) for job_id in job_ids]
 
-    return Combiner(partial(_read_status, session), read_batch, key=lambda job_id: job_id)
+    return Coalescer(partial(_read_status, session), read_batch, key=lambda job_id: job_id)
 
 
-def create_history_reader(session: Session) -> Combiner[int, list[Step]]:
+def create_history_reader(session: Session) -> Coalescer[int, list[Step]]:
     """Return a coalescer that batches step history reads from concurrent threads."""
 
     def read_batch(job_ids: Sequence[int]) -> list[list[Step] | Exception]:
@@ -122,12 +122,14 @@ def create_history_reader(session: Session) -> Combiner[int, list[Step]]:
             histories[row[0]].append(_parse_step(row))
         return [histories[job_id] for job_id in job_ids]
 
-    return Combiner(partial(_read_history, session), read_batch, key=lambda job_id: job_id)
+    return Coalescer(partial(_read_history, session), read_batch, key=lambda job_id: job_id)
 
 
-def create_step_writer(session: Session) -> Combiner[StepWrite, StepWritten]:
+def create_step_writer(session: Session) -> Coalescer[StepWrite, StepWritten]:
     """Return a coalescer that batches step writes of different jobs. The steps must have no cost."""
-    return Combiner(partial(_put_step, session), partial(_put_steps, session), key=lambda write: write.job_id)
+    return Coalescer(
+        partial(_put_step, session), partial(_put_steps, session), key=lambda write: write.job_id
+    )
 
 
 def _put_steps(session: Session, writes: Sequence[StepWrite]) -> list[StepWritten | Exception]:
@@ -147,9 +149,9 @@ def _put_steps(session: Session, writes: Sequence[StepWrite]) -> list[StepWritte
     return results
 
 
-def _parse_status(row: Sequence[Any]) -> Standing:
+def _parse_status(row: Sequence[Any]) -> RunStatus:
     state, leased_by, cancel_requested, budget_usd, budget_tokens, spent_usd, spent_tokens = row
-    return Standing(
+    return RunStatus(
         state=state,
         leased_by=leased_by,
         cancel_requested=cancel_requested,

@@ -66,17 +66,17 @@ class PostgresStore(
         *,
         poke: PokePolicy | None = None,
         listen_params: ConnectionSource | None = None,
-        listen_vouched: bool = False,
-        combines: bool = False,
+        listen_allow_pooler: bool = False,
+        coalesce: bool = False,
     ) -> None:
         self.session = session
         self.poke = poke if poke is not None else PokePolicy()
         self._listen_params = listen_params
-        self._listen_allow_pooler = listen_vouched
-        self._status_reader = create_status_reader(session) if combines else None
-        self._history_reader = create_history_reader(session) if combines else None
-        self._step_writer = create_step_writer(session) if combines else None
-        self._signal_reader = create_signal_reader(session) if combines else None
+        self._listen_allow_pooler = listen_allow_pooler
+        self._status_reader = create_status_reader(session) if coalesce else None
+        self._history_reader = create_history_reader(session) if coalesce else None
+        self._step_writer = create_step_writer(session) if coalesce else None
+        self._signal_reader = create_signal_reader(session) if coalesce else None
         self._prune_cursors = Cursors()
         self._workflow_cursor = None
 
@@ -84,7 +84,7 @@ class PostgresStore(
     def capabilities(self) -> Capabilities:
         return Capabilities(
             transactional_enqueue=True,
-            hints=self._listen_params is not None,
+            notifications=self._listen_params is not None,
             resolution=timedelta(microseconds=1),
         )
 

@@ -14,7 +14,15 @@ from django_belay.storage.base import CronRow
 from django_belay.storage.postgres.rows import job_from_row
 from django_belay.storage.postgres.session import Params, Rows, Session, Transaction
 from django_belay.storage.postgres.store import PostgresStore
-from django_belay.storage.transfer import BYTES, TABLES, Row, instant, plain, row_of, unpacked
+from django_belay.storage.transfer import (
+    BYTES_COLUMNS,
+    TABLES,
+    Row,
+    decode_bytes,
+    encode_column,
+    job_to_row,
+    parse_timestamp,
+)
 
 #: The number of jobs or signals read per statement.
 PAGE_SIZE: Final = 1_000
@@ -35,11 +43,11 @@ class PostgresRows:
         [counts] = self._run("dump_counts", None)
         return dict(zip(TABLES, counts, strict=True))
 
-    def running(self) -> int:
+    def count_running(self) -> int:
         [(running,)] = self._run("dump_running", None)
         return int(running)
 
-    def alive(self, *, since: datetime) -> list[str]:
+    def list_live_workers(self, *, since: datetime) -> list[str]:
         return [node.incarnation for node in self._store.list_nodes() if node.beat_at >= since]
 
     def dump(self, table: str) -> Iterator[Row]:
@@ -61,7 +69,7 @@ class PostgresRows:
         after = _MIN_ID
         while rows := self._run("dump_jobs", {"after": after, "limit": PAGE_SIZE}):
             jobs = [job_from_row(row) for row in rows]
-            yield from (row_of(job) for job in jobs)
+            yield from (job_to_row(job) for job in jobs)
             after = jobs[-1].id
 
     def _read_by_job(self, statement: str) -> Iterator[tuple[Any, ...]]:
@@ -80,10 +88,10 @@ class PostgresRows:
                 "job_id": job_id,
                 "seq": seq,
                 "name": row[2],
-                "value": plain(row[3]),
+                "value": encode_column(row[3]),
                 "usd_micros": row[4],
                 "tokens": row[5],
-                "inserted_at": plain(row[6]),
+                "inserted_at": encode_column(row[6]),
             }
 
     def _dump_events(self) -> Iterator[Row]:
@@ -93,7 +101,7 @@ class PostgresRows:
                 "job_id": job_id,
                 "seq": seq,
                 "payload": _require_decoded(payload, label),
-                "inserted_at": plain(inserted_at),
+                "inserted_at": encode_column(inserted_at),
             }
 
     def _dump_signals(self) -> Iterator[Row]:
@@ -105,14 +113,15 @@ class PostgresRows:
                     "scope": scope,
                     "name": name,
                     "payload": _require_decoded(payload, label),
-                    "inserted_at": plain(inserted_at),
+                    "inserted_at": encode_column(inserted_at),
                 }
 
     def _dump_table(self, statement: str, columns: Sequence[str]) -> Iterator[Row]:
         for row in self._run(statement, None):
             label = f"row {row[0]!r} of {statement.removeprefix('dump_')}"
             yield {
-                name: _require_decoded(plain(value), label) for name, value in zip(columns, row, strict=True)
+                name: _require_decoded(encode_column(value), label)
+                for name, value in zip(columns, row, strict=True)
             }
 
     def _dump_crons(self) -> Iterator[Row]:
@@ -127,7 +136,7 @@ class PostgresRows:
                 "paused": cron.paused,
                 "timezone": cron.timezone,
                 "catch_up": cron.catch_up,
-                "updated_at": plain(cron.updated_at),
+                "updated_at": encode_column(cron.updated_at),
             }
 
     def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> None:
@@ -141,7 +150,7 @@ class PostgresRows:
             self._run(f"load_{table}", {"rows": _to_json([_hex_encode(table, row) for row in rows])})
 
     def _load_queue(self, row: Row, now: datetime) -> None:
-        updated_at = instant(row["updated_at"]) or now
+        updated_at = parse_timestamp(row["updated_at"]) or now
         if row["opts"] is not None:
             self._run("put_queue", {"name": row["name"], "opts": _to_json(row["opts"]), "now": updated_at})
         if row["paused"]:
@@ -154,7 +163,7 @@ class PostgresRows:
         params = {name: getattr(cron, name) for name in ("name", "expression", "kind", "paused")}
         params |= {"timezone": cron.timezone, "catch_up": cron.catch_up}
         params |= {"input": _to_json(cron.input), "opts": _to_json(cron.opts)}
-        self._run("put_cron", {**params, "now": instant(row["updated_at"]) or now})
+        self._run("put_cron", {**params, "now": parse_timestamp(row["updated_at"]) or now})
 
     def finish(self, *, now: datetime) -> None:
         self._run("load_sequence", None)
@@ -170,10 +179,10 @@ def _require_decoded(value: JSON, label: str) -> JSON:
 
 def _hex_encode(table: str, row: Row) -> Row:
     """Return the row with its bytes in hexadecimal, as ``json_populate_recordset`` expects."""
-    column = BYTES.get(table)
+    column = BYTES_COLUMNS.get(table)
     if column is None or row[column] is None:
         return row
-    data = unpacked(row[column])
+    data = decode_bytes(row[column])
     assert data is not None
     return {**row, column: f"\\x{data.hex()}"}
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from django.conf import settings
 
 from django_belay.db import journal_connection
-from django_belay.storage.journal.rpc.directory import Place
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 
 
 def journal() -> Path | None:
@@ -22,7 +22,7 @@ def journal() -> Path | None:
 def owner_pid() -> int | None:
     """The process that serves the journal; ``None`` where there is none."""
     directory = journal()
-    return None if directory is None else Place(directory).find_owner()
+    return None if directory is None else JournalDirectory(directory).find_owner()
 
 
 def end_owner(*, but: int | None) -> None:
@@ -31,5 +31,7 @@ def end_owner(*, but: int | None) -> None:
     if pid is not None and pid != but:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
-    for process in journal_connection.started:  # one may have been started just now, and serve nobody yet
+    for (
+        process
+    ) in journal_connection.started_owners:  # one may have been started just now, and serve nobody yet
         process.terminate()

@@ -157,7 +157,7 @@ def test_a_wait_parks_the_job_and_a_signal_goes_on(make_child: MakeChild) -> Non
     job_id = child.add()
     child.start()
     eventually(lambda: child.state(job_id) == "awaiting")
-    child.child.slots.settle()
+    child.child.slots.apply_releases()
     child.bench.storage.put_signal(f"job:{job_id}", "go", 5, now=child.bench.clock.now())
     eventually(lambda: child.state(job_id) == "succeeded")
     assert result(child, job_id) == 5

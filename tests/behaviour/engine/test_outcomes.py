@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from django_belay.contract import envelope
-from django_belay.contract.encryption import encrypt, plain
+from django_belay.contract.encryption import decrypt_if_needed, encrypt
 from django_belay.contract.money import Budget, Cost
 from django_belay.engine.context.async_context import AsyncJobContext
 from django_belay.engine.context.sync_context import JobContext
@@ -156,7 +156,7 @@ def test_a_follow_up_has_all_options_of_its_own_job(store: Storage, clock: SimCl
     assert bench.run().state == "failed"
     [row] = bench.storage.list_jobs(JobFilter(kind="after"), limit=2)
     assert (row.budget_usd_micros, row.budget_tokens) == (1_000_000, 5)
-    assert plain(row.input, keys) == {"job_id": job_id} != row.input
+    assert decrypt_if_needed(row.input, keys) == {"job_id": job_id} != row.input
     assert row.partition_key == f"of {job_id}"
     assert row.ready_at == clock.now() + timedelta(minutes=1)
 

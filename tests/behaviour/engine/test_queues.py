@@ -102,7 +102,7 @@ def test_an_adaptive_limit_grows_with_the_work_and_shrinks_without(make_child: M
     state.go.set()
     eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
     producer = child.child.producer
-    eventually(lambda: producer._adaptive.of(child.bench.services.queues.served) == {"default": 1})
+    eventually(lambda: producer._adaptive.get_limits(child.bench.services.queues.served) == {"default": 1})
 
 
 def test_a_process_that_is_held_claims_nothing(make_child: MakeChild) -> None:
@@ -110,10 +110,10 @@ def test_a_process_that_is_held_claims_nothing(make_child: MakeChild) -> None:
     child.start()
     child.channel.send({"t": "hold", "on": True})
     eventually(lambda: child.child.producer._is_held)
-    child.child.producer.turn()  # whatever round was under way is over
+    child.child.producer.run_once()  # whatever round was under way is over
     job_id = child.add()
     child.channel.send({"t": "poke"})
-    child.child.producer.turn()
+    child.child.producer.run_once()
     assert child.state(job_id) == "ready"
     child.channel.send({"t": "hold", "on": False})
     eventually(lambda: child.state(job_id) == "succeeded")
@@ -168,7 +168,7 @@ def test_a_limited_queue_does_not_wait_for_ends_that_its_own_process_writes(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else short jobs under a limit of four run at sixteen a second."""
-    monkeypatch.setattr(producer, "REFUSED_PAUSE_S", 600.0)
+    monkeypatch.setattr(producer, "THROTTLE_PAUSE_S", 600.0)
     child = make_child(lambda: None, concurrency=4)
     child.bench.storage.put_queue("default", {"global_limit": 4}, now=child.bench.clock.now())
     ids = [child.add() for _ in range(100)]
@@ -180,7 +180,7 @@ def test_a_queue_at_its_global_limit_goes_on_as_soon_as_one_of_its_jobs_ends(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One after the other, jobs of 0.1 s ran every 0.4 s: each was followed by the rest of a pause."""
-    monkeypatch.setattr(producer, "REFUSED_PAUSE_S", 600.0)
+    monkeypatch.setattr(producer, "THROTTLE_PAUSE_S", 600.0)
     child = make_child(lambda: time.sleep(0.05), idle_poll_s=600.0)
     child.bench.storage.put_queue("default", {"global_limit": 1}, now=child.bench.clock.now())
     ids = [child.add() for _ in range(5)]
@@ -207,7 +207,7 @@ def test_a_process_that_asks_seldom_is_heard_of(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With an IDLE_POLL over half a minute idle workers counted as stuck, and a probe ended them."""
-    monkeypatch.setattr(producer, "HEARD_S", 0.02, raising=False)
+    monkeypatch.setattr(producer, "ALIVE_INTERVAL_S", 0.02, raising=False)
     child = make_child(lambda: None, busy_poll_s=600.0, idle_poll_s=600.0)
     child.start()
     eventually(lambda: sum(message["t"] == "status" for message in child.messages) > 3)
@@ -245,7 +245,7 @@ def test_a_limit_holds_after_an_outage_that_was_longer_than_leases(
     child.start()
     assert is_back.wait(DEADLINE_S)
     time.sleep(0.1)  # whoever runs the other job is not the first to notice
-    storage.renew_leases([Lease.of(job)], until=clock.now() + timedelta(minutes=1))
+    storage.renew_leases([Lease.from_job(job)], until=clock.now() + timedelta(minutes=1))
     eventually(lambda: sum(map(bool, asked)) > 2)
     assert child.state(here) == "ready"
 

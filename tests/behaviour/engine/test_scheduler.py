@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from django_belay.contract.job import NewJob
-from django_belay.engine.supervisor.scheduler import Fired, Scheduler, merge_entries
+from django_belay.engine.supervisor.scheduler import FiredSlot, Scheduler, merge_entries
 from django_belay.exceptions import Contended, InvalidCron, Unavailable
 from django_belay.storage.base import CronRow, JobFilter, Storage
 from django_belay.storage.postgres.store import PostgresStore
@@ -44,7 +44,7 @@ def scheduler(store: Storage, clock: SimClock, *entries: CronRow, interval_s: fl
     return Scheduler(storage=store, clock=clock, build=build, settings=settings, interval_s=interval_s)
 
 
-def times(fired: list[Fired]) -> list[str]:
+def times(fired: list[FiredSlot]) -> list[str]:
     return [f"{one.slot:%H:%M}" for one in fired]
 
 

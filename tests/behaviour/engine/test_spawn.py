@@ -88,7 +88,7 @@ def test_ten_thousand_children_of_one_call_come_back_in_order(bench: Workbench, 
     assert bench.run().state == "awaiting"
     while claimed := claim_children(bench, take=1_000):
         acks = [
-            Ack(lease=Lease.of(job), outcome=Succeeded(envelope.encode(double(**job.input))))
+            Ack(lease=Lease.from_job(job), outcome=Succeeded(envelope.encode(double(**job.input))))
             for job in claimed
         ]
         bench.storage.ack_group(acks, now=bench.clock.now())
@@ -112,7 +112,7 @@ def test_8_4_a_crash_between_insert_and_journal_spawns_nothing_twice(
     bench: Workbench, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also when the insert was a part of the children only."""
-    monkeypatch.setattr("django_belay.engine.context.child_jobs.CHUNK", 4)
+    monkeypatch.setattr("django_belay.engine.context.child_jobs.INSERT_BATCH", 4)
     parent = parent_of(bench, lambda ctx: ctx.map_children("fan", "double", inputs(10)))
     insert, chunks = bench.storage.insert_jobs, []
 

@@ -109,7 +109,7 @@ def test_a_first_run_asks_for_no_journal_and_a_resumed_one_asks_once(store: Stor
     run = bench.prepare()
     watched.calls.clear()
     ack = bench.runner.execute(run)  # type: ignore[arg-type]
-    assert watched.calls == ["get_standing", "put_step"] * 3
+    assert watched.calls == ["get_run_status", "put_step"] * 3
     bench.write(ack)  # type: ignore[arg-type]
     clock.advance(1)
     run = bench.prepare()
@@ -238,7 +238,7 @@ def test_a_resent_step_is_charged_once(store: Storage, clock: SimClock) -> None:
 def test_steps_wait_for_a_storage_that_is_away(store: Storage, clock: SimClock) -> None:
     watched: Any = Watched(store)
     bench = Workbench(watched, clock)
-    watched.lose_answers_of = ["get_standing", "get_standing"]
+    watched.lose_answers_of = ["get_run_status", "get_standing"]
     assert bench.run_once(lambda ctx: ctx.step("a", int)).state == "succeeded"
 
 

@@ -14,7 +14,7 @@ import pytest
 from django_belay.contract import envelope
 from django_belay.contract.job import Lease
 from django_belay.engine.supervisor import sweeper
-from django_belay.engine.supervisor.main import Supervisor, WorkPlan
+from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import JobFilter, Storage
@@ -69,7 +69,7 @@ def test_expired_leases_come_back_by_policy_v1(bench: Workbench, clock: SimClock
     bench.define(lambda: None, backoff=lambda n: 1 / 0)
     job_id = bench.add()
     expire(bench, job_id)
-    assert Sweeper(bench.services).turn() == 1
+    assert Sweeper(bench.services).run_once() == 1
     row = bench.storage.get_job(job_id)
     assert (row.state, row.attempt, row.errors[0]["error"]) == ("ready", 1, "lease_expired")
     assert row.ready_at is not None
@@ -81,7 +81,7 @@ def test_expired_rows_of_other_sdks_come_back_too(bench: Workbench) -> None:
     ids = [bench.add(kind="Elixir.Mailer"), bench.add(kind="k")]
     for job_id in ids:
         expire(bench, job_id)
-    Sweeper(bench.services).turn()
+    Sweeper(bench.services).run_once()
     assert [bench.storage.get_job(job_id).state for job_id in ids] == ["ready", "ready"]
 
 
@@ -95,8 +95,8 @@ def test_a_job_whose_last_attempt_died_has_its_follow_up_enqueued_with_its_failu
     expire(bench, job_id)
     storage.broken = {"insert_jobs"}
     sweeper = Sweeper(bench.services)
-    sweeper.turn()
-    sweeper.turn()
+    sweeper.run_once()
+    sweeper.run_once()
     assert bench.storage.get_job(job_id).state == "failed"
     row = bench.run()
     assert (row.kind, envelope.decode(row.result)) == ("after", [job_id, "lease_expired"])
@@ -115,26 +115,26 @@ def test_on_failure_is_enqueued_once_with_meta_whichever_code_reclaims(
     if reclaimer == "lacks option":
         other.define(lambda: None)
     expire(bench, job_id := bench.add(max_attempts=1, meta={"tenant": "a"}))
-    Sweeper(other.services).turn()
+    Sweeper(other.services).run_once()
     assert bench.storage.get_job(job_id).state == "failed"
     assert [record.belay_queue for record in caplog.records if record.levelname == "ERROR"] == ["default"]
     bench.clock.advance(timedelta(hours=hours))
-    Sweeper(bench.services).turn()
+    Sweeper(bench.services).run_once()
     for _ in range(count):
         bench.run()
-    Sweeper(bench.services).turn()
+    Sweeper(bench.services).run_once()
     rows = bench.storage.list_jobs(JobFilter(kind="after"), limit=9)
     assert [(row.input, row.meta) for row in rows] == [({"job_id": job_id}, {"tenant": "a"})] * count
 
 
 def test_deferred_on_failure_is_dropped_if_the_job_was_retried(bench: Workbench) -> None:
     expire(bench, job_id := bench.add(max_attempts=1))
-    Sweeper(bench.services).turn()
+    Sweeper(bench.services).run_once()
     bench.define(lambda: 1 / 0, on_failure="after")
     bench.define(lambda error: None, kind="after")
     bench.storage.retry(job_id, now=bench.clock.now())
     bench.run()
-    Sweeper(bench.services).turn()
+    Sweeper(bench.services).run_once()
     [row] = bench.storage.list_jobs(JobFilter(kind="after"), limit=9)
     assert row.input == {"error": "division by zero"}
 
@@ -146,10 +146,10 @@ def test_a_node_whose_clock_is_off_says_so_and_does_not_sweep(
     job_id = bench.add()
     expire(bench, job_id)
     storage.skew = bench.services.options.lease_ttl / 2
-    assert Sweeper(bench.services).turn() == 0
+    assert Sweeper(bench.services).run_once() == 0
     assert "does not sweep" in caplog.text
     storage.skew = -bench.services.options.lease_ttl / 4
-    assert Sweeper(bench.services).turn() == 1
+    assert Sweeper(bench.services).run_once() == 1
 
 
 def test_a_part_that_fails_stops_no_other(
@@ -160,7 +160,7 @@ def test_a_part_that_fails_stops_no_other(
     bench.add()
     assert bench.run().state == "succeeded"
     bench.clock.advance(timedelta(days=2))
-    assert Sweeper(bench.services).turn() == 1  # the pruned job
+    assert Sweeper(bench.services).run_once() == 1  # the pruned job
     assert caplog.text.count("the other parts go on") == 3
 
 
@@ -175,7 +175,7 @@ def test_pruning_keeps_up_with_what_ends(bench: Workbench, monkeypatch: pytest.M
         bench.storage.put_signal("shop", f"s{number}", 1, now=bench.clock.now())
     bench.clock.advance(timedelta(days=30))
     one = Sweeper(bench.services)
-    assert [one.turn() for _ in range(3)] == [8, 6, 0]
+    assert [one.run_once() for _ in range(3)] == [8, 6, 0]
 
 
 # -- after an outage --------------------------------------------------------------------
@@ -214,14 +214,14 @@ def test_leases_that_ran_out_while_the_storage_was_away_may_be_renewed_first(
     with monkeypatch.context() as patch:
         patch.setattr(storage, "reclaim_expired", outage, raising=False)
         with contextlib.suppress(Unavailable):
-            sweeper.turn()
+            sweeper.run_once()
     alive, dead = bench.add(), bench.add()
     job, _ = bench.claim()
     expire(bench, dead)  # both ran out: nobody could renew
-    assert sweeper.turn() == 0
-    storage.renew_leases([Lease.of(job)], until=bench.clock.now() + ttl)
+    assert sweeper.run_once() == 0
+    storage.renew_leases([Lease.from_job(job)], until=bench.clock.now() + ttl)
     time_of_sweeper.seconds += ttl.total_seconds() / 2
-    assert sweeper.turn() == 1
+    assert sweeper.run_once() == 1
     assert [storage.get_job(one).state for one in (alive, dead)] == ["running", "ready"]
 
 
@@ -251,7 +251,7 @@ def test_a_worker_that_begins_in_an_outage_takes_back_nothing_that_may_be_renewe
     monkeypatch.setattr(storage, "check_schema", answer_again, raising=False)
     monkeypatch.setattr(storage, "listener", lambda: None, raising=False)
     monkeypatch.setattr(storage, "resettle_workflows", see_the_pass, raising=False)
-    supervisor = Supervisor(bench.services, spawn, WorkPlan())
+    supervisor = Supervisor(bench.services, spawn, SupervisorOptions())
     worker = threading.Thread(target=supervisor.run, daemon=True)
     worker.start()
     assert passed.wait(DEADLINE_S)
@@ -267,7 +267,7 @@ def test_a_machine_that_was_suspended_takes_back_none_of_its_own_jobs(
     """A laptop that was closed, a server while its snapshot was made: nobody renewed meanwhile."""
     bench.add()
     job, _ = bench.claim()
-    supervisor = Supervisor(bench.services, lambda: 1 / 0, WorkPlan())
+    supervisor = Supervisor(bench.services, lambda: 1 / 0, SupervisorOptions())
     supervisor._held.add(1, job.leased_by or "", [(job.id, job.attempt, None)])
     clock.advance(bench.services.options.lease_ttl * 2)
     [sweep] = [loop for loop in supervisor._loops if loop.name == "sweep"]
@@ -282,14 +282,14 @@ def test_a_sweeper_that_stood_still_lets_other_workers_renew_first(
     """Its process may own the journal: nobody could renew while it was stopped."""
     ttl = bench.services.options.lease_ttl
     sweeper = Sweeper(bench.services)
-    sweeper.turn()
+    sweeper.run_once()
     alive, dead = bench.add(), bench.add()
     job, _ = bench.claim()
     expire(bench, dead)
-    assert sweeper.turn() == 0
-    bench.storage.renew_leases([Lease.of(job)], until=bench.clock.now() + ttl)
+    assert sweeper.run_once() == 0
+    bench.storage.renew_leases([Lease.from_job(job)], until=bench.clock.now() + ttl)
     time_of_sweeper.seconds += ttl.total_seconds() / 2
-    assert sweeper.turn() == 1
+    assert sweeper.run_once() == 1
     assert [bench.storage.get_job(one).state for one in (alive, dead)] == ["running", "ready"]
 
 
@@ -297,22 +297,22 @@ def test_a_sweeper_that_is_always_late_takes_back_all_the_same(
     bench: Workbench, time_of_sweeper: Monotonic
 ) -> None:
     sweeper = Sweeper(bench.services)
-    sweeper.turn()
+    sweeper.run_once()
     expire(bench, bench.add())
-    assert sweeper.turn() == 0
+    assert sweeper.run_once() == 0
     expire(bench, bench.add())
     time_of_sweeper.seconds += bench.services.options.lease_ttl.total_seconds()
-    assert sweeper.turn() == 2
+    assert sweeper.run_once() == 2
 
 
 def test_a_sweeper_that_seldom_passes_has_not_stood_still(storage: Any, clock: SimClock) -> None:
     bench = Workbench(storage, clock, sweep_interval_s=600.0)
     sweeper = Sweeper(bench.services)
-    sweeper.turn()
+    sweeper.run_once()
     bench.add()
     bench.claim()
     clock.advance(600)
-    assert sweeper.turn() == 1
+    assert sweeper.run_once() == 1
 
 
 @pytest.mark.parametrize("share", [0, 1])
@@ -330,9 +330,9 @@ def test_a_clock_that_is_asked_through_a_stall_is_not_wrong_and_leases_may_be_re
 
     storage.read_clock = answer_late
     sweeper = Sweeper(bench.services)
-    assert sweeper.turn() == 0
+    assert sweeper.run_once() == 0
     time_of_sweeper.seconds += ttl.total_seconds() / 2
-    assert sweeper.turn() == 1
+    assert sweeper.run_once() == 1
     assert storage.get_job(job_id).state == "ready"
 
 
@@ -351,9 +351,9 @@ def test_lesson_44_a_transaction_that_stays_open_is_said_once(
     sweeping = Sweeper(services)
     with connection.transaction():
         connection.execute("SELECT 1")
-        sweeping.turn()
-        sweeping.turn()
+        sweeping.run_once()
+        sweeping.run_once()
         [said] = [record.getMessage() for record in caplog.records]
         assert f"(process {connection.info.backend_pid} of the server) has been open" in said
-    sweeping.turn()
+    sweeping.run_once()
     assert len(caplog.records) == 1

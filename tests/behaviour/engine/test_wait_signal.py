@@ -328,7 +328,7 @@ def test_3_a_foreign_reserved_step_fails_the_job_clearly(
     bench.storage.put_step(job_id, NewStep(name=name, value=ETF_ATOM_OK), now=clock.now())
     clock.advance(1)
     job, now = bench.claim()
-    bench.storage.hand_back([bench.runner.prepare(job, claimed_at=now).lease], now=clock.now())  # type: ignore[union-attr]
+    bench.storage.release([bench.runner.prepare(job, claimed_at=now).lease], now=clock.now())  # type: ignore[union-attr]
     clock.advance(1)
     row = bench.run()
     assert row.state == "failed"

@@ -331,7 +331,7 @@ def test_a_process_ends_in_order_though_its_jobs_cannot_be_handed_back(
     def away(*_: Any, **__: Any) -> Any:
         raise AckGroupError([None], {0: Unavailable("nobody answers")})
 
-    monkeypatch.setattr(store, "hand_back", away)
+    monkeypatch.setattr(store, "release", away)
     try:
         one.stop()
     finally:
@@ -379,7 +379,7 @@ def test_an_end_that_waits_is_written_though_another_job_cannot_be_handed_back(
         raise AckGroupError([None], {0: Unavailable("somebody holds the row")})
 
     monkeypatch.setattr(type(store), "ack_group", silent)
-    monkeypatch.setattr(store, "hand_back", locked)
+    monkeypatch.setattr(store, "release", locked)
     one = make_child(lambda number: number == 0 or may_end.wait(DEADLINE_S))
     ended, running = one.add(input={"number": 0}), one.add(input={"number": 1})
     one.start()

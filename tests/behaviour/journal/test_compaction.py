@@ -33,8 +33,8 @@ def compacted(
         store.journal,
         now_ms=floor_ms(clock.now()),
         retention=Retention(unit="hours", amount=1),
-        keeper=store.memory,
-        pace=pace,
+        pruner=store.memory,
+        throttle=pace,
     )
 
 
@@ -72,7 +72,7 @@ def test_pruned_jobs_go_with_their_steps_and_events(
             "steps": 1,
             "events": 1,
         }
-        assert owner.memory.hidden == set()
+        assert owner.memory.pruned == set()
     owner.close()
 
 
@@ -117,7 +117,7 @@ def test_old_jobs_that_were_not_pruned_stay(journal_store: JournalStore, clock: 
     assert store.prune_jobs(RETENTION, now=clock.now()) == 0
     assert compacted(store, clock).expired_jobs == 0
     assert store.get_job(child.id).state == "succeeded"
-    assert [end.job_id for end in store.child_ends(parent.id, [child.id])] == [child.id]
+    assert [end.job_id for end in store.child_outcomes(parent.id, [child.id])] == [child.id]
 
 
 def test_job_pruned_while_the_base_is_written_goes_with_the_next_one(
@@ -139,7 +139,7 @@ def test_job_pruned_while_the_base_is_written_goes_with_the_next_one(
     second = compacted(store, clock)
     assert first.expired_jobs + second.expired_jobs == 40
     assert second.expired_jobs > 0
-    assert store.memory.hidden == set()
+    assert store.memory.pruned == set()
 
 
 def test_parent_that_is_retried_while_the_base_is_written_ends_no_compaction(
@@ -192,14 +192,14 @@ def test_store_is_as_it_was_when_a_compaction_is_given_up(
         end(store, clock, job)
     clock.advance(HOUR)
     store.prune_jobs(RETENTION, now=clock.now())
-    hidden = set(store.memory.hidden)
+    hidden = set(store.memory.pruned)
 
     def stop(done: int) -> None:
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
         compacted(store, clock, stop)
-    assert store.memory.hidden == hidden
+    assert store.memory.pruned == hidden
     assert compacted(store, clock).expired_jobs == 20
 
 
@@ -223,12 +223,12 @@ def test_whoever_asks_while_a_compaction_switches_waits_for_it(
     journal_store: JournalStore, clock: SimClock
 ) -> None:
     store = journal_store
-    store.journal.suspend_admission()
+    store.journal.pause_writes()
     told: list[int] = []
     asking = threading.Thread(target=lambda: told.extend(add(store, clock)), daemon=True)
     asking.start()
     asking.join(timeout=0.2)
     assert told == []
-    store.journal.resume_admission()
+    store.journal.resume_writes()
     asking.join(timeout=10)
     assert len(told) == 1

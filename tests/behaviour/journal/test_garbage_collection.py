@@ -27,7 +27,7 @@ def test_requests_and_clients_that_come_and_go_leave_no_cycles(
         clients = []
 
         def ask() -> None:
-            with closing(RemoteStore(serving.dial, patience_s=30.0)) as client:
+            with closing(RemoteStore(serving.dial, timeout_s=30.0)) as client:
                 clients.append(client)  # a client's own cycles are not the owner's
                 [job] = running(client, clock)
                 end(client, clock, job)

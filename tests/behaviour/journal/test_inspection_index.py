@@ -24,7 +24,7 @@ from django_belay.storage.journal.index import indexer as module
 from django_belay.storage.journal.index.direct import DirectIndex
 from django_belay.storage.journal.index.file import Changes, IndexFile
 from django_belay.storage.journal.index.indexer import Indexer, IndexOptions, start_index
-from django_belay.storage.journal.index.pending import REREAD, Pending
+from django_belay.storage.journal.index.pending import REREAD, PendingChanges
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.index_contents import held, mark_of, shown, wait_until_shown
@@ -241,7 +241,7 @@ def test_what_changes_while_the_index_is_built_is_shown(
     journal_store: JournalStore, clock: SimClock, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work(journal_store, clock, rounds=10)
-    fill = module.fill
+    fill = module.populate_index
 
     def fill_between(file: Any, store: JournalStore, *, pace: Callable[[], None]) -> None:
         def work_between() -> None:
@@ -250,7 +250,7 @@ def test_what_changes_while_the_index_is_built_is_shown(
 
         fill(file, store, pace=work_between)
 
-    monkeypatch.setattr(module, "fill", fill_between)
+    monkeypatch.setattr(module, "populate_index", fill_between)
     with indexed(journal_store, path):
         wait_until_shown(journal_store, path)
         assert shown(path) == held(journal_store)
@@ -446,19 +446,21 @@ def test_the_index_goes_on_in_another_generation(
 
 
 def test_only_the_newest_state_of_a_row_waits() -> None:
-    pending = Pending()
+    pending = PendingChanges()
     row: Any = {"id": 1}
-    pending.note(1, {1: {**row, "state": "ready"}}, {})
-    pending.note(2, {1: {**row, "state": "running"}}, {"steps": {"1/1": {"seq": 1}}, "answers": {"a": {}}})
-    pending.note(3, {1: {**row, "state": "succeeded"}}, {"steps": {"1/1": None}})
+    pending.add_changes(1, {1: {**row, "state": "ready"}}, {})
+    pending.add_changes(
+        2, {1: {**row, "state": "running"}}, {"steps": {"1/1": {"seq": 1}}, "answers": {"a": {}}}
+    )
+    pending.add_changes(3, {1: {**row, "state": "succeeded"}}, {"steps": {"1/1": None}})
     assert pending.jobs == {1: {"id": 1, "state": "succeeded"}}
     assert {table: rows for table, rows in pending.tables.items() if rows} == {"steps": {"1/1": None}}
 
 
 def test_many_values_are_forgotten_and_their_ids_kept() -> None:
-    pending = Pending(max_values=3)
+    pending = PendingChanges(max_values=3)
     for number in range(4):
-        pending.note(number, {number: {"id": number}}, {})  # type: ignore[dict-item]
+        pending.add_changes(number, {number: {"id": number}}, {})  # type: ignore[dict-item]
     assert pending.jobs == dict.fromkeys(range(4), REREAD)
-    pending.note(9, {2: None}, {})
+    pending.add_changes(9, {2: None}, {})
     assert pending.jobs[2] is None

@@ -23,8 +23,8 @@ from django_belay.exceptions import Unavailable
 from django_belay.storage.journal.files import filesystem
 from django_belay.storage.journal.rpc import peer, server
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.frames import REQUEST_BYTES, FrameReader, frame
-from django_belay.storage.journal.rpc.handshake import PROTOCOL, USUAL, say_hello
+from django_belay.storage.journal.rpc.frames import REQUEST_BYTES, FrameReader, encode_frame
+from django_belay.storage.journal.rpc.handshake import DEFAULT_WRITE_SETTINGS, PROTOCOL, build_hello
 from django_belay.storage.journal.rpc.operations import OPERATIONS
 from django_belay.storage.journal.store import responses
 from django_belay.storage.journal.store.store import JournalStore
@@ -33,11 +33,11 @@ from tests.behaviour.operations import add, claim, running
 from tests.behaviour.rpc_server import Serving
 from tests.behaviour.supervised import eventually
 
-HELLO = say_hello("a" * 32, "calls", USUAL)
+HELLO = build_hello("a" * 32, "calls", DEFAULT_WRITE_SETTINGS)
 
 
 def framed(content: Any) -> bytes:
-    return frame(content, limit=2**31)
+    return encode_frame(content, limit=2**31)
 
 
 def raw(body: bytes) -> bytes:
@@ -60,7 +60,7 @@ def serving(own_journal: Callable[[], JournalStore]) -> Iterator[Serving]:
 @pytest.fixture
 def well(serving: Serving) -> Iterator[RemoteStore]:
     """A client that keeps to the rules."""
-    store = RemoteStore(serving.dial, patience_s=30.0)
+    store = RemoteStore(serving.dial, timeout_s=30.0)
     yield store
     store.close()
 
@@ -178,9 +178,9 @@ def test_a_request_number_that_went_before_is_refused(serving: Serving, clock: S
 def test_who_says_half_a_thing_and_no_more_is_let_go(
     serving: Serving, well: RemoteStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
-    monkeypatch.setattr(peer, "GREETING_S", 0.2)
-    monkeypatch.setattr(peer, "STALLED_S", 0.2)
-    monkeypatch.setattr(server, "_LOOK_S", 0.05)
+    monkeypatch.setattr(peer, "HANDSHAKE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(peer, "STALL_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(server, "_STALL_CHECK_S", 0.05)
     with serving.dial(5.0) as hostile:
         hostile.sendall(sent)
         last_words(hostile)  # it hangs up
@@ -190,8 +190,8 @@ def test_who_says_half_a_thing_and_no_more_is_let_go(
 def test_who_takes_no_answer_holds_up_nobody(
     serving: Serving, well: RemoteStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peer, "STALLED_S", 0.2)
-    monkeypatch.setattr(server, "_LOOK_S", 0.05)
+    monkeypatch.setattr(peer, "STALL_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(server, "_STALL_CHECK_S", 0.05)
     [job] = running(well, clock)
     for _ in range(40):
         well.append_event(job.id, "x" * 200_000, now=clock.now())
@@ -210,8 +210,8 @@ def test_hints_that_no_frame_holds_end_nobody(
     with serving.dial(5.0) as listener:
         listener.sendall(framed({**HELLO, "role": "hints"}))
         eventually(lambda: serving.server.clients == 1)
-        monkeypatch.setattr(server, "ANSWER_BYTES", 1_000)
-        serving.store.hub.publish(queues=["q" * 1_000], ended=())
+        monkeypatch.setattr(server, "RESPONSE_BYTES", 1_000)
+        serving.store.notifier.publish(queues=["q" * 1_000], finished=())
         assert add(well, clock)
         listener.shutdown(socket.SHUT_WR)
         assert last_words(listener)[1:] == [[["Poke", ["default"]]]]
@@ -254,7 +254,7 @@ def test_who_is_refused_before_it_greets_learns_why(crowded: Serving) -> None:
         assert hung_up.poll(5000)
         return connection
 
-    store = RemoteStore(dial, patience_s=5.0)
+    store = RemoteStore(dial, timeout_s=5.0)
     with contextlib.closing(store), pytest.raises(Unavailable, match="too many connections"):
         store.read_clock()
 
@@ -265,12 +265,12 @@ def test_a_full_disk_does_not_end_the_owner_when_it_forgets_idle_clients(
     [job] = add(well, clock)
     well.append_event(job, "long ago", now=datetime(2020, 1, 1, tzinfo=UTC))
     [key] = serving.store.memory.table(responses.TABLE)
-    monkeypatch.setattr(filesystem, "_LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(filesystem, "_CACHE_TTL_S", 0.0)
     with monkeypatch.context() as full:
         full.setattr(filesystem.os, "fstatvfs", lambda fd: SimpleNamespace(f_bavail=9, f_frsize=4096))
-        serving.server._desk.forget_idle()
+        serving.server._dispatcher.prune_responses()
         assert key in serving.store.memory.table(responses.TABLE)
-    serving.server._desk.forget_idle()
+    serving.server._dispatcher.prune_responses()
     assert key not in serving.store.memory.table(responses.TABLE)
 
 

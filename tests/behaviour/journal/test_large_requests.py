@@ -8,8 +8,8 @@ from django_belay.contract.job import NewJob
 from django_belay.exceptions import StorageError
 from django_belay.storage.base import JobFilter
 from django_belay.storage.journal.rpc import client, connection
-from django_belay.storage.journal.rpc.client import RemoteStore, check_members
-from django_belay.storage.journal.rpc.frames import MAX_VALUES, TooMuch, frame
+from django_belay.storage.journal.rpc.client import RemoteStore, check_workflow_size
+from django_belay.storage.journal.rpc.frames import MAX_VALUES, TooMuch, encode_frame
 from django_belay.testing.clock import SimClock
 
 
@@ -46,11 +46,11 @@ def test_a_job_that_no_request_holds_is_refused(remote_store: RemoteStore, clock
 def test_a_workflow_is_whole_or_refused_at_the_call(remote_store: RemoteStore, clock: SimClock) -> None:
     """A commit that it waited for could not be taken back."""
     now = clock.now()
-    check_members(jobs_of(2, 300), workflow_id="w", now=now)
+    check_workflow_size(jobs_of(2, 300), workflow_id="w", now=now)
     with pytest.raises(StorageError, match="too much to send at once"):
-        check_members(jobs_of(50, 300), workflow_id="w", now=now)
+        check_workflow_size(jobs_of(50, 300), workflow_id="w", now=now)
 
 
 def test_more_values_than_an_owner_reads_are_not_sent() -> None:
     with pytest.raises(TooMuch, match="values"):
-        frame([0] * (MAX_VALUES + 1), limit=2**31)
+        encode_frame([0] * (MAX_VALUES + 1), limit=2**31)

@@ -14,12 +14,12 @@ from tests.behaviour.operations import add, end, running
 def test_one_look_reads_no_more_than_its_share(
     journal_store: JournalStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(read, "_LOOK", 2 * (read._READING + 1))
+    monkeypatch.setattr(read, "_SCAN_BUDGET", 2 * (read._DISK_READ_COST + 1))
     jobs = running(journal_store, clock, 5)
     for job in jobs:
         end(journal_store, clock, job)
-    look = journal_store.look_at_jobs(JobFilter(kind="none"), limit=9)
-    assert look == read.Look(jobs=[], before_id=jobs[3].id)
+    look = journal_store.scan_jobs(JobFilter(kind="none"), limit=9)
+    assert look == read.ScanResult(jobs=[], before_id=jobs[3].id)
 
 
 @pytest.mark.parametrize("storage", ["journal", "remote"])
@@ -38,7 +38,7 @@ def test_many_looks_find_what_one_would(
     storage: str, jobs: JobFilter, found: list[int],
 ) -> None:  # fmt: skip
     store: Storage = request.getfixturevalue(f"{storage}_store")
-    monkeypatch.setattr(read, "_LOOK", 1)
+    monkeypatch.setattr(read, "_SCAN_BUDGET", 1)
     ids = []
     for number in range(6):
         kind = "odd" if number % 2 else "even"

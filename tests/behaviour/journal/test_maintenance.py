@@ -18,10 +18,10 @@ from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.rpc import maintenance
 from django_belay.storage.journal.rpc.maintenance import (
-    Figures,
+    CompactionMetrics,
+    Maintenance,
     Policy,
-    Upkeep,
-    find_reason,
+    find_compaction_reason,
     measure,
     recheck,
 )
@@ -33,15 +33,17 @@ from tests.behaviour.operations import add, end, running
 HOUR = timedelta(hours=1)
 RETENTION: dict[State, timedelta | None] = {"succeeded": HOUR}
 SOON = Policy(check_every_s=0.0, min_interval_s=0.0, min_bytes=1, growth=0.0, share=1.0)
-QUIET = Figures(base_bytes=100 * 2**20, tail_bytes=99 * 2**20, sealed=255, jobs=40_000, expired=9_999)
+QUIET = CompactionMetrics(
+    base_bytes=100 * 2**20, tail_bytes=99 * 2**20, sealed=255, jobs=40_000, expired=9_999
+)
 
 
 @pytest.fixture(autouse=True)
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(maintenance, "_LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(maintenance, "_CHECK_INTERVAL_S", 0.01)
 
 
-_made: list[Upkeep] = []
+_made: list[Maintenance] = []
 
 
 @pytest.fixture(autouse=True)
@@ -52,9 +54,9 @@ def _end_threads() -> Iterator[None]:
         _made.pop().stop()
 
 
-def make(store: JournalStore, clock: SimClock, **options: Any) -> Upkeep:
+def make(store: JournalStore, clock: SimClock, **options: Any) -> Maintenance:
     options = {"retention": INFINITY, "policy": SOON, "look": lambda: None, "failed": print} | options
-    _made.append(Upkeep(store, clock=clock.now, **options))
+    _made.append(Maintenance(store, clock=clock.now, **options))
     return _made[-1]
 
 
@@ -69,7 +71,7 @@ def until(is_so: Callable[[], bool]) -> None:
 
 
 def test_no_bound_passed_is_no_reason() -> None:
-    assert find_reason(Policy(), QUIET) is None
+    assert find_compaction_reason(Policy(), QUIET) is None
 
 
 @pytest.mark.parametrize(
@@ -82,14 +84,14 @@ def test_no_bound_passed_is_no_reason() -> None:
     ],
 )
 def test_each_bound_is_a_reason(change: dict[str, int], words: str) -> None:
-    reason = find_reason(Policy(), replace(QUIET, **change))
+    reason = find_compaction_reason(Policy(), replace(QUIET, **change))
     assert reason is not None
     assert words in reason
 
 
 def test_small_store_is_let_be() -> None:
-    small = Figures(base_bytes=0, tail_bytes=64 * 2**20 - 1, sealed=0, jobs=100, expired=100)
-    assert find_reason(Policy(), small) is None
+    small = CompactionMetrics(base_bytes=0, tail_bytes=64 * 2**20 - 1, sealed=0, jobs=100, expired=100)
+    assert find_compaction_reason(Policy(), small) is None
 
 
 def test_expired_jobs_are_counted_among_the_pruned(journal_store: JournalStore, clock: SimClock) -> None:
@@ -120,10 +122,10 @@ def test_store_is_compacted_when_a_bound_is_passed(
     looking = make(journal_store, clock)
     looking.start()
     until(lambda: journal_store.durable_sequence()[0] != generation)
-    until(lambda: looking.facts() != {})
+    until(lambda: looking.stats() != {})
     looking.stop()
     assert journal_store.get_job(job_id).state == "ready"
-    assert looking.facts()["kept_records"] == 1
+    assert looking.stats()["kept_records"] == 1
     assert "bytes were written since the last one" in caplog.text
 
 
@@ -150,12 +152,12 @@ def test_failed_compaction_is_told_and_tried_again_later(
     looking = make(journal_store, clock, failed=failures.append)
     add(journal_store, clock)
     looking.start()
-    until(lambda: "failure" in looking.facts())
+    until(lambda: "failure" in looking.stats())
     assert failures == []
-    assert "free space" in looking.facts()["failure"]
+    assert "free space" in looking.stats()["failure"]
     until(lambda: "the store is as it was" in caplog.text)
     monkeypatch.setattr(maintenance, "free_bytes", lambda journal: 10**12)
-    until(lambda: looking.facts().get("kept_records") == 1)
+    until(lambda: looking.stats().get("kept_records") == 1)
     looking.stop()
 
 
@@ -165,9 +167,9 @@ def test_stopping_gives_a_compaction_up(journal_store: JournalStore, clock: SimC
     generation, _ = store.durable_sequence()
     looking = make(store, clock, policy=replace(SOON, share=0.01))
     looking.start()
-    until(store.journal.compacting.locked)
+    until(store.journal.compaction_lock.locked)
     looking.stop()
-    assert not store.journal.compacting.locked()
+    assert not store.journal.compaction_lock.locked()
     assert store.durable_sequence()[0] == generation
     assert len(add(store, clock)) == 1
 

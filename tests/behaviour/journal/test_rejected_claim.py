@@ -19,7 +19,7 @@ from tests.behaviour.operations import add, claim
 @pytest.fixture
 def full_disk(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     """The journal's disk is full until this is undone."""
-    monkeypatch.setattr(filesystem, "_LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(filesystem, "_CACHE_TTL_S", 0.0)
     monkeypatch.setattr(filesystem.os, "fstatvfs", lambda fd: SimpleNamespace(f_bavail=9, f_frsize=4096))
     return monkeypatch
 

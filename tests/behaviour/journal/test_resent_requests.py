@@ -14,7 +14,7 @@ from django_belay.contract.job import JSON, Job, Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
 from django_belay.storage.base import Ack, JobFilter, NewStep
 from django_belay.storage.journal.rpc import codec
-from django_belay.storage.journal.rpc.dispatcher import Desk, Request
+from django_belay.storage.journal.rpc.dispatcher import Dispatcher, Request
 from django_belay.storage.journal.rpc.operations import OPERATIONS
 from django_belay.storage.journal.store import responses
 from django_belay.storage.journal.store.store import JournalStore
@@ -30,20 +30,20 @@ class Owned:
     def __init__(self, own: Callable[[], JournalStore]) -> None:
         self._own = own
         self.store = own()
-        self._desk = Desk(self.store)
+        self._desk = Dispatcher(self.store)
 
     def take_over(self, leases: list[Lease]) -> None:
         """The next owner, which a client has told of its runs."""
         self.store.close()
         self.store = self._own()
         self.store.adopt_leases(leases)
-        self._desk = Desk(self.store)
+        self._desk = Dispatcher(self.store)
 
     def ask(self, number: int, name: str, *args: Any, is_resent: bool = False, **kwargs: Any) -> bytes:
         """The frame that answers a request."""
         operation = OPERATIONS[name]
         arguments = operation.decode_call(operation.encode_call(args, kwargs))
-        return self._desk.answer(CLIENT, Request(number, operation, arguments, is_resent))
+        return self._desk.dispatch(CLIENT, Request(number, operation, arguments, is_resent))
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ REQUESTS: dict[str, Callable[[Job, Job, SimClock], tuple[str, tuple[Any, ...], d
         "ack_group", ([ack_of(run), Ack(lease=Lease(job_id=waiting.id, attempt=1, leased_by="w"), outcome=Succeeded())],),
         {"now": clock.now()},
     ),
-    "handed back": lambda run, _, clock: ("hand_back", ([Lease.of(run)],), {"now": clock.now()}),
+    "handed back": lambda run, _, clock: ("hand_back", ([Lease.from_job(run)],), {"now": clock.now()}),
     "a cancellation": lambda _, waiting, clock: (
         "request_cancel", (waiting.id,), {"reason": "enough", "now": clock.now()},
     ),
@@ -109,9 +109,9 @@ def test_a_request_that_comes_again_is_not_applied_again(owned: Owned, clock: Si
     name, args, kwargs = REQUESTS[what](run, parked, clock)
     told = owned.ask(4, name, *args, **kwargs)
     before = observables(owned.store)
-    owned.take_over([Lease.of(run)])
+    owned.take_over([Lease.from_job(run)])
     assert owned.ask(4, name, *args, is_resent=True, **kwargs) == told
-    owned.take_over([Lease.of(run)])
+    owned.take_over([Lease.from_job(run)])
     assert observables(owned.store) == before
 
 
@@ -171,7 +171,7 @@ def test_an_end_under_another_attempt_stays_stale(owned: Owned, clock: SimClock)
 def test_the_answer_to_another_request_is_not_taken_for_it(owned: Owned, clock: SimClock) -> None:
     [run] = running(owned.store, clock)
     owned.ask(1, "append_event", run.id, "a", now=clock.now())
-    owned.take_over([Lease.of(run)])
+    owned.take_over([Lease.from_job(run)])
     owned.ask(2, "append_event", run.id, "b", is_resent=True, now=clock.now())
     assert [event.payload for event in owned.store.list_events(run.id)] == ["a", "b"]
 
@@ -188,13 +188,13 @@ def test_answers_of_idle_clients_are_forgotten(owned: Owned, clock: SimClock) ->
     clock.advance(responses.IDLE_MS / 1000)
     owned.ask(2, "append_event", new, 2, now=clock.now())
     clock.advance(1)
-    assert responses.idle_keys(owned.store.memory.table(responses.TABLE), now_ms=_ms(clock)) == []
+    assert responses.find_expired_keys(owned.store.memory.table(responses.TABLE), now_ms=_ms(clock)) == []
     clock.advance(responses.IDLE_MS / 1000)
-    assert len(responses.idle_keys(owned.store.memory.table(responses.TABLE), now_ms=_ms(clock))) == 1
+    assert len(responses.find_expired_keys(owned.store.memory.table(responses.TABLE), now_ms=_ms(clock))) == 1
 
 
 def _ms(clock: SimClock) -> int:
-    return codec.form_of(type(clock.now()), where="test").to_json(clock.now()) // 1000
+    return codec.build_codec(type(clock.now()), where="test").to_json(clock.now()) // 1000
 
 
 # -- what happened between the two sendings ---------------------------------------------

@@ -13,7 +13,7 @@ from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed, Succeeded
 from django_belay.exceptions import NotSupportedByProfile
 from django_belay.storage.base import Ack, CronRow, NewStep
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.store.memory import Profile
@@ -32,7 +32,9 @@ class Strict:
     def __init__(self, root: Path, clock: SimClock) -> None:
         self.root = root
         self.clock = clock
-        initialise(str(root), now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
+        create_store(
+            str(root), now_ms=0, retention=Retention(), durability="write", validated_filesystem=True
+        )
         self.store = self._open()
 
     def _open(self, profile: Profile = "strict") -> JournalStore:
@@ -125,14 +127,14 @@ def test_a_job_that_runs_when_its_owner_goes_runs_on(strict: Strict, clock: SimC
     [job] = running(strict.store, clock)
     store = strict.reopen()
     assert store.get_job(job.id).state == "running"
-    store.adopt_leases([Lease.of(job)])
+    store.adopt_leases([Lease.from_job(job)])
     end(store, clock, job)
     assert states(store, [job.id]) == ["succeeded"]
 
 
 def test_a_job_that_is_handed_back_keeps_its_attempt(strict: Strict, clock: SimClock) -> None:
     [job] = running(strict.store, clock, max_attempts=1)
-    strict.store.hand_back([Lease.of(job)], now=clock.now())
+    strict.store.release([Lease.from_job(job)], now=clock.now())
     before = told(strict.store, job.id)
     assert before[:2] == ("ready", 0)
     assert told(strict.reopen(), job.id) == before
@@ -240,7 +242,7 @@ def test_an_operation_that_needs_more_is_refused_and_changes_nothing(
     [job] = running(strict.store, clock)
     before = told(strict.store, job.id)
     with pytest.raises(NotSupportedByProfile, match=feature):
-        REFUSED[feature](strict.store, clock, Lease.of(job))
+        REFUSED[feature](strict.store, clock, Lease.from_job(job))
     assert told(strict.store, job.id) == before
     assert told(strict.reopen(), job.id)[0] == "running"
     assert strict.pairs() == {(8, 1)}
@@ -268,7 +270,7 @@ def test_in_the_usual_profile_a_store_whose_jobs_stayed_core_holds_only_the_cont
     tmp_path: Path, clock: SimClock
 ) -> None:
     root = tmp_path / "store"
-    initialise(str(root), now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
+    create_store(str(root), now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
     options = JournalOptions(durability="write", validated_filesystem=True, writer="inline")
     with open_journal(str(root), options) as journal:
         store = JournalStore(journal, now=clock.now())

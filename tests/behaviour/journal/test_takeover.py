@@ -13,7 +13,7 @@ from django_belay.contract.outcome import Failed
 from django_belay.contract.state import TERMINAL, State
 from django_belay.exceptions import StorageError
 from django_belay.storage.base import Applied, JobFilter
-from django_belay.storage.journal.store.ids import LAST_NUMBER
+from django_belay.storage.journal.store.ids import MAX_JOB_ID
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.journal.test_compaction import compacted
@@ -29,9 +29,9 @@ def test_a_supervisor_renews_the_runs_of_children_that_have_not_been_heard_of(
     with closing(own_journal()) as store:
         [job] = running(store, clock)
     with closing(own_journal()) as store:
-        renewal = store.renew_leases([Lease.of(job)], until=clock.now() + timedelta(minutes=5))
-        assert renewal.renewed == {Lease.of(job).key}
-        assert store.get_standing(job.id).leased_by == job.leased_by
+        renewal = store.renew_leases([Lease.from_job(job)], until=clock.now() + timedelta(minutes=5))
+        assert renewal.renewed == {Lease.from_job(job).key}
+        assert store.get_run_status(job.id).leased_by == job.leased_by
         assert end(store, clock, job) == Applied(job.id, "succeeded")
 
 
@@ -43,7 +43,7 @@ def test_another_attempt_is_not_renewed(own_journal: OwnJournal, clock: SimClock
         assert store.renew_leases([older], until=clock.now()).lost == {older.key}
 
 
-@pytest.mark.parametrize("number", [0, -1, LAST_NUMBER + 1, 2**64])
+@pytest.mark.parametrize("number", [0, -1, MAX_JOB_ID + 1, 2**64])
 def test_an_id_that_no_job_can_have_is_refused_before_anything_is_written(
     own_journal: OwnJournal, clock: SimClock, number: int
 ) -> None:
@@ -87,7 +87,7 @@ def test_members_that_were_pruned_do_not_join_a_later_workflow_of_their_id(
         end(store, clock, claim(store, clock)[0])
         clock.advance(timedelta(days=2))
     with closing(own_journal()) as store:
-        store.prune_anew(kept, now=clock.now())
+        store.prune_on_startup(kept, now=clock.now())
         assert [one.job_id for one in store.workflow_states("w")] == ids
 
 
@@ -120,7 +120,7 @@ def test_what_was_pruned_does_not_come_back_for_a_job_that_is_retried(
                 compacted(store, clock, give_up)
         assert store.retry(parent.id, now=clock.now()).state == "ready"
     with closing(own_journal()) as store:
-        store.prune_anew(kept, now=clock.now())
+        store.prune_on_startup(kept, now=clock.now())
         assert [job.id for job in store.list_jobs(JobFilter(), limit=9)] == [parent.id]
         assert store.children(parent.id) == []
         assert [one.job_id for one in store.workflow_states("w")] == [parent.id]
@@ -150,6 +150,6 @@ def test_what_a_compaction_keeps_for_one_retry_does_not_come_back_for_the_next(
         compacted(store, clock, retry_parent)
         store.retry(member.id, now=clock.now())
     with closing(own_journal()) as store:
-        store.prune_anew(kept, now=clock.now())
+        store.prune_on_startup(kept, now=clock.now())
         assert sorted(job.id for job in store.list_jobs(JobFilter(), limit=9)) == [parent.id, member.id]
         assert [one.job_id for one in store.workflow_states("w")] == [member.id]

@@ -24,7 +24,7 @@ STEPS = 12
 @pytest.fixture
 def combined(make_postgres_store: Callable[..., PostgresStore]) -> PostgresStore:
     plain = make_postgres_store(size=THREADS)
-    return PostgresStore(plain.session, combines=True)
+    return PostgresStore(plain.session, coalesce=True)
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def test_8_2_every_step_is_journaled_once_and_in_its_jobs_order(
 
     def work(number: int) -> None:
         for step in range(STEPS):
-            assert combined.get_standing(ids[number]).spent_tokens == 0
+            assert combined.get_run_status(ids[number]).spent_tokens == 0
             new = NewStep(name=f"s{step}", value=str(number).encode())
             written = combined.put_step(ids[number], new, now=clock.now())
             assert (written.inserted, written.value) == (True, str(number).encode())
@@ -95,7 +95,7 @@ def test_29_the_first_value_stays_and_charges_add_up(combined: PostgresStore, cl
     assert in_threads(work) == []
     for job_id in ids:
         assert len([step for step in combined.get_steps(job_id) if step.name == "once"]) == 1
-        assert combined.get_standing(job_id).spent_tokens == 2 * THREADS // 3
+        assert combined.get_run_status(job_id).spent_tokens == 2 * THREADS // 3
 
 
 def test_30_a_job_that_is_gone_and_a_step_that_is_refused_spoil_no_other(
@@ -119,7 +119,7 @@ def test_a_row_that_is_held_keeps_no_other_job_from_its_steps(
 ) -> None:
     """An operator looks at some rows; the others go on, and these once he lets go."""
     ids = add(combined, clock, THREADS)
-    held = ids[: coalescing.WIDTH + 2]
+    held = ids[: coalescing.MAX_IN_FLIGHT + 2]
     done = threading.Semaphore(0)
 
     def work(number: int) -> None:

@@ -23,7 +23,7 @@ from django_belay.exceptions import Contended, JobNotFound, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand, NewStep, Storage
 from django_belay.storage.postgres import locks
 from django_belay.storage.postgres.limits import lock_queue
-from django_belay.storage.postgres.locks import patience
+from django_belay.storage.postgres.locks import timeout_params
 from django_belay.storage.postgres.pool import PoolSession
 from django_belay.storage.postgres.session import Transaction, atomically
 from django_belay.storage.postgres.store import PostgresStore
@@ -165,7 +165,7 @@ def tidy(store: Storage, clock: SimClock) -> None:
 def test_19_renewal_against_grouped_acks(race: Race, store: Storage, clock: SimClock, shuffle: Any) -> None:
     for _ in range(ROUNDS):
         jobs = running(store, clock, 80)
-        leases = shuffle([Lease.of(job) for job in jobs])
+        leases = shuffle([Lease.from_job(job) for job in jobs])
 
         def renew(mine: Storage, leases: Any = leases) -> None:
             for _ in range(10):
@@ -363,7 +363,7 @@ def test_19_a_deadlock_that_somebody_else_brings_about_is_tried_again(
     locked: list[Any] = []
 
     def lock_both() -> None:
-        rows = {"ids": ids, "parents": [], "scopes": [], **patience(None)}
+        rows = {"ids": ids, "parents": [], "scopes": [], **timeout_params(None)}
         locked.extend(atomically(session, lambda transaction: transaction.run("lock_rows", rows)))
 
     with psycopg.connect(**behaviour_params) as other:

@@ -158,9 +158,9 @@ def test_19_reclaim_looks_again_once_it_has_its_locks(store: Storage, clock: Sim
     held(
         "belay_sig:job:777",
         lambda: store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0)),
-        then=lambda: store.renew_leases([Lease.of(job)], until=clock.now() + LEASE_TTL),
+        then=lambda: store.renew_leases([Lease.from_job(job)], until=clock.now() + LEASE_TTL),
     )
-    assert store.get_standing(job.id).is_held_by(Lease.of(job))
+    assert store.get_run_status(job.id).is_held_by(Lease.from_job(job))
 
 
 def test_8_6_a_retry_waits_for_its_workflow(store: Storage, clock: SimClock, held: Held) -> None:

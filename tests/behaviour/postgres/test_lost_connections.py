@@ -54,7 +54,7 @@ def client(make_postgres_store: Callable[..., PostgresStore]) -> PostgresStore:
 def test_an_outage_of_any_length_ends_no_worker(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("django_belay.engine.worker.producer.Patience.next_s", lambda _: 0.0005)
+    monkeypatch.setattr("django_belay.engine.worker.producer.ExponentialBackoff.next_s", lambda _: 0.0005)
     child = make_child(lambda: 1)
     job_id = child.add()
     asked, claim = 0, child.bench.storage.claim
@@ -135,7 +135,7 @@ def _renews(store: Storage, clock: SimClock) -> Turn:
     held = HeldLeases()
     [job] = running(store, clock)
     held.add(1, job.leased_by or "", [(job.id, job.attempt, None)])
-    return Renewer(store, clock, held, ttl=timedelta(0), on_lost=lambda *_: None).turn
+    return Renewer(store, clock, held, ttl=timedelta(0), on_lost=lambda *_: None).run_once
 
 
 def _sweeps(store: Storage, clock: SimClock) -> Turn:
@@ -153,7 +153,7 @@ def _fires_schedules(store: Storage, clock: SimClock) -> Turn:
 def _beats(store: Storage, clock: SimClock) -> Turn:
     now = clock.now()
     row = NodeRow(incarnation="n:1", node="n", started_at=now, beat_at=now, claimed_at=now, facts={})
-    return lambda: store.beat(row)
+    return lambda: store.heartbeat(row)
 
 
 @pytest.mark.usefixtures("unheard")

@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from django_belay.contract.error_entry import MAX_ENTRIES, TRACEBACK_BYTES, with_entry
+from django_belay.contract.error_entry import MAX_ENTRIES, TRACEBACK_BYTES, append_error_entry
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import (
     Awaiting,
@@ -118,7 +118,7 @@ def test_15_a_resent_park_does_not_hit_the_next_run_of_the_same_attempt(
 def test_7_the_attempt_fences_of_its_own(store: Storage, clock: SimClock, outcome: Outcome) -> None:
     """A foreign SDK's leased_by may be the same in every round."""
     [job] = running(store, clock)
-    earlier = Ack(lease=replace(Lease.of(job), attempt=0), outcome=outcome)
+    earlier = Ack(lease=replace(Lease.from_job(job), attempt=0), outcome=outcome)
     assert store.ack(earlier, now=clock.now()) == Stale(job.id)
     assert store.get_job(job.id) == job
 
@@ -155,7 +155,7 @@ def test_22_hand_back_of_a_job_to_cancel_cancels_it_and_settles(store: Storage, 
     [held] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
     store.request_cancel(job.id, reason="enough", now=clock.now())
 
-    assert store.hand_back([Lease.of(job)], now=clock.now()) == [Applied(job.id, "cancelled")]
+    assert store.release([Lease.from_job(job)], now=clock.now()) == [Applied(job.id, "cancelled")]
 
     assert store.get_job(held).state == "cancelled"
 
@@ -163,7 +163,7 @@ def test_22_hand_back_of_a_job_to_cancel_cancels_it_and_settles(store: Storage, 
 def test_hand_back_returns_the_attempt_and_the_job_at_once(store: Storage, clock: SimClock) -> None:
     jobs = running(store, clock, 3)
     clock.advance(1)
-    assert store.hand_back([Lease.of(job) for job in jobs], now=clock.now()) == [
+    assert store.release([Lease.from_job(job) for job in jobs], now=clock.now()) == [
         Applied(job.id, "ready") for job in jobs
     ]
     assert [job.attempt for job in claim(store, clock, queue="running")] == [1, 1, 1]
@@ -202,7 +202,7 @@ def test_25_the_list_of_errors_is_bounded_as_with_entry_says(
     for n in range(MAX_ENTRIES + 5):
         end(store, clock, claim_one(store, clock), outcome(error={"n": n}))
         connection.execute("UPDATE belay_jobs SET state = 'ready'")
-        expected = with_entry(expected, {"n": n})
+        expected = append_error_entry(expected, {"n": n})
     assert store.get_job(job_id).errors == expected
     assert len(expected) == MAX_ENTRIES
 

@@ -46,7 +46,7 @@ def test_8_6_a_running_job_is_asked_to_stop(store: Storage, clock: SimClock) -> 
     expected = [Controlled(job_id=job.id, state="running", requested=True)]
     assert store.request_cancel(job.id, reason="enough", now=clock.now()) == expected
     assert store.request_cancel(job.id, reason="enough", now=clock.now()) == expected
-    standing = store.get_standing(job.id)
+    standing = store.get_run_status(job.id)
     assert (standing.state, standing.cancel_requested) == ("running", True)
 
 
@@ -94,7 +94,7 @@ def test_8_6_a_tree_takes_its_unfinished_descendants_along(store: Storage, clock
     assert states(store, [runs.id, waits, ended.id, below_ended, below_waits, stranger]) == [
         "running", "cancelled", "succeeded", "cancelled", "cancelled", "ready",
     ]  # fmt: skip
-    assert store.get_standing(runs.id).cancel_requested
+    assert store.get_run_status(runs.id).cancel_requested
 
 
 def test_8_6_a_tree_below_a_job_that_has_ended_is_cancelled_too(store: Storage, clock: SimClock) -> None:

@@ -122,7 +122,7 @@ def test_8_4_the_ends_of_children_come_once_and_with_errors_only_of_those_that_d
     end(store, clock, well, Retried(ready_at=clock.now(), error={"error": "once"}))
     end(store, clock, claim_one(store, clock, queue="running"), Succeeded(b"1"))
 
-    ends = store.child_ends(parent, [well.id, failed.id, well.id, foreign.id, 5])
+    ends = store.child_outcomes(parent, [well.id, failed.id, well.id, foreign.id, 5])
 
     assert {one.job_id: one.errors for one in ends} == {well.id: [], failed.id: [{"error": "boom"}]}
     assert len(ends) == 2

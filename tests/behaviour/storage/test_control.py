@@ -70,7 +70,7 @@ def test_5_freezing_a_ready_job_clears_its_await_columns(store: Storage, clock: 
     [job] = running(store, clock)
     end(store, clock, job, wait(job, deadline=clock.now()))
     [timed_out] = claim(store, clock, queue="running")
-    store.hand_back([Lease.of(timed_out)], now=clock.now())
+    store.release([Lease.from_job(timed_out)], now=clock.now())
     assert store.get_job(job.id).await_name == "go"
     store.freeze(job.id, now=clock.now())
     assert store.get_job(job.id).await_name is None

@@ -21,7 +21,7 @@ def claim(store: Storage, clock: SimClock, count: int, name: str = "node:1:1") -
     store.insert_jobs([NewJob(kind="k") for _ in range(count)], now=clock.now())
     round_ = ClaimRound(leased_by=name, lease_until=clock.now() + TTL)
     found = store.claim(round_, demands=[Demand(queue="default", take=count)], now=clock.now())
-    return [Lease.of(job) for job in found.jobs]
+    return [Lease.from_job(job) for job in found.jobs]
 
 
 def renewal(renewed: Iterable[Lease] = (), lost: Iterable[Lease] = ()) -> Renewal:

@@ -13,7 +13,7 @@ from django_belay.contract.outcome import Cancelled, Failed, Outcome
 from django_belay.contract.state import State
 from django_belay.contract.uniqueness import window_key
 from django_belay.storage.base import ClaimRound, Demand, JobFilter, NewStep, NodeRow, Storage
-from django_belay.storage.postgres.retention import MAX_REFUSED
+from django_belay.storage.postgres.retention import MAX_DELETE_FAILURES
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import add, claim, claim_one, end, running, states, wait
 
@@ -224,7 +224,7 @@ def test_36_a_job_that_is_retried_meanwhile_is_not_deleted(
     assert [one.id for one in claim(store, clock, queue="running")] == [job.id]
 
 
-@pytest.mark.parametrize("referred", [slice(1, 2), slice(0, MAX_REFUSED + 2)])
+@pytest.mark.parametrize("referred", [slice(1, 2), slice(0, MAX_DELETE_FAILURES + 2)])
 def test_8_7_jobs_that_a_project_refers_to_stay_and_stop_no_other(
     store: Storage,
     clock: SimClock,
@@ -233,7 +233,7 @@ def test_8_7_jobs_that_a_project_refers_to_stay_and_stop_no_other(
     referred: slice,
 ) -> None:
     """Django makes such a constraint for each ForeignKey, and checks it at the commit."""
-    jobs = running(store, clock, MAX_REFUSED + 5)
+    jobs = running(store, clock, MAX_DELETE_FAILURES + 5)
     for job in jobs:
         end(store, clock, job)
     kept = [job.id for job in jobs[referred]]
@@ -325,7 +325,7 @@ def test_8_7_a_rate_over_a_week_counts_for_the_week(store: Storage, clock: SimCl
 
 def test_nodes_that_have_not_beaten_are_pruned(store: Storage, clock: SimClock) -> None:
     for name in ("old", "new"):
-        store.beat(
+        store.heartbeat(
             NodeRow(
                 incarnation=name, node=name, started_at=clock.now(), beat_at=clock.advance(10),
                 claimed_at=None, facts={},

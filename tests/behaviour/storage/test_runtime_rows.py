@@ -226,10 +226,10 @@ def test_a_heartbeat_replaces_the_one_before(store: Storage, clock: SimClock) ->
         claimed_at=None,
         facts={"queues": ["a"], "free": 3},
     )
-    store.beat(node)
+    store.heartbeat(node)
     clock.advance(5)
     node = replace(node, beat_at=clock.now(), claimed_at=clock.now(), facts={})
-    store.beat(node)
+    store.heartbeat(node)
     assert store.list_nodes() == [node]
 
 

@@ -31,11 +31,11 @@ def test_8_2_a_step_is_journaled_charged_and_answered_with_the_standing(
     first = put(store, clock, job.id, "a", b"[1]", usd_micros=6, tokens=40)
     second = put(store, clock, job.id, "b", b"[2]", usd_micros=6)
 
-    assert (first.inserted, first.value, first.standing.over_budget) == (True, b"[1]", False)
-    assert first.standing.is_held_by(Lease.of(job))
-    assert second.standing.over_budget
-    assert (second.standing.spent_usd_micros, second.standing.spent_tokens) == (12, 40)
-    assert second.standing == store.get_standing(job.id)
+    assert (first.inserted, first.value, first.status.over_budget) == (True, b"[1]", False)
+    assert first.status.is_held_by(Lease.from_job(job))
+    assert second.status.over_budget
+    assert (second.status.spent_usd_micros, second.status.spent_tokens) == (12, 40)
+    assert second.status == store.get_run_status(job.id)
     steps = store.get_steps(job.id)
     assert [(step.seq, step.name, step.value) for step in steps] == [(1, "a", b"[1]"), (2, "b", b"[2]")]
     assert (steps[0].usd_micros, steps[0].tokens, steps[0].inserted_at) == (6, 40, clock.now())
@@ -50,7 +50,7 @@ def test_29_the_first_value_stays_and_a_body_that_ran_twice_is_charged_twice(
     again = put(store, clock, job.id, "a", b"2", usd_micros=5, tokens=1)
 
     assert (again.inserted, again.value) == (False, b'{"error":"shaped"}')
-    assert (again.standing.spent_usd_micros, again.standing.spent_tokens) == (10, 1)
+    assert (again.status.spent_usd_micros, again.status.spent_tokens) == (10, 1)
     assert len(store.get_steps(job.id)) == 1
 
 
@@ -59,10 +59,10 @@ def test_8_2_a_cost_beyond_what_a_row_can_say_is_refused(
     store: Storage, clock: SimClock, cost: dict[str, int]
 ) -> None:
     [job] = running(store, clock)
-    before = put(store, clock, job.id, "a", **cost).standing
+    before = put(store, clock, job.id, "a", **cost).status
     with pytest.raises(StorageError):
         put(store, clock, job.id, "b", **cost)
-    assert store.get_standing(job.id) == before
+    assert store.get_run_status(job.id) == before
     assert [step.name for step in store.get_steps(job.id)] == ["a"]
 
 
@@ -85,7 +85,7 @@ def test_30_a_step_of_a_job_that_is_gone_leaves_no_orphan(
     with pytest.raises(JobNotFound):
         put(store, clock, 4711, "a", usd_micros=5)
     with pytest.raises(JobNotFound):
-        store.get_standing(4711)
+        store.get_run_status(4711)
     assert connection.execute("SELECT count(*) FROM belay_steps").fetchone() == (0,)
     assert store.find_step(4711, "a") is None
 
@@ -130,7 +130,7 @@ def test_11_3_two_runs_of_one_step_at_the_same_time_agree_on_a_value(
 
 
 def store_spend(store: Storage, job_id: int) -> int:
-    return store.get_standing(job_id).spent_usd_micros
+    return store.get_run_status(job_id).spent_usd_micros
 
 
 def test_31_a_storage_without_a_django_connection_refuses_atomic_steps(store: Storage) -> None:
@@ -145,6 +145,6 @@ def test_journals_of_several_jobs_come_at_once_unless_they_are_long(store: Stora
         put(store, clock, many, f"s{n:02}")
     put(store, clock, many, "one more")
     put(store, clock, large, "large", b"1" * 4097)
-    found = store.get_short_journals([none, short, many, large])
+    found = store.get_short_histories([none, short, many, large])
     assert found == {none: [], short: store.get_steps(short)}
     assert [step.name for step in found[short]] == [f"s{n:02}" for n in range(16)]

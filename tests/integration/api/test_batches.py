@@ -168,7 +168,7 @@ def test_ends_at_once_complete_exactly_once() -> None:
             try:
                 connection.ensure_connection()
                 barrier.wait(20)
-                storage().ack(Ack(lease=Lease.of(job), outcome=FAILED), now=timezone.now())
+                storage().ack(Ack(lease=Lease.from_job(job), outcome=FAILED), now=timezone.now())
             finally:
                 connections.close_all()
 

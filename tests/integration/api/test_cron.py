@@ -136,7 +136,7 @@ def test_a_unique_key_of_the_kind_keeps_runs_apart(clock: SimClock) -> None:
     assert second.id == first.id
     [running] = manual_worker.claim(now=clock.now())
     assert [(job.id, job.state) for job in fire_next(one, clock)] == [(first.id, "running")]
-    storage_for_client().storage.ack(Ack(lease=Lease.of(running), outcome=Succeeded()), now=clock.now())
+    storage_for_client().storage.ack(Ack(lease=Lease.from_job(running), outcome=Succeeded()), now=clock.now())
     assert one.fire_due() == []
     [after] = fire_next(one, clock)
     assert after.id != first.id

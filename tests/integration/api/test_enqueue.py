@@ -170,7 +170,7 @@ def test_a_duplicate_in_an_open_transaction_keeps_nobody_waiting() -> None:
         assert again.job_id == first.id
         round_ = ClaimRound(leased_by="n:1:1", lease_until=now)
         [job] = others.claim(round_, demands=[Demand(queue="default", take=1)], now=now).jobs
-        others.ack(Ack(lease=Lease.of(job), outcome=Succeeded()), now=now)
+        others.ack(Ack(lease=Lease.from_job(job), outcome=Succeeded()), now=now)
     assert first.refresh().state == "succeeded"
     session.close()
 

@@ -12,7 +12,7 @@ from django_belay import Workflow, bulk, client
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed
-from django_belay.engine.worker.acks import Stored
+from django_belay.engine.telemetry import StoredOutcome
 from django_belay.signals import job_finished
 from django_belay.storage.base import Ack
 from django_belay.testing import drain
@@ -87,10 +87,10 @@ def test_cancellation_is_reported_after_the_commit(finished, join):
 def test_dependent_of_two_failures_in_one_ack_group_is_reported_once(finished):
     enqueue_workflow(a="", b="", c="ab")
     claimed = manual_worker.claim()
-    acks = [Ack(lease=Lease.of(job), outcome=Failed(error={"error": "no"})) for job in claimed]
+    acks = [Ack(lease=Lease.from_job(job), outcome=Failed(error={"error": "no"})) for job in claimed]
     results = manual_worker.storage().ack_group(acks, now=timezone.now())
     for job, ack, result in zip(claimed, acks, results, strict=True):
-        signal_hooks().job_finished(job, Stored.of(ack, result), 1.0)
+        signal_hooks().job_finished(job, StoredOutcome.from_ack(ack, result), 1.0)
     assert sorted(finished) == [("a", "failed", "failed"), ("b", "failed", "failed"), *cancelled("c")]
 
 

@@ -46,7 +46,7 @@ from django_belay.tasks_backend._compat import (
     task_finished,
     task_started,
 )
-from django_belay.tasks_backend._result import result_of
+from django_belay.tasks_backend._result import build_task_result
 from django_belay.testing import (
     SimClock,
     assert_enqueued,
@@ -202,7 +202,7 @@ def test_what_is_read_is_what_was_enqueued() -> None:
 def test_a_row_of_billions_of_attempts_is_read() -> None:
     """A list of as many workers would take all memory that there is."""
     row = client.get(int(tasks.noop.enqueue().id)).job
-    result = result_of(replace(row, attempt=2**31 - 1), tasks.noop)
+    result = build_task_result(replace(row, attempt=2**31 - 1), tasks.noop)
     assert result.attempts == 10_000
 
 
@@ -528,7 +528,7 @@ def test_an_ended_task_by_other_hands_has_failed() -> None:
 def test_entries_of_errors_become_djangos(entry: dict[str, Any], error: type) -> None:
     row = client.get_row(int(tasks.noop.enqueue().id))
     row.errors = [entry, {"omitted": 3}, "no entry"]
-    [told] = result_of(row, tasks.noop).errors
+    [told] = build_task_result(row, tasks.noop).errors
     assert told.exception_class is error
 
 
@@ -536,7 +536,7 @@ def test_entries_of_errors_become_djangos(entry: dict[str, Any], error: type) ->
 def test_states_before_the_end_are_ready(state: Any) -> None:
     row = client.get_row(int(tasks.noop.enqueue().id))
     row.state = state
-    assert result_of(row, tasks.noop).status == TaskResultStatus.READY
+    assert build_task_result(row, tasks.noop).status == TaskResultStatus.READY
 
 
 def test_a_value_that_json_does_not_know_fails_for_good() -> None:
@@ -552,7 +552,7 @@ def test_a_moved_task_keeps_its_result() -> None:
     result = tasks.noop.enqueue()
     row = client.get_row(int(result.id))
     row.queue, row.priority = "elsewhere", 5_000
-    read = result_of(row, tasks.noop)
+    read = build_task_result(row, tasks.noop)
     assert (read.task.queue_name, read.task.priority) == ("elsewhere", -5_000)
     assert read.task.func is tasks.noop.func
 

@@ -28,13 +28,13 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def registered(monkeypatch: pytest.MonkeyPatch) -> threading.Semaphore:
     """Released for each wait that has registered."""
     told = threading.Semaphore(0)
-    register = _hints.ResultHint._register
+    register = _hints.ResultWaiter._register
 
     def tell(hint: Any) -> None:
         register(hint)
         told.release()
 
-    monkeypatch.setattr(_hints.ResultHint, "_register", tell)
+    monkeypatch.setattr(_hints.ResultWaiter, "_register", tell)
     return told
 
 
@@ -74,17 +74,17 @@ def rare_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Polls so far apart that only a hint can end a wait in time."""
     monkeypatch.setattr(_waiting, "LAST_POLL_S", 60.0)
     monkeypatch.setattr(_waiting, "FIRST_POLL_S", 30.0)
-    monkeypatch.setattr(_waiting, "HINTS_AFTER_S", 0.0)
+    monkeypatch.setattr(_waiting, "LISTEN_AFTER_S", 0.0)
 
 
 def test_where_nobody_sends_hints_a_wait_keeps_its_pauses() -> None:
     """Else it would poll without end: on a journal that nobody serves each poll opens the store."""
-    hub, wait = _hints._Hub(), _hints.ResultHint(1, after_s=0.0)
-    hub._waits.append(wait)
+    hub, wait = _hints._SharedListener(), _hints.ResultWaiter(1, after_s=0.0)
+    hub._waiters.append(wait)
     began = time.monotonic()
     hub.wait(wait, 0.05)
     assert time.monotonic() - began >= 0.05
-    wait.look.set()
+    wait.wakeup.set()
     hub.wait(wait, 60.0)
 
 
@@ -113,8 +113,8 @@ def test_every_wait_of_a_process_is_told(registered: threading.Semaphore) -> Non
     for thread in threads:
         thread.join(20)
     assert sorted(results) == sorted([first.id, second.id, second.id])
-    assert _hints._hub._listener is None
-    assert not _hints._hub._waits
+    assert _hints._shared_listener._listener is None
+    assert not _hints._shared_listener._waiters
 
 
 def in_a_loop(*handles: Any) -> Any:
@@ -134,7 +134,7 @@ def in_a_loop(*handles: Any) -> Any:
 def test_a_hint_ends_the_waits_of_a_loop_too(
     listening: threading.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_hints, "READ_S", 0.2)
+    monkeypatch.setattr(_hints, "READ_TIMEOUT_S", 0.2)
     first, second = jobs.echo.enqueue(1), jobs.echo.enqueue(2)
     results: list[Any] = []
     thread = waiting(lambda: in_a_loop(first, second, second), results)
@@ -146,14 +146,14 @@ def test_a_hint_ends_the_waits_of_a_loop_too(
     assert results == [[first.id, second.id, second.id]]
     for reader in [one for one in threading.enumerate() if one.name == "belay-hints"]:
         reader.join(20)
-    assert _hints._hub._listener is None
+    assert _hints._shared_listener._listener is None
 
 
 @pytest.mark.usefixtures("rare_polls")
 def test_waits_of_threads_and_of_a_loop_share_one_connection(
     registered: threading.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_hints, "READ_S", 0.2)
+    monkeypatch.setattr(_hints, "READ_TIMEOUT_S", 0.2)
     job = jobs.echo.enqueue(1)
     results: list[Any] = []
     threads = [waiting(job.result, results)]
@@ -167,7 +167,7 @@ def test_waits_of_threads_and_of_a_loop_share_one_connection(
 
 
 def test_without_hints_polling_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_waiting, "HINTS_AFTER_S", 0.0)
+    monkeypatch.setattr(_waiting, "LISTEN_AFTER_S", 0.0)
     with override_belay(NOTIFY="off"):
         job = jobs.echo.enqueue(1)
         results: list[Any] = []
@@ -188,7 +188,7 @@ def test_the_listening_connection_is_closed_with_the_last_wait(monkeypatch: pyte
         return opened[-1]
 
     monkeypatch.setattr(PostgresListener, "_listen", tell)
-    monkeypatch.setattr(_waiting, "HINTS_AFTER_S", 0.0)
+    monkeypatch.setattr(_waiting, "LISTEN_AFTER_S", 0.0)
     job = jobs.echo.enqueue(1)
     with pytest.raises(TimeoutError):
         job.result(timeout=1.5)
@@ -207,7 +207,7 @@ def test_an_endless_wait_in_a_transaction_is_refused() -> None:
 def test_a_wait_in_a_transaction_registers_nothing(
     registered: threading.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_waiting, "HINTS_AFTER_S", 0.0)
+    monkeypatch.setattr(_waiting, "LISTEN_AFTER_S", 0.0)
     job = jobs.echo.enqueue(1)
     with transaction.atomic(), pytest.raises(TimeoutError):
         job.result(timeout=0.02)

@@ -350,7 +350,7 @@ def test_two_last_parents_that_end_at_once_release_the_child_exactly_once() -> N
                     with transaction.atomic():
                         connection.ensure_connection()
                         barrier.wait()
-                        storage().ack(Ack(lease=Lease.of(job), outcome=Succeeded()), now=timezone.now())
+                        storage().ack(Ack(lease=Lease.from_job(job), outcome=Succeeded()), now=timezone.now())
                 finally:
                     connections.close_all()
 
@@ -462,7 +462,7 @@ def test_a_workflow_that_is_not_there_is_said_to_be() -> None:
 
 
 def test_cancelling_reaches_every_member_and_releases_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control, "TREE_CHUNK", 1)  # a transaction each: the order decides
+    monkeypatch.setattr(control, "CHUNK_SIZE", 1)  # a transaction each: the order decides
     flow = diamond()
     flow.add("always", jobs.plain, 9, deps=["d"], ignore=["failed", "cancelled"])
     handle = flow.enqueue()

@@ -91,7 +91,7 @@ def test_no_command_prints_what_steers_a_terminal(job_id: int, form: str) -> Non
 
 def test_no_log_line_can_be_forged(job_id: int, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.DEBUG, "django_belay"):
-        sweeper().turn()
+        sweeper().run_once()
         drain()
         storage_for_client().storage.queue_stats(now=timezone.now())
     assert any("ERROR forged" in message for message in caplog.messages)

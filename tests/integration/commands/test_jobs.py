@@ -169,7 +169,7 @@ def test_an_id_of_no_job_is_an_error_after_the_others(more: list[str]) -> None:
 def test_stats_count_queues_and_workers() -> None:
     jobs.echo.enqueue(1)
     now = timezone.now()
-    storage().beat(
+    storage().heartbeat(
         NodeRow(incarnation="host:1", node="host", started_at=now, beat_at=now, claimed_at=None, facts={})
     )
     found = as_json("belay_stats")
@@ -209,7 +209,7 @@ def test_stats_name_a_worker_that_lives_and_claims_nothing() -> None:
     """Alive by its heartbeat, and of no use: field lesson 79."""
     now = timezone.now()
     for incarnation, claimed_ago in (("well:1", 1), ("ill:1", 300)):
-        storage().beat(
+        storage().heartbeat(
             NodeRow(
                 incarnation=incarnation,
                 node="host",

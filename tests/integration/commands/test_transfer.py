@@ -23,7 +23,7 @@ from django_belay.contract.outcome import Cancelled, Failed, Retried, Succeeded
 from django_belay.db import storage_for_client
 from django_belay.storage import transfer_file
 from django_belay.storage.base import NewStep
-from django_belay.storage.transfer import INSTANTS, TABLES
+from django_belay.storage.transfer import TABLES, TIMESTAMP_COLUMNS
 from tests.app import jobs
 from tests.integration.manual_worker import claim, end, park, run
 from tests.integration.poison import plant_job
@@ -94,7 +94,7 @@ def rows_of(path: Path) -> dict[str, list[dict[str, Any]]]:
 
 def in_milliseconds(rows: dict[str, list[dict[str, Any]]]) -> dict[str, list[dict[str, Any]]]:
     def shortened(table: str, row: dict[str, Any]) -> dict[str, Any]:
-        return {**row, **{name: _milliseconds(row[name], name) for name in INSTANTS[table]}}
+        return {**row, **{name: _milliseconds(row[name], name) for name in TIMESTAMP_COLUMNS[table]}}
 
     return {table: [shortened(table, row) for row in some] for table, some in rows.items()}
 

@@ -38,7 +38,7 @@ def beat(name: str, *, claimed_s_ago: float = 0.0, heard_s_ago: float = 0.0, fac
     """The row of a worker process that was heard of just now."""
     now = timezone.now() - timezone.timedelta(seconds=heard_s_ago)
     claimed_at = now - timezone.timedelta(seconds=claimed_s_ago)
-    storage().beat(
+    storage().heartbeat(
         NodeRow(
             incarnation=name, node="n", started_at=claimed_at, beat_at=now, claimed_at=claimed_at, facts=facts
         )

@@ -200,7 +200,7 @@ def test_a_callable_decides_by_request_and_job() -> None:
 
 def test_no_more_streams_are_sent_than_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each polls; who comes too late is told when to come again, and takes nothing until then."""
-    monkeypatch.setattr(sse._Seat, "_taken", WeakSet())
+    monkeypatch.setattr(sse._StreamSlot, "_taken", WeakSet())
     job = jobs.echo.enqueue(1)
     options: dict[str, Any] = {"permission": lambda *_: True, "max_streams": 2, "max_duration": 0}
     unread, begun = asked_by(None, job.id, **options), asked_by(None, job.id, **options)

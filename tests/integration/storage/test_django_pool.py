@@ -67,7 +67,7 @@ WAITS = {
 
 @pytest.mark.parametrize("name", WAITS)
 def test_wait_returns_the_connections_it_checks_out(name, monkeypatch):
-    monkeypatch.setattr(results, "HINTS_AFTER_S", 0)
+    monkeypatch.setattr(results, "LISTEN_AFTER_S", 0)
     job = jobs.echo.enqueue(1)
     connection.close()
     with pytest.raises(ResultTimeout):

@@ -223,9 +223,9 @@ def index_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
     path = tmp_path / "index.sqlite3"
     database = connections["belay"]
     monkeypatch.setitem(database.settings_dict, "NAME", str(path))
-    temporary_journal.use(False)
+    temporary_journal.set_enabled(False)
     yield path
-    temporary_journal.use(True)
+    temporary_journal.set_enabled(True)
 
 
 @on_the_journal
@@ -238,7 +238,7 @@ def test_an_index_is_read_once_it_is_there_and_again_once_it_is_another(index_pa
         remove(fresh)
         file = IndexFile(fresh)
         with file.transaction():
-            file.make_tables()
+            file.recreate_tables()
             file.write(Changes({number: row_of_kind(number, kind) for number, kind in enumerate(kinds)}, {}))
         assert file.checkpoint()
         file.close()
@@ -254,7 +254,7 @@ def test_what_no_column_holds_is_shown_as_far_as_it_goes(tmp_path: Path) -> None
     odd = {**row_of_kind(1, "a"), "spent_tokens": 2**70, "input": {"value": deep}}
     file = IndexFile(tmp_path / "index")
     with file.transaction():
-        file.make_tables()
+        file.recreate_tables()
         file.write(Changes({1: odd, 2: row_of_kind(2, "b")}, {}))
     file.close()
     with closing(sqlite3.connect(tmp_path / "index")) as reader:
@@ -304,8 +304,8 @@ def test_the_index_is_waited_for_as_long_as_it_takes_and_no_longer(
 ) -> None:
     file = IndexFile(index_path)
     with file.transaction():
-        file.make_tables()
-        file.put_mark(store="s", generation="g", through=7)
+        file.recreate_tables()
+        file.write_watermark(store="s", generation="g", through=7)
     answers = iter([*positions, *positions[-1:] * 1000])
     owner = SimpleNamespace(durable_sequence=lambda: next(answers))
     monkeypatch.setattr(waiting, "storage_for_client", lambda: SimpleNamespace(storage=owner))

@@ -111,8 +111,8 @@ def test_every_sweep_does_its_work_beside_it(poison: Plant, caplog: pytest.LogCa
     )  # two may count for now
     execute("INSERT INTO belay_x_nodes VALUES ('old', 'old', %s, %s, %s)", LONG_AGO, LONG_AGO, LONG_AGO)
     with caplog.at_level(logging.ERROR):
-        sweeper().turn()
-        sweeper().turn()
+        sweeper().run_once()
+        sweeper().run_once()
     assert [message for message in caplog.messages if not message.endswith("the job is failed")] == []
     found = dict(Job.objects.filter(pk__in=expected).values_list("pk", "state"))
     assert found == expected
@@ -126,7 +126,7 @@ def test_a_row_that_runs_under_no_lease_is_taken_back() -> None:
     """It is held by nobody: a live lease has an instant, and what ends a run clears lease and state together."""
     handle = client.get(plant_job(state="running", attempt=1, lease_until=None, leased_by=None))
     last = client.get(plant_job(state="running", attempt=20, lease_until=None, leased_by="n:1:1"))
-    sweeper().turn()
+    sweeper().run_once()
     assert (handle.refresh().state, handle.job.attempt) == ("ready", 1)
     assert handle.job.errors[0]["error"] == "lease_expired"
     assert last.refresh().state == "failed"

@@ -10,7 +10,7 @@ from django_belay.contract import envelope
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Outcome, Succeeded
 from django_belay.inspection import recent
-from django_belay.inspection.recent import SLOTS, Spender, recent_ends, recent_spend, recent_spenders
+from django_belay.inspection.recent import SLOTS, Spender, recent_outcomes, recent_spend, recent_spenders
 from django_belay.storage.base import Ack, ClaimRound, Demand, NewStep
 from tests.integration.manual_worker import storage
 
@@ -32,7 +32,7 @@ def run(
     [job] = store.claim(round_, demands=[Demand(queue=queue, take=1)], now=at).jobs
     if step is not None:
         store.put_step(job.id, step, now=at)
-    store.ack(Ack(lease=Lease.of(job), outcome=outcome), now=at)
+    store.ack(Ack(lease=Lease.from_job(job), outcome=outcome), now=at)
 
 
 def paid(usd_micros: int, tokens: int = 0) -> NewStep:
@@ -44,7 +44,7 @@ def test_ends_are_counted_by_queue_outcome_and_time() -> None:
         run("a", DONE, ago=timedelta(minutes=ago))
     run("a", FAILED, ago=timedelta(minutes=29))
     run("b", FAILED, ago=timedelta(minutes=61))
-    found = recent_ends(now=NOW, within=HOUR)
+    found = recent_outcomes(now=NOW, within=HOUR)
     assert list(found.queues) == ["a"]
     ends = found.queues["a"]
     assert (ends.succeeded[0], ends.succeeded[-1], sum(ends.succeeded)) == (1, 2, 3)
@@ -53,19 +53,19 @@ def test_ends_are_counted_by_queue_outcome_and_time() -> None:
 
 
 def test_where_too_many_ended_the_slots_cover_what_was_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recent, "MOST_ENDS", 3)
+    monkeypatch.setattr(recent, "MAX_OUTCOMES", 3)
     for ago in (1, 2, 3, 4, 5):
         run("a", DONE, ago=timedelta(minutes=ago))
     run("a", FAILED, ago=timedelta(minutes=2))
     run("a", FAILED, ago=timedelta(minutes=40))
-    found = recent_ends(now=NOW, within=HOUR)
+    found = recent_outcomes(now=NOW, within=HOUR)
     assert round(found.covered.total_seconds()) == 180
     ends = found.queues["a"]
     assert (sum(ends.succeeded), sum(ends.failed), ends.failures) == (3, 1, 2)
 
 
 def test_nothing_ended() -> None:
-    found = recent_ends(now=NOW, within=HOUR)
+    found = recent_outcomes(now=NOW, within=HOUR)
     assert (dict(found.queues), found.covered) == ({}, HOUR)
 
 
@@ -83,7 +83,7 @@ def test_spend_is_told_by_the_hour_and_by_kind() -> None:
 
 
 def test_spend_says_how_far_it_reaches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recent, "MOST_STEPS", 2)
+    monkeypatch.setattr(recent, "MAX_STEPS", 2)
     for ago in (1, 2, 3):
         run("a", DONE, ago=timedelta(hours=ago), step=paid(10))
     found = recent_spend(now=NOW, hours=24)

@@ -118,10 +118,10 @@ def test_a_journaled_step_makes_no_object() -> None:
 
 def test_the_error_of_a_task_imports_nothing() -> None:
     """``exception_class`` is a name in the row's errors."""
-    from django_belay.tasks_backend._result import error_of
+    from django_belay.tasks_backend._result import build_task_error
 
     for path in (f"{MODULE}.Reached", MODULE, "os.system", "sys.modules", "", ".", "no.such.Thing"):
         with pytest.raises(ValueError, match="no exception"):
-            _ = error_of(path, "").exception_class
-    assert error_of("ValueError", "").exception_class is ValueError
-    assert error_of("django_belay.exceptions.UnknownKind", "").exception_class is UnknownKind
+            _ = build_task_error(path, "").exception_class
+    assert build_task_error("ValueError", "").exception_class is ValueError
+    assert build_task_error("django_belay.exceptions.UnknownKind", "").exception_class is UnknownKind

@@ -40,7 +40,7 @@ from django_belay.testing import (
     run_inline,
     simulated_time,
 )
-from django_belay.testing._flush import EMPTY, jobs_flushed
+from django_belay.testing._flush import TRUNCATE_SQL, flush_job_tables
 from tests.app import jobs
 
 pytestmark = pytest.mark.django_db
@@ -477,7 +477,7 @@ def test_a_flush_after_a_test_takes_the_jobs_along(monkeypatch: pytest.MonkeyPat
         return len(client.list_jobs())
 
     assert flush() == 1
-    with jobs_flushed():
+    with flush_job_tables():
         call_command("migrate", verbosity=0)
         assert len(client.list_jobs()) == 1
         assert flush() == 0
@@ -487,7 +487,7 @@ def test_a_flush_after_a_test_takes_the_jobs_along(monkeypatch: pytest.MonkeyPat
             r"SELECT relname FROM pg_class WHERE relkind = 'r' AND pg_table_is_visible(oid)"
             r" AND relname ~ '^belay_' AND relname !~ '_meta$|^belay_testapp_'"
         )
-        assert {name for (name,) in cursor.fetchall()} == set(re.findall(r"belay_\w+", EMPTY))
+        assert {name for (name,) in cursor.fetchall()} == set(re.findall(r"belay_\w+", TRUNCATE_SQL))
 
 
 @pytest.mark.postgres
@@ -495,7 +495,7 @@ def test_a_flush_after_a_test_takes_the_jobs_along(monkeypatch: pytest.MonkeyPat
 def test_a_connection_left_in_a_transaction_ends_the_emptying_in_bounded_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_flush, "EMPTY", EMPTY.replace("20s", "200ms"))
+    monkeypatch.setattr(_flush, "TRUNCATE_SQL", TRUNCATE_SQL.replace("20s", "200ms"))
     left = connections.create_connection("default")
     try:
         left.set_autocommit(False)

@@ -88,7 +88,7 @@ def test_the_lease_can_be_renewed_while_the_body_runs(bench: Workbench) -> None:
 
     def body(ctx: JobContext) -> None:
         create("x")
-        lease = Lease.of(ctx.job)
+        lease = Lease.from_job(ctx.job)
         until = bench.clock.now() + bench.services.options.lease_ttl
         renewed.append(lease.key in bench.storage.renew_leases([lease], until=until).renewed)
 

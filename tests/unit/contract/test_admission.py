@@ -13,7 +13,7 @@ from django_belay.contract.admission import (
     Limits,
     Partition,
     Rate,
-    WindowUse,
+    WindowUsage,
     admit_under_global_limit,
     admit_under_rate,
     debit,
@@ -33,7 +33,7 @@ rates = st.builds(
     estimate=st.integers(-5, MAX_COUNT),
     resource=st.none(),
 )
-uses = st.builds(WindowUse, current=counts, previous=counts)
+uses = st.builds(WindowUsage, current=counts, previous=counts)
 demands = st.integers(0, 10**6)
 
 
@@ -53,17 +53,19 @@ def test_global_limit_is_monotonic(limit: int, running: int, demand: int) -> Non
 
 
 @given(rates, uses, demands, timestamps)
-def test_rate_limit_is_bounded(rate: Rate, used: WindowUse, demand: int, now: datetime) -> None:
+def test_rate_limit_is_bounded(rate: Rate, used: WindowUsage, demand: int, now: datetime) -> None:
     admitted = admit_under_rate(rate, used, demand=demand, now=now)
     assert 0 <= admitted <= demand
     assert admitted * max(rate.estimate, 1) <= rate.allowed
 
 
 @given(rates, uses, demands, timestamps, st.integers(1, 1000))
-def test_rate_limit_is_monotonic(rate: Rate, used: WindowUse, demand: int, now: datetime, more: int) -> None:
+def test_rate_limit_is_monotonic(
+    rate: Rate, used: WindowUsage, demand: int, now: datetime, more: int
+) -> None:
     admitted = admit_under_rate(rate, used, demand=demand, now=now)
-    spent = WindowUse(current=used.current + more, previous=used.previous)
-    before = WindowUse(current=used.current, previous=used.previous + more)
+    spent = WindowUsage(current=used.current + more, previous=used.previous)
+    before = WindowUsage(current=used.current, previous=used.previous + more)
     wider = Rate(allowed=rate.allowed + more, period_s=rate.period_s, estimate=rate.estimate)
     costlier = Rate(allowed=rate.allowed, period_s=rate.period_s, estimate=max(rate.estimate, 1) + more)
     assert admit_under_rate(rate, spent, demand=demand, now=now) <= admitted
@@ -76,7 +78,7 @@ def test_rate_limit_is_monotonic(rate: Rate, used: WindowUse, demand: int, now: 
 @given(st.integers(0, 1000), st.integers(0, 1000), st.integers(0, 59), st.integers(1, 59))
 def test_rate_capacity_grows_as_window_slides(current: int, previous: int, at: int, later: int) -> None:
     rate = Rate(allowed=500, period_s=60)
-    used = WindowUse(current=current, previous=previous)
+    used = WindowUsage(current=current, previous=previous)
     first, second = (T0 + timedelta(seconds=s) for s in (at, min(at + later, 59)))
     assert admit_under_rate(rate, used, demand=10**6, now=first) <= admit_under_rate(
         rate, used, demand=10**6, now=second
@@ -100,7 +102,7 @@ def test_rate_capacity_grows_as_window_slides(current: int, previous: int, at: i
 )
 def test_rate_limit_examples(current: int, previous: int, second: int, estimate: int, admitted: int) -> None:
     rate = Rate(allowed=10, period_s=60, estimate=estimate)
-    used = WindowUse(current=current, previous=previous)
+    used = WindowUsage(current=current, previous=previous)
     assert admit_under_rate(rate, used, demand=100, now=T0 + timedelta(seconds=second)) == admitted
 
 

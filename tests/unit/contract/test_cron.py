@@ -14,7 +14,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from django_belay.contract.cron import MAX_EXPRESSION, NICKNAMES, Schedule, parse_schedule
+from django_belay.contract.cron import CRON_ALIASES, MAX_EXPRESSION, Schedule, parse_schedule
 from django_belay.exceptions import InvalidCron
 
 MINUTE = timedelta(minutes=1)
@@ -260,7 +260,7 @@ def test_a_leap_day_is_found_years_ahead() -> None:
     assert slot == at("2096-02-29 00:00")
 
 
-@pytest.mark.parametrize(("nickname", "expression"), NICKNAMES.items())
+@pytest.mark.parametrize(("nickname", "expression"), CRON_ALIASES.items())
 def test_alias_expands_to_expression(nickname: str, expression: str) -> None:
     named, normalized = parse_schedule(nickname), parse_schedule(expression)
     assert named.normalized == normalized.normalized
@@ -268,7 +268,15 @@ def test_alias_expands_to_expression(nickname: str, expression: str) -> None:
 
 
 def test_all_contract_aliases_are_supported() -> None:
-    assert set(NICKNAMES) == {"@hourly", "@daily", "@midnight", "@weekly", "@monthly", "@yearly", "@annually"}
+    assert set(CRON_ALIASES) == {
+        "@hourly",
+        "@daily",
+        "@midnight",
+        "@weekly",
+        "@monthly",
+        "@yearly",
+        "@annually",
+    }
 
 
 @pytest.mark.parametrize("expression", ["* * * * *", "0 12 * * *"])

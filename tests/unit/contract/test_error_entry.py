@@ -17,11 +17,11 @@ from django_belay.contract.error_entry import (
     MAX_ENTRIES,
     OMITTED,
     TRACEBACK_BYTES,
+    append_error_entry,
     clean_text,
     error_entry,
     named_entry,
     storable_entry,
-    with_entry,
 )
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -108,7 +108,7 @@ def test_text_is_truncated_to_byte_limit(text: str, limit: int, keep_end: bool) 
 def test_full_list_keeps_first_and_newest_entries(count: int) -> None:
     errors: list[Any] = []
     for n in range(count):
-        errors = with_entry(errors, {"n": n})
+        errors = append_error_entry(errors, {"n": n})
     assert len(errors) <= MAX_ENTRIES
     if count > MAX_ENTRIES:
         assert errors[0] == {"n": 0}

@@ -46,14 +46,14 @@ def test_read_scopes_are_ordered_by_precedence(
 
 @given(st.integers(0, 2**63 - 1))
 def test_job_scope_round_trip(job_id: int) -> None:
-    assert names.job_of_scope(names.job_scope(job_id)) == job_id
+    assert names.parse_job_scope(names.job_scope(job_id)) == job_id
 
 
 @given(st.text())
 def test_only_canonical_scopes_are_parsed(scope: str) -> None:
-    job_id = names.job_of_scope(scope)
+    job_id = names.parse_job_scope(scope)
     assert job_id is None or names.job_scope(job_id) == scope
-    workflow_id = names.workflow_of_scope(scope)
+    workflow_id = names.parse_workflow_scope(scope)
     assert workflow_id is None or names.workflow_scope(workflow_id) == scope
 
 
@@ -61,7 +61,7 @@ def test_only_canonical_scopes_are_parsed(scope: str) -> None:
     "scope", ["job:", "job:07", "job:-1", "job:٣", "job:1 ", f"job:{2**63}", "JOB:1", "job:" + "9" * 5000]
 )
 def test_malformed_job_scope_returns_none(scope: str) -> None:
-    assert names.job_of_scope(scope) is None
+    assert names.parse_job_scope(scope) is None
 
 
 @pytest.mark.parametrize(

@@ -8,20 +8,27 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_belay.contract.notification import Ended, Hint, Poke, PokePolicy, decode_hint, encode_hint
+from django_belay.contract.notification import (
+    Ended,
+    Notification,
+    Poke,
+    PokePolicy,
+    decode_notification,
+    encode_notification,
+)
 
 T0 = datetime(2030, 1, 1, tzinfo=UTC)
 INTERVAL = timedelta(milliseconds=25)
 
 
 def test_payloads_match_contract() -> None:
-    assert encode_hint(Poke("mail")) == '{"t":"p","q":"mail"}'
-    assert encode_hint(Ended(7)) == '{"t":"r","id":7}'
+    assert encode_notification(Poke("mail")) == '{"t":"p","q":"mail"}'
+    assert encode_notification(Ended(7)) == '{"t":"r","id":7}'
 
 
 @given(st.one_of(st.builds(Poke, st.text()), st.builds(Ended, st.integers())))
-def test_round_trip(notification: Hint) -> None:
-    assert decode_hint(encode_hint(notification)) == notification
+def test_round_trip(notification: Notification) -> None:
+    assert decode_notification(encode_notification(notification)) == notification
 
 
 @pytest.mark.parametrize(
@@ -39,16 +46,16 @@ def test_round_trip(notification: Hint) -> None:
     ],
 )
 def test_invalid_payload_is_ignored(payload: str) -> None:
-    assert decode_hint(payload) is None
+    assert decode_notification(payload) is None
 
 
 @given(st.text())
 def test_decoding_never_raises(payload: str) -> None:
-    decode_hint(payload)
+    decode_notification(payload)
 
 
 def test_whitespace_and_extra_keys_are_accepted() -> None:
-    assert decode_hint('{ "q": "mail", "v": 2, "t": "p" }') == Poke("mail")
+    assert decode_notification('{ "q": "mail", "v": 2, "t": "p" }') == Poke("mail")
 
 
 def test_auto_mode_notifies_once_per_interval() -> None:

@@ -6,7 +6,15 @@ from typing import get_args
 
 import pytest
 
-from django_belay.contract.state import INCOMPLETE, STATES, TERMINAL, State, Writer, is_terminal, sources
+from django_belay.contract.state import (
+    INCOMPLETE,
+    STATES,
+    TERMINAL,
+    State,
+    Writer,
+    is_terminal,
+    source_states,
+)
 
 from .transitions import may_write
 
@@ -69,12 +77,12 @@ def test_forbidden_transitions(writer: Writer, before: State, after: State) -> N
 
 def test_only_retry_leaves_terminal_state() -> None:
     for writer in WRITERS:
-        terminal_sources = sources(writer) & TERMINAL
+        terminal_sources = source_states(writer) & TERMINAL
         assert terminal_sources == ({"failed", "cancelled"} if writer == "retry" else frozenset())
 
 
 def test_only_settlement_and_cancel_leave_held_state() -> None:
-    assert {writer for writer in WRITERS if "held" in sources(writer)} == {"settle", "cancel"}
+    assert {writer for writer in WRITERS if "held" in source_states(writer)} == {"settle", "cancel"}
 
 
 def test_succeeded_state_is_final() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Succeeded
-from django_belay.engine.worker.acks import Acknowledger
+from django_belay.engine.worker.acks import AckWriter
 from django_belay.exceptions import Contended, StorageError, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Applied, Stale
 from django_belay.testing.clock import SimClock
@@ -86,14 +86,14 @@ def simplify(ack: Ack, error: Exception) -> Ack:
     return Ack(lease=ack.lease, outcome=Failed(error={"error": str(error)}), enqueue=(NewJob(kind="after"),))
 
 
-MakeAcks = Callable[..., Acknowledger]
+MakeAcks = Callable[..., AckWriter]
 
 
 @pytest.fixture
 def make_acks(storage: FakeStorage, done: list[Lease], late: list[Lease]) -> MakeAcks:
-    def make(retry_s: float = 900.0, simplify: Callable[[Ack, Exception], Ack] = simplify) -> Acknowledger:
+    def make(retry_s: float = 900.0, simplify: Callable[[Ack, Exception], Ack] = simplify) -> AckWriter:
         fake: Any = storage
-        return Acknowledger(
+        return AckWriter(
             fake,
             SimClock(),
             retry_s=retry_s,
@@ -105,16 +105,16 @@ def make_acks(storage: FakeStorage, done: list[Lease], late: list[Lease]) -> Mak
     return make
 
 
-def put(acks: Acknowledger, *job_ids: int) -> None:
+def put(acks: AckWriter, *job_ids: int) -> None:
     for job_id in job_ids:
         acks.put(Ack(lease=make_lease(job_id), outcome=Succeeded(b"1")))
 
 
-def turn_until_written(acks: Acknowledger, turns: int = 200) -> None:
+def turn_until_written(acks: AckWriter, turns: int = 200) -> None:
     for _ in range(turns):
         if not acks.pending:
             return
-        acks.turn()
+        acks.run_once()
     raise AssertionError(f"{acks.pending} acks are left")
 
 
@@ -123,7 +123,7 @@ def test_what_waits_is_written_as_one_group(
 ) -> None:
     acks = make_acks()
     put(acks, 1, 2, 3)
-    acks.turn()
+    acks.run_once()
     assert storage.groups == [3]
     assert [lease.job_id for lease in done] == [1, 2, 3]
     assert acks.pending == 0
@@ -135,7 +135,7 @@ def test_stale_acks_are_discarded_silently(
     acks = make_acks()
     storage.stale = {2}
     put(acks, 1, 2)
-    acks.turn()
+    acks.run_once()
     assert (acks.pending, len(storage.written), len(done)) == (0, 1, 2)
     assert not caplog.records
 
@@ -146,10 +146,10 @@ def test_an_outage_keeps_acks_and_is_said_once(
     acks = make_acks()
     storage.is_down = True
     put(acks, 1, 2)
-    acks.turn()
+    acks.run_once()
     put(acks, 3)
-    acks.turn()
-    acks.turn()
+    acks.run_once()
+    acks.run_once()
     assert acks.pending == 3
     assert {lease.job_id for lease in late} == {1, 2, 3}
     storage.is_down = False
@@ -177,7 +177,7 @@ def test_an_end_outlasts_a_moments_contention_whatever_outages_it_is_kept_for(
     acks = make_acks(retry_s=0.0)
     storage.held, storage.poison = {1}, {2}
     put(acks, 1, 2)
-    acks.turn()
+    acks.run_once()
     storage.held = set()
     turn_until_written(acks)
     outcomes = {ack.lease.job_id: type(ack.outcome) for ack in storage.written}
@@ -231,7 +231,7 @@ def test_a_job_claimed_again_drops_its_pending_ack(
     acks = make_acks()
     storage.is_down = True
     put(acks, 1, 2)
-    acks.turn()
+    acks.run_once()
     acks.forget({1})
     storage.is_down = False
     turn_until_written(acks)
@@ -246,9 +246,9 @@ def test_a_held_row_holds_back_no_other_end(
     acks = make_acks()
     storage.held = {1}
     put(acks, 1, 2)
-    acks.turn()
+    acks.run_once()
     put(acks, 3)
-    acks.turn()
+    acks.run_once()
     assert [ack.lease.job_id for ack in storage.written] == [2, 3]
     assert [lease.job_id for lease in late] == [1]
     assert not caplog.records
@@ -261,9 +261,9 @@ def test_an_end_that_is_held_alone_is_no_outage(make_acks: MakeAcks, storage: Fa
     acks = make_acks()
     storage.held = {1}
     put(acks, 1)
-    acks.turn()
+    acks.run_once()
     put(acks, 2)
-    acks.turn()
+    acks.run_once()
     assert [ack.lease.job_id for ack in storage.written] == [2]
 
 
@@ -273,11 +273,11 @@ def test_a_held_row_holds_back_no_other_end_after_an_outage(
     acks = make_acks()
     storage.is_down = True
     put(acks, 1, 2)
-    acks.turn()
+    acks.run_once()
     storage.is_down, storage.held = False, {1}
     while not storage.written:
-        acks.turn()
+        acks.run_once()
     put(acks, 3)
     for _ in range(20):
-        acks.turn()
+        acks.run_once()
     assert [ack.lease.job_id for ack in storage.written] == [2, 3]

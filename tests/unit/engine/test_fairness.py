@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_belay.engine.worker.fairness import in_turn, rooms_of, share_slots
+from django_belay.engine.worker.fairness import get_capacities, rotate_queues, share_slots
 
 
 def test_free_slots_are_shared_equally() -> None:
@@ -39,14 +39,14 @@ def test_shares_fit_slots_and_rooms_and_leave_none_unused(free: int, rooms: list
 
 def test_each_turn_starts_at_another_queue() -> None:
     rooms = [("a", 1), ("b", 1), ("c", 1)]
-    assert [in_turn(rooms, turn)[0][0] for turn in range(4)] == ["a", "b", "c", "a"]
-    assert in_turn([], 3) == []
+    assert [rotate_queues(rooms, turn)[0][0] for turn in range(4)] == ["a", "b", "c", "a"]
+    assert rotate_queues([], 3) == []
 
 
 def test_queues_that_ask_for_no_slot_take_no_turn() -> None:
     """Else the queue behind them gets theirs."""
     rooms = [("a", 1), ("full", 0), ("quiet", 1), ("over", -1), ("b", 1)]
-    assert [[queue for queue, _ in in_turn(rooms, turn, quiet={"quiet"})] for turn in range(3)] == [
+    assert [[queue for queue, _ in rotate_queues(rooms, turn, quiet={"quiet"})] for turn in range(3)] == [
         ["a", "b", "quiet"],
         ["b", "a", "quiet"],
         ["a", "b", "quiet"],
@@ -54,4 +54,4 @@ def test_queues_that_ask_for_no_slot_take_no_turn() -> None:
 
 
 def test_rooms_are_limits_less_running() -> None:
-    assert rooms_of({"a": 5, "b": 1}, {"a": 3}, ["b", "a"]) == [("b", 1), ("a", 2)]
+    assert get_capacities({"a": 5, "b": 1}, {"a": 3}, ["b", "a"]) == [("b", 1), ("a", 2)]

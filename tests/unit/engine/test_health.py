@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
-from django_belay.engine.supervisor.main import last_turn
-from django_belay.engine.supervisor.process_pool import Member
+from django_belay.engine.supervisor.main import oldest_claim_time
+from django_belay.engine.supervisor.process_pool import PoolMember
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 
-def member(state: Any, minutes_ago: int | None) -> Member:
+def member(state: Any, minutes_ago: int | None) -> PoolMember:
     claimed_at = None if minutes_ago is None else NOW - timedelta(minutes=minutes_ago)
     nobody: Any = None
-    return Member(
+    return PoolMember(
         number=1, process=nobody, channel=nobody, started_at=0.0, state=state, claimed_at=claimed_at
     )
 
@@ -32,5 +32,5 @@ def member(state: Any, minutes_ago: int | None) -> Member:
         ([member("draining", 60)], 0),
     ],
 )
-def test_the_slowest_process_that_claims_decides(members: list[Member], minutes_ago: int) -> None:
-    assert last_turn(members, now=NOW) == NOW - timedelta(minutes=minutes_ago)
+def test_the_slowest_process_that_claims_decides(members: list[PoolMember], minutes_ago: int) -> None:
+    assert oldest_claim_time(members, now=NOW) == NOW - timedelta(minutes=minutes_ago)

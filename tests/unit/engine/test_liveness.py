@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from django_belay.engine.liveness import standing_of
+from django_belay.engine.liveness import get_worker_status
 from django_belay.storage.base import NodeRow
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -39,4 +39,4 @@ def node(
     ],
 )
 def test_a_process_that_lives_without_claiming_is_stuck(found: NodeRow, standing: str) -> None:
-    assert standing_of(found, now=NOW) == standing
+    assert get_worker_status(found, now=NOW) == standing

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from django_belay.contract.backoff import Patience
+from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
 from django_belay.engine.loop import Loop
 from django_belay.engine.telemetry import worker_log
@@ -46,7 +46,7 @@ def test_nothing_that_a_turn_raises_ends_a_loop_in_silence() -> None:
             raise error
         worked.set()
 
-    loop = Loop("test", turn, longest_delay_s=0.01)
+    loop = Loop("test", turn, max_delay_s=0.01)
     loop.start()
     assert worked.wait(10)
     loop.stop()
@@ -68,7 +68,7 @@ def test_logging_that_raises_stops_no_loop() -> None:
 
     worker_log.addFilter(broken)
     try:
-        loop = Loop("test", turn, longest_delay_s=0.01)
+        loop = Loop("test", turn, max_delay_s=0.01)
         loop.start()
         assert worked.wait(10)
         loop.stop()
@@ -78,7 +78,7 @@ def test_logging_that_raises_stops_no_loop() -> None:
 
 
 def test_patience_grows_to_its_cap_and_starts_again() -> None:
-    patience = Patience(1.0, 4.0)
+    patience = ExponentialBackoff(1.0, 4.0)
     delays = [patience.next_s() for _ in range(4)]
     assert all(0.75 * base <= delay <= 1.25 * base for base, delay in zip([1, 2, 4, 4], delays, strict=True))
     patience.reset()
@@ -114,7 +114,7 @@ def channels() -> Iterator[tuple[Channel, Channel]]:
 def test_a_side_that_does_not_read_is_told_nothing_by_halves(channels: tuple[Channel, Channel]) -> None:
     """Half a message would garble all later ones, so the channel is closed instead."""
     left, right = channels
-    left.limit_send(0.05)
+    left.set_send_timeout(0.05)
     sent = 0
 
     def send_until_full() -> None:
@@ -141,7 +141,7 @@ def test_a_side_that_does_not_read_is_told_nothing_by_halves(channels: tuple[Cha
 def test_a_hint_is_dropped_where_it_would_wait(channels: tuple[Channel, Channel]) -> None:
     left, right = channels
     sent = 0
-    while left.offer({"t": "poke", "n": sent}):
+    while left.try_send({"t": "poke", "n": sent}):
         sent += 1
     got: list[Message] = []
     while len(got) < sent:
@@ -157,9 +157,9 @@ def test_slots_count_ends_that_other_threads_report() -> None:
         slots.take("a")
     slots.release("a")
     slots.release("a")
-    assert slots.wait(5, ends=2)
-    assert slots.settle() == {"a"}
-    assert (slots.total, slots.running, slots.ended) == (1, {"a": 1}, 2)
+    assert slots.wait(5, completions=2)
+    assert slots.apply_releases() == {"a"}
+    assert (slots.total, slots.running, slots.finished) == (1, {"a": 1}, 2)
     slots.poke()
-    assert slots.wait(5, ends=0)
-    assert not slots.wait(0.001, ends=1)
+    assert slots.wait(5, completions=0)
+    assert not slots.wait(0.001, completions=1)

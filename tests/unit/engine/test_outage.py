@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from django_belay.engine.context import outage
-from django_belay.engine.context.outage import persist
+from django_belay.engine.context.outage import retry_during_outage
 from django_belay.exceptions import Unavailable
 from tests.unit.engine.factories import make_run
 
@@ -29,12 +29,12 @@ def test_runs_that_wait_say_so_once_for_all(
 ) -> None:
     """Both at one level: who is told of an outage is told of its end."""
     caplog.set_level("WARNING", "django_belay")
-    monkeypatch.setattr(outage, "SAY_AFTER_S", 0.0)
+    monkeypatch.setattr(outage, "LOG_AFTER_S", 0.0)
 
     def inner() -> str:
-        return persist(make_run(), failing(2), for_s=10)
+        return retry_during_outage(make_run(), failing(2), timeout_s=10)
 
-    assert persist(make_run(), failing(2, then=inner), for_s=10) == "written"
+    assert retry_during_outage(make_run(), failing(2, then=inner), timeout_s=10) == "written"
     assert [record.getMessage() for record in caplog.records] == [
         "running jobs wait for the storage: no room",
         "no running job waits for the storage any more",
@@ -43,5 +43,5 @@ def test_runs_that_wait_say_so_once_for_all(
 
 def test_a_moment_is_not_worth_a_line(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "django_belay")
-    assert persist(make_run(), failing(1), for_s=10) == "written"
+    assert retry_during_outage(make_run(), failing(1), timeout_s=10) == "written"
     assert not caplog.records

@@ -8,7 +8,7 @@ import pytest
 
 from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Snoozed
-from django_belay.engine.execution.outcomes import backoff_delay, judge
+from django_belay.engine.execution.outcomes import backoff_delay, classify_exception
 from django_belay.exceptions import (
     BudgetStop,
     Cancel,
@@ -25,7 +25,7 @@ from tests.unit.engine.factories import NOW, make_job
 
 
 def verdict(error: BaseException, *, attempt: int = 1, **options: Any) -> Any:
-    return judge(error, make_job(attempt=attempt), JobOptions(**options), now=NOW)
+    return classify_exception(error, make_job(attempt=attempt), JobOptions(**options), now=NOW)
 
 
 def test_an_error_is_retried_while_attempts_are_left() -> None:

@@ -11,14 +11,14 @@ from collections.abc import Iterator
 import pytest
 
 from django_belay.engine.ipc import Channel
-from django_belay.engine.supervisor.process_pool import Crew
+from django_belay.engine.supervisor.process_pool import ProcessPool
 
 # Ends only when it is killed, or when the test is gone.
 NEVER_READY = "import sys; sys.stdin.read()"
 
 
 @pytest.fixture
-def crew() -> Iterator[Crew]:
+def crew() -> Iterator[ProcessPool]:
     ends: list[socket.socket] = []
 
     def spawn() -> tuple[subprocess.Popen[bytes], Channel]:
@@ -26,7 +26,7 @@ def crew() -> Iterator[Crew]:
         ends.extend((ours, theirs))
         return subprocess.Popen([sys.executable, "-c", NEVER_READY], stdin=subprocess.PIPE), Channel(ours)
 
-    crew = Crew(spawn, 1)
+    crew = ProcessPool(spawn, 1)
     started = crew.fill()
     yield crew
     for member in started:
@@ -37,7 +37,7 @@ def crew() -> Iterator[Crew]:
 
 
 def test_child_that_is_not_ready_when_the_worker_stops_is_no_error(
-    crew: Crew, caplog: pytest.LogCaptureFixture
+    crew: ProcessPool, caplog: pytest.LogCaptureFixture
 ) -> None:
     (member,) = crew.members
     crew.stop(member, 5)
@@ -47,7 +47,9 @@ def test_child_that_is_not_ready_when_the_worker_stops_is_no_error(
     assert [record.levelname for record in caplog.records] == ["INFO"]
 
 
-def test_child_that_dies_before_it_is_ready_is_an_error(crew: Crew, caplog: pytest.LogCaptureFixture) -> None:
+def test_child_that_dies_before_it_is_ready_is_an_error(
+    crew: ProcessPool, caplog: pytest.LogCaptureFixture
+) -> None:
     (member,) = crew.members
     member.process.kill()
     member.process.wait(timeout=30)
@@ -56,11 +58,11 @@ def test_child_that_dies_before_it_is_ready_is_an_error(crew: Crew, caplog: pyte
 
 
 def test_child_that_dies_while_its_replacement_starts_leaves_no_gap_to_fill(
-    crew: Crew, monkeypatch: pytest.MonkeyPatch
+    crew: ProcessPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A worker of one process had two from then on, for instance where memory had run out."""
     (old,) = crew.members
-    crew.became_ready(old)
+    crew.mark_ready(old)
     replacement = crew.recycle(old, "it is over its memory limit")
     assert replacement is not None
     old.process.kill()

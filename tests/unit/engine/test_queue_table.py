@@ -92,10 +92,12 @@ def rounds(limits: AdaptiveLimits, *gots: int | None) -> list[int]:
     """The limit after each round; a number is what it brought, ``None`` is "all that was asked for"."""
     seen = []
     for got in gots:
-        room = limits.of(ADAPTIVE)["q"]
+        room = limits.get_limits(ADAPTIVE)["q"]
         found = room if got is None else got
-        limits.note_round("q", ADAPTIVE["q"], room=room, asked=room, got=found, is_idle=not found)
-        seen.append(limits.of(ADAPTIVE)["q"])
+        limits.record_round(
+            "q", ADAPTIVE["q"], capacity=room, requested=room, claimed=found, is_idle=not found
+        )
+        seen.append(limits.get_limits(ADAPTIVE)["q"])
     return seen
 
 
@@ -107,19 +109,19 @@ def test_limit_doubles_while_rounds_come_back_full_and_halves_when_idle() -> Non
 
 def test_round_that_was_short_of_slots_proves_nothing() -> None:
     limits = AdaptiveLimits()
-    limits.note_round("q", ADAPTIVE["q"], room=2, asked=1, got=1, is_idle=False)
-    assert limits.of(ADAPTIVE) == {"q": 2}
+    limits.record_round("q", ADAPTIVE["q"], capacity=2, requested=1, claimed=1, is_idle=False)
+    assert limits.get_limits(ADAPTIVE) == {"q": 2}
 
 
 def test_queue_that_admits_none_is_not_idle() -> None:
     limits = AdaptiveLimits()
     rounds(limits, None, None)
-    limits.note_round("q", ADAPTIVE["q"], room=8, asked=8, got=0, is_idle=False)
-    assert limits.of(ADAPTIVE) == {"q": 8}
+    limits.record_round("q", ADAPTIVE["q"], capacity=8, requested=8, claimed=0, is_idle=False)
+    assert limits.get_limits(ADAPTIVE) == {"q": 8}
 
 
 def test_bounds_that_change_at_run_time_hold_at_once() -> None:
     limits = AdaptiveLimits()
     rounds(limits, None, None, None)
-    assert limits.of({"q": QueueOptions(limit=5, min_limit=1)}) == {"q": 5}
-    assert limits.of({"q": QueueOptions(limit=7)}) == {"q": 7}
+    assert limits.get_limits({"q": QueueOptions(limit=5, min_limit=1)}) == {"q": 5}
+    assert limits.get_limits({"q": QueueOptions(limit=7)}) == {"q": 7}

@@ -46,7 +46,7 @@ def test_locked_rows_are_asked_again_and_lost_ones_are_told_to_their_owner() -> 
     held.add(8, "n:2:1", [(3, 1, None)])
     storage = FakeStorage(renewal({(1, "n:1:1")}, {(3, "n:2:1")}), renewal({(2, "n:1:1")}))
     renewer, lost, clock = make(storage, held)
-    renewer.turn()
+    renewer.run_once()
     assert storage.asked == [[1, 2, 3], [2]]
     assert storage.until == clock.now()
     assert lost == [(8, [3])]
@@ -57,14 +57,14 @@ def test_renewal_ends_with_the_time_a_job_may_take() -> None:
     held = HeldLeases()
     held.add(1, "n:1:1", [(1, 1, -1.0), (2, 1, 100.0)])
     storage = FakeStorage(renewal({(2, "n:1:1")}))
-    make(storage, held)[0].turn()
+    make(storage, held)[0].run_once()
     assert storage.asked == [[2]]
 
 
 def test_an_ack_that_is_kept_back_limits_the_renewal() -> None:
     held = HeldLeases()
     held.add(1, "n:1:1", [(1, 1, None)])
-    held.limit([(1, "n:1:1")], to_s=-1.0)
+    held.limit([(1, "n:1:1")], duration_s=-1.0)
     assert [lease.job_id for lease in held.take_expired()] == [1]
 
 
@@ -84,7 +84,7 @@ def test_a_run_is_told_that_another_child_has_its_job() -> None:
     held.add(1, "n:1:1", [(1, 1, None)])
     held.add(2, "n:2:5", [(1, 2, None)])
     renewer, lost, _ = make(FakeStorage(renewal({(1, "n:2:5")}, {(1, "n:1:1")})), held)
-    renewer.turn()
+    renewer.run_once()
     assert lost == [(1, [1])]
     assert [lease.leased_by for lease, _ in held.older_than(0)] == ["n:2:5"]
 

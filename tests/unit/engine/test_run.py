@@ -16,7 +16,7 @@ import pytest
 
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run
-from django_belay.engine.worker.timeouts import Watch
+from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import LeaseLost, Timeout
 from tests.unit.engine.factories import NOW, make_definition, make_job, make_run
 
@@ -175,7 +175,7 @@ sys.settrace(lambda *_event: None)
 
 
 def test_watch_interrupts_an_overrun_and_counts_it_as_stuck_after_the_grace() -> None:
-    watch, run, go, times = Watch(grace_s=0.5), make_run(), threading.Event(), []
+    watch, run, go, times = Watchdog(grace_s=0.5), make_run(), threading.Event(), []
 
     def body() -> None:
         run.begin()
@@ -188,7 +188,7 @@ def test_watch_interrupts_an_overrun_and_counts_it_as_stuck_after_the_grace() ->
 
     thread = in_thread(body)
     watch.add(run, 0.02)
-    assert spin_until(lambda: watch.turn() is None and watch.stuck == 1, 5)
+    assert spin_until(lambda: watch.run_once() is None and watch.stuck == 1, 5)
     assert times
     go.set()
     thread.join(5)
@@ -197,7 +197,7 @@ def test_watch_interrupts_an_overrun_and_counts_it_as_stuck_after_the_grace() ->
 
 def test_watch_interrupts_an_overrun_though_it_comes_after_the_grace() -> None:
     """There may be none, and a job that holds the interpreter holds up the watch as well."""
-    watch, run, caught = Watch(grace_s=0.0), make_run(), []
+    watch, run, caught = Watchdog(grace_s=0.0), make_run(), []
 
     def body() -> None:
         try:
@@ -210,7 +210,7 @@ def test_watch_interrupts_an_overrun_though_it_comes_after_the_grace() -> None:
 
     thread = in_thread(body)
     watch.add(run, 0.02)
-    assert spin_until(lambda: watch.turn() is None and run.has_ended, 5)
+    assert spin_until(lambda: watch.run_once() is None and run.has_ended, 5)
     thread.join(5)
     assert len(caught) == 1
 
@@ -221,9 +221,9 @@ def test_watch_kills_an_isolated_job_without_a_grace() -> None:
     ours, theirs = Pipe()
     with ours, theirs:
         run.attach(ours, killed.set)
-        watch = Watch(grace_s=0.0)
+        watch = Watchdog(grace_s=0.0)
         watch.add(run, 0.0)
-        assert spin_until(lambda: watch.turn() is None and killed.is_set(), 5)
+        assert spin_until(lambda: watch.run_once() is None and killed.is_set(), 5)
         assert (theirs.recv(), watch.stuck) == ("Timeout", 0)
 
 
@@ -233,7 +233,7 @@ def test_watch_keeps_no_ended_run_until_its_deadline() -> None:
     class Input(dict[str, int]):
         """One that can be referred to weakly."""
 
-    watch, inputs = Watch(grace_s=15), []
+    watch, inputs = Watchdog(grace_s=15), []
     for _ in range(3000):
         run = make_run(input=Input())
         inputs.append(weakref.ref(run.job.input))
@@ -243,7 +243,7 @@ def test_watch_keeps_no_ended_run_until_its_deadline() -> None:
 
 
 def test_leases_are_renewed_for_the_timeout_and_the_grace() -> None:
-    watch = Watch(grace_s=15)
+    watch = Watchdog(grace_s=15)
     assert watch.renew_for_s(300) == 315
     assert watch.renew_for_s(None) is None
 
@@ -259,9 +259,9 @@ def test_a_forked_process_cannot_reach_the_engine(tmp_path: Path) -> None:
         except RuntimeError as error:
             told.write_text(str(error))
         finally:
-            run.end_fork()
+            run.exit_if_forked()
             os._exit(99)
     _, status = os.waitpid(pid, 0)
     assert os.waitstatus_to_exitcode(status) == 1
     assert "forked" in told.read_text()
-    run.end_fork()  # the job's own process stays
+    run.exit_if_forked()  # the job's own process stays

@@ -7,14 +7,14 @@ from dataclasses import asdict
 from typing import Any
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.files.inspection import inspect, refusal_as_json
+from django_belay.storage.journal.files.inspection import error_as_json, inspect
 from django_belay.storage.journal.files.recovery import Progress
-from django_belay.storage.journal.format.domain import ZERO_ID
-from django_belay.storage.journal.format.errors import refuse
-from django_belay.storage.journal.format.event_v1 import JobEvent, body_fields, check_event
+from django_belay.storage.journal.format.errors import journal_error
+from django_belay.storage.journal.format.event_v1 import JobEvent, check_event, get_body_fields
 from django_belay.storage.journal.format.limits import MAX_U64
-from django_belay.storage.journal.format.record import Record, _check_fields, frame
+from django_belay.storage.journal.format.record import Record, _check_fields, pack_record
 from django_belay.storage.journal.format.segment import check_block
+from django_belay.storage.journal.format.validators import ZERO_ID
 from django_belay.storage.journal.format.value import encode_value
 
 LEGACY_MAGIC = b"TAYI"
@@ -25,21 +25,21 @@ LEGACY_BYTES = 28
 def encode_record(record: Record) -> bytes:
     """Validate and encode a record."""
     if type(record) is not Record:
-        raise refuse("argument", "invalid_argument", "record")
+        raise journal_error("argument", "invalid_argument", "record")
     _check_primitives(record)
     if record.format_version == 0:
-        raise refuse("argument", "invalid_record", "invalid_format", 0)
+        raise journal_error("argument", "invalid_record", "invalid_format", 0)
     if record.format_version != 1:
-        raise refuse("unsupported_physical", "format", record.format_version)
+        raise journal_error("unsupported_physical", "format", record.format_version)
     if record.flags:
-        raise refuse("unsupported_physical", "flags", record.flags)
+        raise journal_error("unsupported_physical", "flags", record.flags)
     length = len(record.payload)
     try:
         _check_fields(record.record_type, 0, record.payload_schema, record.sequence, length)
     except Exception as error:
         reason = getattr(error, "refusal", "")
-        raise refuse("argument", "invalid_record", reason, *getattr(error, "details", ())) from None
-    return frame(record.record_type, record.payload_schema, record.sequence, record.payload)
+        raise journal_error("argument", "invalid_record", reason, *getattr(error, "details", ())) from None
+    return pack_record(record.record_type, record.payload_schema, record.sequence, record.payload)
 
 
 def _check_primitives(record: Record) -> None:
@@ -52,17 +52,17 @@ def _check_primitives(record: Record) -> None:
     ):
         value = getattr(record, name)
         if type(value) is not int or not 0 <= value <= top:
-            raise refuse("argument", "field", name)
+            raise journal_error("argument", "field", name)
     if type(record.payload) is not bytes:
-        raise refuse("argument", "field", "payload")
+        raise journal_error("argument", "field", "payload")
 
 
 def encode_event_v1(event: JobEvent) -> bytes:
     """Encode a job event without a mutation record. It must not have an availability order."""
     check_event(event)
     if getattr(event, "availability_order", None) is not None:
-        raise refuse("argument", "invalid_event", "availability_order")
-    fields = body_fields(event)
+        raise journal_error("argument", "invalid_event", "availability_order")
+    fields = get_body_fields(event)
     fields.update(at=event.at, expected_revision=event.expected_revision, job_id=event.job_id)
     return encode_value(fields)
 
@@ -73,7 +73,7 @@ def decode_legacy_marker(data: bytes | memoryview) -> bytes:
     check_block(view, LEGACY_MAGIC, LEGACY_BYTES)
     store_id = bytes(LEGACY.unpack_from(view)[4])
     if store_id == ZERO_ID:
-        raise refuse("physical_corruption", "invalid_store_id")
+        raise journal_error("physical_corruption", "invalid_store_id")
     return store_id
 
 
@@ -82,4 +82,4 @@ def verify(path: str, *, progress: Progress | None = None) -> dict[str, Any]:
     try:
         return {"ok": True, **asdict(inspect(path, progress=progress))}
     except JournalError as error:
-        return refusal_as_json(error)
+        return error_as_json(error)

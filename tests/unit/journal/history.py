@@ -24,7 +24,7 @@ from django_belay.storage.journal.format.event_v2 import (
     ScheduleState,
 )
 from django_belay.storage.journal.format.limits import MAX_TIME
-from django_belay.storage.journal.format.pair import Payload
+from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.format.snapshot import Job
 from django_belay.storage.journal.state.retry import delay_ms, jitter_ms
 from django_belay.storage.journal.state.store_state import StoreState

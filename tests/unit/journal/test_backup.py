@@ -16,7 +16,7 @@ from django_belay.exceptions import JournalError, UnsupportedFormat
 from django_belay.storage.journal.files import disk
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.files.ownership import acquire
@@ -43,7 +43,7 @@ def base(tmp_path: Path) -> str:
 def root(base: str) -> str:
     """A store with a base, several tail segments and an active one."""
     path = os.path.join(base, "store")
-    initialise(path, now_ms=1_000, retention=INFINITY, durability="write")
+    create_store(path, now_ms=1_000, retention=INFINITY, durability="write")
     history = History(seed=1)
     with open_journal(path, OPTIONS) as journal:
         for _ in range(150):
@@ -222,7 +222,7 @@ def test_salvage_writes_the_retention_as_writers_do(root: str, base: str) -> Non
 
 def test_salvage_holds_a_few_records_at_a_time(base: str) -> None:
     root = f"{base}/large"
-    initialise(root, now_ms=1, retention=INFINITY, durability="write")
+    create_store(root, now_ms=1, retention=INFINITY, durability="write")
     with open_journal(root, OPTIONS) as journal:
         for number in range(1, 41):
             change = {"revision": number, "set": {"result": str(number % 10) * 1_000_000}}
@@ -239,14 +239,14 @@ def test_salvage_holds_a_few_records_at_a_time(base: str) -> None:
 def test_nothing_is_made_inside_a_store(root: str, base: str) -> None:
     """A directory of its own in there would make it unreadable."""
     other = f"{base}/other"
-    initialise(other, now_ms=1, retention=INFINITY, durability="write")
+    create_store(other, now_ms=1, retention=INFINITY, durability="write")
     inside = f"{other}/inside"
     assert refusal(backup, root, inside, f"{base}/c.json", FAST) == "overlapping_paths"
     assert refusal(backup, root, f"{base}/copy", f"{inside}.json", FAST) == "catalog_must_be_external"
     assert refusal(salvage, root, inside, durability="write") == "overlapping_paths"
     for path in (inside, f"{other}/epochs/deep/er"):
         options = {"now_ms": 1, "retention": INFINITY, "durability": "write"}
-        assert refusal(initialise, path, **options) == "overlapping_paths"
+        assert refusal(create_store, path, **options) == "overlapping_paths"
     assert verify(other)["ok"]
 
 

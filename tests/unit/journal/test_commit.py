@@ -16,7 +16,7 @@ import pytest
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files import failpoints
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.format.event_v1 import Inserted
 from django_belay.storage.journal.format.manifest import INFINITY
@@ -28,7 +28,7 @@ from .history import History, definition
 @pytest.fixture
 def root(tmp_path: Path) -> str:
     path = os.path.join(os.path.realpath(tmp_path), "store")
-    initialise(path, now_ms=1_000, retention=INFINITY, durability="write")
+    create_store(path, now_ms=1_000, retention=INFINITY, durability="write")
     return path
 
 
@@ -83,7 +83,7 @@ def until_waiting(journal: Journal, count: int) -> None:
 def test_who_follows_is_told_once_a_batch_without_waiting(root: str) -> None:
     told: queue.Queue[tuple[int, BaseException | None]] = queue.Queue()
     with own(root) as journal, gated() as gate:
-        journal.follow(lambda through, error: told.put((through, error)))
+        journal.subscribe(lambda through, error: told.put((through, error)))
         journal.submit([insertion(1)])
         gate.entered.get()
         for number in range(2, 6):
@@ -101,7 +101,7 @@ def test_what_was_submitted_before_is_written_when_somebody_follows(root: str) -
     told: queue.Queue[int] = queue.Queue()
     with own(root) as journal:
         journal.submit([insertion(1)])
-        leave = journal.follow(lambda through, error: told.put(through))
+        leave = journal.subscribe(lambda through, error: told.put(through))
         assert told.get() == 1
         leave()
         journal.append([insertion(2)])
@@ -112,7 +112,7 @@ def test_who_follows_learns_why_nothing_more_becomes_durable(root: str) -> None:
     told: queue.Queue[tuple[int, BaseException | None]] = queue.Queue()
     journal = own(root)
     with gated() as gate:
-        journal.follow(lambda through, error: told.put((through, error)))
+        journal.subscribe(lambda through, error: told.put((through, error)))
         sequence = journal.submit([insertion(1)])
         gate.fails = True
         gate.let.release()
@@ -136,8 +136,8 @@ def test_a_follower_that_raises_stops_neither_the_writing_nor_the_others(
         raise ValueError(through)
 
     with own(root) as journal:
-        journal.follow(broken)
-        journal.follow(lambda through, error: told.put(through))
+        journal.subscribe(broken)
+        journal.subscribe(lambda through, error: told.put(through))
         journal.append([insertion(1)])
         journal.append([insertion(2)])
         assert (told.get(), told.get()) == (1, 2)
@@ -148,7 +148,7 @@ def test_a_follower_that_raises_stops_neither_the_writing_nor_the_others(
 def test_who_holds_the_lock_may_wait_while_another_writes(root: str, followed: bool) -> None:
     with own(root) as journal, gated() as gate:
         if followed:
-            journal.follow(lambda through, error: None)
+            journal.subscribe(lambda through, error: None)
         first = started(journal.append, [insertion(1)])
         gate.entered.get()
 

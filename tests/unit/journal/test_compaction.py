@@ -14,7 +14,7 @@ import pytest
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files import compaction
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.ownership import acquire
 from django_belay.storage.journal.files.recovery import recover
@@ -33,7 +33,7 @@ HOUR = 3_600_000
 @pytest.fixture
 def root(tmp_path: Path) -> str:
     path = os.path.join(os.path.realpath(tmp_path), "store")
-    initialise(path, now_ms=1_000, retention=INFINITY, durability="write")
+    create_store(path, now_ms=1_000, retention=INFINITY, durability="write")
     return path
 
 
@@ -60,7 +60,7 @@ def test_compaction_keeps_everything_under_infinity(root: str, at_rest: bool, wr
         for _ in range(400):
             journal.append([history.draw(journal.state)])
         before = view(journal.state)
-        report = compact(journal, now_ms=history.now, retention=INFINITY, at_rest=at_rest)
+        report = compact(journal, now_ms=history.now, retention=INFINITY, offline=at_rest)
         after = view(journal.state)
         assert report.reclaimed
         assert report.expired_jobs == 0
@@ -91,10 +91,10 @@ def test_appends_beside_a_compaction_are_caught_up(root: str) -> None:
             for _ in range(8):
                 journal.append([history.draw(journal.state)])
 
-        report = compact(journal, now_ms=history.now, retention=INFINITY, pace=pace)
+        report = compact(journal, now_ms=history.now, retention=INFINITY, throttle=pace)
         assert report.caught_up_records > 100
         journal.append([history.draw(journal.state)])
-        compact(journal, now_ms=history.now, retention=INFINITY, pace=pace)
+        compact(journal, now_ms=history.now, retention=INFINITY, throttle=pace)
         last = view(journal.state)
     assert without_members(reread(root)) == without_members(last)
 
@@ -114,7 +114,7 @@ def test_groups_appended_beside_a_compaction_are_caught_up_once(root: str) -> No
             journal,
             now_ms=20,
             retention=INFINITY,
-            pace=lambda done: [journal.append(pair(next(number))) for _ in "ab"] and None,
+            throttle=lambda done: [journal.append(pair(next(number))) for _ in "ab"] and None,
         )
         last = view(journal.state)
     assert reread(root) == last
@@ -146,8 +146,8 @@ def test_same_state_gives_the_same_base(root: str, tmp_path: Path) -> None:
             journal.append([history.draw(journal.state)])
         bases = []
         for _ in range(2):
-            compact(journal, now_ms=history.now, retention=INFINITY, at_rest=True)
-            segments = journal.recovered.authority.segments.path
+            compact(journal, now_ms=history.now, retention=INFINITY, offline=True)
+            segments = journal.recovered.generation.segments.path
             bases.append([Path(segments, name).read_bytes() for name in sorted(os.listdir(segments))])
     assert bases[0] == bases[1]
 
@@ -182,7 +182,7 @@ def test_waking_an_expired_job_gives_the_compaction_up(root: str) -> None:
                 journal.append([woken])
 
         with pytest.raises(JournalError) as caught:
-            compact(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), pace=pace)
+            compact(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), throttle=pace)
         assert caught.value.refusal == "candidate_mismatch"
         before = view(journal.state)
         journal.append([Started(job_id=job_id, expected_revision=4, at=100, attempt=1, cycle_token=4)])
@@ -235,7 +235,7 @@ def test_extended_jobs_and_tables_are_carried_over(root: str) -> None:
     with own(root) as journal:
         journal.append([Operation(at=1, client="c", effects=encode_body(effects), op="insert", request=1)])
         assert journal.state.next_order == 2
-        compact(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), at_rest=True)
+        compact(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), offline=True)
         last = view(journal.state)
         assert set(journal.state.extended) == {bytes([1] * 16), bytes([2] * 16)}
     assert reread(root) == last
@@ -293,7 +293,7 @@ def test_extended_rows_survive_compactions_beside_operations(root: str, seed: in
                 journal.append(rows.draw(journal.state))
 
         for _ in range(2):
-            compact(journal, now_ms=1, retention=INFINITY, pace=pace)
+            compact(journal, now_ms=1, retention=INFINITY, throttle=pace)
             for _ in range(20):
                 journal.append(rows.draw(journal.state))
         last = view(journal.state)
@@ -329,7 +329,7 @@ def test_operation_on_an_expired_row_keeps_it_or_gives_the_compaction_up(
                 done.append(journal.append([change(expired, 2, state="ready", finished_at=None)]))
 
         with pytest.raises(JournalError) if has_gone else nullcontext() as caught:
-            compact(journal, now_ms=9 * HOUR, retention=Retention(unit="hours", amount=1), pace=pace)
+            compact(journal, now_ms=9 * HOUR, retention=Retention(unit="hours", amount=1), throttle=pace)
         assert caught is None or caught.value.refusal == "candidate_mismatch"
         last = view(journal.state)
     assert done
@@ -354,7 +354,7 @@ def test_an_aborted_frame_beside_a_compaction_counts_for_nothing(root: str) -> N
                 begin, abort = Frame(mark="begin", operation="x"), Frame(mark="abort", operation="x")
                 done.append(journal.append([begin, start(1), abort, start(1)]))
 
-        report = compact(journal, now_ms=10, retention=INFINITY, pace=pace)
+        report = compact(journal, now_ms=10, retention=INFINITY, throttle=pace)
         assert report.caught_up_records == 4
         last = view(journal.state)
     assert reread(root) == last
@@ -376,7 +376,7 @@ def test_a_failure_after_the_pointer_turned_ends_the_owner(
         raise fault
 
     with monkeypatch.context() as patch:
-        patch.setattr(journal, "adopt", fail)
+        patch.setattr(journal, "switch_generation", fail)
         with pytest.raises((JournalError, KeyboardInterrupt)):
             compact(journal, now_ms=history.now, retention=INFINITY)
     assert journal.tail.poisoned

@@ -13,7 +13,7 @@ import pytest
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.format.event_v1 import Finished, Inserted, Started
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
@@ -31,7 +31,7 @@ COMMON: dict[str, Any] = {"job_id": JOB, "at": 10}
 @pytest.fixture
 def root(tmp_path: Path) -> str:
     path = os.path.join(os.path.realpath(tmp_path), "store")
-    initialise(path, now_ms=1, retention=INFINITY, durability="write")
+    create_store(path, now_ms=1, retention=INFINITY, durability="write")
     return path
 
 
@@ -61,7 +61,7 @@ def test_what_is_written_last_before_the_switch_is_read_in_its_new_place(
         def pace(number: int) -> None:
             if done:
                 return
-            monkeypatch.setattr(journal._commit, "_settled", lambda: None)
+            monkeypatch.setattr(journal._commit, "_on_written", lambda: None)
             order = journal.state.next_order
             end = Finished(
                 expected_revision=2, diagnostic=None, disposition=0, execution_token=2,
@@ -78,7 +78,7 @@ def test_what_is_written_last_before_the_switch_is_read_in_its_new_place(
                 )
             )
 
-        compact(journal, now_ms=10, retention=INFINITY, pace=pace)
+        compact(journal, now_ms=10, retention=INFINITY, throttle=pace)
         monkeypatch.undo()
         for _ in range(60):
             journal.append([history.draw(journal.state)])
@@ -108,7 +108,7 @@ def test_results_that_come_and_go_during_a_compaction_are_read_once(root: str) -
         journal.append([*finished_job(job_id, journal.state.next_order)])
     for job_id in promoted:
         journal.append([result(job_id)])
-    compact(journal, now_ms=20, retention=INFINITY, pace=change)
+    compact(journal, now_ms=20, retention=INFINITY, throttle=change)
     assert not late
     assert not promoted
     assert list(journal.state.results) == ids[::2]

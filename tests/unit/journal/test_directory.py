@@ -18,23 +18,23 @@ from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.rpc import directory
 from django_belay.storage.journal.rpc.client import RemoteStore
-from django_belay.storage.journal.rpc.connector import Dialer
-from django_belay.storage.journal.rpc.directory import Place, Word
+from django_belay.storage.journal.rpc.connector import Connector
+from django_belay.storage.journal.rpc.directory import JournalDirectory, StartupStatus
 
 ROOT = Path(__file__).resolve().parents[3]
 DAY = Retention(unit="hours", amount=24)
 
 
-def make(place: Place) -> bool:
-    return place.make_store(now_ms=1, retention=DAY, durability="write")
+def make(place: JournalDirectory) -> bool:
+    return place.create_store(now_ms=1, retention=DAY, durability="write")
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
-    return Place(tmp_path / "belay")
+def place(tmp_path: Path) -> JournalDirectory:
+    return JournalDirectory(tmp_path / "belay")
 
 
-def test_store_and_run_are_for_this_user_alone(place: Place) -> None:
+def test_store_and_run_are_for_this_user_alone(place: JournalDirectory) -> None:
     assert make(place)
     assert not make(place)
     for path in (place.directory, place.store, place.run):
@@ -42,7 +42,7 @@ def test_store_and_run_are_for_this_user_alone(place: Place) -> None:
     assert inspect(str(place.store)).retention == "24 hours"
 
 
-def test_lax_run_directory_is_closed_to_others(place: Place) -> None:
+def test_lax_run_directory_is_closed_to_others(place: JournalDirectory) -> None:
     place.run.mkdir(parents=True)
     place.run.chmod(0o755)
     place.prepare()
@@ -52,11 +52,11 @@ def test_lax_run_directory_is_closed_to_others(place: Place) -> None:
 def test_links_in_the_path_are_resolved(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")
-    assert make(Place(tmp_path / "link" / "belay"))
+    assert make(JournalDirectory(tmp_path / "link" / "belay"))
     assert inspect(str(tmp_path / "real" / "belay" / "store")).records == 0
 
 
-def test_store_begun_by_a_killed_process_is_begun_anew(place: Place) -> None:
+def test_store_begun_by_a_killed_process_is_begun_anew(place: JournalDirectory) -> None:
     place.prepare()
     left = place.directory / "store.77.new"
     (left / "epochs").mkdir(parents=True)
@@ -65,7 +65,7 @@ def test_store_begun_by_a_killed_process_is_begun_anew(place: Place) -> None:
     assert inspect(str(place.store)).records == 0
 
 
-def test_of_several_that_make_the_store_one_does(place: Place) -> None:
+def test_of_several_that_make_the_store_one_does(place: JournalDirectory) -> None:
     barrier = threading.Barrier(8)
     made: list[bool] = []
 
@@ -82,26 +82,26 @@ def test_of_several_that_make_the_store_one_does(place: Place) -> None:
 
 
 def test_refused_file_system_leaves_nothing(tmp_path: Path) -> None:
-    place = Place(tmp_path / "belay")
+    place = JournalDirectory(tmp_path / "belay")
     with pytest.raises(JournalError, match="validated_filesystem"):
-        place.make_store(now_ms=1, retention=DAY)  # a directory for temporary files
+        place.create_store(now_ms=1, retention=DAY)  # a directory for temporary files
     assert not place.directory.exists()
 
 
 def test_file_in_the_place_of_the_directory_is_named(tmp_path: Path) -> None:
     (tmp_path / "belay").write_text("")
     with pytest.raises(ConfigurationError, match="cannot be made"):
-        Place(tmp_path / "belay").prepare()
+        JournalDirectory(tmp_path / "belay").prepare()
     with pytest.raises(ConfigurationError, match="cannot be made"):
-        make(Place(tmp_path / "belay"))
+        make(JournalDirectory(tmp_path / "belay"))
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "store").write_text("")
     with pytest.raises(ConfigurationError, match="is not a directory"):
-        Place(tmp_path / "other").prepare()
+        JournalDirectory(tmp_path / "other").prepare()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
-def test_directory_of_another_user_is_refused(place: Place) -> None:
+def test_directory_of_another_user_is_refused(place: JournalDirectory) -> None:
     make(place)
     os.chown(place.store, 12345, 12345)
     with pytest.raises(ConfigurationError, match="belongs to user 12345"):
@@ -111,7 +111,7 @@ def test_directory_of_another_user_is_refused(place: Place) -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_socket_that_another_user_planted_gets_nothing(short: Path) -> None:
     """Whoever made the directory first could otherwise read every input that is enqueued."""
-    place = Place(short)
+    place = JournalDirectory(short)
     short.chmod(0o777)
     code = (
         "import os, socket, sys, time\n"
@@ -123,7 +123,7 @@ def test_socket_that_another_user_planted_gets_nothing(short: Path) -> None:
         assert process.stdout is not None
         process.stdout.readline()
         with pytest.raises(Unavailable, match="listened on by user 65534"):
-            RemoteStore(Dialer(place, start=None), patience_s=1.0).read_clock()
+            RemoteStore(Connector(place, start=None), timeout_s=1.0).read_clock()
         assert process.stdout.read() == b"b''\n"
 
 
@@ -138,16 +138,16 @@ def test_address_that_fits_nowhere_is_refused_by_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(directory, "_DESCRIPTORS", "/nowhere")
-    monkeypatch.setattr(directory, "_LONGEST_ADDRESS", 10)
+    monkeypatch.setattr(directory, "_MAX_ADDRESS_BYTES", 10)
     with pytest.raises(Unavailable, match="XDG_RUNTIME_DIR"):
-        Place(tmp_path).listen()
+        JournalDirectory(tmp_path).listen()
 
 
 @pytest.mark.parametrize("by", ["descriptor", "path"])
 def test_socket_is_found_however_deep_the_directory(
     tmp_path: Path, short: Path, monkeypatch: pytest.MonkeyPatch, by: str
 ) -> None:
-    place = Place(tmp_path.joinpath(*["a-directory-with-a-long-name"] * 6))
+    place = JournalDirectory(tmp_path.joinpath(*["a-directory-with-a-long-name"] * 6))
     if by == "path":
         monkeypatch.setattr(directory, "_DESCRIPTORS", "/nowhere")
         monkeypatch.setenv("XDG_RUNTIME_DIR", str(place.directory))  # itself too deep: another is taken
@@ -161,7 +161,7 @@ def test_socket_is_found_however_deep_the_directory(
     assert not place.has_owner()  # the file is there, nobody listens
 
 
-def test_dead_socket_is_replaced_and_only_the_own_one_removed(place: Place) -> None:
+def test_dead_socket_is_replaced_and_only_the_own_one_removed(place: JournalDirectory) -> None:
     place.listen().close()  # as a killed owner leaves it
     assert place.socket.is_socket()
     assert not place.has_owner()
@@ -180,30 +180,30 @@ def test_dead_socket_is_replaced_and_only_the_own_one_removed(place: Place) -> N
     assert sorted(path.name for path in place.run.iterdir()) == ["owner.sock"]
 
 
-def test_one_starts_an_owner_at_a_time(place: Place) -> None:
-    with place.starting() as first, place.starting() as second:
+def test_one_starts_an_owner_at_a_time(place: JournalDirectory) -> None:
+    with place.try_start_lock() as first, place.try_start_lock() as second:
         assert (first, second) == (True, False)
-    with place.starting() as third:
+    with place.try_start_lock() as third:
         assert third
 
 
-def test_word_counts_until_it_is_ended(place: Place) -> None:
+def test_word_counts_until_it_is_ended(place: JournalDirectory) -> None:
     place.prepare()
-    assert place.told() is None
-    word = Word(place)
-    word.tell("reading the store", percent=40)
-    told = place.told()
+    assert place.read_startup_status() is None
+    word = StartupStatus(place)
+    word.publish("reading the store", percent=40)
+    told = place.read_startup_status()
     assert told == {"doing": "reading the store", "percent": 40, "pid": os.getpid()}
-    word.tell("building its indexes")
-    assert place.told() == {"doing": "building its indexes", "pid": os.getpid()}
+    word.publish("building its indexes")
+    assert place.read_startup_status() == {"doing": "building its indexes", "pid": os.getpid()}
     (place.run / "owner.json").write_text("{")
-    assert place.told() is None
-    word.end()
-    word.end()
-    assert place.told() is None
+    assert place.read_startup_status() is None
+    word.clear()
+    word.clear()
+    assert place.read_startup_status() is None
 
 
-def test_word_of_a_killed_process_counts_for_nothing(place: Place) -> None:
+def test_word_of_a_killed_process_counts_for_nothing(place: JournalDirectory) -> None:
     place.prepare()
     code = (
         "import sys, time; from pathlib import Path\n"
@@ -215,14 +215,16 @@ def test_word_of_a_killed_process_counts_for_nothing(place: Place) -> None:
     ) as process:
         assert process.stdout is not None
         process.stdout.readline()
-        assert place.told() is not None
+        assert place.read_startup_status() is not None
         process.kill()
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)  # dead, and not yet buried by its parent
-        assert place.told() is None
+        assert place.read_startup_status() is None
         assert (place.run / "owner.json").exists()
 
 
-def test_grown_log_is_kept_once_and_begun_anew(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_grown_log_is_kept_once_and_begun_anew(
+    place: JournalDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(directory, "LOG_BYTES", 10)
     for text in (b"first, long enough\n", b"second, long enough\n", b"third\n"):
         fd = place.open_log()
@@ -230,4 +232,4 @@ def test_grown_log_is_kept_once_and_begun_anew(place: Place, monkeypatch: pytest
         os.close(fd)
     assert place.log.read_bytes() == b"third\n"
     assert place.log.with_name("owner.log.1").read_bytes() == b"second, long enough\n"
-    assert place.last_words() == "third"
+    assert place.read_log_tail() == "third"

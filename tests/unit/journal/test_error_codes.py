@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from django_belay.storage import journal
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 
 PACKAGE = Path(journal.__path__[0])
 TESTS = Path(__file__).resolve().parents[2]
@@ -86,6 +86,6 @@ def test_names_without_a_refusal_have_a_reason_that_still_holds(name: str) -> No
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_says_what_an_operator_can_do(kind: str) -> None:
-    message = str(refuse(kind, "some_name"))
+    message = str(journal_error(kind, "some_name"))
     assert message.startswith("some_name: ")
     assert len(message) > len("some_name: ") + 10

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.definition import define_job, definition_of
+from django_belay.storage.journal.format.definition import define_job, parse_definition
 from django_belay.storage.journal.format.event_v1 import Available, Inserted, decode_event_v1
 from django_belay.storage.journal.format.event_v2 import ResultRecorded, decode_event_v2, encode_event_v2
 from django_belay.storage.journal.format.extension import (
@@ -23,9 +23,9 @@ from django_belay.storage.journal.format.extension import (
     encode_body,
     encode_extension,
 )
-from django_belay.storage.journal.format.limits import READING, ValueLimits
+from django_belay.storage.journal.format.limits import READ_LIMITS, ValueLimits
 from django_belay.storage.journal.format.mutation import decode_mutation, encode_mutation
-from django_belay.storage.journal.format.pair import decode_payload, encode_payload
+from django_belay.storage.journal.format.payloads import decode_payload, encode_payload
 from django_belay.storage.journal.format.snapshot import Job, decode_snapshot, encode_snapshot
 from django_belay.storage.journal.format.value import encode_value
 from django_belay.storage.journal.state.store_state import StoreState
@@ -58,14 +58,14 @@ def test_fast_and_full_decoding_agree_on_a_history_and_on_damage(seed: int) -> N
         assert decode_mutation(payload) == decode_mutation(payload, SLOW) == item
         for _ in range(12):
             changed = damage(payload, rng)
-            assert outcome(decode_mutation, changed, READING) == outcome(decode_mutation, changed, SLOW)
+            assert outcome(decode_mutation, changed, READ_LIMITS) == outcome(decode_mutation, changed, SLOW)
     for job in state.jobs.values():
         assert isinstance(job, Job)
         payload = encode_snapshot(job)
         assert decode_snapshot(payload) == decode_snapshot(payload, SLOW) == job
         for _ in range(12):
             changed = damage(payload, rng)
-            assert outcome(decode_snapshot, changed, READING) == outcome(decode_snapshot, changed, SLOW)
+            assert outcome(decode_snapshot, changed, READ_LIMITS) == outcome(decode_snapshot, changed, SLOW)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -81,7 +81,7 @@ def test_fast_and_full_decoding_agree_on_results(seed: int) -> None:
         assert read(payload) == read(payload, ValueLimits()) == event
         for _ in range(60):
             changed = damage(payload, rng)
-            assert outcome(read, changed, READING) == outcome(read, changed, ValueLimits())
+            assert outcome(read, changed, READ_LIMITS) == outcome(read, changed, ValueLimits())
 
 
 def damage(payload: bytes, rng: random.Random) -> bytes:
@@ -226,7 +226,7 @@ def test_finished_allows_exactly_the_published_combinations(
 )
 def test_definitions(changes: dict[str, Any], good: bool) -> None:
     value = {**DEFINITION, **changes}
-    assert (definition_of(value) is not None) == good
+    assert (parse_definition(value) is not None) == good
     payload = mutation(1, 0, availability_order=1, definition=value, eligible_at=T + 1)
     if good and value["scheduled_at"] is None:
         found = decode_mutation(payload)

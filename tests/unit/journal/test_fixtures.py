@@ -18,8 +18,8 @@ from django_belay.storage.journal.format.metadata import (
     encode_marker,
 )
 from django_belay.storage.journal.format.mutation import decode_mutation, encode_mutation
-from django_belay.storage.journal.format.pair import BASE_PAIRS, TAIL_PAIRS
-from django_belay.storage.journal.format.record import Decoded, decode_record
+from django_belay.storage.journal.format.payloads import BASE_PAIRS, TAIL_PAIRS
+from django_belay.storage.journal.format.record import DecodedRecord, decode_record
 from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.snapshot import decode_snapshot, encode_snapshot
 
@@ -44,7 +44,7 @@ def test_every_pair_and_every_file_has_a_fixture() -> None:
 def test_payload_is_written_as_it_is_read(name: str) -> None:
     kind, schema, _ = PAYLOADS[name]
     found = decode_record(load(name))
-    assert isinstance(found, Decoded)
+    assert isinstance(found, DecodedRecord)
     assert encode_record(found.record) == load(name)
     payload = found.record.payload
     if (kind, schema) == (7, 1):
@@ -61,12 +61,12 @@ def test_payload_is_written_as_it_is_read(name: str) -> None:
 
 def test_snapshot_and_mutation_mean_what_was_assembled() -> None:
     found = decode_record(load("snapshot-7-1-discarded"))
-    assert isinstance(found, Decoded)
+    assert isinstance(found, DecodedRecord)
     job = decode_snapshot(found.record.payload)
     assert (job.state, job.revision, job.attempt, job.diagnostic) == ("discarded", 7, 3, 2)
     assert job.definition.args["lines"] == [1, -2, True, None, "€"]
     found = decode_record(load("mutation-8-1-finished"))
-    assert isinstance(found, Decoded)
+    assert isinstance(found, DecodedRecord)
     event = decode_mutation(found.record.payload)
     assert (event.expected_revision, event.next_attempt, event.outcome) == (3, 2, 1)  # type: ignore[union-attr]
 
@@ -78,7 +78,7 @@ def test_snapshot_and_mutation_mean_what_was_assembled() -> None:
 def test_segment_scans(name: str, state: str) -> None:
     data = load(name)
     scan = SegmentScan(
-        lambda at, size: data[at : at + size], len(data), expected_id=1, expected_store=STORE, highest=True
+        lambda at, size: data[at : at + size], len(data), expected_id=1, expected_store=STORE, is_last=True
     )
     assert [item.sequence for item in scan] == ([] if name == "segment-empty" else [1, 2])
     assert scan.summary is not None

@@ -14,9 +14,9 @@ import pytest
 
 from django_belay.exceptions import JournalError, JournalFull, JournalLocked
 from django_belay.storage.journal.files import failpoints
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.files.writer import ScribePen
+from django_belay.storage.journal.files.writer import SubprocessWriter
 from django_belay.storage.journal.format.event_v1 import Inserted, Started
 from django_belay.storage.journal.format.extension import Frame, Operation, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY
@@ -30,7 +30,7 @@ FAST = {"durability": "write", "writer": "inline", "rotation_target_bytes": 4096
 @pytest.fixture
 def root(tmp_path: Path) -> str:
     path = os.path.join(os.path.realpath(tmp_path), "store")
-    initialise(path, now_ms=1_000, retention=INFINITY, durability="write")
+    create_store(path, now_ms=1_000, retention=INFINITY, durability="write")
     return path
 
 
@@ -89,7 +89,7 @@ def test_no_room_refuses_before_anything_changes(root: str) -> None:
             journal.append([insertion(1)])
         assert caught.value.refusal == "insufficient_space"
         assert journal.state.jobs == {}
-        journal._room._reserve = 0
+        journal._space._min_free = 0
         journal.append([insertion(1)])
 
 
@@ -119,9 +119,9 @@ def test_concurrent_appenders_share_writes_and_lose_nothing(root: str) -> None:
 def test_killed_scribe_poisons_the_owner(root: str) -> None:
     journal = own(root, writer="scribe")
     journal.append([insertion(1)])
-    assert isinstance(journal.pen, ScribePen)
-    os.kill(journal.pen.pid, signal.SIGKILL)
-    journal.pen._process.wait()
+    assert isinstance(journal.writer, SubprocessWriter)
+    os.kill(journal.writer.pid, signal.SIGKILL)
+    journal.writer._process.wait()
     with pytest.raises(JournalError):
         journal.append([insertion(2, 2)])
     with pytest.raises(JournalError) as caught:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
@@ -35,7 +35,7 @@ class Life:
         self.root = base / "store0"
         self.number = 0
         self.model = StoreState()
-        initialise(str(self.root), now_ms=1, retention=INFINITY, durability="write")
+        create_store(str(self.root), now_ms=1, retention=INFINITY, durability="write")
         self.journal = self.open()
 
     def open(self) -> Journal:
@@ -77,7 +77,7 @@ class Life:
             if not at_rest and not bounded and self.rng.random() < 0.7:
                 self.append()
 
-        compact(self.journal, now_ms=now, retention=retention, at_rest=at_rest, pace=pace)
+        compact(self.journal, now_ms=now, retention=retention, offline=at_rest, throttle=pace)
         self.follow_compaction(now, retention, at_rest=at_rest)
 
     def follow_compaction(self, now: int, retention: Retention, *, at_rest: bool) -> None:
@@ -86,8 +86,8 @@ class Life:
             for job_id, job in list(self.model.jobs.items()):
                 ended = None if isinstance(job, bytes) else job.terminal_at
                 if ended is not None and ended <= now - duration:
-                    self.model.forget("jobs", job_id)
-                    self.model.forget("results", job_id)
+                    self.model.drop_entry("jobs", job_id)
+                    self.model.drop_entry("results", job_id)
             self.history.ids = [job_id for job_id in self.history.ids if job_id in self.model.jobs]
         if at_rest:
             waiting = [

@@ -27,8 +27,8 @@ from django_belay.storage.journal.files.backup import CopyOptions, backup, resto
 from django_belay.storage.journal.files.base import BaseWriter
 from django_belay.storage.journal.files.catalog import decode_catalog
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.filesystem import Room
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
+from django_belay.storage.journal.files.filesystem import DiskSpace
 from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.tail import Position, next_position
@@ -45,11 +45,11 @@ from django_belay.storage.journal.format.manifest import (
 )
 from django_belay.storage.journal.format.metadata import decode_current, encode_current
 from django_belay.storage.journal.format.mutation import decode_mutation
-from django_belay.storage.journal.format.record import frame
+from django_belay.storage.journal.format.record import pack_record
 from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.segment import SegmentHeader, encode_header
 from django_belay.storage.journal.format.snapshot import decode_snapshot
-from django_belay.storage.journal.state.rows import columns_of, stated_columns
+from django_belay.storage.journal.state.rows import get_job_columns, read_columns_by_job
 from django_belay.storage.journal.state.store_state import StoreState
 from tests.crash.power_cut import Recorder
 
@@ -65,7 +65,7 @@ FAST = CopyOptions(durability="write")
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
     path = Path(os.path.realpath(tmp_path)) / "store"
-    initialise(str(path), now_ms=1, retention=INFINITY, durability="write")
+    create_store(str(path), now_ms=1, retention=INFINITY, durability="write")
     return path
 
 
@@ -109,14 +109,14 @@ def test_fixed_blocks_with_more_or_with_no_owner() -> None:
 
 def scan(data: bytes) -> None:
     walk = SegmentScan(
-        lambda at, size: data[at : at + size], len(data), expected_id=1, expected_store=None, highest=True
+        lambda at, size: data[at : at + size], len(data), expected_id=1, expected_store=None, is_last=True
     )
     for _ in walk:
         continue
 
 
 def test_sizes_and_counts_beyond_the_format(monkeypatch: pytest.MonkeyPatch) -> None:
-    data = reference_codec.header(1, 1, STORE) + frame(8, 1, 1, b"a") + frame(8, 1, 2, b"b")
+    data = reference_codec.header(1, 1, STORE) + pack_record(8, 1, 1, b"a") + pack_record(8, 1, 2, b"b")
     monkeypatch.setattr(scan_module, "MAX_ACTIVE_BYTES", len(data) - 1)
     assert reason(scan, data) == "active_size_exceeds_format"
     monkeypatch.setattr(scan_module, "MAX_SEGMENT_RECORDS", 1)
@@ -136,7 +136,7 @@ def test_sizes_and_counts_beyond_the_format(monkeypatch: pytest.MonkeyPatch) -> 
     ],
 )
 def test_footer_fields_out_of_range(first: int, last: int, count: int, detail: str) -> None:
-    data = reference_codec.header(1, 1, STORE) + frame(8, 1, 1, b"a")
+    data = reference_codec.header(1, 1, STORE) + pack_record(8, 1, 1, b"a")
     body = struct.pack(">4sBBHQQQQ16sI", b"TAYF", 1, 0, 0, 1, first, last, count, STORE, crc32c(data))
     error = refused(scan, data + body + struct.pack(">I", crc32c(body)))
     assert (error.refusal, error.details[0]) == ("corrupt_footer", detail)
@@ -227,7 +227,7 @@ def test_a_revision_that_cannot_grow() -> None:
 
 def test_a_trail_that_leads_elsewhere() -> None:
     item = Operation(at=1, client="c", effects=encode_body({}), op="x", request=1)
-    assert reason(columns_of, stated_columns(item), b"j" * 16) == "trail_mismatch"
+    assert reason(get_job_columns, read_columns_by_job(item), b"j" * 16) == "trail_mismatch"
 
 
 # -- opening -------------------------------------------------------------------
@@ -254,7 +254,7 @@ def test_tail_that_begins_elsewhere(root: Path) -> None:
     file.write_bytes(encode_header(SegmentHeader(segment_id=1, first_sequence=9, store_id=store)))
     error = refused(inspect, str(root))
     assert (error.refusal, error.details) == ("tail_frontier", (1, 9))
-    file.write_bytes(file.read_bytes() + frame(8, 1, 9, b""))
+    file.write_bytes(file.read_bytes() + pack_record(8, 1, 9, b""))
     error = refused(inspect, str(root))
     assert (error.refusal, error.offset) == ("physical_sequence", 44)
 
@@ -278,8 +278,8 @@ def test_exhausted_counters_and_oversized_records(root: Path, monkeypatch: pytes
         monkeypatch.setattr(tail_module, "MAX_SEALED_BYTES", 100)
         assert reason(next_position, Position(1, 44, 1, 1), 500, 4096) == "record_exceeds_segment"
         monkeypatch.setattr(base_module, "MAX_SEALED_BYTES", 100)
-        epochs = journal.recovered.authority.epochs
-        writer = BaseWriter(epochs, STORE, target=4096, room=Room(epochs, 0))
+        epochs = journal.recovered.generation.epochs
+        writer = BaseWriter(epochs, STORE, target=4096, space=DiskSpace(epochs, 0))
         assert reason(writer.add, 7, 1, bytes(100)) == "snapshot_exceeds_segment"
 
 
@@ -291,7 +291,7 @@ def test_store_whose_sequences_are_used_up_is_read(
     with filled(root) as journal:
         if last == "sealed":
             journal.tail.rotate()
-        held, through = view(journal.state), journal.through
+        held, through = view(journal.state), journal.durable_sequence
     if last == "sealed":
         segments(root)[-1].unlink()  # as a crash between footer and successor leaves it
     before = {file: file.read_bytes() for file in segments(root)}
@@ -349,7 +349,7 @@ def test_one_compaction_at_a_time(root: Path) -> None:
         def pace(done: int) -> None:
             seen.append(reason(compact, journal, now_ms=1, retention=INFINITY))
 
-        compact(journal, now_ms=1, retention=INFINITY, pace=pace)
+        compact(journal, now_ms=1, retention=INFINITY, throttle=pace)
     assert set(seen) == {"compaction_not_admitted"}
 
 

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from django_belay.storage.journal.files import failpoints
-from django_belay.storage.journal.files.authority import read_authority
+from django_belay.storage.journal.files.cleanup import remove_previous_generation
 from django_belay.storage.journal.files.compaction import compact
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.disk import open_path
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.generations import open_generation
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
-from django_belay.storage.journal.files.reclaim import reclaim_predecessor
 from django_belay.storage.journal.format.manifest import INFINITY
 from tests.crash.power_cut import Recorder
 
@@ -28,7 +28,7 @@ OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_by
 def root(tmp_path: Path) -> Path:
     """A compacted store whose predecessor is still there."""
     path = Path(os.path.realpath(tmp_path)) / "store"
-    initialise(str(path), now_ms=1, retention=INFINITY, durability="write")
+    create_store(str(path), now_ms=1, retention=INFINITY, durability="write")
     history = History(seed=2)
     with open_journal(str(path), OPTIONS) as journal:
         for _ in range(20):
@@ -47,9 +47,9 @@ def predecessor(root: Path) -> Path:
 
 def reclaim(root: Path) -> bool:
     directory = open_path(str(root))
-    authority = read_authority(directory)
+    authority = open_generation(directory)
     try:
-        return reclaim_predecessor(directory, authority)
+        return remove_previous_generation(directory, authority)
     finally:
         authority.close()
         directory.close()
@@ -83,10 +83,10 @@ def test_what_does_not_look_like_a_generation_is_left_alone(root: Path, name: st
 
 def test_a_pointer_that_changed_defers_it(root: Path) -> None:
     directory = open_path(str(root))
-    authority = read_authority(directory)
+    authority = open_generation(directory)
     data = (root / "CURRENT").read_bytes()
     (root / "CURRENT").write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
-    assert not reclaim_predecessor(directory, authority)
+    assert not remove_previous_generation(directory, authority)
     assert predecessor(root).is_dir()
     authority.close()
     directory.close()

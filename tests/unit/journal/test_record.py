@@ -13,14 +13,20 @@ from hypothesis import strategies as st
 
 from django_belay.exceptions import JournalError, UnsupportedFormat
 from django_belay.storage.journal.format import scan as scan_module
-from django_belay.storage.journal.format.record import Decoded, Incomplete, Record, decode_record, frame
+from django_belay.storage.journal.format.record import (
+    DecodedRecord,
+    IncompleteRecord,
+    Record,
+    decode_record,
+    pack_record,
+)
 from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.segment import (
     SegmentFooter,
     SegmentHeader,
     encode_footer,
     encode_header,
-    segment_id_of,
+    parse_segment_name,
     segment_name,
 )
 
@@ -59,10 +65,10 @@ def test_record_comes_back_with_its_remainder(
     assert (
         data
         == reference_codec.record(kind, schema, sequence, payload)
-        == frame(kind, schema, sequence, payload)
+        == pack_record(kind, schema, sequence, payload)
     )
     found = decode_record(data + rest)
-    assert isinstance(found, Decoded)
+    assert isinstance(found, DecodedRecord)
     assert (found.record, bytes(found.remainder)) == (record, rest)
 
 
@@ -80,7 +86,7 @@ def test_every_prefix_is_incomplete_and_never_more() -> None:
     whole = build()
     for size in range(len(whole)):
         found = decode_record(whole[:size])
-        assert isinstance(found, Incomplete)
+        assert isinstance(found, IncompleteRecord)
         assert found.stage == ("header" if size < 24 else "payload" if size < 27 else "checksum")
         if size >= 24:
             assert found.available_bytes + found.missing_bytes == len(whole)
@@ -141,7 +147,7 @@ def test_encoding_checks_primitives_first(
 def segment(count: int = 3, *, sealed: bool = True, payload: bytes = b"payload") -> bytes:
     data = encode_header(SegmentHeader(segment_id=1, first_sequence=5, store_id=STORE))
     for number in range(count):
-        data += frame(8, 1, 5 + number, payload)
+        data += pack_record(8, 1, 5 + number, payload)
     return data + seal(data, count) if sealed else data
 
 
@@ -202,7 +208,7 @@ def test_every_flipped_bit_of_a_sealed_segment_is_refused() -> None:
         (b"TAYF", "incomplete_footer"),
         (b"TAY\x00", "incomplete_record"),
         (b"TAY\x00\x02", "format"),
-        (frame(8, 1, 9, b""), "sequence"),
+        (pack_record(8, 1, 9, b""), "sequence"),
         (b"TAYF\x02" + bytes(59), "unsupported_segment_version"),
     ],
 )
@@ -256,7 +262,7 @@ def test_a_short_read_is_operational() -> None:
         len(data),
         expected_id=1,
         expected_store=STORE,
-        highest=True,
+        is_last=True,
     )
     assert refused(list, scan).refusal == "changed_file_or_short_read"
 
@@ -284,6 +290,6 @@ def test_record_over_the_budget_is_not_corrupt() -> None:
     ],
 )
 def test_segment_names(name: str, segment_id: int | None) -> None:
-    assert segment_id_of(name) == segment_id
+    assert parse_segment_name(name) == segment_id
     if segment_id is not None:
         assert segment_name(segment_id) == name

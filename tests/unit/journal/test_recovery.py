@@ -19,7 +19,7 @@ from crc32c import crc32c
 from django_belay.exceptions import CorruptRecord, JournalError, JournalLocked, UnsupportedFormat
 from django_belay.storage.journal.files import layout
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import JournalOptions, activate, open_journal
 from django_belay.storage.journal.files.ownership import acquire
@@ -74,7 +74,7 @@ class Store:
 def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A store with two base segments or more, sealed tail segments and an active one."""
     path = Path(os.path.realpath(tmp_path_factory.mktemp("template"))) / "store"
-    initialise(str(path), now_ms=1_000, retention=INFINITY, durability="write")
+    create_store(str(path), now_ms=1_000, retention=INFINITY, durability="write")
     history = History(seed=6)
     with open_journal(str(path), OPTIONS) as journal:
         for _ in range(120):
@@ -369,7 +369,7 @@ def test_sealed_highest_segment_gets_its_successor_on_activation(store: Store) -
 
 
 def new(path: Path, **options: Any) -> bytes:
-    return initialise(str(path), now_ms=7, retention=INFINITY, durability="write", **options)
+    return create_store(str(path), now_ms=7, retention=INFINITY, durability="write", **options)
 
 
 def test_initialisation_never_adopts_anything(store: Store, tmp_path: Path) -> None:
@@ -421,7 +421,7 @@ def test_sync_is_refused_where_it_means_nothing() -> None:
     try:
         for vouched in (False, True):
             error = refused(
-                initialise,
+                create_store,
                 path,
                 now_ms=1,
                 retention=INFINITY,
@@ -436,7 +436,7 @@ def test_sync_is_refused_where_it_means_nothing() -> None:
 def test_sync_in_a_directory_for_temporary_files_must_be_vouched_for() -> None:
     path = f"/tmp/belay-test-{os.getpid()}"
     try:
-        error = refused(initialise, path, now_ms=1, retention=INFINITY)
+        error = refused(create_store, path, now_ms=1, retention=INFINITY)
         assert error.refusal == "filesystem_not_validated"
         assert "temporary files" in str(error)
         assert not os.path.exists(path)

@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 from django_belay.exceptions import JournalError, JournalFull
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.files.tail import Run
+from django_belay.storage.journal.files.tail import PendingWrite
 from django_belay.storage.journal.format.event_v1 import Finished, Inserted, Started
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY
-from django_belay.storage.journal.format.pair import encode_payload
+from django_belay.storage.journal.format.payloads import encode_payload
 from django_belay.storage.journal.state.store_state import StoreState
 
 from .history import definition
@@ -31,7 +31,7 @@ BEGIN, COMMIT, ABORT = (Frame(mark=mark, operation="f") for mark in ("begin", "c
 @pytest.fixture
 def root(tmp_path: Path) -> str:
     path = os.path.join(os.path.realpath(tmp_path), "store")
-    initialise(path, now_ms=1_000, retention=INFINITY, durability="write")
+    create_store(path, now_ms=1_000, retention=INFINITY, durability="write")
     return path
 
 
@@ -184,7 +184,7 @@ def test_an_interrupted_append_leaves_no_gap_and_nobody_waiting(
     part, name = {
         "applied": (journal._commit, "add"),
         "about to write": (journal._commit, "_lead"),
-        "written": (journal._room, "settle"),
+        "written": (journal._space, "settle"),
     }[moment]
     with monkeypatch.context() as patch:
         patch.setattr(part, name, interrupted)
@@ -201,7 +201,7 @@ def test_records_are_written_only_behind_those_before_them(root: str) -> None:
     """A plan that lost a record at the end of a segment goes on at the right byte of the next one."""
     with open_journal(root, replace(FAST, rotation_target_bytes=500)) as journal:
         journal.append([insertion(1, 1)])
-        runs: list[Run] = []
+        runs: list[PendingWrite] = []
         payloads = [encode_payload(insertion(number, number)) for number in (2, 3)]
         journal.tail.plan(payloads, runs)
         runs[-1].sequence += 1
@@ -237,4 +237,4 @@ def test_room_is_not_given_twice_before_it_is_written(root: str, monkeypatch: py
                 journal.submit([insertion(2, 2)])
             journal.flush()  # the patched file system has as much room as before
             journal.append([insertion(3, 2)])
-        assert journal._room.promised == 0
+        assert journal._space.reserved == 0

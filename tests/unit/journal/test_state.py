@@ -30,9 +30,9 @@ from django_belay.storage.journal.state.rows import (
     COLUMNS,
     ExtendedJob,
     FinishedRow,
-    columns_of,
+    get_job_columns,
+    read_columns_by_job,
     shrink,
-    stated_columns,
 )
 from django_belay.storage.journal.state.store_state import StoreState
 
@@ -116,11 +116,11 @@ class Kept:
     def __init__(self) -> None:
         self.items: dict[int, Any] = {}
 
-    def definition(self, where: int) -> Any:
-        return self.items[where].definition
+    def definition(self, location: int) -> Any:
+        return self.items[location].definition
 
-    def columns(self, where: int, job_id: bytes) -> dict[str, Any]:
-        return columns_of(stated_columns(self.items[where]), job_id)
+    def columns(self, location: int, job_id: bytes) -> dict[str, Any]:
+        return get_job_columns(read_columns_by_job(self.items[location]), job_id)
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -460,7 +460,7 @@ def test_packed_row_says_what_the_whole_one_says(change: dict[str, Any]) -> None
     assert {name: packed.column(name) for name in wanted} == wanted
     if isinstance(packed, FinishedRow):
         assert {name: packed.columns()[name] for name in wanted} == wanted
-        moved = packed.moved((9, 8, 7))
+        moved = packed.with_trail((9, 8, 7))
         assert moved.trail == (9, 8, 7)
         assert moved.columns() == packed.columns()
     else:

@@ -11,7 +11,7 @@ import pytest
 
 from django_belay.storage.journal.files import base, compaction
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.state.store_state import StoreState
@@ -26,7 +26,7 @@ OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_by
 @pytest.fixture
 def journal(tmp_path: Path) -> Journal:
     path = os.path.join(os.path.realpath(tmp_path), "store")
-    initialise(path, now_ms=1, retention=INFINITY, durability="write")
+    create_store(path, now_ms=1, retention=INFINITY, durability="write")
     return open_journal(path, OPTIONS)
 
 
@@ -45,7 +45,7 @@ def test_work_goes_on_while_the_state_learns_the_new_places(
     def pace(done: int) -> None:
         nonlocal turns
         work()
-        if journal.recovered.reader.has_earlier:
+        if journal.recovered.reader.has_old_generations:
             turns += 1
             if turns % 20 == 0:
                 view(journal.state)  # reads every job back, from where it is known to be
@@ -53,8 +53,8 @@ def test_work_goes_on_while_the_state_learns_the_new_places(
     for _ in range(200):
         work()
     for _ in range(3):
-        compact(journal, now_ms=1, retention=INFINITY, pace=pace)
-        assert not journal.recovered.reader.has_earlier
+        compact(journal, now_ms=1, retention=INFINITY, throttle=pace)
+        assert not journal.recovered.reader.has_old_generations
         assert len(os.listdir(f"{journal.path}/epochs")) == 1
         last = view(journal.state)
     assert turns > 100
@@ -73,7 +73,7 @@ def test_nothing_that_grows_with_the_store_is_done_while_records_are_refused(
         seen[name] = []
 
         def watched(*args: Any, **named: Any) -> Any:
-            seen[name].append(journal.admits)
+            seen[name].append(journal.accepts_writes)
             return real(*args, **named)
 
         monkeypatch.setattr(owner, name, watched)
@@ -98,7 +98,7 @@ def test_compaction_that_is_cancelled_after_its_switch_leaves_the_rest_to_the_ne
     for _ in range(100):
         journal.append([history.draw(journal.state)])
     reader = journal.recovered.reader
-    report = compact(journal, now_ms=1, retention=INFINITY, is_cancelled=lambda: reader.has_earlier)
+    report = compact(journal, now_ms=1, retention=INFINITY, is_cancelled=lambda: reader.has_old_generations)
     assert not report.reclaimed
     journal.append([history.draw(journal.state)])
     last = view(journal.state)

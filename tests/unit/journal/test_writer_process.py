@@ -13,10 +13,10 @@ import pytest
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files import writer_process
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.files.tail import cut_at_pages
-from django_belay.storage.journal.files.writer import ScribePen
+from django_belay.storage.journal.files.writer import SubprocessWriter
 from django_belay.storage.journal.format.manifest import INFINITY
 
 from .history import History
@@ -27,7 +27,7 @@ OPTIONS = JournalOptions(durability="write", writer="scribe", rotation_target_by
 @pytest.fixture
 def root(tmp_path: Path) -> str:
     path = os.path.join(os.path.realpath(tmp_path), "store")
-    initialise(path, now_ms=1, retention=INFINITY, durability="write")
+    create_store(path, now_ms=1, retention=INFINITY, durability="write")
     return path
 
 
@@ -55,11 +55,11 @@ def test_cuts_end_at_records_and_cross_pages_only_inside_one() -> None:
 def test_signals_of_the_group_do_not_stop_it(root: str) -> None:
     history = History(seed=1)
     with open_journal(root, OPTIONS) as journal:
-        assert isinstance(journal.pen, ScribePen)
-        assert os.getsid(journal.pen.pid) != os.getsid(0)
+        assert isinstance(journal.writer, SubprocessWriter)
+        assert os.getsid(journal.writer.pid) != os.getsid(0)
         journal.append([history.draw(journal.state)])
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            os.kill(journal.pen.pid, number)
+            os.kill(journal.writer.pid, number)
         journal.append([history.draw(journal.state)])
 
 
@@ -75,16 +75,16 @@ def test_a_server_that_has_python_built_in_starts_it(
 
 def test_it_holds_the_lock_and_ends_with_its_pipe(root: str) -> None:
     journal = open_journal(root, OPTIONS)
-    assert isinstance(journal.pen, ScribePen)
+    assert isinstance(journal.writer, SubprocessWriter)
     journal.ownership.lock.close()  # what the owner's death does
     with pytest.raises(JournalError) as caught:
         open_journal(root, OPTIONS)
     assert caught.value.refusal == "store_busy"
-    journal.pen._socket.close()
+    journal.writer._socket.close()
     started = time.monotonic()
     open_journal(root, JournalOptions(durability="write", writer="inline", lock_wait_s=20.0)).close()
     assert time.monotonic() - started < 20
-    journal.pen._process.wait()
+    journal.writer._process.wait()
     journal.tail.close()
     journal.recovered.close()
     journal.ownership.root.close()

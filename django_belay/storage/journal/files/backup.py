@@ -16,14 +16,14 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from django_belay.storage.journal.format.errors import refuse
-from django_belay.storage.journal.format.segment import segment_id_of
+from django_belay.storage.journal.format.errors import journal_error
+from django_belay.storage.journal.format.segment import parse_segment_name
 
 from . import disk, failpoints, layout, writer_process
 from .catalog import Entry, encode_catalog, read_catalog, write_catalog
 from .disk import Directory, File
 from .failpoints import Step
-from .filesystem import Durability, check_durable, filesystem_of
+from .filesystem import Durability, check_durable, get_filesystem_type
 from .ownership import acquire
 
 _CHUNK: Final = 1 << 20
@@ -77,7 +77,7 @@ def restore(
 ) -> CopyReport:
     """Check a backup against the catalog file ``verify``, then copy it to a new directory."""
     if verify is None:
-        raise refuse("argument", "restore_catalog_required")
+        raise journal_error("argument", "restore_catalog_required")
     return _copy(source, destination, catalog, verify, options or CopyOptions(), progress)
 
 
@@ -94,7 +94,7 @@ def _copy(
         ownership = acquire(source)
     except Exception as error:
         if getattr(error, "refusal", "") == "store_busy":
-            raise refuse("ownership_busy", "source_owned", path=source) from error
+            raise journal_error("ownership_busy", "source_owned", path=source) from error
         raise
     with (
         ownership,
@@ -110,9 +110,9 @@ def _copy(
             total = sum(item.size for item in files.values())
             _copy_tree(ownership.root, parent, destination, files, synced=synced, progress=progress)
             if _list_files(ownership.root, options) != files:
-                raise refuse("changed_view", "source_changed", path=source)
-            data = encode_catalog(files, synced=synced, filesystem=filesystem_of(parent))
-            with disk.refusing(catalog):
+                raise journal_error("changed_view", "source_changed", path=source)
+            data = encode_catalog(files, synced=synced, filesystem=get_filesystem_type(parent))
+            with disk.wrap_os_errors(catalog):
                 write_catalog(folder, os.path.basename(catalog), data)
         except OSError as error:
             raise disk.io_error(error, destination) from error
@@ -123,17 +123,21 @@ def _check_paths(source: str, destination: str, catalog: str, verify: str | None
     for path in (source, destination, catalog, *([] if verify is None else [verify])):
         parts = path.split("/")
         if not os.path.isabs(path) or "\x00" in path or ".." in parts or os.path.normpath(path) != path:
-            raise refuse("argument", "unsafe_path", path=path)
-    if _is_within(source, destination) or _is_within(destination, source) or layout.store_above(destination):
-        raise refuse("argument", "overlapping_paths", path=destination)
+            raise journal_error("argument", "unsafe_path", path=path)
+    if (
+        _is_within(source, destination)
+        or _is_within(destination, source)
+        or layout.find_enclosing_store(destination)
+    ):
+        raise journal_error("argument", "overlapping_paths", path=destination)
     for path in (catalog, *([] if verify is None else [verify])):
         if _is_within(path, source) or _is_within(path, destination):
-            raise refuse("argument", "catalog_must_be_external", path=path)
-    if layout.store_above(catalog):
-        raise refuse("argument", "catalog_must_be_external", path=catalog)
+            raise journal_error("argument", "catalog_must_be_external", path=path)
+    if layout.find_enclosing_store(catalog):
+        raise journal_error("argument", "catalog_must_be_external", path=catalog)
     for path in (destination, catalog):
         if os.path.lexists(path):
-            raise refuse("argument", "destination_exists", path=path)
+            raise journal_error("argument", "destination_exists", path=path)
 
 
 def _is_within(inner: str, outer: str) -> bool:
@@ -146,18 +150,18 @@ def _list_files(root: Directory, options: CopyOptions) -> dict[str, Entry]:
     budget = options.max_bytes
     for path, directory, name, info in _walk(root, "", 0):
         if not disk.is_single_file(info):
-            raise refuse("discovery", "unsafe_file", path=root.child(path))
+            raise journal_error("discovery", "unsafe_file", path=root.child(path))
         if len(files) >= options.max_files:
-            raise refuse("resource_limit", "file_budget", options.max_files, path=root.path)
+            raise journal_error("resource_limit", "file_budget", options.max_files, path=root.path)
         budget -= info.st_size
         if budget < 0:
-            raise refuse("resource_limit", "byte_budget", options.max_bytes, path=root.path)
+            raise journal_error("resource_limit", "byte_budget", options.max_bytes, path=root.path)
         files[path] = Entry(size=info.st_size, sha256=_digest(directory, name))
     for name in (layout.LOCK, layout.MARKER, layout.CURRENT):
         if name not in files:
-            raise refuse("discovery", "missing_metadata", name, path=root.path)
-    if not any(segment_id_of(path.rsplit("/", 1)[-1]) for path in files):
-        raise refuse("discovery", "missing_history", path=root.path)
+            raise journal_error("discovery", "missing_metadata", name, path=root.path)
+    if not any(parse_segment_name(path.rsplit("/", 1)[-1]) for path in files):
+        raise journal_error("discovery", "missing_history", path=root.path)
     return files
 
 
@@ -166,10 +170,10 @@ def _walk(
 ) -> Iterator[tuple[str, Directory, str, os.stat_result]]:
     for name in layout.list_names(directory):
         if not name.isprintable() or not name.isascii() or depth > _MAX_DEPTH:
-            raise refuse("discovery", "unsafe_name", path=directory.path)
+            raise journal_error("discovery", "unsafe_name", path=directory.path)
         info = disk.entry_stat(directory, name)
         if info is None:
-            raise refuse("changed_view", "source_changed", path=directory.child(name))
+            raise journal_error("changed_view", "source_changed", path=directory.child(name))
         path = f"{prefix}{name}"
         if stat.S_ISDIR(info.st_mode):
             child = disk.open_directory(name, within=directory)
@@ -183,13 +187,13 @@ def _walk(
 
 def _digest(directory: Directory, name: str) -> str:
     with closing(disk.open_file(directory, name)) as file:
-        return disk.sha256_of(file).hex()
+        return disk.compute_sha256(file).hex()
 
 
 def _check_catalog(files: dict[str, Entry], catalog: dict[str, Entry], path: str) -> None:
     if files != catalog:
         mismatch = min(name for name in files.keys() | catalog.keys() if files.get(name) != catalog.get(name))
-        raise refuse("physical_corruption", "archive_checksum_mismatch", mismatch, path=path)
+        raise journal_error("physical_corruption", "archive_checksum_mismatch", mismatch, path=path)
 
 
 def _copy_tree(
@@ -243,7 +247,7 @@ def _copy_file(source: Directory, stage: Directory, path: str, expected: Entry, 
                     digest.update(chunk)
                     position += len(chunk)
                 if (position, digest.hexdigest()) != (expected.size, expected.sha256):
-                    raise refuse("changed_view", "source_changed", path=source_file.path)
+                    raise journal_error("changed_view", "source_changed", path=source_file.path)
                 if synced:
                     disk.fsync(target_file, "copy.file.fsync")
             finally:
@@ -297,7 +301,7 @@ def _rename(parent: Directory, stage: str, name: str) -> None:
     try:
         writer_process.rename_noreplace(parent.fd, stage, parent.fd, name)
     except FileExistsError as error:
-        raise refuse("argument", "destination_exists", path=parent.child(name)) from error
+        raise journal_error("argument", "destination_exists", path=parent.child(name)) from error
     failpoints.done(
         Step(action="rename", point="copy.rename", path=parent.child(stage), target=parent.child(name))
     )

@@ -9,10 +9,10 @@ from typing import Final
 
 from crc32c import crc32c
 
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES
 from django_belay.storage.journal.format.manifest import BaseSegment
-from django_belay.storage.journal.format.record import OVERHEAD_BYTES, frame
+from django_belay.storage.journal.format.record import OVERHEAD_BYTES, pack_record
 from django_belay.storage.journal.format.segment import (
     FOOTER_BYTES,
     HEADER_BYTES,
@@ -22,18 +22,18 @@ from django_belay.storage.journal.format.segment import (
     encode_header,
     segment_name,
 )
-from django_belay.storage.journal.state.finished import location
+from django_belay.storage.journal.state.finished import pack_position
 
 from . import disk
 from .disk import Directory, File
-from .filesystem import Room
+from .filesystem import DiskSpace
 
 _FLUSH_BYTES: Final = 1 << 18
 # File timestamps only advance once per kernel tick, which is at most 10 ms.
 _TICK_NS: Final = 20_000_000
 
 
-def stamp_of(file: File) -> tuple[int, ...] | None:
+def get_fingerprint(file: File) -> tuple[int, ...] | None:
     """Return file metadata that changes on every write.
 
     Return None if the file changed so recently that another write could get the same timestamp.
@@ -47,13 +47,13 @@ def stamp_of(file: File) -> tuple[int, ...] | None:
 class BaseWriter:
     """A writer that packs records into sealed segments using bounded memory."""
 
-    def __init__(self, segments: Directory, store_id: bytes, *, target: int, room: Room) -> None:
+    def __init__(self, segments: Directory, store_id: bytes, *, target: int, space: DiskSpace) -> None:
         self.sealed: list[BaseSegment] = []
         self.next_sequence = 1
         self._segments = segments
         self._store_id = store_id
         self._target = target
-        self._space = room
+        self._space = space
         self._file: File | None = None
         self._parts: list[bytes] = []
         self._pending = 0
@@ -66,13 +66,13 @@ class BaseWriter:
         """Write a record and return its location."""
         size = OVERHEAD_BYTES + len(payload)
         if HEADER_BYTES + size + FOOTER_BYTES > MAX_SEALED_BYTES:
-            raise refuse("invalid_payload", "snapshot_exceeds_segment", size)
+            raise journal_error("invalid_payload", "snapshot_exceeds_segment", size)
         if self._size > HEADER_BYTES and self._size + size + FOOTER_BYTES > self._target:
             self._seal()
         if self._file is None:
             self._start_segment()
-        record_location = location(len(self.sealed) + 1, self._size)
-        self._buffer(frame(record_type, schema, self.next_sequence, payload))
+        record_location = pack_position(len(self.sealed) + 1, self._size)
+        self._buffer(pack_record(record_type, schema, self.next_sequence, payload))
         self.next_sequence += 1
         return record_location
 

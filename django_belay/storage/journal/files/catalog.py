@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import journal_error, with_location
 
 from . import disk
 from .disk import Directory
@@ -56,12 +56,12 @@ def decode_catalog(data: bytes) -> dict[str, Entry]:
     try:
         content: Any = json.loads(data)
     except (ValueError, RecursionError):
-        raise refuse("argument", "invalid_catalog", "json") from None
+        raise journal_error("argument", "invalid_catalog", "json") from None
     if not isinstance(content, dict) or content.keys() != _KEYS or content["version"] != 1:
-        raise refuse("argument", "invalid_catalog", "keys")
+        raise journal_error("argument", "invalid_catalog", "keys")
     files = content["files"]
     if not isinstance(files, dict):
-        raise refuse("argument", "invalid_catalog", "files")
+        raise journal_error("argument", "invalid_catalog", "files")
     return {path: _parse_entry(path, item) for path, item in files.items()}
 
 
@@ -78,12 +78,12 @@ def read_catalog(path: str) -> dict[str, Entry]:
     try:
         info = os.fstat(file.fd)
         if not disk.is_single_file(info):
-            raise refuse("argument", "invalid_catalog", "not a regular file", path=path)
+            raise journal_error("argument", "invalid_catalog", "not a regular file", path=path)
         if info.st_size > MAX_BYTES:
-            raise refuse("resource_limit", "catalog_budget", info.st_size, path=path)
+            raise journal_error("resource_limit", "catalog_budget", info.st_size, path=path)
         return decode_catalog(disk.read_exactly(file.fd, 0, MAX_BYTES + 1))
     except JournalError as error:
-        raise located(error, path=path) from None
+        raise with_location(error, path=path) from None
     finally:
         file.close()
 
@@ -96,8 +96,8 @@ def write_catalog(directory: Directory, name: str, data: bytes) -> None:
 
 def _parse_entry(path: str, item: Any) -> Entry:
     if not isinstance(item, dict) or item.keys() != {"bytes", "sha256"}:
-        raise refuse("argument", "invalid_catalog", path)
+        raise journal_error("argument", "invalid_catalog", path)
     size, digest = item["bytes"], item["sha256"]
     if type(size) is not int or size < 0 or not isinstance(digest, str) or len(digest) != 64:
-        raise refuse("argument", "invalid_catalog", path)
+        raise journal_error("argument", "invalid_catalog", path)
     return Entry(size=size, sha256=digest)

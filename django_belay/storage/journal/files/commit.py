@@ -17,10 +17,10 @@ from typing import Final, TypeAlias
 
 from django_belay.logs import get_logger
 
-from .filesystem import Room
-from .tail import Run
+from .filesystem import DiskSpace
+from .tail import PendingWrite
 
-Told: TypeAlias = Callable[[int, BaseException | None], None]
+CommitCallback: TypeAlias = Callable[[int, BaseException | None], None]
 
 logger = get_logger("django_belay.journal")
 
@@ -31,7 +31,7 @@ _BACKGROUND: Final = -1  # The value of _leader while the background thread is t
 class _Batch:
     """The pending records that are written to disk together."""
 
-    runs: list[Run]
+    runs: list[PendingWrite]
     through: int
     mark: int
 
@@ -50,36 +50,36 @@ class GroupCommit:
 
     def __init__(
         self,
-        write: Callable[[list[Run]], None],
-        room: Room,
+        write: Callable[[list[PendingWrite]], None],
+        space: DiskSpace,
         *,
-        through: int,
-        settled: Callable[[], None],
+        last_sequence: int,
+        on_written: Callable[[], None],
         check: Callable[[], None],
         poison: Callable[[], None],
     ) -> None:
         self._write = write
-        self._space = room
-        self._settled = settled
+        self._space = space
+        self._on_written = on_written
         self._check = check
         self._poison = poison
         self._mutex = threading.Lock()
-        self._runs: list[Run] = []
-        self._planned = through
-        self._mark = room.mark
-        self.through = through
-        self.turn = 0
+        self._runs: list[PendingWrite] = []
+        self._planned = last_sequence
+        self._mark = space.mark
+        self.durable_sequence = last_sequence
+        self.generation = 0
         self.last_write_s: float | None = None
         self._leader: int | None = None  # ID of the thread that is writing.
         self._waiters: list[_Waiter] = []
-        self._callbacks: list[Told] = []
+        self._callbacks: list[CommitCallback] = []
         self._writer: threading.Thread | None = None
         self._write_signal = threading.Lock()
         self._write_signal.acquire()
         self._failure: BaseException | None = None
         self._stopped = False
 
-    def add(self, runs: list[Run], through: int) -> None:
+    def add(self, runs: list[PendingWrite], last_sequence: int) -> None:
         """Queue records for the next batch. Call this in sequence order, with the journal lock held."""
         with self._mutex:
             for run in runs:
@@ -87,17 +87,17 @@ class GroupCommit:
                     self._runs[-1].frames.extend(run.frames)
                 else:
                     self._runs.append(run)
-            self._planned = through
+            self._planned = last_sequence
             self._mark = self._space.mark
             if self._writer is not None and self._leader is None:
                 self._leader = _BACKGROUND
                 self._write_signal.release()
 
-    def restart(self, through: int) -> None:
+    def restart(self, last_sequence: int) -> None:
         """Reset the sequence number for a new generation. No writes may be pending or in progress."""
         with self._mutex:
-            self.through = self._planned = through
-            self.turn += 1
+            self.durable_sequence = self._planned = last_sequence
+            self.generation += 1
 
     @property
     def is_idle(self) -> bool:
@@ -105,7 +105,7 @@ class GroupCommit:
         with self._mutex:
             return self._leader is None and not self._runs
 
-    def wait(self, sequence: int, turn: int) -> None:
+    def wait(self, sequence: int, generation: int) -> None:
         """Block until all records up to ``sequence`` are durable, writing them if no other thread is.
 
         Args:
@@ -113,22 +113,22 @@ class GroupCommit:
                 generations are already durable, and their sequence numbers no longer apply.
         """
         try:
-            while self.turn == turn and self.through < sequence:
+            while self.generation == generation and self.durable_sequence < sequence:
                 self._check()
-                task = self._join_batch(sequence, turn)
+                task = self._join_batch(sequence, generation)
                 if isinstance(task, _Waiter):
                     self._block(task)
                 elif task is not None:
                     self._lead(task)
         except BaseException as error:
             if self._leader == threading.get_ident():  # Interrupted just before or after the write.
-                self._finish(self.through, error)
+                self._finish(self.durable_sequence, error)
             raise
 
-    def follow(self, told: Told) -> Callable[[], None]:
+    def subscribe(self, callback: CommitCallback) -> Callable[[], None]:
         """Register a callback to run after each batch. See ``Journal.subscribe()``."""
         with self._mutex:
-            self._callbacks = [*self._callbacks, told]
+            self._callbacks = [*self._callbacks, callback]
             if self._writer is None:
                 self._writer = threading.Thread(
                     target=self._run_writer, name="belay-journal-writer", daemon=True
@@ -140,7 +140,7 @@ class GroupCommit:
 
         def unsubscribe() -> None:
             with self._mutex:
-                self._callbacks = [item for item in self._callbacks if item is not told]
+                self._callbacks = [item for item in self._callbacks if item is not callback]
 
         return unsubscribe
 
@@ -156,7 +156,11 @@ class GroupCommit:
     def _join_batch(self, sequence: int, generation: int) -> _Batch | _Waiter | None:
         """Return a batch for this thread to write, a waiter to block on, or None if neither is needed."""
         with self._mutex:
-            if self.turn != generation or self.through >= sequence or self._failure is not None:
+            if (
+                self.generation != generation
+                or self.durable_sequence >= sequence
+                or self._failure is not None
+            ):
                 return None
             if self._leader is not None or self._writer is not None:
                 waiter = _Waiter(sequence)
@@ -190,7 +194,7 @@ class GroupCommit:
         try:
             self._write(batch.runs)
             self.last_write_s = time.monotonic() - started_at
-            self._space.settle(batch.mark)
+            self._space.mark_written(batch.mark)
         except BaseException as error:
             failure = error
             raise
@@ -204,7 +208,7 @@ class GroupCommit:
             self._leader = None
             self._failure = failure
             if failure is None:
-                self.through = last_sequence
+                self.durable_sequence = last_sequence
             waiting, self._waiters = self._waiters, []
             # After a failure, wake all waiters so that each raises its own error.
             done = [item for item in waiting if failure is not None or item.sequence <= last_sequence]
@@ -215,12 +219,12 @@ class GroupCommit:
         _wake(next_leader)
         for callback in callbacks:
             try:
-                callback(self.through, failure)
+                callback(self.durable_sequence, failure)
             except Exception:
                 logger.exception("A journal commit callback failed; its subscriber may miss this batch.")
         _wake(done[0] if done else None)
         if failure is None:
-            self._settled()
+            self._on_written()
 
     def _choose_leader(self) -> _Waiter | None:
         """Start the next background write, or return a waiter to wake as leader. Requires the mutex."""

@@ -18,10 +18,10 @@ from itertools import chain
 from typing import Any, Final
 
 from django_belay.exceptions import JournalError, JournalFull
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.manifest import Manifest, Retention, SourceSegment, encode_manifest
 from django_belay.storage.journal.format.metadata import Current
-from django_belay.storage.journal.format.pair import decode_payload
+from django_belay.storage.journal.format.payloads import decode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
 from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.segment import (
@@ -29,19 +29,19 @@ from django_belay.storage.journal.format.segment import (
     encode_header,
     segment_name,
 )
-from django_belay.storage.journal.state.store_state import Change
+from django_belay.storage.journal.state.store_state import UndoLog
 
 from . import disk, layout
-from .authority import read_authority, read_metadata
-from .base import BaseWriter, stamp_of
-from .delta import CatchUp, Delta, Followed
-from .disk import Directory, File, sha256_of
-from .filesystem import Room
-from .initialise import publish_current
+from .base import BaseWriter, get_fingerprint
+from .cleanup import remove_candidate, remove_previous_generation
+from .creation import publish_current
+from .delta import CompactedBase, Delta, DeltaWriter
+from .disk import Directory, File, compute_sha256
+from .filesystem import DiskSpace
+from .generations import open_generation, read_metadata
 from .journal import Journal
-from .reclaim import reclaim_predecessor, remove_candidate
-from .relocation import forget, relocate
-from .retained import Keeper, Selection, renumbered
+from .relocation import drop_expired, relocate
+from .retained import Pruner, Selection, renumber_orders
 
 # Records to process between pauses. A step takes about 1 ms, and concurrent writers may wait that long.
 STEP_RECORDS: Final = 16
@@ -67,7 +67,7 @@ class CompactionReport:
 class _StartPoint:
     """The journal's position when the compaction started."""
 
-    log: Change
+    log: UndoLog
     sequence: int
     next_order: int
     sealed_below: int
@@ -87,11 +87,11 @@ class _Build:
     selection: Selection
     digest: bytes
     keys: dict[str, list[bytes]]
-    places: dict[str, array[int]]
-    stamps: dict[int, tuple[int, ...] | None] = field(default_factory=dict)
+    locations: dict[str, array[int]]
+    fingerprints: dict[int, tuple[int, ...] | None] = field(default_factory=dict)
 
 
-def keep_share(share: float) -> Callable[[int], None]:
+def make_throttle(share: float) -> Callable[[int], None]:
     """Return a callback that sleeps so that compaction runs only for the fraction ``share`` of the time."""
     resumed = time.perf_counter()
 
@@ -109,12 +109,12 @@ def compact(
     *,
     now_ms: int,
     retention: Retention,
-    at_rest: bool = False,
-    keeper: Keeper | None = None,
+    offline: bool = False,
+    pruner: Pruner | None = None,
     candidate_limit: int | None = None,
     deadline_s: float | None = None,
     is_cancelled: Callable[[], bool] = lambda: False,
-    pace: Callable[[int], None] | None = None,
+    throttle: Callable[[int], None] | None = None,
 ) -> CompactionReport:
     """Rewrite the store without expired jobs, switch to the new generation and delete the old one.
 
@@ -133,15 +133,19 @@ def compact(
             switch has begun, the journal rejects all writes and must be reopened to determine which
             generation is current.
     """
-    checkpoint = _with_abort_checks(pace, lambda: journal.closed or is_cancelled(), deadline_s, journal.path)
-    if not journal.compacting.acquire(blocking=False):
-        raise refuse("argument", "compaction_not_admitted", path=journal.path)
+    checkpoint = _with_abort_checks(
+        throttle, lambda: journal.closed or is_cancelled(), deadline_s, journal.path
+    )
+    if not journal.compaction_lock.acquire(blocking=False):
+        raise journal_error("argument", "compaction_not_admitted", path=journal.path)
     try:
         if journal.closed:
-            raise refuse("argument", "compaction_not_admitted", "closed", path=journal.path)
-        if journal.recovered.reader.has_earlier:  # The previous compaction stopped after its switch.
-            raise refuse("argument", "compaction_not_admitted", "reopen the store first", path=journal.path)
-        with disk.refusing(journal.path), ExitStack() as stack:
+            raise journal_error("argument", "compaction_not_admitted", "closed", path=journal.path)
+        if journal.recovered.reader.has_old_generations:  # The previous compaction stopped after its switch.
+            raise journal_error(
+                "argument", "compaction_not_admitted", "reopen the store first", path=journal.path
+            )
+        with disk.wrap_os_errors(journal.path), ExitStack() as stack:
             start_point = _begin(journal)
             try:
                 build = _build(
@@ -149,17 +153,17 @@ def compact(
                     start_point,
                     now_ms,
                     retention,
-                    offline=at_rest,
-                    pruner=keeper,
+                    offline=offline,
+                    pruner=pruner,
                     limit=candidate_limit,
                     throttle=checkpoint,
                     stack=stack,
                 )
-                delta_writer = CatchUp(_describe_base(build), start_point.next_order)
+                delta_writer = DeltaWriter(_describe_base(build), start_point.next_order)
                 stack.callback(delta_writer.close)
                 _drain(journal, build, delta_writer, checkpoint)
             except BaseException:
-                _abort(journal, start_point, keeper)
+                _abort(journal, start_point, pruner)
                 raise
             delta = _switch(journal, start_point, build, delta_writer)
             reclaimed = _clean_up(
@@ -168,7 +172,7 @@ def compact(
                 delta_writer,
                 delta,
                 is_cancelled=is_cancelled,
-                throttle=pace or (lambda count: None),
+                throttle=throttle or (lambda count: None),
             )
             return CompactionReport(
                 kept_records=build.manifest.tail_first_sequence - 1,
@@ -179,7 +183,7 @@ def compact(
                 reclaimed=reclaimed,
             )
     finally:
-        journal.compacting.release()
+        journal.compaction_lock.release()
 
 
 def _with_abort_checks(
@@ -193,9 +197,9 @@ def _with_abort_checks(
 
     def checkpoint(count: int) -> None:
         if is_cancelled():
-            raise refuse("argument", "compaction_cancelled", count, path=path)
+            raise journal_error("argument", "compaction_cancelled", count, path=path)
         if deadline is not None and time.monotonic() > deadline:
-            raise refuse("resource_limit", "compaction_deadline", deadline_s, path=path)
+            raise journal_error("resource_limit", "compaction_deadline", deadline_s, path=path)
         if throttle is not None:
             throttle(count)
 
@@ -203,27 +207,27 @@ def _with_abort_checks(
 
 
 def _begin(journal: Journal) -> _StartPoint:
-    with journal.quiet():
+    with journal.lock_when_idle():
         if journal.state.open_frame is not None:
-            raise refuse("argument", "compaction_not_admitted", "open frame", path=journal.path)
+            raise journal_error("argument", "compaction_not_admitted", "open frame", path=journal.path)
         journal.tail.rotate()
         journal.delta = []
         return _StartPoint(
-            log=journal.state.watch(),
+            log=journal.state.start_undo_log(),
             sequence=journal.tail.planned.next_sequence - 1,
             next_order=journal.state.next_order,
             sealed_below=journal.tail.planned.segment_id,
-            current_bytes=journal.recovered.authority.current_bytes,
+            current_bytes=journal.recovered.generation.current_bytes,
         )
 
 
-def _abort(journal: Journal, start_point: _StartPoint, pruner: Keeper | None) -> None:
+def _abort(journal: Journal, start_point: _StartPoint, pruner: Pruner | None) -> None:
     with journal.lock:
         if pruner is not None:
-            pruner.stay()
-        journal.state.unwatch(start_point.log)
+            pruner.cancel_pruning()
+        journal.state.stop_undo_log(start_point.log)
         journal.delta = None
-        journal.resume_admission()  # The interruption may have come just after writes were paused.
+        journal.resume_writes()  # The interruption may have come just after writes were paused.
 
 
 def _build(
@@ -233,14 +237,14 @@ def _build(
     retention: Retention,
     *,
     offline: bool,
-    pruner: Keeper | None,
+    pruner: Pruner | None,
     limit: int | None,
     throttle: Callable[[int], None],
     stack: ExitStack,
 ) -> _Build:
-    generation = journal.recovered.authority
+    generation = journal.recovered.generation
     sources = _digest_sources(generation.segments, start_point.sealed_below, throttle)
-    orders = renumbered(journal.state) if offline else None
+    orders = renumber_orders(journal.state) if offline else None
     selection = Selection(
         journal.state,
         start_point.log,
@@ -248,7 +252,7 @@ def _build(
         now_ms,
         retention,
         orders=orders,
-        keeper=pruner,
+        pruner=pruner,
     )
     name = layout.candidate_name()
     try:
@@ -259,7 +263,7 @@ def _build(
         with suppress(OSError, JournalError):  # Leftover files are ignored, so report the original error.
             remove_candidate(generation.epochs, name)
         if isinstance(error, JournalFull):
-            raise refuse("resource_limit", "insufficient_headroom", path=journal.path) from error
+            raise journal_error("resource_limit", "insufficient_headroom", path=journal.path) from error
         raise
 
 
@@ -272,13 +276,13 @@ def _digest_sources(
             break
         file = disk.open_file(segments, name)
         try:
-            digest = sha256_of(file)
+            digest = compute_sha256(file)
         finally:
             file.close()
         result.append(SourceSegment(sha256=digest, segment_id=segment_id))
         throttle(0)
     if len(result) != below - 1:
-        raise refuse("changed_view", "source_segments_missing", path=segments.path)
+        raise journal_error("changed_view", "source_segments_missing", path=segments.path)
     return tuple(result)
 
 
@@ -293,16 +297,16 @@ def _write_candidate(
     throttle: Callable[[int], None],
     stack: ExitStack,
 ) -> _Build:
-    generation = journal.recovered.authority
+    generation = journal.recovered.generation
     candidate = disk.mkdir(generation.epochs, name, "compact.mkdir")
     stack.callback(candidate.close)
     disk.fsync_dir(generation.epochs, "compact.mkdir.fsync_dir")
     segments = disk.mkdir(candidate, layout.SEGMENTS, "compact.segments.mkdir")
     stack.callback(segments.close)
     disk.fsync_dir(candidate, "compact.segments.fsync_dir")
-    space = Room(generation.epochs, max(journal.options.reserve_bytes, 0))
+    space = DiskSpace(generation.epochs, max(journal.options.reserve_bytes, 0))
     writer = BaseWriter(
-        segments, generation.store_id, target=journal.options.rotation_target_bytes, room=space
+        segments, generation.store_id, target=journal.options.rotation_target_bytes, space=space
     )
     keys: dict[str, list[bytes]] = {"jobs": [], "results": [], "extended": []}
     locations = {"jobs": array("Q"), "results": array("Q"), "extended": array("Q")}
@@ -318,7 +322,7 @@ def _write_candidate(
                 locations[record.table].append(location)
             written += len(record.payload) + OVERHEAD_BYTES
             if limit is not None and written > limit:
-                raise refuse("resource_limit", "candidate_limit", limit, path=candidate.path)
+                raise journal_error("resource_limit", "candidate_limit", limit, path=candidate.path)
             if number % STEP_RECORDS == 0:
                 throttle(number)
         bases = writer.finish()
@@ -328,14 +332,14 @@ def _write_candidate(
     manifest = Manifest(
         base_segments=bases,
         captured_at=selection.captured_at,
-        epoch_id=layout.draw_id(),
+        epoch_id=layout.generate_id(),
         source_epoch_id=generation.current.epoch_id,
         source_frontier=start_point.sequence,
         source_segments=sources,
         store_id=generation.store_id,
         tail_first_sequence=writer.next_sequence,
         tail_segment_id=len(bases) + 1,
-        terminal_retention=selection.retention.written,
+        terminal_retention=selection.retention.rounded,
         availability_frontier=None if selection.orders is not None else start_point.next_order - 1,
     )
     manifest_bytes = encode_manifest(manifest)
@@ -367,10 +371,10 @@ def _check_base(segments: Directory, build: _Build, reason: str, throttle: Calla
     for base in build.manifest.base_segments:
         file = disk.open_file(segments, segment_name(base.segment_id))
         try:
-            build.stamps[base.segment_id] = stamp_of(file)
+            build.fingerprints[base.segment_id] = get_fingerprint(file)
             for kind, schema, sequence, payload, _ in _scan(file, base.size, base.segment_id, build):
                 if sequence != expected:
-                    raise refuse("physical_corruption", reason, sequence, path=file.path)
+                    raise journal_error("physical_corruption", reason, sequence, path=file.path)
                 expected += 1
                 decode_payload(kind, schema, payload, "base")
                 digest.update(b"%d.%d.%d." % (kind, schema, len(payload)))
@@ -380,7 +384,7 @@ def _check_base(segments: Directory, build: _Build, reason: str, throttle: Calla
         finally:
             file.close()
     if digest.digest() != build.digest:
-        raise refuse("physical_corruption", reason, path=segments.path)
+        raise journal_error("physical_corruption", reason, path=segments.path)
     _check_digests(segments, build, reason, throttle)
 
 
@@ -389,8 +393,8 @@ def _check_digests(segments: Directory, build: _Build, reason: str, throttle: Ca
     for base in build.manifest.base_segments:
         file = disk.open_file(segments, segment_name(base.segment_id))
         try:
-            if sha256_of(file) != base.sha256:
-                raise refuse("physical_corruption", reason, path=file.path)
+            if compute_sha256(file) != base.sha256:
+                raise journal_error("physical_corruption", reason, path=file.path)
         finally:
             file.close()
         throttle(base.last_sequence)
@@ -404,9 +408,11 @@ def _check_untouched(build: _Build, reason: str) -> None:
     for base in build.manifest.base_segments:
         file = disk.open_file(build.segments, segment_name(base.segment_id))
         try:
-            fingerprint = build.stamps[base.segment_id]
-            if (fingerprint is None or stamp_of(file) != fingerprint) and sha256_of(file) != base.sha256:
-                raise refuse("physical_corruption", reason, path=file.path)
+            fingerprint = build.fingerprints[base.segment_id]
+            if (fingerprint is None or get_fingerprint(file) != fingerprint) and compute_sha256(
+                file
+            ) != base.sha256:
+                raise journal_error("physical_corruption", reason, path=file.path)
         finally:
             file.close()
 
@@ -417,59 +423,61 @@ def _scan(file: File, size: int, segment_id: int, build: _Build) -> Iterator[Any
 
     return iter(
         SegmentScan(
-            read_at, size, expected_id=segment_id, expected_store=build.manifest.store_id, highest=False
+            read_at, size, expected_id=segment_id, expected_store=build.manifest.store_id, is_last=False
         )
     )
 
 
-def _drain(journal: Journal, build: _Build, delta_writer: CatchUp, throttle: Callable[[int], None]) -> None:
+def _drain(
+    journal: Journal, build: _Build, delta_writer: DeltaWriter, throttle: Callable[[int], None]
+) -> None:
     """Copy new records to the candidate until the backlog is small or stops shrinking, then pause writes."""
     previous_size: int | None = None
     try:
         while True:
             with journal.lock:
                 delta = journal.delta or []
-                backlog = delta[delta_writer.done :]
+                backlog = delta[delta_writer.records_written :]
                 if len(backlog) <= LAST_ROUND_RECORDS or (
                     previous_size is not None and len(backlog) >= previous_size
                 ):
                     delta_writer.check(backlog)
-                    journal.suspend_admission()
+                    journal.pause_writes()
                     return
             previous_size = len(backlog)
             for start in range(0, previous_size, STEP_RECORDS):
                 chunk = backlog[start : start + STEP_RECORDS]
                 delta_writer.check(chunk)
                 delta_writer.write(chunk)
-                throttle(delta_writer.done)
+                throttle(delta_writer.records_written)
             delta_writer.check_bytes()
     except BaseException:
         with suppress(OSError, JournalError):
-            remove_candidate(journal.recovered.authority.epochs, build.name)
+            remove_candidate(journal.recovered.generation.epochs, build.name)
         raise
 
 
-def _describe_base(build: _Build) -> Followed:
+def _describe_base(build: _Build) -> CompactedBase:
     selection = build.selection
-    return Followed(
+    return CompactedBase(
         manifest=build.manifest,
         directory=build.directory,
         segments=build.segments,
         tail=build.tail,
         keys=build.keys,
-        places=build.places,
+        locations=build.locations,
         expired=selection.expired | selection.expired_extended,
         dropped=selection.dropped,
         orders=selection.orders,
     )
 
 
-def _switch(journal: Journal, start_point: _StartPoint, build: _Build, delta_writer: CatchUp) -> Delta:
+def _switch(journal: Journal, start_point: _StartPoint, build: _Build, delta_writer: DeltaWriter) -> Delta:
     """Publish the new generation, switch to it, and return the records committed during the build."""
     try:
-        journal.stop_admission()
+        journal.pause_and_sync()
         delta = journal.delta or []
-        delta_writer.write(delta[delta_writer.done :])
+        delta_writer.write(delta[delta_writer.records_written :])
         delta_writer.sync()
         _publish(journal, start_point, build)
         _check_untouched(build, "published_candidate_mismatch")
@@ -482,39 +490,43 @@ def _switch(journal: Journal, start_point: _StartPoint, build: _Build, delta_wri
 
 
 def _resume_in_new_generation(
-    journal: Journal, start_point: _StartPoint, build: _Build, delta_writer: CatchUp
+    journal: Journal, start_point: _StartPoint, build: _Build, delta_writer: DeltaWriter
 ) -> None:
     """Resume writes in the published generation. If this fails, the journal must be reopened."""
     with journal.lock:
-        generation = read_authority(journal.ownership.root)
+        generation = open_generation(journal.ownership.root)
         try:
-            if build.selection.keeper is None:  # With no pruner to hide them, drop expired jobs now.
-                deque(forget(journal.state, build.selection), maxlen=0)
+            if build.selection.pruner is None:  # With no pruner to hide them, drop expired jobs now.
+                deque(drop_expired(journal.state, build.selection), maxlen=0)
             if build.selection.orders is not None:
                 journal.state.renumber(build.selection.orders)
-            journal.state.unwatch(start_point.log)
+            journal.state.stop_undo_log(start_point.log)
             journal.delta = None
-            journal.adopt(generation, delta_writer.position, delta_writer.crc)
+            journal.switch_generation(generation, delta_writer.position, delta_writer.crc)
         except BaseException:
-            if journal.recovered.authority is not generation:
+            if journal.recovered.generation is not generation:
                 generation.close()
             raise
-        journal.resume_admission()
+        journal.resume_writes()
 
 
 def _clean_up(
     journal: Journal,
     build: _Build,
-    delta_writer: CatchUp,
+    delta_writer: DeltaWriter,
     delta: Delta,
     *,
     is_cancelled: Callable[[], bool],
     throttle: Callable[[int], None],
 ) -> bool:
     """Update record locations, then delete the old generation. Return whether it was deleted."""
-    selection, locations, prior_segments = build.selection, delta_writer.places, journal.tail.earlier
+    selection, locations, prior_segments = (
+        build.selection,
+        delta_writer.locations,
+        journal.tail.prior_segments,
+    )
     steps = chain(
-        forget(journal.state, selection) if selection.keeper is not None else (),
+        drop_expired(journal.state, selection) if selection.pruner is not None else (),
         relocate(journal.state, _describe_base(build), delta, locations, prior_segments),
     )
     is_done = False
@@ -526,14 +538,14 @@ def _clean_up(
                 is_done = _run_time_slice(steps)
             time.sleep(YIELD_S)
             throttle(0)
-        _check_digests(journal.recovered.authority.segments, build, "published_candidate_mismatch", throttle)
-        delta_writer.check_bytes(again=True)
+        _check_digests(journal.recovered.generation.segments, build, "published_candidate_mismatch", throttle)
+        delta_writer.check_bytes(full=True)
     except BaseException:
         # The in-memory state may be partly updated or wrong. The next journal owner rebuilds it from disk.
         journal.tail.poisoned = True
         raise
-    journal.recovered.reader.leave_earlier()
-    return reclaim_predecessor(journal.ownership.root, journal.recovered.authority)
+    journal.recovered.reader.close_old_generations()
+    return remove_previous_generation(journal.ownership.root, journal.recovered.generation)
 
 
 def _run_time_slice(steps: Iterator[None]) -> bool:
@@ -543,14 +555,14 @@ def _run_time_slice(steps: Iterator[None]) -> bool:
 
 
 def _publish(journal: Journal, start_point: _StartPoint, build: _Build) -> None:
-    root, generation = journal.ownership.root, journal.recovered.authority
+    root, generation = journal.ownership.root, journal.recovered.generation
     disk.rename_new(
         generation.epochs, build.name, layout.epoch_name(build.manifest.epoch_id), "compact.generation.rename"
     )
     disk.fsync_dir(generation.epochs, "compact.generation.fsync_dir")
     _check_untouched(build, "renamed_candidate_mismatch")
     if read_metadata(root, layout.CURRENT) != start_point.current_bytes:
-        raise refuse("changed_view", "source_current_changed", path=root.path)
+        raise journal_error("changed_view", "source_current_changed", path=root.path)
     current = Current(
         store_id=build.manifest.store_id,
         epoch_id=build.manifest.epoch_id,
@@ -559,4 +571,4 @@ def _publish(journal: Journal, start_point: _StartPoint, build: _Build) -> None:
     try:
         publish_current(root, current, point="compact.current", replacing=True)
     except (OSError, JournalError) as error:
-        raise refuse("io", "unknown_publication_outcome", path=root.path) from error
+        raise journal_error("io", "unknown_publication_outcome", path=root.path) from error

@@ -12,17 +12,17 @@ from typing import TypeAlias
 from crc32c import crc32c
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import Frame, Operation, Row
 from django_belay.storage.journal.format.limits import MAX_ACTIVE_BYTES
 from django_belay.storage.journal.format.manifest import Manifest
 from django_belay.storage.journal.format.mutation import PREFIX, decode_mutation
-from django_belay.storage.journal.format.pair import decode_payload
-from django_belay.storage.journal.format.record import OVERHEAD_BYTES, frame
+from django_belay.storage.journal.format.payloads import decode_payload
+from django_belay.storage.journal.format.record import OVERHEAD_BYTES, pack_record
 from django_belay.storage.journal.format.segment import HEADER_BYTES
 from django_belay.storage.journal.format.snapshot import decode_snapshot
-from django_belay.storage.journal.state.finished import location
+from django_belay.storage.journal.state.finished import pack_position
 from django_belay.storage.journal.state.rows import JobEffect, read_effects
 
 from . import disk
@@ -35,7 +35,7 @@ _FLUSH_BYTES = 1 << 18
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Followed:
+class CompactedBase:
     """The files of a newly compacted base and the locations of its records."""
 
     manifest: Manifest
@@ -43,29 +43,29 @@ class Followed:
     segments: Directory
     tail: File
     keys: dict[str, list[bytes]]
-    places: dict[str, array[int]]
+    locations: dict[str, array[int]]
     expired: set[bytes]
     dropped: list[tuple[str, str]]
     orders: dict[bytes, int] | None
 
-    def place_of(self, table: str, key: bytes) -> int:
+    def get_location(self, table: str, key: bytes) -> int:
         """Return the location of a table entry in the new base, or 0 if it is absent."""
         keys = self.keys[table]
         index = bisect_left(keys, key)
-        return self.places[table][index] if index < len(keys) and keys[index] == key else 0
+        return self.locations[table][index] if index < len(keys) and keys[index] == key else 0
 
 
-class CatchUp:
+class DeltaWriter:
     """A writer that validates the records committed during a compaction and appends them to the new tail.
 
     A record must not refer to an expired job. Mutations must match the job's revision and have increasing
     availability orders. Revisions are read from the new base files, independently of the in-memory state.
     """
 
-    def __init__(self, base: Followed, next_order: int) -> None:
+    def __init__(self, base: CompactedBase, next_order: int) -> None:
         manifest = base.manifest
-        self.done = 0
-        self.places: list[int] = []
+        self.records_written = 0
+        self.locations: list[int] = []
         self.crc = crc32c(os.pread(base.tail.fd, HEADER_BYTES, 0))
         self._base = base
         self._reader = SegmentReader(base.segments)
@@ -85,11 +85,13 @@ class CatchUp:
     def check(self, records: Delta) -> None:
         """Reject records that conflict with the new base. Pass each record exactly once, in order."""
         if records and self._base.orders is not None:
-            raise refuse("argument", "candidate_mismatch", "concurrent writes", path=self._base.tail.path)
+            raise journal_error(
+                "argument", "candidate_mismatch", "concurrent writes", path=self._base.tail.path
+            )
         for kind, schema, payload in records:
             self._checked_size += len(payload) + OVERHEAD_BYTES
             if self._checked_size > MAX_ACTIVE_BYTES:
-                raise refuse(
+                raise journal_error(
                     "resource_limit", "online_delta_too_large", self._checked_size, path=self._base.tail.path
                 )
             if (kind, schema) == (131, 1):
@@ -120,7 +122,7 @@ class CatchUp:
         job_id, _, expected, revision, _ = PREFIX.unpack_from(payload)
         current = self._revisions.get(job_id)
         if current is None:
-            record_location = self._base.place_of("jobs", job_id)
+            record_location = self._base.get_location("jobs", job_id)
             current = (
                 decode_snapshot(self._reader.record(record_location).payload).revision
                 if record_location
@@ -139,8 +141,8 @@ class CatchUp:
         parts: list[bytes] = []
         start, pending = self._size, 0
         for kind, schema, payload in records:
-            data = frame(kind, schema, self._sequence, payload)
-            self.places.append(location(self._base.manifest.tail_segment_id, self._size))
+            data = pack_record(kind, schema, self._sequence, payload)
+            self.locations.append(pack_position(self._base.manifest.tail_segment_id, self._size))
             parts.append(data)
             self._sequence += 1
             self._size += len(data)
@@ -150,7 +152,7 @@ class CatchUp:
                 parts, start, pending = [], self._size, 0
         if parts:
             self._append(start, parts)
-        self.done += len(records)
+        self.records_written += len(records)
 
     def _append(self, offset: int, parts: list[bytes]) -> None:
         data = b"".join(parts)
@@ -163,15 +165,15 @@ class CatchUp:
         disk.fsync_dir(self._base.segments, "compact.delta.fsync_segments")
         disk.fsync_dir(self._base.directory, "compact.delta.fsync_dir")
 
-    def check_bytes(self, *, again: bool = False) -> None:
+    def check_bytes(self, *, full: bool = False) -> None:
         """Verify the checksum of the bytes written since the last check, or of all bytes if ``full``."""
         file = self._base.tail
-        if not again and os.fstat(file.fd).st_size != self._size:
-            raise refuse("physical_corruption", "published_candidate_mismatch", path=file.path)
-        begin, crc = (0, 0) if again else (self._read_size, self._read_crc)
+        if not full and os.fstat(file.fd).st_size != self._size:
+            raise journal_error("physical_corruption", "published_candidate_mismatch", path=file.path)
+        begin, crc = (0, 0) if full else (self._read_size, self._read_crc)
         self._read_crc, self._read_size = disk.compute_crc(file, self._size, begin=begin, crc=crc), self._size
         if self._read_crc != self.crc:
-            raise refuse("physical_corruption", "published_candidate_mismatch", path=file.path)
+            raise journal_error("physical_corruption", "published_candidate_mismatch", path=file.path)
 
     def close(self) -> None:
         self._reader.close()
@@ -187,5 +189,5 @@ def _get_affected_jobs(kind: int, schema: int, payload: bytes) -> Iterator[bytes
                 yield effect.job_id
 
 
-def _mismatch_error(base: Followed, job_id: bytes, *details: object) -> JournalError:
-    return refuse("argument", "candidate_mismatch", job_id.hex(), *details, path=base.directory.path)
+def _mismatch_error(base: CompactedBase, job_id: bytes, *details: object) -> JournalError:
+    return journal_error("argument", "candidate_mismatch", job_id.hex(), *details, path=base.directory.path)

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from crc32c import crc32c
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.scan import CHUNK_BYTES
 
 from . import failpoints, writer_process
@@ -58,13 +58,13 @@ class File:
 def io_error(error: OSError, path: str) -> JournalError:
     """Convert an OSError to a JournalError whose code is the errno name, such as ``enoent``."""
     if error.errno == writer_process.MISMATCH:
-        return refuse("io", "write_mismatch", path=path)
+        return journal_error("io", "write_mismatch", path=path)
     name = errno.errorcode.get(error.errno or 0, "EIO").lower()
-    return refuse("io", name, error.strerror or "", path=path)
+    return journal_error("io", name, error.strerror or "", path=path)
 
 
 @contextmanager
-def refusing(path: str) -> Iterator[None]:
+def wrap_os_errors(path: str) -> Iterator[None]:
     """Convert any OSError raised in the block to a JournalError."""
     try:
         yield
@@ -113,7 +113,7 @@ def read_exactly(fd: int, offset: int, size: int) -> bytes:
     return b"".join(parts)
 
 
-def sha256_of(file: File) -> bytes:
+def compute_sha256(file: File) -> bytes:
     digest = hashlib.sha256()
     position = 0
     while chunk := os.pread(file.fd, CHUNK_BYTES, position):
@@ -146,7 +146,7 @@ def write(file: File, offset: int, data: bytes, point: str, *, cuts: list[int] |
     """Append data and read it back, without retrying. ``offset`` must equal the file's size."""
     failpoints.point(point)
     writer_process.append(file.fd, offset, data, cuts or [len(data)], sync=False)
-    if failpoints.watched():
+    if failpoints.is_armed():
         failpoints.done(Step(action="write", point=point, path=file.path, offset=offset, data=data))
 
 
@@ -237,7 +237,7 @@ def is_single_file(info: os.stat_result | None) -> bool:
     return info is not None and stat.S_ISREG(info.st_mode) and info.st_nlink == 1
 
 
-def same_entry(directory: Directory, name: str, fd: int) -> bool:
+def is_same_entry(directory: Directory, name: str, fd: int) -> bool:
     """Return whether ``name`` still refers to the file or directory that is open as ``fd``."""
     info, open_info = entry_stat(directory, name), os.fstat(fd)
     return info is not None and (info.st_dev, info.st_ino) == (open_info.st_dev, open_info.st_ino)

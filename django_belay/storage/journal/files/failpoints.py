@@ -49,7 +49,7 @@ def done(step: Step) -> None:
         _watcher.after(step)
 
 
-def watched() -> bool:
+def is_armed() -> bool:
     """Return whether a watcher is installed, so that callers can skip building a ``Step``."""
     return _watcher is not None
 

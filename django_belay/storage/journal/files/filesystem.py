@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
 from django_belay.exceptions import JournalFull
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 
 from . import disk, layout
 from .disk import Directory
@@ -20,10 +20,10 @@ VOLATILE: Final = frozenset({"tmpfs", "ramfs"})
 TEMP_DIRECTORIES: Final = ("/tmp", "/var/tmp")  # noqa: S108  # Rejected because the system may clear them.
 RESERVE_BYTES: Final = 67_108_864
 # Other programs also use the disk, so the free space is only cached briefly.
-_LOOK_AGAIN_S: Final = 0.01
+_CACHE_TTL_S: Final = 0.01
 
 
-def filesystem_of(directory: Directory) -> str:
+def get_filesystem_type(directory: Directory) -> str:
     """Return the type of the directory's file system, or "unknown"."""
     if not sys.platform.startswith("linux"):
         return "unknown"
@@ -41,13 +41,13 @@ def check_durable(directory: Directory, durability: Durability, *, validated: bo
     """Reject "sync" durability on in-memory file systems and in locations not known to be durable."""
     if durability != "sync":
         return
-    kind = filesystem_of(directory)
+    kind = get_filesystem_type(directory)
     if kind in VOLATILE:
-        raise refuse("argument", "filesystem_not_durable", kind, path=directory.path)
+        raise journal_error("argument", "filesystem_not_durable", kind, path=directory.path)
     if any(directory.path == temp or directory.path.startswith(temp + "/") for temp in TEMP_DIRECTORIES):
         kind = f"{kind} in a temporary directory"
     if kind not in KNOWN_GOOD and not validated:
-        raise refuse(
+        raise journal_error(
             "argument",
             "filesystem_not_validated",
             kind,
@@ -56,13 +56,13 @@ def check_durable(directory: Directory, durability: Durability, *, validated: bo
         )
 
 
-def check_place(path: str, durability: Durability, *, validated: bool) -> None:
+def check_store_path(path: str, durability: Durability, *, validated: bool) -> None:
     """Check that a store with the given durability can be created at ``path``, without creating anything.
 
     Reject a path inside another store, because that store would become unreadable.
     """
-    if (other := layout.store_above(path)) is not None:
-        raise refuse("argument", "overlapping_paths", f"inside the store {other}", path=path)
+    if (other := layout.find_enclosing_store(path)) is not None:
+        raise journal_error("argument", "overlapping_paths", f"inside the store {other}", path=path)
     parent = path
     while not os.path.isdir(parent):
         parent = os.path.dirname(parent)
@@ -76,7 +76,7 @@ def check_place(path: str, durability: Durability, *, validated: bool) -> None:
         directory.close()
 
 
-class Room:
+class DiskSpace:
     """A free space tracker that rejects a batch in advance instead of letting a full disk truncate it.
 
     Call ``take()`` before an immediate write. For a deferred write, call ``reserve()`` first and
@@ -86,39 +86,39 @@ class Room:
 
     def __init__(self, directory: Directory, reserve_bytes: int = RESERVE_BYTES) -> None:
         self._directory = directory
-        self._reserve = reserve_bytes
+        self._min_free = reserve_bytes
         self._available = 0
         self._refreshed_at = float("-inf")
         self._written = 0
         self.mark = 0
 
     @property
-    def promised(self) -> int:
+    def reserved(self) -> int:
         """The number of bytes reserved but not yet written."""
         return self.mark - self._written
 
-    def promise(self, size: int) -> None:
+    def reserve(self, size: int) -> None:
         """Reserve ``size`` bytes for a later write, or raise JournalFull."""
         self.take(size)
         self.mark += size
 
-    def give_back(self, size: int) -> None:
+    def cancel_reservation(self, size: int) -> None:
         """Cancel the most recent reservation."""
         self.mark -= size
 
-    def settle(self, mark: int) -> None:
+    def mark_written(self, mark: int) -> None:
         """Record that all bytes reserved up to ``mark`` have been written."""
         self._written = mark
         self.refresh()
 
     def take(self, size: int) -> None:
         """Count ``size`` bytes as used, or raise JournalFull if too little free space would remain."""
-        if self._available < size or time.monotonic() - self._refreshed_at > _LOOK_AGAIN_S:
+        if self._available < size or time.monotonic() - self._refreshed_at > _CACHE_TTL_S:
             self.refresh()
         if self._available < size:
             raise JournalFull(
                 f"Not enough disk space in {self._directory.path} to write {size:,} bytes and keep "
-                f"{self._reserve:,} bytes free. Nothing was written. Free some space and try again.",
+                f"{self._min_free:,} bytes free. Nothing was written. Free some space and try again.",
                 refusal="insufficient_space",
                 kind="resource_limit",
                 path=self._directory.path,
@@ -129,7 +129,7 @@ class Room:
         """Read the free space from the file system."""
         self._refreshed_at = time.monotonic()
         info = os.fstatvfs(self._directory.fd)
-        self._available = info.f_bavail * info.f_frsize - self._reserve - self.promised
+        self._available = info.f_bavail * info.f_frsize - self._min_free - self.reserved
 
 
 def _get_type_by_mount_point(path: str) -> str:

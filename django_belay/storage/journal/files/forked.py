@@ -14,12 +14,12 @@ def process_id() -> int:
     return _process_id
 
 
-def hold(fd: int) -> None:
+def register_fd(fd: int) -> None:
     """Register a file descriptor that forked child processes must not keep open."""
     _registered_fds.add(fd)
 
 
-def let_go(fd: int) -> None:
+def unregister_fd(fd: int) -> None:
     """Unregister a file descriptor. Call this before closing it, because its number can be reused."""
     _registered_fds.discard(fd)
 

@@ -9,7 +9,7 @@ from django_belay.exceptions import JournalError
 
 from . import disk
 from .ownership import acquire
-from .recovery import Progress, ReadBudgets, Recovered, recover
+from .recovery import Progress, ReadBudgets, RecoveredStore, recover
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,19 +40,19 @@ def inspect(path: str, budgets: ReadBudgets | None = None, *, progress: Progress
     Raises:
         JournalError: The store is locked, unreadable or invalid.
     """
-    with acquire(path) as ownership, disk.refusing(ownership.root.path):
+    with acquire(path) as ownership, disk.wrap_os_errors(ownership.root.path):
         recovered = recover(ownership, budgets, progress=progress)
         try:
-            return summarise(recovered)
+            return summarize(recovered)
         finally:
             recovered.close()
 
 
-def summarise(recovered: Recovered) -> Summary:
+def summarize(recovered: RecoveredStore) -> Summary:
     manifest, state = recovered.manifest, recovered.state
     retention = manifest.terminal_retention
     return Summary(
-        store_id=recovered.authority.store_id.hex(),
+        store_id=recovered.generation.store_id.hex(),
         epoch_id=manifest.epoch_id.hex(),
         segments=len(recovered.segments),
         base_segments=len(manifest.base_segments),
@@ -71,7 +71,7 @@ def summarise(recovered: Recovered) -> Summary:
     )
 
 
-def refusal_as_json(error: JournalError) -> dict[str, Any]:
+def error_as_json(error: JournalError) -> dict[str, Any]:
     """Convert a JournalError to a dictionary for JSON output."""
     return {
         "ok": False,

@@ -15,24 +15,24 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, Self
 
 from django_belay.exceptions import JournalError, JournalLocked
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import journal_error, with_location
 from django_belay.storage.journal.format.extension import Frame
 from django_belay.storage.journal.format.limits import MAX_U64
-from django_belay.storage.journal.format.pair import Payload, encode_payload
+from django_belay.storage.journal.format.payloads import Payload, encode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
 from django_belay.storage.journal.format.segment import FOOTER_BYTES, HEADER_BYTES
-from django_belay.storage.journal.state.finished import location
+from django_belay.storage.journal.state.finished import pack_position
 from django_belay.storage.journal.state.store_state import StoreState
 
 from . import disk, forked, layout
-from .authority import Authority, recheck_authority
-from .commit import GroupCommit, Told
-from .filesystem import RESERVE_BYTES, Durability, Room, check_durable
+from .cleanup import remove_previous_generation
+from .commit import CommitCallback, GroupCommit
+from .filesystem import RESERVE_BYTES, DiskSpace, Durability, check_durable
+from .generations import Generation, recheck_generation
 from .ownership import Ownership, acquire
-from .reclaim import reclaim_predecessor
-from .recovery import Progress, ReadBudgets, Recovered, check_unchanged, recover, revalidate
-from .tail import ROTATION_TARGET_BYTES, Position, Run, Tail, create_successor
-from .writer import InlinePen, Pen, ScribePen
+from .recovery import Progress, ReadBudgets, RecoveredStore, check_unchanged, recover, revalidate
+from .tail import ROTATION_TARGET_BYTES, PendingWrite, Position, Tail, create_segment
+from .writer import InlineWriter, SegmentWriter, SubprocessWriter
 
 # A compaction switch that takes longer than this is assumed to be stuck.
 _SWITCH_TIMEOUT_S: Final = 30.0
@@ -60,37 +60,42 @@ class Journal:
     """
 
     def __init__(
-        self, ownership: Ownership, recovered: Recovered, tail: Tail, pen: Pen, options: JournalOptions
+        self,
+        ownership: Ownership,
+        recovered: RecoveredStore,
+        tail: Tail,
+        writer: SegmentWriter,
+        options: JournalOptions,
     ) -> None:
         self.ownership = ownership
         self.recovered = recovered
         self.state = recovered.state
         self.state.go_live()
         self.options = options
-        self.pen = pen
+        self.writer = writer
         self.lock = threading.RLock()
         self._writes_resumed = threading.Condition(self.lock)
         self.tail = tail
         self._accepting = True
-        self._room = Room(ownership.root, options.reserve_bytes)
+        self._space = DiskSpace(ownership.root, options.reserve_bytes)
         self._evicted_through = tail.written
         self._commit = GroupCommit(
             lambda runs: self.tail.write(runs),
-            self._room,
-            through=tail.written.next_sequence - 1,
-            settled=self._try_evict_written,
+            self._space,
+            last_sequence=tail.written.next_sequence - 1,
+            on_written=self._try_evict_written,
             check=self._check_writable,
             poison=self._poison,
         )
         self.delta: list[tuple[int, int, bytes]] | None = None
-        self.compacting = threading.Lock()
+        self.compaction_lock = threading.Lock()
         self.closed = False
         self._frame_thread = threading.get_ident() if recovered.state.open_frame is not None else None
         self._process_id = forked.process_id()
 
     @property
     def store_id(self) -> bytes:
-        return self.recovered.authority.store_id
+        return self.recovered.generation.store_id
 
     @property
     def path(self) -> str:
@@ -98,9 +103,9 @@ class Journal:
         return self.ownership.root.path
 
     @property
-    def through(self) -> int:
+    def durable_sequence(self) -> int:
         """The highest sequence number synced to disk, or only written if durability is "write"."""
-        return self._commit.through
+        return self._commit.durable_sequence
 
     @property
     def last_write_s(self) -> float | None:
@@ -108,7 +113,7 @@ class Journal:
         return self._commit.last_write_s
 
     @property
-    def admits(self) -> bool:
+    def accepts_writes(self) -> bool:
         """Whether new records are accepted. False after closing and during a compaction switch."""
         return self._accepting and not self.closed
 
@@ -129,15 +134,15 @@ class Journal:
         with self.lock:
             self._check_accepting()
             self._evict_written()
-            self._room.promise(size)
+            self._space.reserve(size)
             planned = self.tail.planned
-            runs: list[Run] = []
+            runs: list[PendingWrite] = []
             try:
                 locations = self.tail.plan(encoded, runs)
                 if len(items) == 1:
                     self.state.apply(items[0], locations[0])
                 else:
-                    self.state.apply_together(list(zip(items, locations, strict=True)))
+                    self.state.apply_atomically(list(zip(items, locations, strict=True)))
                 self._frame_thread = threading.get_ident() if self.state.open_frame is not None else None
                 if self.delta is not None:
                     self.delta.extend(encoded)
@@ -145,34 +150,34 @@ class Journal:
                 self._commit.add(runs, sequence)
             except BaseException as error:
                 self.tail.planned = planned
-                self._room.give_back(size)
+                self._space.cancel_reservation(size)
                 # After an unexpected error, the state may be partly updated and may never reach the disk.
                 self.tail.poisoned = self.tail.poisoned or not isinstance(error, JournalError)
                 raise
             return sequence
 
     @property
-    def turn(self) -> int:
+    def generation(self) -> int:
         """The number of compaction switches since opening. Sequence numbers restart after each switch."""
-        return self._commit.turn
+        return self._commit.generation
 
-    def wait(self, sequence: int, turn: int | None = None) -> None:
+    def wait(self, sequence: int, generation: int | None = None) -> None:
         """Block until all records up to ``sequence`` are synced, or written if durability is "write".
 
         Args:
             generation: The value of :attr:`generation` when the records were submitted, read without
                 releasing the lock. Defaults to the current value.
         """
-        self._commit.wait(sequence, self.turn if turn is None else turn)
+        self._commit.wait(sequence, self.generation if generation is None else generation)
 
-    def follow(self, told: Told) -> Callable[[], None]:
+    def subscribe(self, callback: CommitCallback) -> Callable[[], None]:
         """Call ``callback(durable_sequence, error)`` after each batch. Return an unsubscribe function.
 
         Event loops use this instead of blocking in :meth:`wait`. The first call starts a background thread
         that writes all later batches. The callback runs in the writing thread, so it must return quickly
         and must not raise. After an error, no further records become durable.
         """
-        return self._commit.follow(told)
+        return self._commit.subscribe(callback)
 
     def append(self, items: Sequence[Payload]) -> int:
         """Submit records, wait until they are durable, and return the last sequence number."""
@@ -185,18 +190,18 @@ class Journal:
         It must not block.
         """
         with self.lock:
-            sequence, generation = self.submit(decide(self.state)), self.turn
+            sequence, generation = self.submit(decide(self.state)), self.generation
         self._commit.wait(sequence, generation)
         return sequence
 
     def flush(self) -> None:
         """Wait until all submitted records are durable."""
         with self.lock:
-            sequence, generation = self.tail.planned.next_sequence - 1, self.turn
+            sequence, generation = self.tail.planned.next_sequence - 1, self.generation
         self.wait(sequence, generation)
 
     @contextmanager
-    def deciding(self) -> Iterator[None]:
+    def lock_for_write(self) -> Iterator[None]:
         """Hold the journal lock, first waiting for any compaction switch to finish.
 
         Do not call this while a frame is open.
@@ -208,7 +213,7 @@ class Journal:
                     break  # submit() will raise the appropriate error.
             yield
 
-    def stop_admission(self) -> None:
+    def pause_and_sync(self) -> None:
         """Stop accepting records, then write and sync all pending records."""
         with self.lock:
             self._accepting = False
@@ -221,13 +226,13 @@ class Journal:
                 self.tail.poisoned = True
                 raise disk.io_error(error, self.path) from error
 
-    def suspend_admission(self) -> None:
+    def pause_writes(self) -> None:
         """Stop accepting records without waiting for pending writes."""
         with self.lock:
             self._accepting = False
 
     @contextmanager
-    def quiet(self) -> Iterator[None]:
+    def lock_when_idle(self) -> Iterator[None]:
         """Wait until no writes are pending or in progress, then hold the journal lock."""
         self._check_process()
         while True:
@@ -239,18 +244,20 @@ class Journal:
                 yield
                 return
 
-    def adopt(self, authority: Authority, position: Position, crc: int) -> None:
+    def switch_generation(self, generation: Generation, position: Position, crc: int) -> None:
         """Switch to a new generation. The caller must hold the lock and have paused writes.
 
         The old generation stays readable until ``SegmentReader.close_old_generations()`` is called.
         """
-        prior_segments = self.tail.earlier + self.tail.written.segment_id
-        self.pen.release(self.tail.file)
+        prior_segments = self.tail.prior_segments + self.tail.written.segment_id
+        self.writer.release(self.tail.file)
         self.tail.close()
-        self.recovered.authority.close()
-        self.recovered.authority = authority
-        self.recovered.reader.turn_to(authority.segments, prior_segments)
-        self.tail = _new_tail(authority, position, crc, self.pen, self.options, prior_segments=prior_segments)
+        self.recovered.generation.close()
+        self.recovered.generation = generation
+        self.recovered.reader.add_generation(generation.segments, prior_segments)
+        self.tail = _new_tail(
+            generation, position, crc, self.writer, self.options, prior_segments=prior_segments
+        )
         self._evicted_through = self.tail.written
         self._commit.restart(position.next_sequence - 1)
 
@@ -260,10 +267,10 @@ class Journal:
         The journal owner calls this periodically and before reporting that it is ready.
         """
         with self.lock:
-            recheck_authority(self.ownership.root, self.recovered.authority)
+            recheck_generation(self.ownership.root, self.recovered.generation)
         self.ownership.recheck()
 
-    def resume_admission(self) -> None:
+    def resume_writes(self) -> None:
         with self.lock:
             self._accepting = True
             self._writes_resumed.notify_all()
@@ -277,7 +284,7 @@ class Journal:
             self._close_files()
             return
         # Wait for compaction to stop, or it could use descriptors that have been closed and reused.
-        with self.compacting:
+        with self.compaction_lock:
             try:
                 if not self.tail.poisoned:
                     self.flush()
@@ -287,7 +294,7 @@ class Journal:
 
     def _close_files(self) -> None:
         self.tail.close()
-        self.pen.close()
+        self.writer.close()
         self.recovered.close()
         self.ownership.release()
 
@@ -300,14 +307,14 @@ class Journal:
     def _check_process(self) -> None:
         """Reject calls from a forked child process, which does not own the store."""
         if self._process_id != forked.process_id():
-            raise refuse("ownership_unavailable", "caller_lost", path=self.path)
+            raise journal_error("ownership_unavailable", "caller_lost", path=self.path)
 
     def _check_accepting(self) -> None:
         self._check_process()
         if self.closed or not self._accepting:
-            raise refuse("argument", "mutation_not_admitted", path=self.path)
+            raise journal_error("argument", "mutation_not_admitted", path=self.path)
         if self._frame_thread is not None and self._frame_thread != threading.get_ident():
-            raise refuse(
+            raise journal_error(
                 "argument", "mutation_not_admitted", "another thread's frame is open", path=self.path
             )
         self._check_writable()
@@ -315,7 +322,7 @@ class Journal:
     def _check_writable(self) -> None:
         self._check_process()
         if self.tail.poisoned:
-            raise refuse("io", "poisoned", path=self.path)
+            raise journal_error("io", "poisoned", path=self.path)
 
     def _poison(self) -> None:
         self.tail.poisoned = True
@@ -337,7 +344,9 @@ class Journal:
         position = self.tail.written
         if position is not self._evicted_through:
             self._evicted_through = position
-            self.state.written(location(position.segment_id + self.tail.earlier, position.size))
+            self.state.mark_written(
+                pack_position(position.segment_id + self.tail.prior_segments, position.size)
+            )
 
 
 def open_journal(
@@ -352,7 +361,7 @@ def open_journal(
     options = options or JournalOptions()
     ownership = _acquire_within(path, options.lock_wait_s)
     try:
-        with disk.refusing(ownership.root.path):
+        with disk.wrap_os_errors(ownership.root.path):
             check_durable(ownership.root, options.durability, validated=options.validated_filesystem)
             recovered = recover(ownership, options.budgets, progress=progress)
             try:
@@ -377,7 +386,7 @@ def _acquire_within(path: str, wait_s: float) -> Ownership:
         time.sleep(0.005)
 
 
-def activate(ownership: Ownership, recovered: Recovered, options: JournalOptions) -> Journal:
+def activate(ownership: Ownership, recovered: RecoveredStore, options: JournalOptions) -> Journal:
     """Make a recovered store writable. Call this once, in the process that recovered the store.
 
     Raises:
@@ -389,7 +398,7 @@ def activate(ownership: Ownership, recovered: Recovered, options: JournalOptions
     revalidate(ownership, recovered, options.budgets)
     ownership.check_noreplace()
     recovered.activated = True
-    writer: Pen = InlinePen() if options.writer == "inline" else ScribePen(ownership)
+    writer: SegmentWriter = InlineWriter() if options.writer == "inline" else SubprocessWriter(ownership)
     try:
         _prepare_files(ownership, recovered)
         journal = Journal(ownership, recovered, _open_tail(recovered, writer, options), writer, options)
@@ -406,29 +415,31 @@ def activate(ownership: Ownership, recovered: Recovered, options: JournalOptions
     return journal
 
 
-def _check_can_activate(recovered: Recovered, options: JournalOptions) -> None:
-    path = recovered.authority.epoch.path
+def _check_can_activate(recovered: RecoveredStore, options: JournalOptions) -> None:
+    path = recovered.generation.epoch.path
     if recovered.activated:
-        raise refuse("ownership_unavailable", "already_activated", path=path)
+        raise journal_error("ownership_unavailable", "already_activated", path=path)
     if recovered.process_id != os.getpid():
-        raise refuse("ownership_unavailable", "caller_lost", path=path)
-    if time.monotonic() - recovered.made_at > options.activation_window_s:
-        raise refuse("resource_limit", "activation_window_expired", path=path)
+        raise journal_error("ownership_unavailable", "caller_lost", path=path)
+    if time.monotonic() - recovered.recovered_at > options.activation_window_s:
+        raise journal_error("resource_limit", "activation_window_expired", path=path)
 
 
 def _activation_error(error: JournalError) -> JournalError:
     """Mark an error as raised after writing began, which means that the process must restart."""
-    wrapped = refuse("uncertain_activation", error.refusal, *error.details)
-    return located(wrapped, path=error.path, offset=error.offset, last_good_sequence=error.last_good_sequence)
+    wrapped = journal_error("uncertain_activation", error.refusal, *error.details)
+    return with_location(
+        wrapped, path=error.path, offset=error.offset, last_good_sequence=error.last_good_sequence
+    )
 
 
-def _prepare_files(ownership: Ownership, recovered: Recovered) -> None:
-    generation, root = recovered.authority, ownership.root
+def _prepare_files(ownership: Ownership, recovered: RecoveredStore) -> None:
+    generation, root = recovered.generation, ownership.root
     disk.fsync_ancestors(root.path, "activate.ancestor.fsync_dir")
     disk.fsync(ownership.lock, "activate.lock.fsync")
     disk.fsync_dir(root, "activate.root.fsync_dir")
     disk.fsync_dir(generation.segments, "activate.segments.fsync_dir")
-    reclaim_predecessor(root, generation)
+    remove_previous_generation(root, generation)
     for directory, name in (
         (root, layout.MARKER),
         (root, layout.CURRENT),
@@ -443,7 +454,7 @@ def _prepare_files(ownership: Ownership, recovered: Recovered) -> None:
         disk.fsync_dir(directory, "activate.fsync_dir")
 
 
-def _find_exhausted_counter(recovered: Recovered) -> str | None:
+def _find_exhausted_counter(recovered: RecoveredStore) -> str | None:
     """Return an error code if sequence numbers or segment IDs are exhausted, making the store read-only."""
     last = recovered.segments[-1]
     if recovered.next_sequence > MAX_U64:
@@ -451,27 +462,27 @@ def _find_exhausted_counter(recovered: Recovered) -> str | None:
     return "segment_id_exhausted" if last.state == "sealed" and last.segment_id >= MAX_U64 else None
 
 
-def _open_tail(recovered: Recovered, writer: Pen, options: JournalOptions) -> Tail:
+def _open_tail(recovered: RecoveredStore, writer: SegmentWriter, options: JournalOptions) -> Tail:
     last = recovered.segments[-1]
-    segments, store_id = recovered.authority.segments, recovered.authority.store_id
+    segments, store_id = recovered.generation.segments, recovered.generation.store_id
     exhausted = _find_exhausted_counter(recovered)
     if last.state == "sealed" and exhausted is None:
-        crc = create_successor(writer, segments, store_id, last.segment_id + 1, last.next_sequence)
+        crc = create_segment(writer, segments, store_id, last.segment_id + 1, last.next_sequence)
         position = Position(last.segment_id + 1, HEADER_BYTES, last.next_sequence, last.next_sequence)
     else:
         crc = last.crc
         position = Position(last.segment_id, last.size, last.first_sequence, last.next_sequence)
-    tail = _new_tail(recovered.authority, position, crc, writer, options, exhausted=exhausted)
+    tail = _new_tail(recovered.generation, position, crc, writer, options, exhausted=exhausted)
     if last.state == "active":
         tail.sync()
     return tail
 
 
 def _new_tail(
-    generation: Authority,
+    generation: Generation,
     position: Position,
     crc: int,
-    writer: Pen,
+    writer: SegmentWriter,
     options: JournalOptions,
     *,
     prior_segments: int = 0,
@@ -485,13 +496,13 @@ def _new_tail(
         crc=crc,
         target=options.rotation_target_bytes,
         sync=options.durability == "sync",
-        earlier=prior_segments,
-        used_up=exhausted,
+        prior_segments=prior_segments,
+        exhausted=exhausted,
     )
 
 
 def _abort_open_frame(journal: Journal) -> None:
     """Abort a multi-record operation that a crash left incomplete. This must precede any other write."""
     operation = journal.state.open_frame
-    if operation is not None and journal.tail.used_up is None:
+    if operation is not None and journal.tail.exhausted is None:
         journal.append([Frame(mark="abort", operation=operation)])

@@ -9,10 +9,10 @@ import stat
 from itertools import islice
 from typing import Final
 
-from django_belay.storage.journal.format.domain import ZERO_ID
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.limits import MAX_U64
-from django_belay.storage.journal.format.segment import HEADER_BYTES, segment_id_of
+from django_belay.storage.journal.format.segment import HEADER_BYTES, parse_segment_name
+from django_belay.storage.journal.format.validators import ZERO_ID
 
 from .disk import Directory, entry_stat, is_single_file
 
@@ -29,7 +29,7 @@ _STAGE: Final = re.compile(rb"\.tay-new-([0-9]{20})-[0-9a-f]{32}\.tmp")
 _STAGE_PREFIXES: Final = (b".tay-new-", b".tay-store-")
 
 
-def draw_id() -> bytes:
+def generate_id() -> bytes:
     """Return a random, nonzero 16-byte ID."""
     while (random_id := secrets.token_bytes(16)) == ZERO_ID:
         continue
@@ -61,7 +61,7 @@ def segment_stage_name(segment_id: int) -> str:
     return f".tay-new-{segment_id:020d}-{secrets.token_hex(16)}.tmp"
 
 
-def store_above(path: str) -> str | None:
+def find_enclosing_store(path: str) -> str | None:
     """Return the root of the store that contains an absolute path, or None."""
     while path != "/":
         path = os.path.dirname(path)
@@ -75,42 +75,42 @@ def is_store(path: str) -> bool:
     return os.path.lexists(os.path.join(path, MARKER)) and os.path.isdir(os.path.join(path, EPOCHS))
 
 
-def list_names(directory: Directory, most: int = MAX_ENTRIES) -> list[str]:
+def list_names(directory: Directory, limit: int = MAX_ENTRIES) -> list[str]:
     """Return the sorted names in a directory. Raise JournalError if there are more than ``limit``."""
     names: list[str] = []
     with os.scandir(directory.fd) as entries:
         for entry in entries:
             names.append(entry.name)
-            if len(names) > most:
-                raise refuse("resource_limit", "directory_entries", most, path=directory.path)
+            if len(names) > limit:
+                raise journal_error("resource_limit", "directory_entries", limit, path=directory.path)
     return sorted(names)
 
 
-def check_root(root: Directory, most: int = MAX_ENTRIES) -> list[str]:
+def check_root(root: Directory, limit: int = MAX_ENTRIES) -> list[str]:
     """Validate the entries of a store's root directory and return their names."""
-    names = list_names(root, most)
+    names = list_names(root, limit)
     info = {name: entry_stat(root, name) for name in names}
     is_v2 = bool(info.keys() & {MARKER, CURRENT, EPOCHS})
     if LEGACY_MARKER in info and not is_v2:
-        raise refuse(
+        raise journal_error(
             "unsupported_semantics", "store_v1_unsupported", "migrate it with Tay 1.4.x first", path=root.path
         )
     if SEGMENTS in info:
-        raise refuse("discovery", "v2_root_has_v1_segments", path=root.path)
+        raise journal_error("discovery", "v2_root_has_v1_segments", path=root.path)
     if not is_v2:
-        raise refuse("initialization_required", "initialization_required", path=root.path)
+        raise journal_error("initialization_required", "initialization_required", path=root.path)
     if not _is_directory(info.get(EPOCHS)):
-        raise refuse("discovery", "epochs_missing", path=root.path)
+        raise journal_error("discovery", "epochs_missing", path=root.path)
     for name in (MARKER, CURRENT):
         if not is_single_file(info.get(name)):
-            raise refuse("discovery", "authority_metadata_missing", path=root.child(name))
+            raise journal_error("discovery", "authority_metadata_missing", path=root.child(name))
     modes = {name: entry.st_mode for name, entry in info.items() if entry is not None}
     for name, mode in modes.items():
         if not (stat.S_ISDIR(mode) or stat.S_ISREG(mode)):
-            raise refuse("discovery", "unsupported_root_entry", path=root.child(name))
+            raise journal_error("discovery", "unsupported_root_entry", path=root.child(name))
     for name, mode in modes.items():
         if stat.S_ISDIR(mode) and name != EPOCHS:
-            raise refuse("discovery", "unexpected_root_directory", path=root.child(name))
+            raise journal_error("discovery", "unexpected_root_directory", path=root.child(name))
     return names
 
 
@@ -120,25 +120,25 @@ def check_epoch(epoch: Directory) -> None:
         names = {entry.name for entry in islice(entries, 3)}
     is_valid = names == {MANIFEST, SEGMENTS} and is_single_file(entry_stat(epoch, MANIFEST))
     if not (is_valid and _is_directory(entry_stat(epoch, SEGMENTS))):
-        raise refuse("discovery", "unexpected_epoch_topology", path=epoch.path)
+        raise journal_error("discovery", "unexpected_epoch_topology", path=epoch.path)
 
 
 def list_segments(
-    segments: Directory, most: int = MAX_ENTRIES, *, contiguous: bool = True
+    segments: Directory, limit: int = MAX_ENTRIES, *, contiguous: bool = True
 ) -> list[tuple[int, str, int]]:
     """Return (ID, name, size) for each segment in order. Reject gaps in the IDs if ``contiguous``."""
     listing: list[tuple[int, str, int]] = []
-    for name in list_names(segments, most):
+    for name in list_names(segments, limit):
         info = entry_stat(segments, name)
         if info is None:
-            raise refuse("changed_view", "path_or_extent_changed", path=segments.child(name))
+            raise journal_error("changed_view", "path_or_extent_changed", path=segments.child(name))
         segment_id = _classify(segments, name, info)
         if segment_id is not None:
             listing.append((segment_id, name, info.st_size))
     listing.sort()
     for number, (segment_id, _, _) in enumerate(listing, start=1):
         if contiguous and segment_id != number:
-            raise refuse("discovery", "noncontiguous_ids", number, segment_id, path=segments.path)
+            raise journal_error("discovery", "noncontiguous_ids", number, segment_id, path=segments.path)
     return listing
 
 
@@ -149,25 +149,25 @@ def _classify(segments: Directory, name: str, info: os.stat_result) -> int | Non
     try:
         raw.decode()
     except UnicodeDecodeError:
-        raise refuse("discovery", "invalid_name_encoding", path=segments.path) from None
+        raise journal_error("discovery", "invalid_name_encoding", path=segments.path) from None
     regular, folder = stat.S_ISREG(info.st_mode), stat.S_ISDIR(info.st_mode)
     if not (regular or folder):
-        raise refuse("discovery", "unsupported_entry_type", path=path)
+        raise journal_error("discovery", "unsupported_entry_type", path=path)
     if regular and info.st_nlink != 1:
-        raise refuse("discovery", "hard_link", path=path)
+        raise journal_error("discovery", "hard_link", path=path)
     if raw.startswith(_STAGE_PREFIXES):
         if not (regular and _is_stage(raw, info.st_size)):
-            raise refuse("discovery", "invalid_staging_file", path=path)
+            raise journal_error("discovery", "invalid_staging_file", path=path)
         return None
-    segment_id = segment_id_of(name)
+    segment_id = parse_segment_name(name)
     if regular and segment_id is not None:
         if info.st_size == 0:
-            raise refuse("discovery", "zero_byte_segment", path=path)
+            raise journal_error("discovery", "zero_byte_segment", path=path)
         return segment_id
     if b".tay" in raw.lower():
-        raise refuse("discovery", "malformed_segment_name", path=path)
+        raise journal_error("discovery", "malformed_segment_name", path=path)
     reason = "unexpected_directory" if folder else "unexpected_epoch_segment_entry"
-    raise refuse("discovery", reason, path=path)
+    raise journal_error("discovery", reason, path=path)
 
 
 def _is_stage(raw: bytes, size: int) -> bool:

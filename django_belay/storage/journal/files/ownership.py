@@ -7,7 +7,7 @@ import fcntl
 import os
 import stat
 
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 
 from . import disk, forked, layout, writer_process
 from .disk import Directory, File
@@ -23,11 +23,11 @@ class Ownership:
     def __init__(self, root: Directory, lock: File) -> None:
         self.root = root
         self.lock = lock
-        forked.hold(lock.fd)
+        forked.register_fd(lock.fd)
 
     def recheck(self) -> None:
         """Raise JournalError if the root directory or lock file has been replaced since locking."""
-        unchanged = disk.same_entry(self.root, layout.LOCK, self.lock.fd)
+        unchanged = disk.is_same_entry(self.root, layout.LOCK, self.lock.fd)
         try:
             reopened = disk.open_path(self.root.path)
         except OSError:
@@ -37,7 +37,7 @@ class Ownership:
             unchanged = unchanged and (locked.st_dev, locked.st_ino) == (current.st_dev, current.st_ino)
             reopened.close()
         if not unchanged:
-            raise refuse("changed_view", "path_or_extent_changed", path=self.root.path)
+            raise journal_error("changed_view", "path_or_extent_changed", path=self.root.path)
 
     def check_noreplace(self) -> None:
         """Reject a file system that cannot rename atomically without overwriting the target."""
@@ -47,11 +47,11 @@ class Ownership:
             if error.errno == errno.EEXIST:
                 return
             raise disk.io_error(error, self.root.path) from error
-        raise refuse("io", "rename_noreplace_unsupported", path=self.root.path)
+        raise journal_error("io", "rename_noreplace_unsupported", path=self.root.path)
 
     def release(self) -> None:
         """Release this process's lock. A running writer process keeps the store locked until it exits."""
-        forked.let_go(self.lock.fd)
+        forked.unregister_fd(self.lock.fd)
         self.lock.close()
         self.root.close()
 
@@ -98,13 +98,13 @@ def _lock_existing(root: Directory) -> File:
         raise _missing_error(root.child(layout.LOCK))
     path = root.child(layout.LOCK)
     if stat.S_ISLNK(info.st_mode):
-        raise refuse("ownership_unavailable", "eloop", path=path)
+        raise journal_error("ownership_unavailable", "eloop", path=path)
     if stat.S_ISDIR(info.st_mode):
-        raise refuse("ownership_unavailable", "eisdir", path=path)
+        raise journal_error("ownership_unavailable", "eisdir", path=path)
     if not stat.S_ISREG(info.st_mode):
-        raise refuse("ownership_unavailable", "unsupported_entry_type", path=path)
+        raise journal_error("ownership_unavailable", "unsupported_entry_type", path=path)
     if info.st_nlink != 1:
-        raise refuse("ownership_unavailable", "hard_link", path=path)
+        raise journal_error("ownership_unavailable", "hard_link", path=path)
     try:
         lock = disk.open_file(root, layout.LOCK)
     except OSError as error:
@@ -119,15 +119,15 @@ def _flock(root: Directory, lock: File) -> None:
     except OSError as error:
         lock.close()
         if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
-            raise refuse("ownership_busy", "store_busy", path=root.path) from None
+            raise journal_error("ownership_busy", "store_busy", path=root.path) from None
         raise disk.io_error(error, root.path) from error
-    if not disk.same_entry(root, layout.LOCK, lock.fd):
+    if not disk.is_same_entry(root, layout.LOCK, lock.fd):
         lock.close()
-        raise refuse("changed_view", "path_or_extent_changed", path=root.path)
+        raise journal_error("changed_view", "path_or_extent_changed", path=root.path)
 
 
 def _missing_error(path: str) -> Exception:
-    return refuse("ownership_unavailable", "existing_root_or_lock_missing", path=path)
+    return journal_error("ownership_unavailable", "existing_root_or_lock_missing", path=path)
 
 
 def _translate_error(error: OSError, path: str) -> Exception:
@@ -137,4 +137,4 @@ def _translate_error(error: OSError, path: str) -> Exception:
         name = "eloop"
     real = os.path.realpath(path)
     hint = () if real == path else (f"the real path is {real}",)
-    return refuse("ownership_unavailable", name, *hint, path=path)
+    return journal_error("ownership_unavailable", name, *hint, path=path)

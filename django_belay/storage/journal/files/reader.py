@@ -9,16 +9,16 @@ from collections import OrderedDict
 from typing import Any, Final
 
 from django_belay.storage.journal.format.definition import JobDefinition
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import journal_error, with_location
 from django_belay.storage.journal.format.event_v1 import Inserted
 from django_belay.storage.journal.format.event_v2 import ResultRecorded, decode_event_v2
 from django_belay.storage.journal.format.extension import decode_extension
 from django_belay.storage.journal.format.mutation import decode_mutation
-from django_belay.storage.journal.format.record import Decoded, Incomplete, Record, decode_record
+from django_belay.storage.journal.format.record import DecodedRecord, IncompleteRecord, Record, decode_record
 from django_belay.storage.journal.format.segment import segment_name
 from django_belay.storage.journal.format.snapshot import decode_snapshot
-from django_belay.storage.journal.state.finished import place
-from django_belay.storage.journal.state.rows import columns_of, stated_columns
+from django_belay.storage.journal.state.finished import unpack_position
+from django_belay.storage.journal.state.rows import get_job_columns, read_columns_by_job
 
 from . import disk
 from .disk import Directory, File
@@ -44,17 +44,17 @@ class SegmentReader:
         self._cache: OrderedDict[int, dict[bytes, dict[str, Any]]] = OrderedDict()
         self._lock = threading.RLock()
 
-    def turn_to(self, segments: Directory, earlier: int) -> None:
+    def add_generation(self, segments: Directory, prior_segments: int) -> None:
         """Add a generation whose segment numbers start after ``prior_segments``."""
         with self._lock:
-            self._generations.append((earlier, _duplicate(segments)))
+            self._generations.append((prior_segments, _duplicate(segments)))
 
     @property
-    def has_earlier(self) -> bool:
+    def has_old_generations(self) -> bool:
         """Whether any generation other than the newest is still open."""
         return len(self._generations) > 1
 
-    def leave_earlier(self) -> None:
+    def close_old_generations(self) -> None:
         """Close all generations except the newest. No locations in them may still be in use."""
         with self._lock:
             *others, (prior_segments, segments) = self._generations
@@ -73,44 +73,44 @@ class SegmentReader:
             for _, segments in self._generations:
                 segments.close()
 
-    def record(self, where: int) -> Record:
+    def record(self, location: int) -> Record:
         with self._lock:
-            return self._read_record(where)
+            return self._read_record(location)
 
     def _read_record(self, location: int) -> Record:
-        number, offset = place(location)
+        number, offset = unpack_position(location)
         file = self._open(number)
         try:
             decoded = decode_record(os.pread(file.fd, _FIRST_READ_BYTES, offset))
-            if isinstance(decoded, Incomplete) and decoded.record_bytes is not None:
+            if isinstance(decoded, IncompleteRecord) and decoded.record_bytes is not None:
                 decoded = decode_record(disk.read_exactly(file.fd, offset, decoded.record_bytes))
         except OSError as error:
-            raise located(disk.io_error(error, file.path), offset=offset) from error
-        if not isinstance(decoded, Decoded):
-            raise refuse("physical_corruption", "incomplete_record", path=file.path, offset=offset)
+            raise with_location(disk.io_error(error, file.path), offset=offset) from error
+        if not isinstance(decoded, DecodedRecord):
+            raise journal_error("physical_corruption", "incomplete_record", path=file.path, offset=offset)
         return decoded.record
 
-    def definition(self, where: int) -> JobDefinition:
+    def definition(self, location: int) -> JobDefinition:
         """Return the job definition from the snapshot or insert record at a location."""
-        record = self.record(where)
+        record = self.record(location)
         if (record.record_type, record.payload_schema) == (7, 1):
             return decode_snapshot(record.payload).definition
         event = decode_mutation(record.payload)
         if not isinstance(event, Inserted):
-            raise refuse("physical_corruption", "record_profile", record.record_type)
+            raise journal_error("physical_corruption", "record_profile", record.record_type)
         return event.definition
 
-    def columns(self, where: int, job_id: bytes) -> dict[str, Any]:
+    def columns(self, location: int, job_id: bytes) -> dict[str, Any]:
         """Return a job's column values from the row or operation record at a location."""
         with self._lock:
-            columns_by_job = self._cache.get(where)
+            columns_by_job = self._cache.get(location)
             if columns_by_job is None:
-                record = self._read_record(where)
+                record = self._read_record(location)
                 item = decode_extension(record.record_type, record.payload_schema, record.payload)
-                columns_by_job = stated_columns(item)
+                columns_by_job = read_columns_by_job(item)
                 if len(columns_by_job) > 1:
-                    self._add_to_cache(where, columns_by_job)
-            columns = columns_of(columns_by_job, job_id)
+                    self._add_to_cache(location, columns_by_job)
+            columns = get_job_columns(columns_by_job, job_id)
             return copy.deepcopy(columns) if len(columns_by_job) > 1 else columns
 
     def _add_to_cache(self, location: int, columns_by_job: dict[bytes, dict[str, Any]]) -> None:
@@ -118,9 +118,9 @@ class SegmentReader:
         if len(self._cache) > _CACHE_SIZE:
             self._cache.popitem(last=False)
 
-    def result(self, where: int) -> ResultRecorded:
+    def result(self, location: int) -> ResultRecorded:
         """Return the job result stored at a location."""
-        record = self.record(where)
+        record = self.record(location)
         event = decode_event_v2(record.record_type, record.payload_schema, record.payload)
         assert isinstance(event, ResultRecorded)
         return event

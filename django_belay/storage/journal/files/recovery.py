@@ -11,17 +11,17 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.errors import located, refuse
-from django_belay.storage.journal.format.limits import MAX_PAYLOAD_BYTES, READING, ValueLimits
+from django_belay.storage.journal.format.errors import journal_error, with_location
+from django_belay.storage.journal.format.limits import MAX_PAYLOAD_BYTES, READ_LIMITS, ValueLimits
 from django_belay.storage.journal.format.manifest import BaseSegment, Manifest
-from django_belay.storage.journal.format.pair import Place, decode_payload
+from django_belay.storage.journal.format.payloads import Section, decode_payload
 from django_belay.storage.journal.format.scan import SegmentScan, SegmentSummary
-from django_belay.storage.journal.format.segment import check_topology, segment_name
+from django_belay.storage.journal.format.segment import check_continuity, segment_name
 from django_belay.storage.journal.state.store_state import StoreState
 
 from . import disk, layout
-from .authority import Authority, read_authority, recheck_authority
 from .disk import Directory, File
+from .generations import Generation, open_generation, recheck_generation
 from .ownership import Ownership
 from .reader import SegmentReader
 
@@ -34,7 +34,7 @@ class ReadBudgets:
     """Resource limits for opening a store. Exceeding a limit does not mean that the store is corrupt."""
 
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
-    values: ValueLimits = field(default_factory=lambda: READING)
+    values: ValueLimits = field(default_factory=lambda: READ_LIMITS)
     max_directory_entries: int = layout.MAX_ENTRIES
     max_total_segment_bytes: int | None = None
     max_replay_records: int | None = None
@@ -42,27 +42,27 @@ class ReadBudgets:
 
 
 @dataclass(slots=True, kw_only=True)
-class Recovered:
+class RecoveredStore:
     """The state, open files and segment summaries that result from replaying a store."""
 
-    authority: Authority
+    generation: Generation
     state: StoreState
     reader: SegmentReader
     segments: list[SegmentSummary]
     records: int
     next_sequence: int
     root_names: list[str]
-    made_at: float
+    recovered_at: float
     process_id: int
     activated: bool = False
 
     @property
     def manifest(self) -> Manifest:
-        return self.authority.manifest
+        return self.generation.manifest
 
     def close(self) -> None:
         self.reader.close()
-        self.authority.close()
+        self.generation.close()
 
 
 def recover(
@@ -70,8 +70,8 @@ def recover(
     budgets: ReadBudgets | None = None,
     *,
     progress: Progress | None = None,
-    keep_whole: bool = False,
-) -> Recovered:
+    keep_in_memory: bool = False,
+) -> RecoveredStore:
     """Replay a locked store into a new in-memory state, without writing anything.
 
     Args:
@@ -83,22 +83,22 @@ def recover(
     """
     budgets = budgets or ReadBudgets()
     names = layout.check_root(ownership.root, budgets.max_directory_entries)
-    generation = read_authority(ownership.root)
+    generation = open_generation(ownership.root)
     reader = SegmentReader(generation.segments)
-    state = StoreState(None if keep_whole else reader)
+    state = StoreState(None if keep_in_memory else reader)
     try:
         with _disable_gc():
             replay = _Replay(generation, state, budgets, progress)
             replay.run()
-        recovered = Recovered(
-            authority=generation,
+        recovered = RecoveredStore(
+            generation=generation,
             state=state,
             reader=reader,
             segments=replay.summaries,
             records=replay.next_sequence - 1,
             next_sequence=replay.next_sequence,
             root_names=names,
-            made_at=time.monotonic(),
+            recovered_at=time.monotonic(),
             process_id=os.getpid(),
         )
         revalidate(ownership, recovered, budgets)
@@ -109,36 +109,36 @@ def recover(
     return recovered
 
 
-def revalidate(ownership: Ownership, recovered: Recovered, budgets: ReadBudgets | None = None) -> None:
+def revalidate(ownership: Ownership, recovered: RecoveredStore, budgets: ReadBudgets | None = None) -> None:
     """Raise JournalError if the store's directories or metadata files have changed since recovery."""
     limit = (budgets or ReadBudgets()).max_directory_entries
     if layout.check_root(ownership.root, limit) != recovered.root_names:
-        raise refuse("changed_view", "root_changed", path=ownership.root.path)
-    recheck_authority(ownership.root, recovered.authority)
+        raise journal_error("changed_view", "root_changed", path=ownership.root.path)
+    recheck_generation(ownership.root, recovered.generation)
     ownership.recheck()
 
 
-def check_unchanged(recovered: Recovered) -> None:
+def check_unchanged(recovered: RecoveredStore) -> None:
     """Reread all segments and raise JournalError if any has changed since recovery."""
-    generation = recovered.authority
+    generation = recovered.generation
     listing = layout.list_segments(generation.segments)
     expected = [(summary.segment_id, summary.size) for summary in recovered.segments]
     if [(segment_id, size) for segment_id, _, size in listing] != expected:
-        raise refuse("changed_view", "v2_frozen_view_changed", path=generation.segments.path)
+        raise journal_error("changed_view", "v2_frozen_view_changed", path=generation.segments.path)
     for summary in recovered.segments:
         name = segment_name(summary.segment_id)
         with _open_file(generation.segments, name) as file:
             if disk.compute_crc(file, summary.size) != summary.crc:
-                raise refuse("changed_view", "v2_frozen_view_changed", path=file.path)
+                raise journal_error("changed_view", "v2_frozen_view_changed", path=file.path)
 
 
 class _Replay:
     """One pass over all segments of a generation."""
 
     def __init__(
-        self, authority: Authority, state: StoreState, budgets: ReadBudgets, progress: Progress | None
+        self, generation: Generation, state: StoreState, budgets: ReadBudgets, progress: Progress | None
     ) -> None:
-        self.authority = authority
+        self.generation = generation
         self.state = state
         self.budgets = budgets
         self.progress = progress
@@ -149,27 +149,27 @@ class _Replay:
         self._bytes_total = 0
 
     def run(self) -> None:
-        manifest = self.authority.manifest
-        listing = layout.list_segments(self.authority.segments, self.budgets.max_directory_entries)
+        manifest = self.generation.manifest
+        listing = layout.list_segments(self.generation.segments, self.budgets.max_directory_entries)
         base = len(manifest.base_segments)
         if len(listing) < base + 1:
-            raise refuse("discovery", "tail_missing", base + 1, path=self.authority.segments.path)
+            raise journal_error("discovery", "tail_missing", base + 1, path=self.generation.segments.path)
         self._bytes_total = sum(size for _, _, size in listing)
         limit = self.budgets.max_total_segment_bytes
         if limit is not None and self._bytes_total > limit:
-            raise refuse("resource_limit", "max_total_segment_bytes", self._bytes_total, limit)
+            raise journal_error("resource_limit", "max_total_segment_bytes", self._bytes_total, limit)
         self._report()  # Report immediately so that waiting clients can see that recovery has started.
         for segment_id, name, size in listing:
             if segment_id == base + 1:
                 self.state.finish_base(manifest.availability_frontier)
-            with _open_file(self.authority.segments, name) as file:
+            with _open_file(self.generation.segments, name) as file:
                 self._replay_segment(file, segment_id, size, is_last=segment_id == len(listing))
             self._bytes_before += size
-        check_topology([(s.segment_id, s.first_sequence, s.record_count) for s in self.summaries])
+        check_continuity([(s.segment_id, s.first_sequence, s.record_count) for s in self.summaries])
         self._report()
 
     def _replay_segment(self, file: File, segment_id: int, size: int, *, is_last: bool) -> None:
-        manifest = self.authority.manifest
+        manifest = self.generation.manifest
         base = manifest.base_segments[segment_id - 1] if segment_id <= len(manifest.base_segments) else None
         if base is not None:
             self._check_base(file, base, size)
@@ -177,8 +177,8 @@ class _Replay:
             lambda position, count: disk.read_exactly(file.fd, position, count),
             size,
             expected_id=segment_id,
-            expected_store=self.authority.store_id,
-            highest=is_last,
+            expected_store=self.generation.store_id,
+            is_last=is_last,
             max_payload_bytes=self.budgets.max_payload_bytes,
         )
         try:
@@ -186,7 +186,7 @@ class _Replay:
             assert scan.summary is not None
             self._check_summary(scan.summary, base, segment_id)
         except JournalError as error:
-            raise located(
+            raise with_location(
                 error, path=file.path, offset=scan.position, last_good_sequence=self.next_sequence - 1
             ) from None
         except OSError as error:
@@ -196,14 +196,14 @@ class _Replay:
     def _replay_records(self, scan: SegmentScan, segment_id: int, *, in_base: bool) -> None:
         state, values = self.state, self.budgets.values
         apply = state.apply_base if in_base else state.apply
-        section: Place = "base" if in_base else "tail"
+        section: Section = "base" if in_base else "tail"
         segment_bits = segment_id << 30 if segment_id < 1 << 33 else 0
         limit = self.budgets.max_replay_records
         offset = 0
         try:
             for kind, schema, sequence, payload, offset in scan:
                 if sequence != self.next_sequence:
-                    raise refuse("continuity", "physical_sequence", self.next_sequence, sequence)
+                    raise journal_error("continuity", "physical_sequence", self.next_sequence, sequence)
                 apply(
                     decode_payload(kind, schema, payload, section, values),
                     segment_bits and segment_bits | offset,
@@ -212,15 +212,15 @@ class _Replay:
                 if sequence % PROGRESS_RECORDS == 0:
                     self._report(scan.position)
                 if limit is not None and sequence > limit:
-                    raise refuse("resource_limit", "max_replay_records", limit)
+                    raise journal_error("resource_limit", "max_replay_records", limit)
         except JournalError as error:
-            raise located(error, offset=offset) from None
+            raise with_location(error, offset=offset) from None
 
     def _check_base(self, file: File, base: BaseSegment, size: int) -> None:
         if size != base.size:
-            raise refuse("physical_corruption", "base_size", base.size, size, path=file.path)
-        if disk.sha256_of(file) != base.sha256:
-            raise refuse(
+            raise journal_error("physical_corruption", "base_size", base.size, size, path=file.path)
+        if disk.compute_sha256(file) != base.sha256:
+            raise journal_error(
                 "physical_corruption",
                 "base_digest",
                 path=file.path,
@@ -232,15 +232,15 @@ class _Replay:
             expected = ("sealed", base.first_sequence, base.last_sequence, base.size)
             actual = (summary.state, summary.first_sequence, summary.last_sequence, summary.size)
             if expected != actual:
-                raise refuse("physical_corruption", "base_inventory", segment_id)
-        elif segment_id == self.authority.manifest.tail_segment_id:
-            first = self.authority.manifest.tail_first_sequence
+                raise journal_error("physical_corruption", "base_inventory", segment_id)
+        elif segment_id == self.generation.manifest.tail_segment_id:
+            first = self.generation.manifest.tail_first_sequence
             if summary.first_sequence != first:
-                raise refuse("physical_corruption", "tail_frontier", first, summary.first_sequence)
+                raise journal_error("physical_corruption", "tail_frontier", first, summary.first_sequence)
 
     def _report(self, position: int = 0) -> None:
         if time.monotonic() > self._deadline:
-            raise refuse("resource_limit", "recovery_deadline", self.budgets.deadline_s)
+            raise journal_error("resource_limit", "recovery_deadline", self.budgets.deadline_s)
         if self.progress is not None:
             self.progress(self.next_sequence - 1, self._bytes_before + position, self._bytes_total)
 

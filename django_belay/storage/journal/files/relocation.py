@@ -11,36 +11,36 @@ from typing import Final
 
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import Frame, Operation, Row
-from django_belay.storage.journal.format.pair import decode_payload
-from django_belay.storage.journal.state.finished import further, location
+from django_belay.storage.journal.format.payloads import decode_payload
+from django_belay.storage.journal.state.finished import pack_position, shift_position
 from django_belay.storage.journal.state.rows import JobEffect, read_effects
 from django_belay.storage.journal.state.store_state import StoreState
 
-from .delta import Delta, Followed
+from .delta import CompactedBase, Delta
 from .retained import Selection
 
 # Use large batches, because each batch copies the IDs of all remaining jobs.
 _BATCH_SIZE: Final = 2048
 
 
-def forget(state: StoreState, selection: Selection) -> Iterator[None]:
+def drop_expired(state: StoreState, selection: Selection) -> Iterator[None]:
     """Remove expired jobs and their table rows from the state, yielding between batches."""
     expired = sorted(selection.expired | selection.expired_extended)
     for start in range(0, len(expired), _BATCH_SIZE):
         batch = expired[start : start + _BATCH_SIZE]
         for job_id in batch:
             for table in ("jobs", "results", "extended"):
-                state.forget(table, job_id)
-        if selection.keeper is not None:
-            selection.keeper.forget(set(batch))
+                state.drop_entry(table, job_id)
+        if selection.pruner is not None:
+            selection.pruner.forget(set(batch))
         yield
     for table, key in selection.dropped:
-        state.forget(f"tables.{table}", key)
+        state.drop_entry(f"tables.{table}", key)
         yield
 
 
 def relocate(
-    state: StoreState, base: Followed, delta: Delta, places: list[int], earlier: int
+    state: StoreState, base: CompactedBase, delta: Delta, locations: list[int], prior_segments: int
 ) -> Iterator[None]:
     """Point each state entry at the new generation, yielding after each. Concurrent changes are kept.
 
@@ -49,40 +49,40 @@ def relocate(
         prior_segments: The number of segments in earlier generations, which is added to each location.
     """
     row_locations: dict[bytes, list[int]] = {}
-    for job_id, position in zip(base.keys["jobs"], base.places["jobs"], strict=True):
-        state.move_job(job_id, further(position, earlier))
+    for job_id, position in zip(base.keys["jobs"], base.locations["jobs"], strict=True):
+        state.move_job(job_id, shift_position(position, prior_segments))
         yield
-    for job_id, position in zip(base.keys["results"], base.places["results"], strict=True):
-        state.move_result(job_id, further(position, earlier))
+    for job_id, position in zip(base.keys["results"], base.locations["results"], strict=True):
+        state.move_result(job_id, shift_position(position, prior_segments))
         yield
-    for kind, schema, payload, position in _iter_committed(delta, places):
+    for kind, schema, payload, position in _iter_committed(delta, locations):
         if (kind, schema) == (8, 1):
             if payload[16] == 1:
-                state.move_job(payload[:16], further(position, earlier))
+                state.move_job(payload[:16], shift_position(position, prior_segments))
         else:
             item = decode_payload(kind, schema, payload, "tail")
             if isinstance(item, ResultRecorded):
-                state.move_result(item.job_id, further(position, earlier))
+                state.move_result(item.job_id, shift_position(position, prior_segments))
             elif isinstance(item, Row):
                 row_locations[item.job_id] = [position]
             elif isinstance(item, Operation):
                 _track_operation(base, item, position, row_locations)
         yield
-    for job_id, position in zip(base.keys["extended"], base.places["extended"], strict=True):
-        _move_row(state, job_id, row_locations.pop(job_id, [position]), earlier)
+    for job_id, position in zip(base.keys["extended"], base.locations["extended"], strict=True):
+        _move_row(state, job_id, row_locations.pop(job_id, [position]), prior_segments)
         yield
     for job_id, positions in row_locations.items():
-        _move_row(state, job_id, positions, earlier)
+        _move_row(state, job_id, positions, prior_segments)
         yield
 
 
 def _move_row(state: StoreState, job_id: bytes, positions: list[int], prior_segments: int) -> None:
-    moved = tuple(further(position, prior_segments) for position in positions)
-    state.move_row(job_id, moved, since=location(prior_segments + 1, 0))
+    moved = tuple(shift_position(position, prior_segments) for position in positions)
+    state.move_row(job_id, moved, since=pack_position(prior_segments + 1, 0))
 
 
 def _track_operation(
-    base: Followed, item: Operation, position: int, row_locations: dict[bytes, list[int]]
+    base: CompactedBase, item: Operation, position: int, row_locations: dict[bytes, list[int]]
 ) -> None:
     for effect in read_effects(item):
         if not isinstance(effect, JobEffect):
@@ -91,7 +91,7 @@ def _track_operation(
             row_locations[effect.job_id] = []
             continue
         if effect.job_id not in row_locations:
-            first = base.place_of("extended", effect.job_id)
+            first = base.get_location("extended", effect.job_id)
             row_locations[effect.job_id] = [first] if first else []
         row_locations[effect.job_id].append(position)
 

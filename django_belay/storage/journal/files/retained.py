@@ -11,18 +11,18 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any, Final, NamedTuple, Protocol
 
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v2 import encode_event_v2
 from django_belay.storage.journal.format.extension import Row, TableRows, encode_body
 from django_belay.storage.journal.format.limits import MAX_TIME
 from django_belay.storage.journal.format.manifest import Retention
-from django_belay.storage.journal.format.pair import encode_payload
+from django_belay.storage.journal.format.payloads import encode_payload
 from django_belay.storage.journal.format.snapshot import TERMINAL, Job
 from django_belay.storage.journal.state import finished
 from django_belay.storage.journal.state.rows import TERMINAL as TERMINAL_STATES
 from django_belay.storage.journal.state.rows import ExtendedJob, FinishedRow
 from django_belay.storage.journal.state.schedule import Schedule, checkpoint
-from django_belay.storage.journal.state.store_state import Change, StoreState
+from django_belay.storage.journal.state.store_state import StoreState, UndoLog
 
 from .reader import SegmentReader
 
@@ -31,23 +31,23 @@ _TABLE_BODY_BYTES: Final = 1 << 20
 _PER_JOB_TABLES: Final = frozenset({"steps", "events"})
 
 
-class Keeper(Protocol):
+class Pruner(Protocol):
     """Hooks that let the storage backend keep expired jobs and update its indexes during compaction."""
 
-    def may_go(self, job_id: bytes) -> bool:
+    def try_prune(self, job_id: bytes) -> bool:
         """Return whether a finished job can be removed. If so, no later record may refer to it."""
 
-    def stay(self) -> None:
+    def cancel_pruning(self) -> None:
         """Keep all jobs because the compaction was aborted. Called with the journal lock held."""
 
-    def number_of(self, job_id: bytes) -> int:
+    def get_job_number(self, job_id: bytes) -> int:
         """Return the integer ID by which table rows refer to the job."""
 
     def forget(self, job_ids: set[bytes]) -> None:
         """Drop jobs from the indexes after they leave the state. Called with the journal lock held."""
 
 
-class Kept(NamedTuple):
+class BaseRecord(NamedTuple):
     """An encoded record for the new base, with the state table and key that it came from."""
 
     record_type: int
@@ -62,17 +62,17 @@ class Selection:
     """The records that a compaction keeps. Iterating over them fills ``expired`` and ``dropped``."""
 
     state: StoreState
-    log: Change
+    log: UndoLog
     reader: SegmentReader
     captured_at: int
     retention: Retention
     orders: dict[bytes, int] | None = None
-    keeper: Keeper | None = None
+    pruner: Pruner | None = None
     expired: set[bytes] = field(default_factory=set)
     expired_extended: set[bytes] = field(default_factory=set)
     dropped: list[tuple[str, str]] = field(default_factory=list)
 
-    def records(self) -> Iterator[Kept]:
+    def records(self) -> Iterator[BaseRecord]:
         """Yield the new base's records: core jobs, extended jobs, schedules, results and tables."""
         yield from self._job_records()
         yield from self._extended_job_records()
@@ -84,7 +84,7 @@ class Selection:
         """Iterate over a table's distinct keys in ascending order."""
         return (key for key, _ in groupby(self.state.keys_at(self.log, name)))
 
-    def _job_records(self) -> Iterator[Kept]:
+    def _job_records(self) -> Iterator[BaseRecord]:
         for job_id in self._keys("jobs"):
             entry = self.state.entry_at(self.log, "jobs", job_id)
             if entry is None:
@@ -96,25 +96,25 @@ class Selection:
                 entry = finished.unpack(job_id, entry, self.reader.definition)
             if self.orders is not None and entry.availability_order is not None:
                 entry = replace(entry, availability_order=self.orders[job_id])
-            yield Kept(*encode_payload(entry), "jobs", job_id)
+            yield BaseRecord(*encode_payload(entry), "jobs", job_id)
 
     def _is_expired(self, entry: Job | bytes) -> bool:
         if isinstance(entry, bytes):
-            return self._is_past_retention(finished.terminal_at_of(entry))
+            return self._is_past_retention(finished.get_terminal_at(entry))
         return entry.state in TERMINAL and self._is_past_retention(entry.terminal_at)
 
     def _try_prune(self, job_id: bytes) -> bool:
-        return self.keeper is None or self.keeper.may_go(job_id)
+        return self.pruner is None or self.pruner.try_prune(job_id)
 
     def _is_past_retention(self, terminal_at: object) -> bool:
         duration = self.retention.milliseconds
         if duration is None:
             return False
         if type(terminal_at) is not int or not 0 <= terminal_at <= MAX_TIME:
-            raise refuse("invalid_payload", "retention_timestamp_unavailable")
+            raise journal_error("invalid_payload", "retention_timestamp_unavailable")
         return self.captured_at >= duration and terminal_at <= self.captured_at - duration
 
-    def _extended_job_records(self) -> Iterator[Kept]:
+    def _extended_job_records(self) -> Iterator[BaseRecord]:
         parents, workflows = self._find_unfinished()
         for job_id in self._keys("extended"):
             entry = self.state.entry_at(self.log, "extended", job_id)
@@ -130,9 +130,9 @@ class Selection:
             ):
                 self.expired_extended.add(job_id)
                 continue
-            job = self.state.whole_row(job_id, entry)
+            job = self.state.load_full_row(job_id, entry)
             row = encode_body({**job.row, "revision": job.revision})
-            yield Kept(*encode_payload(Row(job_id=job_id, row=row)), "extended", job_id)
+            yield BaseRecord(*encode_payload(Row(job_id=job_id, row=row)), "extended", job_id)
 
     def _find_unfinished(self) -> tuple[set[object], set[object]]:
         """Return the IDs of unfinished jobs and workflows, whose child jobs and members must be kept."""
@@ -158,7 +158,7 @@ class Selection:
         )
         return not needed
 
-    def _schedule_records(self) -> Iterator[Kept]:
+    def _schedule_records(self) -> Iterator[BaseRecord]:
         names = self._keys("schedules")
         for name in sorted(names, key=str.encode):
             entry: Schedule | None = self.state.entry_at(self.log, "schedules", name)
@@ -166,7 +166,7 @@ class Selection:
                 continue
             members = frozenset(item for item in entry.active_job_ids if self._is_unfinished(item))
             item = checkpoint(entry, at=self.captured_at, active_job_ids=members)
-            yield Kept(*encode_payload(item), "schedules", name)
+            yield BaseRecord(*encode_payload(item), "schedules", name)
 
     def _is_unfinished(self, job_id: bytes) -> bool:
         entry = self.state.entry_at(self.log, "jobs", job_id)
@@ -175,15 +175,15 @@ class Selection:
         extended = self.state.entry_at(self.log, "extended", job_id)
         return extended is not None and extended.column("state") not in TERMINAL_STATES
 
-    def _result_records(self) -> Iterator[Kept]:
+    def _result_records(self) -> Iterator[BaseRecord]:
         for job_id in self._keys("results"):
             entry = self.state.entry_at(self.log, "results", job_id)
             if entry is None or job_id in self.expired:
                 continue
             item = self.reader.result(entry) if isinstance(entry, int) else entry
-            yield Kept(10, 2, encode_event_v2(item), "results", job_id)
+            yield BaseRecord(10, 2, encode_event_v2(item), "results", job_id)
 
-    def _table_records(self) -> Iterator[Kept]:
+    def _table_records(self) -> Iterator[BaseRecord]:
         pruned = self._get_pruned_numbers()
         for table in sorted(self.state.tables):
             pending: list[list[Any]] = []
@@ -205,13 +205,13 @@ class Selection:
                 yield _table_record(table, pending)
 
     def _get_pruned_numbers(self) -> set[int]:
-        if self.keeper is None:
+        if self.pruner is None:
             return set()
-        return {self.keeper.number_of(job_id) for job_id in (*self.expired, *self.expired_extended)}
+        return {self.pruner.get_job_number(job_id) for job_id in (*self.expired, *self.expired_extended)}
 
     def _belongs_to_pruned_job(self, table: str, key: str, row: dict[str, Any], pruned: set[int]) -> bool:
         """Return whether a table row belongs to a job that is being removed."""
-        if self.keeper is None:
+        if self.pruner is None:
             return False
         if table == "ids":
             job_id = bytes.fromhex(key)
@@ -219,7 +219,7 @@ class Selection:
         return table in _PER_JOB_TABLES and row.get("job_id") in pruned
 
 
-def renumbered(state: StoreState) -> dict[bytes, int] | None:
+def renumber_orders(state: StoreState) -> dict[bytes, int] | None:
     """Return new availability orders, starting at 1, for an offline compaction.
 
     Return None if there are extended jobs, because they share the same counter.
@@ -238,5 +238,7 @@ def renumbered(state: StoreState) -> dict[bytes, int] | None:
     return {job.job_id: number for number, job in enumerate(waiting, start=1)}
 
 
-def _table_record(table: str, rows: list[list[Any]]) -> Kept:
-    return Kept(*encode_payload(TableRows(table=table, rows=encode_body(rows))), f"tables.{table}", None)
+def _table_record(table: str, rows: list[list[Any]]) -> BaseRecord:
+    return BaseRecord(
+        *encode_payload(TableRows(table=table, rows=encode_body(rows))), f"tables.{table}", None
+    )

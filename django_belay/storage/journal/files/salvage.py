@@ -16,33 +16,33 @@ from typing import Final
 from crc32c import crc32c
 
 from django_belay.exceptions import CorruptRecord, JournalError
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import journal_error, with_location
 from django_belay.storage.journal.format.manifest import BaseSegment, Manifest, encode_manifest
 from django_belay.storage.journal.format.metadata import Current, encode_marker
-from django_belay.storage.journal.format.pair import decode_payload
+from django_belay.storage.journal.format.payloads import decode_payload
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
-from django_belay.storage.journal.format.scan import Scanned, SegmentScan
+from django_belay.storage.journal.format.scan import ScannedRecord, SegmentScan
 from django_belay.storage.journal.format.segment import (
     HEADER_BYTES,
     SegmentHeader,
     encode_header,
     segment_name,
 )
-from django_belay.storage.journal.state.finished import location
+from django_belay.storage.journal.state.finished import pack_position
 from django_belay.storage.journal.state.store_state import StoreState
 
 from . import disk, layout
-from .authority import Authority, read_authority
 from .base import BaseWriter
+from .creation import make_root, publish_current
 from .disk import Directory, File
-from .filesystem import Durability, Room, check_place
-from .initialise import make_root, publish_current
+from .filesystem import DiskSpace, Durability, check_store_path
+from .generations import Generation, open_generation
 from .inspection import Summary, inspect
 from .ownership import acquire, create_lock
 from .reader import SegmentReader
 from .recovery import PROGRESS_RECORDS, Progress
-from .tail import ROTATION_TARGET_BYTES, Position, Run, Tail
-from .writer import InlinePen
+from .tail import ROTATION_TARGET_BYTES, PendingWrite, Position, Tail
+from .writer import InlineWriter
 
 _BATCH_RECORDS: Final = 1024
 _BATCH_BYTES: Final = 1 << 20
@@ -63,15 +63,15 @@ class SalvageReport:
 class _IntactPrefix:
     """The intact records of a store, up to its first corruption."""
 
-    def __init__(self, authority: Authority, progress: Progress | None) -> None:
-        self.authority = authority
+    def __init__(self, generation: Generation, progress: Progress | None) -> None:
+        self.generation = generation
         self._progress = progress
         self.last_good = 0
         self.frame_from: int | None = None
         self.fault: JournalError | None = None
         self.bytes_behind = 0
         self.segments_behind = 0
-        self._reader = SegmentReader(authority.segments)
+        self._reader = SegmentReader(generation.segments)
         self._state = StoreState(self._reader)
 
     @property
@@ -79,11 +79,11 @@ class _IntactPrefix:
         """The sequence number of the last record to copy to the new store."""
         return self.last_good if self.frame_from is None else self.frame_from - 1
 
-    def report_progress(self, written: Progress | None, sequence: int) -> None:
+    def report_progress(self, progress: Progress | None, sequence: int) -> None:
         """Report write progress periodically and after the last record."""
         end = self.keep_through
-        if written is not None and (sequence % PROGRESS_RECORDS == 0 or sequence == end):
-            written(sequence, sequence, end)
+        if progress is not None and (sequence % PROGRESS_RECORDS == 0 or sequence == end):
+            progress(sequence, sequence, end)
 
     def run(self) -> None:
         """Replay the store to find its last intact record."""
@@ -93,25 +93,25 @@ class _IntactPrefix:
             self._reader.close()
 
     def _run(self) -> None:
-        base = len(self.authority.manifest.base_segments)
+        base = len(self.generation.manifest.base_segments)
         # Allow gaps here. A missing segment counts as the point of corruption.
-        listing = layout.list_segments(self.authority.segments, contiguous=False)
+        listing = layout.list_segments(self.generation.segments, contiguous=False)
         total, bytes_read = sum(size for _, _, size in listing), 0
         if len(listing) <= base:
-            raise refuse("discovery", "tail_missing", path=self.authority.segments.path)
+            raise journal_error("discovery", "tail_missing", path=self.generation.segments.path)
         for number, (segment_id, name, size) in enumerate(listing):
             if segment_id == base + 1:
-                self._state.finish_base(self.authority.manifest.availability_frontier)
+                self._state.finish_base(self.generation.manifest.availability_frontier)
             try:
                 if segment_id != number + 1:
-                    raise refuse("discovery", "noncontiguous_ids", number + 1, segment_id)
-                for scanned in scan_segment(self.authority, segment_id, highest=number == len(listing) - 1):
+                    raise journal_error("discovery", "noncontiguous_ids", number + 1, segment_id)
+                for scanned in scan_segment(self.generation, segment_id, is_last=number == len(listing) - 1):
                     if self._progress is not None and scanned.sequence % PROGRESS_RECORDS == 0:
                         self._progress(scanned.sequence, bytes_read + scanned.offset, total)
                     self._apply(scanned, segment_id, in_base=segment_id <= base)
             except JournalError as error:
-                fault = located(
-                    error, path=self.authority.segments.child(name), last_good_sequence=self.last_good
+                fault = with_location(
+                    error, path=self.generation.segments.child(name), last_good_sequence=self.last_good
                 )
                 # Unreadable or unsupported data may still be intact, so do not skip it.
                 if number < base or not isinstance(fault, CorruptRecord):
@@ -124,16 +124,16 @@ class _IntactPrefix:
                 return
             bytes_read += size
 
-    def _apply(self, scanned: Scanned, segment_id: int, *, in_base: bool) -> None:
+    def _apply(self, scanned: ScannedRecord, segment_id: int, *, in_base: bool) -> None:
         kind, schema, sequence, payload, offset = scanned
         try:
             if sequence != self.last_good + 1:
-                raise refuse("continuity", "physical_sequence", self.last_good + 1, sequence)
+                raise journal_error("continuity", "physical_sequence", self.last_good + 1, sequence)
             item = decode_payload(kind, schema, payload, "base" if in_base else "tail")
-            record_location = location(segment_id, offset)
+            record_location = pack_position(segment_id, offset)
             (self._state.apply_base if in_base else self._state.apply)(item, record_location)
         except JournalError as error:
-            raise located(error, offset=offset) from None
+            raise with_location(error, offset=offset) from None
         self.last_good = sequence
         if self._state.open_frame is None:
             self.frame_from = None
@@ -148,8 +148,8 @@ def salvage(
     durability: Durability = "sync",
     validated_filesystem: bool = False,
     progress: Progress | None = None,
-    written: Progress | None = None,
-    checked: Progress | None = None,
+    write_progress: Progress | None = None,
+    verify_progress: Progress | None = None,
 ) -> SalvageReport:
     """Copy the intact records of ``source`` to a new store. The source is never modified.
 
@@ -164,22 +164,22 @@ def salvage(
     """
     source, destination = os.path.abspath(source), os.path.abspath(destination)
     if destination == source or destination.startswith(source.rstrip("/") + "/"):
-        raise refuse("argument", "overlapping_paths", path=destination)
+        raise journal_error("argument", "overlapping_paths", path=destination)
     if os.path.lexists(destination):
-        raise refuse("argument", "destination_exists", path=destination)
+        raise journal_error("argument", "destination_exists", path=destination)
     with acquire(source) as ownership:
         layout.check_root(ownership.root)
-        generation = read_authority(ownership.root)
+        generation = open_generation(ownership.root)
         try:
             prefix = _IntactPrefix(generation, progress)
             prefix.run()
-            _write_store(prefix, destination, durability, validated_filesystem, written)
+            _write_store(prefix, destination, durability, validated_filesystem, write_progress)
         except OSError as error:
             raise disk.io_error(error, destination) from error
         finally:
             generation.close()
     return SalvageReport(
-        summary=inspect(destination, progress=checked),
+        summary=inspect(destination, progress=verify_progress),
         fault=prefix.fault,
         last_good_sequence=prefix.last_good,
         bytes_behind=prefix.bytes_behind,
@@ -188,20 +188,22 @@ def salvage(
     )
 
 
-def scan_segment(authority: Authority, segment_id: int, *, highest: bool) -> Iterator[Scanned]:
+def scan_segment(generation: Generation, segment_id: int, *, is_last: bool) -> Iterator[ScannedRecord]:
     """Yield a segment's records. Base segments are first verified against the manifest."""
     name = segment_name(segment_id)
     try:
-        file = disk.open_file(authority.segments, name)
+        file = disk.open_file(generation.segments, name)
         try:
-            yield from _scan_file(authority, file, segment_id, is_last=highest)
+            yield from _scan_file(generation, file, segment_id, is_last=is_last)
         finally:
             file.close()
     except OSError as error:
-        raise disk.io_error(error, authority.segments.child(name)) from error
+        raise disk.io_error(error, generation.segments.child(name)) from error
 
 
-def _scan_file(generation: Authority, file: File, segment_id: int, *, is_last: bool) -> Iterator[Scanned]:
+def _scan_file(
+    generation: Generation, file: File, segment_id: int, *, is_last: bool
+) -> Iterator[ScannedRecord]:
     size = os.fstat(file.fd).st_size
     bases = generation.manifest.base_segments
     if segment_id <= len(bases):
@@ -211,16 +213,16 @@ def _scan_file(generation: Authority, file: File, segment_id: int, *, is_last: b
         size,
         expected_id=segment_id,
         expected_store=generation.store_id,
-        highest=is_last,
+        is_last=is_last,
     )
 
 
 def _check_base(file: File, size: int, base: BaseSegment) -> None:
-    digest = disk.sha256_of(file)
+    digest = disk.compute_sha256(file)
     if size != base.size:
-        raise refuse("physical_corruption", "base_size", base.size, size)
+        raise journal_error("physical_corruption", "base_size", base.size, size)
     if digest != base.sha256:
-        raise refuse("physical_corruption", "base_digest")
+        raise journal_error("physical_corruption", "base_digest")
 
 
 def _write_store(
@@ -230,14 +232,14 @@ def _write_store(
     validated: bool,
     progress: Progress | None,
 ) -> None:
-    check_place(destination, durability, validated=validated)
+    check_store_path(destination, durability, validated=validated)
     root = make_root(destination, use_empty=False)
     try:
         ownership = create_lock(root, "salvage.lock")
     except BaseException:
         root.close()
         raise
-    store_id, epoch_id = layout.draw_id(), layout.draw_id()
+    store_id, epoch_id = layout.generate_id(), layout.generate_id()
     with ownership:
         ownership.check_noreplace()
         disk.fsync(ownership.lock, "salvage.lock.fsync")
@@ -266,14 +268,14 @@ def _write_generation(
     epoch_id: bytes,
     progress: Progress | None,
 ) -> bytes:
-    source = prefix.authority.manifest
+    source = prefix.generation.manifest
     candidate = disk.mkdir(epochs, name, "salvage.mkdir")
     segments = disk.mkdir(candidate, layout.SEGMENTS, "salvage.segments.mkdir")
     try:
-        space = Room(epochs)
-        writer = BaseWriter(segments, store_id, target=ROTATION_TARGET_BYTES, room=space)
+        space = DiskSpace(epochs)
+        writer = BaseWriter(segments, store_id, target=ROTATION_TARGET_BYTES, space=space)
         for base in source.base_segments:
-            for item in scan_segment(prefix.authority, base.segment_id, highest=False):
+            for item in scan_segment(prefix.generation, base.segment_id, is_last=False):
                 writer.add(item.record_type, item.payload_schema, item.payload)
                 prefix.report_progress(progress, item.sequence)
         bases = writer.finish()
@@ -286,7 +288,7 @@ def _write_generation(
             source_frontier=0,
             source_segments=(),
             tail_segment_id=len(bases) + 1,
-            terminal_retention=source.terminal_retention.written,
+            terminal_retention=source.terminal_retention.rounded,
         )
         encoded = encode_manifest(manifest)
         disk.write_new(candidate, layout.MANIFEST, encoded, "salvage.manifest")
@@ -300,7 +302,11 @@ def _write_generation(
 
 
 def _write_tail(
-    prefix: _IntactPrefix, segments: Directory, manifest: Manifest, space: Room, progress: Progress | None
+    prefix: _IntactPrefix,
+    segments: Directory,
+    manifest: Manifest,
+    space: DiskSpace,
+    progress: Progress | None,
 ) -> None:
     first = manifest.tail_first_sequence
     header = encode_header(
@@ -308,9 +314,9 @@ def _write_tail(
     )
     disk.write_new(segments, segment_name(manifest.tail_segment_id), header, "salvage.tail")
     position = Position(manifest.tail_segment_id, HEADER_BYTES, first, first)
-    tail = Tail(InlinePen(), segments, manifest.store_id, position, crc=crc32c(header), sync=False)
+    tail = Tail(InlineWriter(), segments, manifest.store_id, position, crc=crc32c(header), sync=False)
     try:
-        runs: list[Run] = []
+        runs: list[PendingWrite] = []
         size = 0
         for item in _tail_records(prefix):
             size += len(item.payload) + OVERHEAD_BYTES
@@ -327,11 +333,11 @@ def _write_tail(
         tail.close()
 
 
-def _tail_records(prefix: _IntactPrefix) -> Iterator[Scanned]:
-    segment_id = prefix.authority.manifest.tail_segment_id
-    sequence = prefix.authority.manifest.tail_first_sequence - 1
+def _tail_records(prefix: _IntactPrefix) -> Iterator[ScannedRecord]:
+    segment_id = prefix.generation.manifest.tail_segment_id
+    sequence = prefix.generation.manifest.tail_first_sequence - 1
     while sequence < prefix.keep_through:
-        for item in scan_segment(prefix.authority, segment_id, highest=True):
+        for item in scan_segment(prefix.generation, segment_id, is_last=True):
             yield item
             sequence = item.sequence
             if sequence == prefix.keep_through:

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES, MAX_SEGMENT_RECORDS, MAX_U64
-from django_belay.storage.journal.format.record import OVERHEAD_BYTES, frame
+from django_belay.storage.journal.format.record import OVERHEAD_BYTES, pack_record
 from django_belay.storage.journal.format.segment import (
     FOOTER_BYTES,
     HEADER_BYTES,
@@ -25,11 +25,11 @@ from django_belay.storage.journal.format.segment import (
     encode_header,
     segment_name,
 )
-from django_belay.storage.journal.state.finished import location
+from django_belay.storage.journal.state.finished import pack_position
 
 from . import disk, layout
 from .disk import Directory, File
-from .writer import Pen
+from .writer import SegmentWriter
 from .writer_process import PAGE_BYTES
 
 ROTATION_TARGET_BYTES: Final = 67_108_864
@@ -50,7 +50,7 @@ class Position(NamedTuple):
 
 
 @dataclass(slots=True)
-class Run:
+class PendingWrite:
     """Records of one segment that will be written together."""
 
     segment_id: int
@@ -64,10 +64,10 @@ def next_position(position: Position, size: int, target: int) -> Position:
     sealed = position.size + size + FOOTER_BYTES
     if position.size == HEADER_BYTES or (sealed <= target and position.records < MAX_SEGMENT_RECORDS):
         if sealed > MAX_SEALED_BYTES:
-            raise refuse("argument", "record_exceeds_segment", size)
+            raise journal_error("argument", "record_exceeds_segment", size)
         return position
     if position.segment_id >= MAX_U64:
-        raise refuse("resource_limit", "segment_id_exhausted")
+        raise journal_error("resource_limit", "segment_id_exhausted")
     return Position(position.segment_id + 1, HEADER_BYTES, position.next_sequence, position.next_sequence)
 
 
@@ -104,7 +104,7 @@ class Tail:
 
     def __init__(
         self,
-        pen: Pen,
+        writer: SegmentWriter,
         segments: Directory,
         store_id: bytes,
         position: Position,
@@ -112,53 +112,53 @@ class Tail:
         crc: int,
         target: int = ROTATION_TARGET_BYTES,
         sync: bool = True,
-        earlier: int = 0,
-        used_up: str | None = None,
+        prior_segments: int = 0,
+        exhausted: str | None = None,
     ) -> None:
         self.planned = position
         self.written = position
         self.poisoned = False
-        self.earlier = earlier
-        self._writer = pen
+        self.prior_segments = prior_segments
+        self._writer = writer
         self._segments = segments
         self._store_id = store_id
         self._crc = crc
         self._target = min(target, MAX_SEALED_BYTES)
         self._sync = sync
-        self.used_up = used_up
+        self.exhausted = exhausted
         self.file = self._open_segment(position.segment_id)
         self._is_open = True
 
-    def plan(self, records: Iterable[tuple[int, int, bytes]], runs: list[Run]) -> list[int]:
+    def plan(self, records: Iterable[tuple[int, int, bytes]], runs: list[PendingWrite]) -> list[int]:
         """Add (type, schema, payload) records to ``runs`` and return their future locations."""
         self._check_counters()
         segment_id, offset, first, sequence = self.planned
         locations: list[int] = []
         for record_type, schema, payload in records:
             if sequence > MAX_U64:
-                raise refuse("resource_limit", "sequence_exhausted")
+                raise journal_error("resource_limit", "sequence_exhausted")
             size = OVERHEAD_BYTES + len(payload)
             if offset == HEADER_BYTES or not self._has_space(offset + size, sequence - first):
                 pos = next_position(Position(segment_id, offset, first, sequence), size, self._target)
                 segment_id, offset, first, sequence = pos
             if not runs or runs[-1].segment_id != segment_id:
-                runs.append(Run(segment_id, offset, sequence))
-            runs[-1].frames.append(frame(record_type, schema, sequence, payload))
-            locations.append(location(segment_id + self.earlier, offset))
+                runs.append(PendingWrite(segment_id, offset, sequence))
+            runs[-1].frames.append(pack_record(record_type, schema, sequence, payload))
+            locations.append(pack_position(segment_id + self.prior_segments, offset))
             offset += size
             sequence += 1
         self.planned = Position(segment_id, offset, first, sequence)
         return locations
 
     def _check_counters(self) -> None:
-        if self.used_up is not None:
-            raise refuse("resource_limit", self.used_up, path=self.file.path)
+        if self.exhausted is not None:
+            raise journal_error("resource_limit", self.exhausted, path=self.file.path)
 
     def _has_space(self, end: int, records: int) -> bool:
         """Return whether a non-empty segment has space for a record that ends at offset ``end``."""
         return end + FOOTER_BYTES <= self._target and records < MAX_SEGMENT_RECORDS
 
-    def write(self, runs: list[Run]) -> None:
+    def write(self, runs: list[PendingWrite]) -> None:
         """Write the planned records, rotating segments as needed.
 
         Raises:
@@ -166,7 +166,7 @@ class Tail:
                 disk, and it is not removed.
         """
         if self.poisoned:
-            raise refuse("io", "poisoned", path=self.file.path)
+            raise journal_error("io", "poisoned", path=self.file.path)
         try:
             for run in runs:
                 if run.segment_id != self.written.segment_id:
@@ -183,7 +183,7 @@ class Tail:
         """Seal the active segment and start a new one. Do nothing if the segment is empty."""
         self._check_counters()
         if self.poisoned:
-            raise refuse("io", "poisoned", path=self.file.path)
+            raise journal_error("io", "poisoned", path=self.file.path)
         if self.written.size == HEADER_BYTES:
             return
         try:
@@ -206,7 +206,7 @@ class Tail:
             self._is_open = False
             self.file.close()
 
-    def _append(self, run: Run) -> None:
+    def _append(self, run: PendingWrite) -> None:
         data = b"".join(run.frames)
         cuts = cut_at_pages(run.offset, [len(item) for item in run.frames])
         pos = self.written
@@ -215,7 +215,7 @@ class Tail:
             (run.segment_id, run.offset, run.sequence),
         )
         if actual != planned:
-            raise refuse("io", "writer_state_mismatch", *actual, *planned)
+            raise journal_error("io", "writer_state_mismatch", *actual, *planned)
         self._writer.append(self.file, run.offset, data, cuts, sync=self._sync)
         self._crc = crc32c(data, self._crc)
         self.written = Position(
@@ -239,7 +239,7 @@ class Tail:
         self._writer.fsync(self.file, "rotate.footer.fsync")
         self._writer.release(self.file)
         self.close()
-        self._crc = create_successor(
+        self._crc = create_segment(
             self._writer, self._segments, self._store_id, pos.segment_id + 1, pos.next_sequence
         )
         self.written = Position(pos.segment_id + 1, HEADER_BYTES, pos.next_sequence, pos.next_sequence)
@@ -250,27 +250,29 @@ class Tail:
         """Verify the active segment's size and checksum before sealing it."""
         crc = disk.compute_crc(self.file, pos.size)
         if os.fstat(self.file.fd).st_size != pos.size or crc != self._crc:
-            raise refuse("changed_view", "writer_state_mismatch", path=self.file.path)
+            raise journal_error("changed_view", "writer_state_mismatch", path=self.file.path)
 
     def _open_segment(self, segment_id: int) -> File:
         file = disk.open_file(
             self._segments, segment_name(segment_id), os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
         )
-        self._writer.adopt(file)
+        self._writer.register(file)
         return file
 
 
-def create_successor(
-    pen: Pen, segments: Directory, store_id: bytes, segment_id: int, first_sequence: int
+def create_segment(
+    writer: SegmentWriter, segments: Directory, store_id: bytes, segment_id: int, first_sequence: int
 ) -> int:
     """Create an empty segment atomically and return the CRC of its header."""
     header = encode_header(
         SegmentHeader(segment_id=segment_id, first_sequence=first_sequence, store_id=store_id)
     )
     stage = layout.segment_stage_name(segment_id)
-    pen.create(segments, stage, header, "rotate.stage")
+    writer.create(segments, stage, header, "rotate.stage")
     try:
-        pen.rename_new(segments, stage, segment_name(segment_id), "rotate")
+        writer.rename_new(segments, stage, segment_name(segment_id), "rotate")
     except FileExistsError as error:
-        raise refuse("io", "successor_mismatch", path=segments.child(segment_name(segment_id))) from error
+        raise journal_error(
+            "io", "successor_mismatch", path=segments.child(segment_name(segment_id))
+        ) from error
     return crc32c(header)

@@ -13,7 +13,7 @@ import subprocess
 import threading
 from typing import Protocol
 
-from django_belay._interpreter import python
+from django_belay._interpreter import find_python
 
 from . import disk, forked, writer_process
 from .disk import Directory, File
@@ -22,10 +22,10 @@ from .ownership import Ownership
 _WRITER_SCRIPT = writer_process.__file__
 
 
-class Pen(Protocol):
+class SegmentWriter(Protocol):
     """The interface for writing segment files. Failed calls raise OSError and are never retried."""
 
-    def adopt(self, file: File) -> None:
+    def register(self, file: File) -> None:
         """Register an open segment file for appending."""
 
     def append(
@@ -49,10 +49,10 @@ class Pen(Protocol):
         """Finish pending writes and shut down the writer."""
 
 
-class InlinePen:
+class InlineWriter:
     """A segment writer that writes in the current process."""
 
-    def adopt(self, file: File) -> None:
+    def register(self, file: File) -> None:
         return None
 
     def append(
@@ -79,7 +79,7 @@ class InlinePen:
         return None
 
 
-class ScribePen:
+class SubprocessWriter:
     """A segment writer that sends each write to a subprocess, which shares the store's lock."""
 
     def __init__(self, ownership: Ownership, *, log_fd: int | None = None) -> None:
@@ -87,7 +87,7 @@ class ScribePen:
         with child_socket:
             try:
                 self._process = subprocess.Popen(  # noqa: S603  # Runs this package's own script.
-                    [python(), "-I", "-S", _WRITER_SCRIPT, str(child_socket.fileno())],
+                    [find_python(), "-I", "-S", _WRITER_SCRIPT, str(child_socket.fileno())],
                     pass_fds=(child_socket.fileno(), ownership.lock.fd),
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
@@ -99,7 +99,7 @@ class ScribePen:
                 parent_socket.close()
                 raise
         self._socket = parent_socket
-        forked.hold(parent_socket.fileno())
+        forked.register_fd(parent_socket.fileno())
         self._slots: dict[int, int] = {}
         self._lock = threading.Lock()
 
@@ -107,9 +107,9 @@ class ScribePen:
     def pid(self) -> int:
         return self._process.pid
 
-    def adopt(self, file: File) -> None:
+    def register(self, file: File) -> None:
         with self._lock:
-            head = writer_process.MESSAGE.pack(0, ord("A"))
+            head = writer_process.REQUEST.pack(0, ord("A"))
             socket.send_fds(self._socket, [head], [file.fd])
             self._slots[file.fd] = self._read_response()
 
@@ -123,7 +123,7 @@ class ScribePen:
         self._call("S", writer_process.SLOT.pack(self._slots[file.fd]))
 
     def create(self, directory: Directory, name: str, data: bytes, point: str) -> None:
-        self.adopt(File(fd=directory.fd, path=directory.path))
+        self.register(File(fd=directory.fd, path=directory.path))
         folder = self._slots[directory.fd]
         slot = self._call("N", writer_process.SLOT.pack(folder) + os.fsencode(name))
         self._call("W", writer_process.WRITE.pack(slot, 0, True, 1) + struct.pack(">I", len(data)) + data)
@@ -139,23 +139,23 @@ class ScribePen:
         self._call("C", writer_process.SLOT.pack(self._slots.pop(file.fd)))
 
     def close(self) -> None:
-        forked.let_go(self._socket.fileno())
+        forked.unregister_fd(self._socket.fileno())
         self._socket.close()
         self._process.wait()
 
     def _call(self, operation: str, body: bytes) -> int:
         with self._lock:
-            self._socket.sendall(writer_process.MESSAGE.pack(len(body), ord(operation)) + body)
+            self._socket.sendall(writer_process.REQUEST.pack(len(body), ord(operation)) + body)
             return self._read_response()
 
     def _read_response(self) -> int:
         data = b""
-        while len(data) < writer_process.ANSWER.size:
-            part = self._socket.recv(writer_process.ANSWER.size - len(data))
+        while len(data) < writer_process.RESPONSE.size:
+            part = self._socket.recv(writer_process.RESPONSE.size - len(data))
             if not part:
                 raise BrokenPipeError("The journal's writer process has exited.")
             data += part
-        error_number, value = writer_process.ANSWER.unpack(data)
+        error_number, value = writer_process.RESPONSE.unpack(data)
         if error_number:
             raise OSError(error_number, "write failed in the journal's writer process")
         return int(value)

@@ -35,8 +35,8 @@ RENAME_NOREPLACE = 1
 RENAME_EXCL = 4  # macOS
 # The number of the renameat2 system call on Linux, by machine and pointer size.
 SYS_RENAMEAT2 = {("x86_64", 8): 316, ("aarch64", 8): 276, ("riscv64", 8): 276}
-MESSAGE = struct.Struct(">IB")
-ANSWER = struct.Struct(">IQ")
+REQUEST = struct.Struct(">IB")
+RESPONSE = struct.Struct(">IQ")
 SLOT = struct.Struct(">I")
 WRITE = struct.Struct(">IQBI")
 PAGE_BYTES = 4096
@@ -126,7 +126,7 @@ def serve(connection: socket.socket) -> None:
         except OSError as error:
             response = (error.errno or errno.EIO, 0)
         try:
-            connection.sendall(ANSWER.pack(*response))
+            connection.sendall(RESPONSE.pack(*response))
         except OSError:
             return
 
@@ -160,11 +160,11 @@ def _assign_slot(slots: dict[int, int], fd: int) -> int:
 
 
 def _receive(connection: socket.socket) -> tuple[int, bytes, list[int]] | None:
-    head, fds, _, _ = socket.recv_fds(connection, MESSAGE.size, 1)
-    head += _receive_exactly(connection, MESSAGE.size - len(head)) if head else b""
-    if len(head) < MESSAGE.size:
+    head, fds, _, _ = socket.recv_fds(connection, REQUEST.size, 1)
+    head += _receive_exactly(connection, REQUEST.size - len(head)) if head else b""
+    if len(head) < REQUEST.size:
         return None
-    length, operation = MESSAGE.unpack(head)
+    length, operation = REQUEST.unpack(head)
     body = _receive_exactly(connection, length)
     return None if len(body) < length else (operation, body, list(fds))
 

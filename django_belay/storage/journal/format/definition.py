@@ -7,11 +7,11 @@ import sys
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from .domain import is_attempt, is_key, is_optional_time, is_timeout
-from .errors import refuse
-from .limits import INSERTING, MAX_INSERT_ARGS_BYTES, ValueLimits
-from .template import Template, map_of, text
-from .value import Value, decode_value_at, encode_value, holds_opaque
+from .errors import journal_error
+from .limits import INSERT_LIMITS, MAX_INSERT_ARGS_BYTES, ValueLimits
+from .template import Template, map_header, text
+from .validators import is_attempt, is_key, is_optional_time, is_timeout
+from .value import Value, contains_bytes, decode_value_at, encode_value
 
 RETRY_POLICY: Final[dict[str, Value]] = {
     "base_ms": 1000,
@@ -33,7 +33,7 @@ KEYS: Final = frozenset(
 )
 
 _U32: Final = struct.Struct(">I")
-_HEAD: Final = map_of(8) + text("args")
+_HEAD: Final = map_header(8) + text("args")
 _ATTEMPTS: Final = Template(
     text("definition_version") + b"\x04" + (1).to_bytes(8) + text("max_attempts") + b"\x04",
     text("queue_key") + b"\x06",
@@ -70,7 +70,7 @@ def define_job(
     max_attempts: int = 10,
     timeout_ms: int = 30_000,
     scheduled_at: int | None = None,
-    limits: ValueLimits = INSERTING,
+    limits: ValueLimits = INSERT_LIMITS,
     max_args_bytes: int = MAX_INSERT_ARGS_BYTES,
 ) -> JobDefinition:
     """Validate and encode the definition of a new job.
@@ -79,7 +79,7 @@ def define_job(
     """
     args_bytes = len(encode_value(args, limits))
     if args_bytes > max_args_bytes:
-        raise refuse("resource_limit", "max_insert_args_bytes", args_bytes, max_args_bytes)
+        raise journal_error("resource_limit", "max_insert_args_bytes", args_bytes, max_args_bytes)
     value: dict[str, Value] = {
         "args": args,
         "definition_version": 1,
@@ -90,19 +90,19 @@ def define_job(
         "timeout_ms": timeout_ms,
         "worker_key": worker_key,
     }
-    definition = definition_of(value, encode_value(value, limits))
+    definition = parse_definition(value, encode_value(value, limits))
     if definition is None:
-        raise refuse("argument", "definition")
+        raise journal_error("argument", "definition")
     return definition
 
 
-def definition_of(value: Value, encoded: bytes | None = None) -> JobDefinition | None:
+def parse_definition(value: Value, encoded: bytes | None = None) -> JobDefinition | None:
     """Convert a decoded value to a job definition, or return None if it is invalid."""
     if type(value) is not dict or value.keys() != KEYS:
         return None
     args, attempts, queue = value["args"], value["max_attempts"], value["queue_key"]
     scheduled, timeout, worker = value["scheduled_at"], value["timeout_ms"], value["worker_key"]
-    if not (type(args) is dict and not holds_opaque(args)):
+    if not (type(args) is dict and not contains_bytes(args)):
         return None
     if not (_is_one(value["definition_version"]) and _is_policy(value["retry_policy"])):
         return None

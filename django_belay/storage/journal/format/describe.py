@@ -8,14 +8,14 @@ from dataclasses import fields, is_dataclass
 from typing import Any, Final
 
 from .definition import JobDefinition
-from .errors import refuse
+from .errors import journal_error
 from .event_v1 import decode_event_v1
 from .event_v2 import decode_event_v2
 from .extension import decode_extension
 from .manifest import decode_manifest
 from .metadata import decode_current, decode_marker
 from .mutation import decode_mutation
-from .record import Incomplete, decode_record
+from .record import IncompleteRecord, decode_record
 from .scan import SegmentScan
 from .snapshot import decode_snapshot
 from .value import decode_value
@@ -27,13 +27,13 @@ def describe(kind: str, data: bytes) -> Any:
     Raises:
         JournalError: The kind is unknown or the data is invalid.
     """
-    if not is_kind(kind):
-        raise refuse("argument", "unknown_kind", kind)
+    if not is_known_kind(kind):
+        raise journal_error("argument", "unknown_kind", kind)
     decode = _DECODERS.get(kind)
     return _as_json(_decode_payload(kind, data)) if decode is None else decode(data)
 
 
-def is_kind(kind: str) -> bool:
+def is_known_kind(kind: str) -> bool:
     """Return whether ``kind`` matches one of :data:`KINDS`. Unknown event types and schemas match too."""
     return kind in _DECODERS or _EVENT.fullmatch(kind) is not None
 
@@ -53,8 +53,8 @@ def _decode_payload(kind: str, data: bytes) -> object:
 
 def _describe_record(data: bytes) -> Any:
     decoded = decode_record(data)
-    if isinstance(decoded, Incomplete):
-        raise refuse(
+    if isinstance(decoded, IncompleteRecord):
+        raise journal_error(
             "incomplete_tail", "incomplete", decoded.stage, decoded.available_bytes, decoded.missing_bytes
         )
     return {**_as_json(decoded.record), "size": decoded.size, "remainder_bytes": len(decoded.remainder)}
@@ -67,7 +67,7 @@ def _describe_segment(data: bytes) -> Any:
         len(data),
         expected_id=expected,
         expected_store=None,
-        highest=True,
+        is_last=True,
     )
     records = [
         {

@@ -98,7 +98,7 @@ _ADVICE_BY_CODE: Final = {
 }  # fmt: skip
 
 
-def located(
+def with_location(
     error: JournalError,
     *,
     path: str | None = None,
@@ -106,7 +106,7 @@ def located(
     last_good_sequence: int | None = None,
 ) -> JournalError:
     """Return a copy of the error with its location added. Existing location fields take precedence."""
-    return refuse(
+    return journal_error(
         error.kind,
         error.refusal,
         *error.details,
@@ -118,7 +118,7 @@ def located(
     )
 
 
-def explained(error: JournalError, description: str, advice: str | None = None) -> JournalError:
+def with_diagnosis(error: JournalError, description: str, advice: str | None = None) -> JournalError:
     """Return a copy of the error whose message describes the file or directory found at its path."""
     location = "" if error.path is None else f" in {error.path}"
     advice = advice or _ADVICE_BY_CODE.get(error.refusal) or _ADVICE_BY_KIND.get(error.kind, "")
@@ -133,9 +133,9 @@ def explained(error: JournalError, description: str, advice: str | None = None) 
     )
 
 
-def advised(error: JournalError, advice: str) -> JournalError:
+def with_advice(error: JournalError, advice: str) -> JournalError:
     """Return a copy of the error with ``advice`` in place of the default advice."""
-    return refuse(
+    return journal_error(
         error.kind,
         error.refusal,
         *error.details,
@@ -146,9 +146,9 @@ def advised(error: JournalError, advice: str) -> JournalError:
     )
 
 
-def refuse(
+def journal_error(
     kind: str,
-    reason: str,
+    code: str,
     *details: object,
     path: str | None = None,
     offset: int | None = None,
@@ -156,19 +156,19 @@ def refuse(
     advice: str | None = None,
 ) -> JournalError:
     """Build an exception whose message has the form "code (details) in path: advice"."""
-    message = reason if not details else f"{reason} ({', '.join(str(item) for item in details)})"
+    message = code if not details else f"{code} ({', '.join(str(item) for item in details)})"
     if path is not None:
         message += f" in {path}"
     if offset is not None:
         message += f" at byte {offset}"
     if last_good_sequence is not None:
         message += f", last good sequence {last_good_sequence}"
-    advice = advice or _ADVICE_BY_CODE.get(reason) or _ADVICE_BY_KIND.get(kind)
+    advice = advice or _ADVICE_BY_CODE.get(code) or _ADVICE_BY_KIND.get(kind)
     if advice:
         message += f": {advice}"
     return _get_error_class(kind)(
         message,
-        refusal=reason,
+        refusal=code,
         kind=kind,
         details=details,
         path=path,

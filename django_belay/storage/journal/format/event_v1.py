@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, TypeAlias
 
-from .definition import JobDefinition, definition_of
-from .domain import is_attempt, is_id, is_seq, is_time
-from .errors import refuse
-from .limits import READING, ValueLimits
+from .definition import JobDefinition, parse_definition
+from .errors import journal_error
+from .limits import READ_LIMITS, ValueLimits
+from .validators import is_attempt, is_id, is_seq, is_time
 from .value import Value, decode_value
 
 COMPLETED: Final = 0
@@ -136,16 +136,16 @@ CLASSES: Final[dict[int, Callable[..., JobEvent]]] = {
 
 
 def decode_event_v1(
-    event_type: int, schema: int, payload: bytes | memoryview, limits: ValueLimits = READING
+    event_type: int, schema: int, payload: bytes | memoryview, limits: ValueLimits = READ_LIMITS
 ) -> JobEvent:
     """Decode an Event v1 payload that is not wrapped in a mutation record."""
     if event_type not in CLASSES:
-        raise refuse("unsupported_semantics", "unknown_event_type", event_type)
+        raise journal_error("unsupported_semantics", "unknown_event_type", event_type)
     if schema != 1:
-        raise refuse("unsupported_semantics", "unsupported_payload_schema", event_type, schema)
+        raise journal_error("unsupported_semantics", "unsupported_payload_schema", event_type, schema)
     value = decode_value(payload, limits)
     if type(value) is not dict or value.keys() != COMMON_KEYS | BODY_KEYS[event_type]:
-        raise refuse("invalid_payload", "invalid_event")
+        raise journal_error("invalid_payload", "invalid_event")
     return event_from_fields(event_type, value)
 
 
@@ -153,9 +153,9 @@ def event_from_fields(event_type: int, fields: Mapping[str, Value], order: Value
     """Build and validate a job event. The caller must have checked the keys of ``fields``."""
     arguments: dict[str, Any] = dict(fields)
     if event_type == 1:
-        arguments["definition"] = definition_of(fields["definition"])
+        arguments["definition"] = parse_definition(fields["definition"])
     if event_type == 4:
-        arguments["diagnostic"] = diagnostic_of(fields["diagnostic"])
+        arguments["diagnostic"] = parse_diagnostic(fields["diagnostic"])
     if event_type in (1, 2, 6):
         arguments["availability_order"] = order
     event = CLASSES[event_type](**arguments)
@@ -163,7 +163,7 @@ def event_from_fields(event_type: int, fields: Mapping[str, Value], order: Value
     return event
 
 
-def body_fields(event: JobEvent) -> dict[str, Value]:
+def get_body_fields(event: JobEvent) -> dict[str, Value]:
     """Return the payload fields specific to the event's type, except ``availability_order``."""
     fields: dict[str, Value] = {}
     for key in BODY_KEYS[event.kind]:
@@ -171,16 +171,16 @@ def body_fields(event: JobEvent) -> dict[str, Value]:
     if type(event) is Inserted:
         fields["definition"] = decode_value(event.definition.encoded)
     if type(event) is Finished:
-        fields["diagnostic"] = diagnostic_value(event.diagnostic)
+        fields["diagnostic"] = serialize_diagnostic(event.diagnostic)
     return fields
 
 
-def diagnostic_value(code: int | None) -> Value:
+def serialize_diagnostic(code: int | None) -> Value:
     """Convert a diagnostic code to its stored form."""
     return None if code is None else {"code": code, "version": 1}
 
 
-def diagnostic_of(value: Value) -> int | None:
+def parse_diagnostic(value: Value) -> int | None:
     """Return the code in a stored diagnostic, None if there is no diagnostic, or -1 if it is invalid."""
     if value is None:
         return None
@@ -198,7 +198,7 @@ def check_event(event: JobEvent) -> None:
     common = is_id(event.job_id) and is_time(event.at)
     revision = (type(expected) is int and expected == 0) if event.kind == 1 else is_seq(expected)
     if not (common and revision and _VALIDATORS[event.kind](event)):
-        raise refuse("invalid_payload", "invalid_event", event.kind)
+        raise journal_error("invalid_payload", "invalid_event", event.kind)
 
 
 def _is_valid_inserted(event: Inserted) -> bool:

@@ -14,11 +14,11 @@ from typing import Any, ClassVar, Final, Literal, TypeAlias
 
 from django_belay.exceptions import JournalError
 
-from .domain import ID_BYTES, is_id, is_key, is_name, is_optional_time, is_seq, is_time, is_u64
-from .errors import refuse
-from .limits import READING, ValueLimits
-from .template import Template, map_of, text
-from .value import Value, decode_value, decode_value_at, encode_value, holds_opaque
+from .errors import journal_error
+from .limits import READ_LIMITS, ValueLimits
+from .template import Template, map_header, text
+from .validators import ID_BYTES, is_id, is_key, is_name, is_optional_time, is_seq, is_time, is_u64
+from .value import Value, contains_bytes, decode_value, decode_value_at, encode_value
 
 SCHEMA: Final = 2
 CATCH_UP: Final = ("latest", "all")
@@ -152,32 +152,32 @@ CLASSES: Final[dict[int, Callable[..., EventV2]]] = {
 _KEYS: Final = {kind: frozenset(f.name for f in fields(cls)) for kind, cls in CLASSES.items()}  # type: ignore[arg-type]
 _DEFINITION_KEYS: Final = frozenset(f.name for f in fields(ScheduleDefinition))
 _RESULT: Final = Template(
-    map_of(4) + text("at") + b"\x04", text("expected_revision") + b"\x04",
+    map_header(4) + text("at") + b"\x04", text("expected_revision") + b"\x04",
     text("job_id") + b"\x07" + ID_BYTES.to_bytes(4), b"", text("result"), ends_with_number=False,
 )  # fmt: skip
 _ID_HALVES: Final = struct.Struct(">QQ")
 _ID_OFFSET: Final = _RESULT.size - len(text("result")) - ID_BYTES
 #: The result is nested one level deep in the payload.
-_RESULT_LIMITS: Final = ValueLimits(depth=READING.depth - 1)
+_RESULT_LIMITS: Final = ValueLimits(depth=READ_LIMITS.depth - 1)
 
 
 def decode_event_v2(
-    event_type: int, schema: int, payload: bytes | memoryview, limits: ValueLimits = READING
+    event_type: int, schema: int, payload: bytes | memoryview, limits: ValueLimits = READ_LIMITS
 ) -> EventV2:
     if event_type not in CLASSES:
-        raise refuse("unsupported_semantics", "unknown_event_type", event_type)
+        raise journal_error("unsupported_semantics", "unknown_event_type", event_type)
     if schema != SCHEMA:
-        raise refuse("unsupported_semantics", "unsupported_payload_schema", event_type, schema)
-    if event_type == 10 and limits is READING:
+        raise journal_error("unsupported_semantics", "unsupported_payload_schema", event_type, schema)
+    if event_type == 10 and limits is READ_LIMITS:
         result = _match_result(bytes(payload))
         if result is not None:
             return result
     value = decode_value(payload, limits)
     if type(value) is not dict or value.keys() != _KEYS[event_type]:
-        raise refuse("invalid_payload", "invalid_event", event_type)
+        raise journal_error("invalid_payload", "invalid_event", event_type)
     arguments: dict[str, Any] = dict(value)
     if "definition" in arguments:
-        arguments["definition"] = schedule_definition_of(value["definition"])
+        arguments["definition"] = parse_schedule_definition(value["definition"])
     if "active_job_ids" in arguments:
         members = value["active_job_ids"]
         arguments["active_job_ids"] = tuple(members) if type(members) is list else None
@@ -189,7 +189,7 @@ def decode_event_v2(
 def _match_result(payload: bytes) -> ResultRecorded | None:
     """Decode a job result on the fast path, or return None if the full decoder is needed."""
     numbers = _RESULT.match(payload)
-    if numbers is None or len(payload) > READING.nodes:
+    if numbers is None or len(payload) > READ_LIMITS.nodes:
         return None
     at, expected, _, _ = numbers
     try:
@@ -206,20 +206,20 @@ def encode_event_v2(event: EventV2) -> bytes:
     if type(event) is ResultRecorded:
         payload = _RESULT.pack(event.at, event.expected_revision, *_ID_HALVES.unpack(event.job_id))
         payload += encode_value(event.result, _RESULT_LIMITS)
-        if len(payload) <= READING.nodes:  # Larger payloads need the full encoder's limit checks.
+        if len(payload) <= READ_LIMITS.nodes:  # Larger payloads need the full encoder's limit checks.
             return payload
     value: dict[str, Value] = {key: getattr(event, key) for key in _KEYS[event.event_type]}
     if "definition" in value:
-        value["definition"] = schedule_definition_value(event.definition)  # type: ignore[union-attr]
+        value["definition"] = serialize_schedule_definition(event.definition)  # type: ignore[union-attr]
     return encode_value(value)
 
 
-def schedule_definition_value(definition: ScheduleDefinition) -> Value:
+def serialize_schedule_definition(definition: ScheduleDefinition) -> Value:
     """Convert a schedule definition to its stored form."""
     return {key: getattr(definition, key) for key in _DEFINITION_KEYS}
 
 
-def schedule_definition_of(value: Value) -> ScheduleDefinition | None:
+def parse_schedule_definition(value: Value) -> ScheduleDefinition | None:
     """Convert a decoded value to a schedule definition, or return None if it is invalid."""
     if type(value) is not dict or value.keys() != _DEFINITION_KEYS:
         return None
@@ -232,7 +232,7 @@ def is_schedule_definition(definition: object) -> bool:
     if type(definition) is not ScheduleDefinition:
         return False
     maps = (definition.args, definition.options)
-    if any(type(item) is not dict or holds_opaque(item) for item in maps):
+    if any(type(item) is not dict or contains_bytes(item) for item in maps):
         return False
     if not (_is_choice(definition.catch_up, CATCH_UP) and _is_choice(definition.overlap, OVERLAP)):
         return False
@@ -247,7 +247,7 @@ def is_schedule_definition(definition: object) -> bool:
 def check_event_v2(event: EventV2) -> None:
     """Validate a schedule or result event's fields without reference to other records."""
     if not (is_time(event.at) and _VALIDATORS[event.event_type](event)):
-        raise refuse("invalid_payload", "invalid_event", event.event_type)
+        raise journal_error("invalid_payload", "invalid_event", event.event_type)
 
 
 def _is_choice(value: object, allowed: tuple[str, ...]) -> bool:
@@ -276,7 +276,7 @@ def _is_valid_cancelled(event: ScheduleCancelled) -> bool:
 
 
 def _is_valid_result(event: ResultRecorded) -> bool:
-    return is_id(event.job_id) and is_seq(event.expected_revision) and not holds_opaque(event.result)
+    return is_id(event.job_id) and is_seq(event.expected_revision) and not contains_bytes(event.result)
 
 
 def _has_valid_state(event: ScheduleCheckpoint | ScheduleState) -> bool:

@@ -12,9 +12,9 @@ from dataclasses import dataclass, fields
 from math import isfinite
 from typing import Any, ClassVar, Final, Literal, TypeAlias
 
-from .domain import is_id, is_key, is_name, is_time, is_u64
-from .errors import refuse
-from .limits import READING, ValueLimits
+from .errors import journal_error
+from .limits import READ_LIMITS, ValueLimits
+from .validators import is_id, is_key, is_name, is_time, is_u64
 from .value import Value, decode_value, encode_value
 
 SCHEMA: Final = 1
@@ -70,16 +70,16 @@ _KEYS: Final = {kind: frozenset(f.name for f in fields(cls)) for kind, cls in CL
 
 
 def decode_extension(
-    record_type: int, schema: int, payload: bytes | memoryview, limits: ValueLimits = READING
+    record_type: int, schema: int, payload: bytes | memoryview, limits: ValueLimits = READ_LIMITS
 ) -> Extension:
     """Decode an extension record's payload. Its JSON body is parsed later, when the record is applied."""
     if record_type not in CLASSES:
-        raise refuse("unsupported_semantics", "unknown_event_type", record_type)
+        raise journal_error("unsupported_semantics", "unknown_event_type", record_type)
     if schema != SCHEMA:
-        raise refuse("unsupported_semantics", "unsupported_payload_schema", record_type, schema)
+        raise journal_error("unsupported_semantics", "unsupported_payload_schema", record_type, schema)
     value = decode_value(payload, limits)
     if type(value) is not dict or value.keys() != _KEYS[record_type]:
-        raise refuse("invalid_payload", "invalid_extension", record_type)
+        raise journal_error("invalid_payload", "invalid_extension", record_type)
     arguments: dict[str, Any] = dict(value)
     extension = CLASSES[record_type](**arguments)
     check_extension(extension)
@@ -97,13 +97,15 @@ def encode_body(content: object) -> bytes:
     try:
         text = json.dumps(content, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
     except RecursionError:
-        raise refuse("argument", "invalid_extension", "nested too deeply") from None
+        raise journal_error("argument", "invalid_extension", "nested too deeply") from None
     try:
         body = text.encode()
     except UnicodeEncodeError:
-        raise refuse("argument", "invalid_extension", "lone surrogate cannot be encoded as UTF-8") from None
+        raise journal_error(
+            "argument", "invalid_extension", "lone surrogate cannot be encoded as UTF-8"
+        ) from None
     if len(body) > MAX_BODY_BYTES:
-        raise refuse("argument", "extension_body_too_large", len(body), MAX_BODY_BYTES)
+        raise journal_error("argument", "extension_body_too_large", len(body), MAX_BODY_BYTES)
     return body
 
 
@@ -115,7 +117,7 @@ def decode_body(body: bytes) -> Any:
         if "\\u" in text:  # Reject escaped lone surrogates, which could not be encoded again.
             json.dumps(content, ensure_ascii=False).encode()
     except (ValueError, RecursionError):
-        raise refuse("invalid_payload", "invalid_extension", "json") from None
+        raise journal_error("invalid_payload", "invalid_extension", "json") from None
     return content
 
 
@@ -135,7 +137,7 @@ _JSON: Final = json.JSONDecoder(parse_constant=_reject_number, parse_float=_pars
 def check_extension(extension: Extension) -> None:
     """Validate an extension record's fields without parsing its JSON body or reading other records."""
     if not _VALIDATORS[extension.record_type](extension):
-        raise refuse("invalid_payload", "invalid_extension", extension.record_type)
+        raise journal_error("invalid_payload", "invalid_extension", extension.record_type)
 
 
 def _is_body(body: object) -> bool:

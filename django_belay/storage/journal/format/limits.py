@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from .errors import refuse
+from .errors import journal_error
 
 MAX_U64: Final = 2**64 - 1
 MAX_TIME: Final = 2**63 - 1
@@ -40,8 +40,8 @@ class ValueLimits:
             and self.encoded_bytes >= 0
         )
         if not is_valid:
-            raise refuse("argument", "invalid_options", "value limits")
+            raise journal_error("argument", "invalid_options", "value limits")
 
 
-READING: Final = ValueLimits()
-INSERTING: Final = ValueLimits(depth=32, nodes=10_000, encoded_bytes=1_048_576)
+READ_LIMITS: Final = ValueLimits()
+INSERT_LIMITS: Final = ValueLimits(depth=32, nodes=10_000, encoded_bytes=1_048_576)

@@ -9,10 +9,10 @@ import struct
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias, cast
 
-from .domain import is_id, is_seq, is_time, is_u64
-from .errors import refuse
+from .errors import journal_error
 from .limits import MAX_MANIFEST_BYTES, MAX_SEALED_BYTES, ValueLimits
-from .metadata import check_crc, check_length, sealed
+from .metadata import append_crc, check_crc, check_length
+from .validators import is_id, is_seq, is_time, is_u64
 from .value import Value, decode_value, encode_value
 
 HEAD: Final = struct.Struct(">4sB3sI")
@@ -59,7 +59,7 @@ class Retention:
         return max(self.amount, 1) * (3_600_000 if self.unit == "hours" else 60_000)
 
     @property
-    def written(self) -> Retention:
+    def rounded(self) -> Retention:
         """The retention period rounded up to whole hours, which is how new manifests store it."""
         milliseconds = self.milliseconds
         if milliseconds is None:
@@ -106,12 +106,14 @@ class Manifest:
     availability_frontier: int | None = None
 
 
-def first_manifest(*, store_id: bytes, epoch_id: bytes, captured_at: int, retention: Retention) -> Manifest:
+def make_initial_manifest(
+    *, store_id: bytes, epoch_id: bytes, captured_at: int, retention: Retention
+) -> Manifest:
     """Return the manifest for a new, empty store."""
     return Manifest(
         base_segments=(), captured_at=captured_at, epoch_id=epoch_id, source_epoch_id=None,
         source_frontier=0, source_segments=(), store_id=store_id, tail_first_sequence=1,
-        tail_segment_id=1, terminal_retention=retention.written,
+        tail_segment_id=1, terminal_retention=retention.rounded,
     )  # fmt: skip
 
 
@@ -134,29 +136,29 @@ def encode_manifest(manifest: Manifest) -> bytes:
         value[_FRONTIER] = manifest.availability_frontier
     body = encode_value(value, _LIMITS)
     if len(body) > MAX_MANIFEST_BYTES - FRAMING_BYTES:
-        raise refuse("resource_limit", "manifest_length", len(body))
-    encoded = sealed(HEAD.pack(b"TAYM", 1, b"\x00\x00\x00", len(body)) + body)
+        raise journal_error("resource_limit", "manifest_length", len(body))
+    encoded = append_crc(HEAD.pack(b"TAYM", 1, b"\x00\x00\x00", len(body)) + body)
     decode_manifest(encoded)
     return encoded
 
 
 def decode_manifest(data: bytes | memoryview) -> Manifest:
     if len(data) > MAX_MANIFEST_BYTES:
-        raise refuse("physical_corruption", "metadata_length", len(data))
+        raise journal_error("physical_corruption", "metadata_length", len(data))
     check_length(data, FRAMING_BYTES, exact=False)
     check_crc(data)
     magic, version, reserved, length = HEAD.unpack_from(data)
     if (magic, version, reserved) != (b"TAYM", 1, b"\x00\x00\x00"):
-        raise refuse("physical_corruption", "manifest_format")
+        raise journal_error("physical_corruption", "manifest_format")
     if length != len(data) - FRAMING_BYTES:
-        raise refuse("physical_corruption", "manifest_length", length)
+        raise journal_error("physical_corruption", "manifest_length", length)
     value = decode_value(bytes(data[HEAD.size : -4]), _LIMITS)
     if type(value) is not dict or value.keys() - {_FRONTIER} != _REQUIRED:
-        raise refuse("physical_corruption", "manifest_keys")
+        raise journal_error("physical_corruption", "manifest_keys")
     return _from_map(value)
 
 
-def retention_of(value: Value) -> Retention:
+def parse_retention(value: Value) -> Retention:
     """Parse a stored retention period. An unrecognized value is an error, never unlimited retention."""
     if type(value) is str and value == "infinity":
         return INFINITY
@@ -165,28 +167,28 @@ def retention_of(value: Value) -> Retention:
         maximum = {"hours": MAX_HOURS, "minutes": MAX_MINUTES}.get(unit, -1)
         if type(amount) is int and 0 <= amount <= maximum:
             return Retention(unit=cast(Literal["hours", "minutes"], unit), amount=amount)
-    raise refuse("physical_corruption", "terminal_retention")
+    raise journal_error("physical_corruption", "terminal_retention")
 
 
 def _from_map(value: dict[str, Value]) -> Manifest:
-    retention = retention_of(value["terminal_retention"])
+    retention = parse_retention(value["terminal_retention"])
     bases = _parse_entries(value["base_segments"], _BASE_KEYS)
     sources = _parse_entries(value["source_segments"], _SOURCE_KEYS)
     tail_id, tail_first = value["tail_segment_id"], value["tail_first_sequence"]
     store_id, epoch_id, source_id = value["store_id"], value["epoch_id"], value["source_epoch_id"]
     frontier, orders, captured = value["source_frontier"], value.get(_FRONTIER), value["captured_at"]
     if not (is_seq(tail_id) and is_seq(tail_first)):
-        raise refuse("physical_corruption", "manifest_fields")
+        raise journal_error("physical_corruption", "manifest_fields")
     if not (is_id(store_id) and is_id(epoch_id)):
-        raise refuse("physical_corruption", "manifest_id")
+        raise journal_error("physical_corruption", "manifest_id")
     if not (source_id is None or is_id(source_id)):
-        raise refuse("physical_corruption", "source_epoch")
+        raise journal_error("physical_corruption", "source_epoch")
     if not is_u64(frontier):
-        raise refuse("physical_corruption", "source_frontier")
+        raise journal_error("physical_corruption", "source_frontier")
     if not (orders is None or is_u64(orders)):
-        raise refuse("physical_corruption", _FRONTIER)
+        raise journal_error("physical_corruption", _FRONTIER)
     if not is_time(captured):
-        raise refuse("physical_corruption", "captured_at")
+        raise journal_error("physical_corruption", "captured_at")
     return Manifest(
         source_segments=_parse_sources(sources), base_segments=_parse_bases(bases, tail_id, tail_first),
         captured_at=captured, epoch_id=epoch_id, source_epoch_id=source_id, source_frontier=frontier,
@@ -200,7 +202,7 @@ _Entries: TypeAlias = "list[dict[str, Value]]"
 
 def _parse_entries(value: Value, keys: frozenset[str]) -> _Entries:
     if type(value) is not list or any(type(item) is not dict or item.keys() != keys for item in value):
-        raise refuse("physical_corruption", "manifest_entries")
+        raise journal_error("physical_corruption", "manifest_entries")
     return cast(_Entries, value)
 
 
@@ -209,7 +211,7 @@ def _parse_sources(entries: _Entries) -> tuple[SourceSegment, ...]:
     for number, entry in enumerate(entries, start=1):
         segment_id, digest = entry["id"], entry["digest"]
         if type(segment_id) is not int or segment_id != number or not _is_digest(digest):
-            raise refuse("physical_corruption", "source_segments")
+            raise journal_error("physical_corruption", "source_segments")
         result.append(SourceSegment(sha256=cast(bytes, digest), segment_id=number))
     return tuple(result)
 
@@ -222,9 +224,9 @@ def _parse_bases(entries: _Entries, tail_id: int, tail_first: int) -> tuple[Base
         first, last = entry["first_sequence"], entry["last_sequence"]
         is_valid = type(segment_id) is int and segment_id == number and _is_digest(digest)
         if not (is_valid and is_seq(first) and is_seq(last) and first == next_sequence and last >= first):
-            raise refuse("physical_corruption", "base_segments")
+            raise journal_error("physical_corruption", "base_segments")
         if type(size) is not int or not 64 <= size <= MAX_SEALED_BYTES:
-            raise refuse("physical_corruption", "base_segments")
+            raise journal_error("physical_corruption", "base_segments")
         next_sequence = last + 1
         result.append(
             BaseSegment(
@@ -236,7 +238,7 @@ def _parse_bases(entries: _Entries, tail_id: int, tail_first: int) -> tuple[Base
             )
         )
     if (tail_id, tail_first) != (len(entries) + 1, next_sequence):
-        raise refuse("physical_corruption", "base_segments")
+        raise journal_error("physical_corruption", "base_segments")
     return tuple(result)
 
 

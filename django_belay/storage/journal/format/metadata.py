@@ -14,8 +14,8 @@ from typing import Final
 
 from crc32c import crc32c
 
-from .domain import ZERO_ID, is_id
-from .errors import refuse
+from .errors import journal_error
+from .validators import ZERO_ID, is_id
 
 MARKER: Final = struct.Struct(">4sB3s16sI")
 CURRENT: Final = struct.Struct(">4sB3s16s16s32sI")
@@ -36,8 +36,8 @@ class Current:
 def encode_marker(store_id: bytes) -> bytes:
     """Encode the contents of the STORE-V2 file."""
     if not is_id(store_id):
-        raise refuse("argument", "store_id")
-    return sealed(b"TAY2\x01\x00\x00\x00" + store_id)
+        raise journal_error("argument", "store_id")
+    return append_crc(b"TAY2\x01\x00\x00\x00" + store_id)
 
 
 def decode_marker(data: bytes | memoryview) -> bytes:
@@ -46,16 +46,16 @@ def decode_marker(data: bytes | memoryview) -> bytes:
     check_crc(data)
     magic, version, reserved, store_id, _ = MARKER.unpack(data)
     if (magic, version, reserved) != (b"TAY2", 1, b"\x00\x00\x00"):
-        raise refuse("physical_corruption", "marker_format")
+        raise journal_error("physical_corruption", "marker_format")
     if store_id == ZERO_ID:
-        raise refuse("physical_corruption", "store_id")
+        raise journal_error("physical_corruption", "store_id")
     return bytes(store_id)
 
 
 def encode_current(current: Current) -> bytes:
     if not (is_id(current.store_id) and is_id(current.epoch_id) and len(current.manifest_sha256) == 32):
-        raise refuse("argument", "current_fields")
-    return sealed(b"TAYC\x01\x00\x00\x00" + current.store_id + current.epoch_id + current.manifest_sha256)
+        raise journal_error("argument", "current_fields")
+    return append_crc(b"TAYC\x01\x00\x00\x00" + current.store_id + current.epoch_id + current.manifest_sha256)
 
 
 def decode_current(data: bytes | memoryview) -> Current:
@@ -63,13 +63,13 @@ def decode_current(data: bytes | memoryview) -> Current:
     check_crc(data)
     magic, version, reserved, store_id, epoch_id, digest, _ = CURRENT.unpack(data)
     if (magic, version, reserved) != (b"TAYC", 1, b"\x00\x00\x00"):
-        raise refuse("physical_corruption", "current_format")
+        raise journal_error("physical_corruption", "current_format")
     if ZERO_ID in (store_id, epoch_id):
-        raise refuse("physical_corruption", "current_fields")
+        raise journal_error("physical_corruption", "current_fields")
     return Current(store_id=store_id, epoch_id=epoch_id, manifest_sha256=digest)
 
 
-def sealed(body: bytes) -> bytes:
+def append_crc(body: bytes) -> bytes:
     """Return ``body`` followed by its CRC32C checksum."""
     return body + _CRC.pack(crc32c(body))
 
@@ -77,10 +77,10 @@ def sealed(body: bytes) -> bytes:
 def check_length(data: bytes | memoryview, size: int, *, exact: bool) -> None:
     """Reject a metadata file of the wrong size."""
     if len(data) < size or (exact and len(data) != size):
-        raise refuse("physical_corruption", "metadata_length", len(data))
+        raise journal_error("physical_corruption", "metadata_length", len(data))
 
 
 def check_crc(data: bytes | memoryview) -> None:
     """Verify the checksum in the last four bytes of a metadata file."""
     if crc32c(bytes(data[:-4])) != _CRC.unpack_from(data, len(data) - 4)[0]:
-        raise refuse("physical_corruption", "metadata_checksum")
+        raise journal_error("physical_corruption", "metadata_checksum")

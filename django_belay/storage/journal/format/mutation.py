@@ -18,8 +18,7 @@ import struct
 from typing import Final
 
 from .definition import match_definition
-from .domain import ZERO_ID, is_seq
-from .errors import refuse
+from .errors import journal_error
 from .event_v1 import (
     BODY_KEYS,
     Available,
@@ -29,52 +28,53 @@ from .event_v1 import (
     JobEvent,
     Retried,
     Started,
-    body_fields,
     check_event,
     event_from_fields,
+    get_body_fields,
 )
-from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, MAX_U64, READING, ValueLimits
-from .template import Template, map_of, text
+from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, MAX_U64, READ_LIMITS, ValueLimits
+from .template import Template, map_header, text
+from .validators import ZERO_ID, is_seq
 from .value import Value, decode_value, encode_value
 
 PREFIX: Final = struct.Struct(">16sBQQQ")
 PREFIX_BYTES: Final = 41
 _ORDERED: Final = frozenset({1, 2, 6})
 
-_AVAILABLE: Final = Template(map_of(2) + text("availability_order") + b"\x04", text("due_at") + b"\x04")
-_STARTED: Final = Template(map_of(2) + text("attempt") + b"\x04", text("cycle_token") + b"\x04")
+_AVAILABLE: Final = Template(map_header(2) + text("availability_order") + b"\x04", text("due_at") + b"\x04")
+_STARTED: Final = Template(map_header(2) + text("attempt") + b"\x04", text("cycle_token") + b"\x04")
 _SUCCEEDED: Final = Template(
-    map_of(6) + text("diagnostic") + b"\x00" + text("disposition") + b"\x04" + bytes(8)
+    map_header(6) + text("diagnostic") + b"\x00" + text("disposition") + b"\x04" + bytes(8)
     + text("execution_token") + b"\x04",
     text("next_attempt") + b"\x00" + text("next_due_at") + b"\x00" + text("outcome") + b"\x04" + bytes(8),
     ends_with_number=False,
 )  # fmt: skip
-_DIAGNOSED: Final = map_of(6) + text("diagnostic") + map_of(2) + text("code") + b"\x04"
+_DIAGNOSED: Final = map_header(6) + text("diagnostic") + map_header(2) + text("code") + b"\x04"
 _TO_TOKEN: Final = text("execution_token") + b"\x04"
 _VERSION: Final = text("version") + b"\x04" + (1).to_bytes(8) + text("disposition") + b"\x04"
 _RETRYING: Final = Template(
     _DIAGNOSED, _VERSION, _TO_TOKEN, text("next_attempt") + b"\x04",
     text("next_due_at") + b"\x04", text("outcome") + b"\x04",
 )  # fmt: skip
-_CANCELLED: Final = Template(map_of(1) + text("execution_token") + b"\x04")
-_CANCELLED_WAITING: Final = map_of(1) + text("execution_token") + b"\x00"
+_CANCELLED: Final = Template(map_header(1) + text("execution_token") + b"\x04")
+_CANCELLED_WAITING: Final = map_header(1) + text("execution_token") + b"\x00"
 _RETRIED: Final = Template(
-    map_of(3) + text("availability_order") + b"\x04", text("mode") + b"\x04", text("new_due_at") + b"\x04"
+    map_header(3) + text("availability_order") + b"\x04", text("mode") + b"\x04", text("new_due_at") + b"\x04"
 )
 _ORDER: Final = Template(
-    map_of(3) + text("availability_order") + b"\x04", text("definition"), ends_with_number=False
+    map_header(3) + text("availability_order") + b"\x04", text("definition"), ends_with_number=False
 )
-_UNORDERED: Final = map_of(3) + text("availability_order") + b"\x00" + text("definition")
+_UNORDERED: Final = map_header(3) + text("availability_order") + b"\x00" + text("definition")
 _ELIGIBLE: Final = Template(text("eligible_at") + b"\x04")
 
 
-def decode_mutation(payload: bytes, limits: ValueLimits = READING) -> JobEvent:
+def decode_mutation(payload: bytes, limits: ValueLimits = READ_LIMITS) -> JobEvent:
     """Decode a mutation record's payload into a job event."""
     size = len(payload)
     if size < PREFIX_BYTES:
-        raise refuse("invalid_payload", "invalid_mutation", size)
+        raise journal_error("invalid_payload", "invalid_mutation", size)
     if size > MAX_PAYLOAD_BYTES:
-        raise refuse("invalid_payload", "payload_too_large", size)
+        raise journal_error("invalid_payload", "payload_too_large", size)
     # A short payload cannot exceed the node or byte limits, so the fast path only has to check depth.
     if size <= limits.nodes and size <= limits.binary_bytes and limits.depth >= 64:
         event = _match(payload)
@@ -88,13 +88,13 @@ def encode_mutation(event: JobEvent) -> bytes:
     check_event(event)
     expected = event.expected_revision
     if expected >= MAX_U64:
-        raise refuse("invalid_payload", "revision", expected)
+        raise journal_error("invalid_payload", "revision", expected)
     order = getattr(event, "availability_order", None)
     _check_order(event.kind, order, event.at, getattr(event, "eligible_at", None))
     prefix = PREFIX.pack(event.job_id, event.kind, expected, expected + 1, event.at)
     payload = prefix + _encode_body(event)
     if len(payload) > MAX_PAYLOAD_BYTES:
-        raise refuse("invalid_payload", "payload_too_large", len(payload))
+        raise journal_error("invalid_payload", "payload_too_large", len(payload))
     return payload
 
 
@@ -108,7 +108,7 @@ def _encode_body(event: JobEvent) -> bytes:
         return _encode_inserted_body(event)  # type: ignore[arg-type]
     if kind is Finished and event.outcome == 0:  # type: ignore[union-attr]
         return _SUCCEEDED.pack(event.execution_token)  # type: ignore[union-attr, arg-type]
-    fields = body_fields(event)
+    fields = get_body_fields(event)
     if event.kind in _ORDERED:
         fields["availability_order"] = event.availability_order  # type: ignore[union-attr]
     return encode_value(fields)
@@ -123,17 +123,17 @@ def _encode_inserted_body(event: Inserted) -> bytes:
 def _decode_full(payload: bytes, limits: ValueLimits) -> JobEvent:
     job_id, kind, expected, new, at = PREFIX.unpack_from(payload)
     if kind not in BODY_KEYS:
-        raise refuse("invalid_payload", "mutation_kind", kind)
+        raise journal_error("invalid_payload", "mutation_kind", kind)
     body = decode_value(payload[PREFIX_BYTES:], limits)
     if job_id == ZERO_ID:
-        raise refuse("invalid_payload", "job_id")
+        raise journal_error("invalid_payload", "job_id")
     if expected == MAX_U64 or new != expected + 1 or (expected == 0) != (kind == 1):
-        raise refuse("invalid_payload", "revision", expected, new)
+        raise journal_error("invalid_payload", "revision", expected, new)
     if at > MAX_TIME:
-        raise refuse("invalid_payload", "timestamp", at)
+        raise journal_error("invalid_payload", "timestamp", at)
     keys = BODY_KEYS[kind] | {"availability_order"} if kind in _ORDERED else BODY_KEYS[kind]
     if type(body) is not dict or body.keys() != keys:
-        raise refuse("invalid_payload", "mutation_keys")
+        raise journal_error("invalid_payload", "mutation_keys")
     order = body.pop("availability_order", None)
     _check_order(kind, order, at, body.get("eligible_at"))
     body.update(at=at, expected_revision=expected, job_id=job_id)
@@ -147,7 +147,7 @@ def _check_order(kind: int, order: Value, at: int, eligible_at: Value) -> None:
     # check_event() rejects it afterward.
     due = kind != 1 or (type(eligible_at) in (int, float) and eligible_at <= at)  # type: ignore[operator]
     if not (is_seq(order) if due else order is None):
-        raise refuse("invalid_payload", "availability_order")
+        raise journal_error("invalid_payload", "availability_order")
 
 
 def _match(payload: bytes) -> JobEvent | None:

@@ -24,7 +24,7 @@ from typing import Final, Literal
 
 from crc32c import crc32c
 
-from .errors import refuse
+from .errors import journal_error
 from .limits import MAX_PAYLOAD_BYTES
 
 MAGIC: Final = b"TAY\x00"
@@ -48,7 +48,7 @@ class Record:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Decoded:
+class DecodedRecord:
     """A decoded record and the input bytes that follow it."""
 
     record: Record
@@ -57,7 +57,7 @@ class Decoded:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Incomplete:
+class IncompleteRecord:
     """The result of decoding a truncated record. It does not imply that the record is safe to discard."""
 
     stage: Literal["header", "payload", "checksum"]
@@ -72,18 +72,18 @@ class Incomplete:
 
 def decode_record(
     data: bytes | memoryview, *, max_payload_bytes: int = MAX_PAYLOAD_BYTES
-) -> Decoded | Incomplete:
-    """Decode the first record in ``data``, or return ``Incomplete`` if the record is truncated.
+) -> DecodedRecord | IncompleteRecord:
+    """Decode the first record in ``data``, or return ``IncompleteRecord`` if the record is truncated.
 
     Raises:
         JournalError: The record is corrupt, unsupported or larger than ``max_payload_bytes``.
     """
     if not isinstance(data, bytes | bytearray | memoryview):
-        raise refuse("argument", "invalid_argument", "input")
+        raise journal_error("argument", "invalid_argument", "input")
     check_payload_budget(max_payload_bytes)
     view = memoryview(data)
     if bytes(view[:4]) != MAGIC[: len(view[:4])]:
-        raise refuse("physical_corruption", "invalid_magic")
+        raise journal_error("physical_corruption", "invalid_magic")
     if len(view) < 5:
         return _short_header(view)
     check_version(view[4])
@@ -92,7 +92,7 @@ def decode_record(
     record_type, schema, sequence, length = check_header(view[:HEADER_BYTES], max_payload_bytes)
     size = OVERHEAD_BYTES + length
     if len(view) < size:
-        return Incomplete(
+        return IncompleteRecord(
             stage="payload" if len(view) < HEADER_BYTES + length else "checksum",
             available_bytes=len(view),
             missing_bytes=size - len(view),
@@ -105,31 +105,31 @@ def decode_record(
     payload = bytes(view[HEADER_BYTES : HEADER_BYTES + length])
     (stored,) = CRC.unpack_from(view, HEADER_BYTES + length)
     if crc32c(payload, crc32c(bytes(view[:20]))) != stored:
-        raise refuse("physical_corruption", "record_checksum")
+        raise journal_error("physical_corruption", "record_checksum")
     record = Record(record_type=record_type, payload_schema=schema, sequence=sequence, payload=payload)
-    return Decoded(record=record, remainder=view[size:], size=size)
+    return DecodedRecord(record=record, remainder=view[size:], size=size)
 
 
 def check_version(version: int) -> None:
     """Reject format versions other than 1. Call this before reading the other header fields."""
     if version == 0:
-        raise refuse("physical_corruption", "invalid_format", 0)
+        raise journal_error("physical_corruption", "invalid_format", 0)
     if version != 1:
-        raise refuse("unsupported_physical", "format", version)
+        raise journal_error("unsupported_physical", "format", version)
 
 
 def check_header(header: bytes | memoryview, max_payload_bytes: int) -> tuple[int, int, int, int]:
     """Validate a record header and return (type, schema, sequence number, payload length)."""
     _, _, record_type, flags, schema, sequence, length, crc = HEADER.unpack(header)
     if crc32c(bytes(header[:20])) != crc:
-        raise refuse("physical_corruption", "header_checksum")
+        raise journal_error("physical_corruption", "header_checksum")
     _check_fields(record_type, flags, schema, sequence, length)
     if length > max_payload_bytes:
-        raise refuse("resource_limit", "resource_limit", length, max_payload_bytes)
+        raise journal_error("resource_limit", "resource_limit", length, max_payload_bytes)
     return record_type, schema, sequence, length
 
 
-def frame(record_type: int, schema: int, sequence: int, payload: bytes) -> bytes:
+def pack_record(record_type: int, schema: int, sequence: int, payload: bytes) -> bytes:
     """Encode a record. The fields are not validated because this runs for every write."""
     prefix = PREFIX.pack(MAGIC, 1, record_type, 0, schema, sequence, len(payload))
     header_crc = crc32c(prefix)
@@ -139,21 +139,21 @@ def frame(record_type: int, schema: int, sequence: int, payload: bytes) -> bytes
 def check_payload_budget(budget: object) -> None:
     """Reject a payload size limit that is not between 0 and 16 MiB."""
     if type(budget) is not int or not 0 <= budget <= MAX_PAYLOAD_BYTES:
-        raise refuse("argument", "invalid_options", "invalid_max_decode_payload_bytes")
+        raise journal_error("argument", "invalid_options", "invalid_max_decode_payload_bytes")
 
 
 def _check_fields(record_type: int, flags: int, schema: int, sequence: int, length: int) -> None:
     if flags:
-        raise refuse("unsupported_physical", "flags", flags)
+        raise journal_error("unsupported_physical", "flags", flags)
     if record_type in (0, 255):
-        raise refuse("physical_corruption", "reserved_type", record_type)
+        raise journal_error("physical_corruption", "reserved_type", record_type)
     if schema == 0:
-        raise refuse("physical_corruption", "invalid_schema", 0)
+        raise journal_error("physical_corruption", "invalid_schema", 0)
     if sequence == 0:
-        raise refuse("physical_corruption", "invalid_sequence", 0)
+        raise journal_error("physical_corruption", "invalid_sequence", 0)
     if length > MAX_PAYLOAD_BYTES:
-        raise refuse("physical_corruption", "payload_length_exceeds_format", length, MAX_PAYLOAD_BYTES)
+        raise journal_error("physical_corruption", "payload_length_exceeds_format", length, MAX_PAYLOAD_BYTES)
 
 
-def _short_header(view: memoryview) -> Incomplete:
-    return Incomplete(stage="header", available_bytes=len(view), missing_bytes=HEADER_BYTES - len(view))
+def _short_header(view: memoryview) -> IncompleteRecord:
+    return IncompleteRecord(stage="header", available_bytes=len(view), missing_bytes=HEADER_BYTES - len(view))

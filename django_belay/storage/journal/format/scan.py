@@ -10,9 +10,9 @@ from crc32c import crc32c
 
 from django_belay.exceptions import JournalError
 
-from .errors import located, refuse
+from .errors import journal_error, with_location
 from .limits import MAX_ACTIVE_BYTES, MAX_PAYLOAD_BYTES, MAX_SEALED_BYTES, MAX_SEGMENT_RECORDS
-from .record import CRC, HEADER, MAGIC, OVERHEAD_BYTES, Incomplete, decode_record
+from .record import CRC, HEADER, MAGIC, OVERHEAD_BYTES, IncompleteRecord, decode_record
 from .record import HEADER_BYTES as RECORD_HEADER_BYTES
 from .segment import (
     FOOTER_BYTES,
@@ -28,7 +28,7 @@ CHUNK_BYTES: Final = 1 << 20
 ReadAt: TypeAlias = Callable[[int, int], bytes]
 
 
-class Scanned(NamedTuple):
+class ScannedRecord(NamedTuple):
     """A record and its file offset. This is a tuple for speed, as opening a store can read millions."""
 
     record_type: int
@@ -73,14 +73,14 @@ class SegmentScan:
         *,
         expected_id: int,
         expected_store: bytes | None,
-        highest: bool,
+        is_last: bool,
         max_payload_bytes: int = MAX_PAYLOAD_BYTES,
     ) -> None:
         self._read_at = read_at
         self._size = size
         self._expected_id = expected_id
         self._expected_store = expected_store
-        self._is_last = highest
+        self._is_last = is_last
         self._budget = max_payload_bytes
         self._buffer = b""
         self._buffer_offset = 0  # File offset of the buffer's first byte.
@@ -90,7 +90,7 @@ class SegmentScan:
         self.header: SegmentHeader | None = None
         self.summary: SegmentSummary | None = None
 
-    def __iter__(self) -> Iterator[Scanned]:
+    def __iter__(self) -> Iterator[ScannedRecord]:
         header = self._read_header()
         first = header.first_sequence
         unpack, header_bytes, overhead = HEADER.unpack_from, RECORD_HEADER_BYTES, OVERHEAD_BYTES
@@ -123,7 +123,7 @@ class SegmentScan:
                 at = end + 4
                 self.position = self._buffer_offset + at
                 self.count += 1
-                yield Scanned(kind, schema, sequence, payload, offset)
+                yield ScannedRecord(kind, schema, sequence, payload, offset)
             if self.position == start and not self._refill_record(at):
                 self._raise_record_error()
 
@@ -236,12 +236,12 @@ class SegmentScan:
         self._fill(self.position, min(remaining, RECORD_HEADER_BYTES))
         try:
             decoded = decode_record(self._buffer[:RECORD_HEADER_BYTES], max_payload_bytes=self._budget)
-            if isinstance(decoded, Incomplete) and decoded.record_bytes is not None:
+            if isinstance(decoded, IncompleteRecord) and decoded.record_bytes is not None:
                 self._fill(self.position, min(remaining, decoded.record_bytes))
                 decoded = decode_record(self._buffer[: decoded.record_bytes], max_payload_bytes=self._budget)
         except JournalError as error:
-            raise located(error, offset=self.position) from None
-        if isinstance(decoded, Incomplete):
+            raise with_location(error, offset=self.position) from None
+        if isinstance(decoded, IncompleteRecord):
             missing = decoded.missing_bytes
             raise self._incomplete("incomplete_record", decoded.stage, remaining, remaining + missing)
         assert self.header is not None
@@ -256,7 +256,7 @@ class SegmentScan:
         return self._error("physical_corruption", "sealed_history_error", name)
 
     def _error(self, kind: str, name: str, *details: object) -> JournalError:
-        return refuse(kind, name, *details, offset=self.position)
+        return journal_error(kind, name, *details, offset=self.position)
 
     def _fill(self, position: int, size: int) -> None:
         """Make the buffer start at ``position`` and hold at least ``size`` bytes of the file."""

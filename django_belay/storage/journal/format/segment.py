@@ -43,10 +43,10 @@ from typing import Final
 
 from crc32c import crc32c
 
-from .domain import ZERO_ID
-from .errors import refuse
+from .errors import journal_error
 from .limits import MAX_SEGMENT_RECORDS, MAX_U64
-from .metadata import sealed
+from .metadata import append_crc
+from .validators import ZERO_ID
 
 HEADER_MAGIC: Final = b"TAYS"
 FOOTER_MAGIC: Final = b"TAYF"
@@ -82,7 +82,7 @@ class SegmentFooter:
 def encode_header(header: SegmentHeader) -> bytes:
     _check_header_fields(header.segment_id, header.first_sequence, header.store_id)
     body = HEADER.pack(HEADER_MAGIC, 1, 0, 0, header.segment_id, header.first_sequence, header.store_id, 0)
-    return sealed(body[:-4])
+    return append_crc(body[:-4])
 
 
 def decode_header(
@@ -95,9 +95,9 @@ def decode_header(
     header = SegmentHeader(segment_id=fields[4], first_sequence=fields[5], store_id=fields[6])
     _check_header_fields(header.segment_id, header.first_sequence, header.store_id)
     if expected_id is not None and header.segment_id != expected_id:
-        raise refuse("physical_corruption", "mismatch", "id", expected_id, header.segment_id)
+        raise journal_error("physical_corruption", "mismatch", "id", expected_id, header.segment_id)
     if expected_store is not None and header.store_id != expected_store:
-        raise refuse(
+        raise journal_error(
             "physical_corruption", "mismatch", "store_id", expected_store.hex(), header.store_id.hex()
         )
     return header
@@ -109,7 +109,7 @@ def encode_footer(footer: SegmentFooter) -> bytes:
         FOOTER_MAGIC, 1, 0, 0, footer.segment_id, footer.first_sequence, footer.last_sequence,
         footer.record_count, footer.store_id, footer.segment_crc, 0,
     )[:-4]  # fmt: skip
-    return sealed(body)
+    return append_crc(body)
 
 
 def decode_footer(data: bytes | memoryview, *, observed: SegmentFooter) -> SegmentFooter:
@@ -120,7 +120,7 @@ def decode_footer(data: bytes | memoryview, *, observed: SegmentFooter) -> Segme
     view = memoryview(data)
     check_block(view, FOOTER_MAGIC, FOOTER_BYTES)
     if len(view) > FOOTER_BYTES:
-        raise refuse("physical_corruption", "trailing_footer_bytes", len(view) - FOOTER_BYTES)
+        raise journal_error("physical_corruption", "trailing_footer_bytes", len(view) - FOOTER_BYTES)
     fields = FOOTER.unpack_from(view)
     footer = SegmentFooter(
         segment_id=fields[4], first_sequence=fields[5], last_sequence=fields[6], record_count=fields[7],
@@ -130,44 +130,44 @@ def decode_footer(data: bytes | memoryview, *, observed: SegmentFooter) -> Segme
     _compare("id", observed.segment_id, footer.segment_id)
     _compare("first_sequence", observed.first_sequence, footer.first_sequence)
     if footer.store_id == ZERO_ID:
-        raise refuse("physical_corruption", "invalid_store_id")
+        raise journal_error("physical_corruption", "invalid_store_id")
     _compare("store_id", observed.store_id.hex(), footer.store_id.hex())
     _check_record_count(footer)
     _compare("record_count", observed.record_count, footer.record_count)
     _compare("last_sequence", observed.last_sequence, footer.last_sequence)
     if footer.segment_crc != observed.segment_crc:
-        raise refuse("physical_corruption", "segment_crc")
+        raise journal_error("physical_corruption", "segment_crc")
     return footer
 
 
 def check_block(view: memoryview, magic: bytes, size: int) -> None:
     """Validate the magic bytes, version, length, checksum and flags of a header or footer."""
     if bytes(view[:4]) != magic[: len(view[:4])]:
-        raise refuse("physical_corruption", "invalid_magic")
+        raise journal_error("physical_corruption", "invalid_magic")
     if len(view) < 5:
-        raise refuse("incomplete_tail", "incomplete", len(view), size)
+        raise journal_error("incomplete_tail", "incomplete", len(view), size)
     if view[4] == 0:
-        raise refuse("physical_corruption", "invalid_version", 0)
+        raise journal_error("physical_corruption", "invalid_version", 0)
     if view[4] != 1:
-        raise refuse("unsupported_physical", "unsupported_version", view[4])
+        raise journal_error("unsupported_physical", "unsupported_version", view[4])
     if len(view) < size:
-        raise refuse("incomplete_tail", "incomplete", len(view), size)
+        raise journal_error("incomplete_tail", "incomplete", len(view), size)
     if crc32c(bytes(view[: size - 4])) != _CRC.unpack_from(view, size - 4)[0]:
-        raise refuse("physical_corruption", "checksum")
+        raise journal_error("physical_corruption", "checksum")
     if view[5]:
-        raise refuse("unsupported_physical", "unsupported_flags", view[5])
+        raise journal_error("unsupported_physical", "unsupported_flags", view[5])
     if view[6] or view[7]:
-        raise refuse("physical_corruption", "reserved_bytes")
+        raise journal_error("physical_corruption", "reserved_bytes")
 
 
 def segment_name(segment_id: int) -> str:
     """Return a segment's file name, such as ``00000000000000000001.tay``."""
     if not 1 <= segment_id <= MAX_U64:
-        raise refuse("argument", "invalid_segment_id", segment_id)
+        raise journal_error("argument", "invalid_segment_id", segment_id)
     return f"{segment_id:020d}.tay"
 
 
-def segment_id_of(name: str) -> int | None:
+def parse_segment_name(name: str) -> int | None:
     """Return the ID in a segment's file name, or None if the name is not a valid segment name."""
     match = _NAME.fullmatch(name)
     if match is None or not name.isascii():
@@ -176,7 +176,7 @@ def segment_id_of(name: str) -> int | None:
     return number if 1 <= number <= MAX_U64 else None
 
 
-def check_topology(segments: list[tuple[int, int, int]]) -> int:
+def check_continuity(segments: list[tuple[int, int, int]]) -> int:
     """Check that segment IDs and sequence numbers have no gaps, and return the next sequence number.
 
     ``segments`` holds (ID, first sequence number, record count) for each segment, in order.
@@ -184,45 +184,45 @@ def check_topology(segments: list[tuple[int, int, int]]) -> int:
     next_sequence = 1
     for expected_id, (segment_id, first, count) in enumerate(segments, start=1):
         if segment_id != expected_id:
-            raise refuse("discovery", "noncontiguous_ids", expected_id, segment_id)
+            raise journal_error("discovery", "noncontiguous_ids", expected_id, segment_id)
         if first != next_sequence:
-            raise refuse("continuity", "first_sequence", segment_id, next_sequence, first)
+            raise journal_error("continuity", "first_sequence", segment_id, next_sequence, first)
         next_sequence = first + count
     return next_sequence
 
 
 def _check_header_fields(segment_id: int, first: int, store_id: bytes) -> None:
     if not 1 <= segment_id <= MAX_U64:
-        raise refuse("physical_corruption", "invalid_segment_id", segment_id)
+        raise journal_error("physical_corruption", "invalid_segment_id", segment_id)
     if not 1 <= first <= MAX_U64:
-        raise refuse("physical_corruption", "invalid_first_sequence", first)
+        raise journal_error("physical_corruption", "invalid_first_sequence", first)
     if len(store_id) != 16 or store_id == ZERO_ID:
-        raise refuse("physical_corruption", "invalid_store_id")
+        raise journal_error("physical_corruption", "invalid_store_id")
 
 
 def _check_footer_fields(footer: SegmentFooter) -> None:
     _check_footer_ranges(footer)
     if footer.store_id == ZERO_ID:
-        raise refuse("physical_corruption", "invalid_store_id")
+        raise journal_error("physical_corruption", "invalid_store_id")
     _check_record_count(footer)
 
 
 def _check_footer_ranges(footer: SegmentFooter) -> None:
     if not 1 <= footer.segment_id <= MAX_U64:
-        raise refuse("physical_corruption", "invalid_segment_id", footer.segment_id)
+        raise journal_error("physical_corruption", "invalid_segment_id", footer.segment_id)
     if not 1 <= footer.first_sequence <= MAX_U64:
-        raise refuse("physical_corruption", "invalid_first_sequence", footer.first_sequence)
+        raise journal_error("physical_corruption", "invalid_first_sequence", footer.first_sequence)
     if not 1 <= footer.last_sequence <= MAX_U64:
-        raise refuse("physical_corruption", "invalid_last_sequence", footer.last_sequence)
+        raise journal_error("physical_corruption", "invalid_last_sequence", footer.last_sequence)
     if not 1 <= footer.record_count <= MAX_SEGMENT_RECORDS:
-        raise refuse("physical_corruption", "invalid_record_count", footer.record_count)
+        raise journal_error("physical_corruption", "invalid_record_count", footer.record_count)
 
 
 def _check_record_count(footer: SegmentFooter) -> None:
     if footer.first_sequence + footer.record_count - 1 != footer.last_sequence:
-        raise refuse("physical_corruption", "count_sequence_relation")
+        raise journal_error("physical_corruption", "count_sequence_relation")
 
 
 def _compare(field: str, expected: object, actual: object) -> None:
     if expected != actual:
-        raise refuse("physical_corruption", "mismatch", field, expected, actual)
+        raise journal_error("physical_corruption", "mismatch", field, expected, actual)

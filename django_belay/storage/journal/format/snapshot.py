@@ -18,12 +18,12 @@ import struct
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-from .definition import JobDefinition, definition_of, match_definition
-from .domain import is_id, is_optional_time, is_seq, is_time
-from .errors import refuse
-from .event_v1 import diagnostic_of, diagnostic_value
-from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, READING, ValueLimits
-from .template import Template, map_of, text
+from .definition import JobDefinition, match_definition, parse_definition
+from .errors import journal_error
+from .event_v1 import parse_diagnostic, serialize_diagnostic
+from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, READ_LIMITS, ValueLimits
+from .template import Template, map_header, text
+from .validators import is_id, is_optional_time, is_seq, is_time
 from .value import Value, decode_value, encode_value
 
 PREFIX: Final = struct.Struct(">16sQQB")
@@ -92,31 +92,31 @@ class Job:
     availability_order: int | None
 
 
-def decode_snapshot(payload: bytes, limits: ValueLimits = READING) -> Job:
+def decode_snapshot(payload: bytes, limits: ValueLimits = READ_LIMITS) -> Job:
     size = len(payload)
     if size > MAX_PAYLOAD_BYTES:
-        raise refuse("invalid_payload", "payload_too_large", size)
+        raise journal_error("invalid_payload", "payload_too_large", size)
     if size < PREFIX.size:
-        raise refuse("invalid_payload", "invalid_snapshot", size)
+        raise journal_error("invalid_payload", "invalid_snapshot", size)
     job_id, revision, cycle, present = PREFIX.unpack_from(payload)
     start = PREFIX.size
     execution: int | None = None
     if present > 1:
-        raise refuse("invalid_payload", "execution_token", present)
+        raise journal_error("invalid_payload", "execution_token", present)
     if present:
         if size < start + TOKEN.size:
-            raise refuse("invalid_payload", "invalid_snapshot", size)
+            raise journal_error("invalid_payload", "invalid_snapshot", size)
         (execution,) = TOKEN.unpack_from(payload, start)
         start += TOKEN.size
         if execution == 0:
-            raise refuse("invalid_payload", "execution_token", 0)
+            raise journal_error("invalid_payload", "execution_token", 0)
     if size <= limits.nodes and size <= limits.binary_bytes and limits.depth >= 64:
         job = _match(payload, start, job_id, revision, cycle, execution)
         if job is not None:
             return job
     value = decode_value(payload[start:], limits)
     if type(value) is not dict or value.keys() != KEYS:
-        raise refuse("invalid_payload", "snapshot_keys")
+        raise journal_error("invalid_payload", "snapshot_keys")
     return _from_map(value, job_id, revision, cycle, execution)
 
 
@@ -129,47 +129,47 @@ def encode_snapshot(job: Job) -> bytes:
             prefix, token, _K_ATTEMPT, _U64.pack(job.attempt),
             _K_ATTEMPTED, _pack_optional(job.attempted_at), _K_ORDER, _pack_optional(job.availability_order),
             _K_COMPLETED, _pack_optional(job.completed_at), _K_DEFINITION, job.definition.encoded,
-            _K_DIAGNOSTIC, encode_value(diagnostic_value(job.diagnostic)),
+            _K_DIAGNOSTIC, encode_value(serialize_diagnostic(job.diagnostic)),
             _K_ELIGIBLE, _pack_optional(job.eligible_at), _K_INSERTED, _U64.pack(job.inserted_at),
             _K_NEXT, _pack_optional(job.next_attempt), _K_STATE, text(job.state),
             _K_TERMINAL, _pack_optional(job.terminal_at),
         )
     )  # fmt: skip
     if len(payload) > MAX_PAYLOAD_BYTES:
-        raise refuse("invalid_payload", "payload_too_large", len(payload))
+        raise journal_error("invalid_payload", "payload_too_large", len(payload))
     return payload
 
 
 def check_job(job: Job) -> None:
     """Check that a job's fields are valid and consistent with its state."""
     if job.state not in STATES:
-        raise refuse("invalid_payload", "snapshot_state")
+        raise journal_error("invalid_payload", "snapshot_state")
     if not is_id(job.job_id):
-        raise refuse("invalid_payload", "job_id")
+        raise journal_error("invalid_payload", "job_id")
     if type(job.definition) is not JobDefinition:
-        raise refuse("invalid_payload", "definition")
+        raise journal_error("invalid_payload", "definition")
     _check_counters(job)
     _check_times(job)
     if not (job.availability_order is None or is_seq(job.availability_order)):
-        raise refuse("invalid_payload", "availability_order")
+        raise journal_error("invalid_payload", "availability_order")
     if not (job.execution is None or (is_seq(job.execution) and job.execution <= job.revision)):
-        raise refuse("invalid_payload", "execution_token")
+        raise journal_error("invalid_payload", "execution_token")
     if not (job.diagnostic is None or (type(job.diagnostic) is int and 1 <= job.diagnostic <= 7)):
-        raise refuse("invalid_payload", "diagnostic")
+        raise journal_error("invalid_payload", "diagnostic")
     _check_terminal(job)
     if not _fields_match_state(job):
-        raise refuse("invalid_payload", "state_fields", job.state)
+        raise journal_error("invalid_payload", "state_fields", job.state)
 
 
 def _check_counters(job: Job) -> None:
     if not (is_seq(job.revision) and is_seq(job.cycle) and job.cycle <= job.revision):
-        raise refuse("invalid_payload", "revision")
+        raise journal_error("invalid_payload", "revision")
     max_attempts = job.definition.max_attempts
     if type(job.attempt) is not int or not 0 <= job.attempt <= max_attempts:
-        raise refuse("invalid_payload", "attempt")
+        raise journal_error("invalid_payload", "attempt")
     next_attempt = job.next_attempt
     if next_attempt is not None and (type(next_attempt) is not int or not 1 <= next_attempt <= max_attempts):
-        raise refuse("invalid_payload", "next_attempt")
+        raise journal_error("invalid_payload", "next_attempt")
 
 
 def _check_times(job: Job) -> None:
@@ -180,7 +180,7 @@ def _check_times(job: Job) -> None:
         and is_optional_time(job.completed_at)
         and is_optional_time(job.terminal_at)
     ):
-        raise refuse("invalid_payload", "timestamp")
+        raise journal_error("invalid_payload", "timestamp")
 
 
 def _check_terminal(job: Job) -> None:
@@ -191,7 +191,7 @@ def _check_terminal(job: Job) -> None:
     else:
         is_valid = job.terminal_at is None
     if not is_valid:
-        raise refuse("invalid_payload", "terminal_at")
+        raise journal_error("invalid_payload", "terminal_at")
 
 
 def _fields_match_state(job: Job) -> bool:
@@ -223,16 +223,16 @@ def _from_map(
 ) -> Job:
     state = value["state"]
     if type(state) is not str or state not in STATES:
-        raise refuse("invalid_payload", "snapshot_state")
+        raise journal_error("invalid_payload", "snapshot_state")
     if not is_id(job_id):
-        raise refuse("invalid_payload", "job_id")
-    definition = definition_of(value["definition"])
+        raise journal_error("invalid_payload", "job_id")
+    definition = parse_definition(value["definition"])
     if definition is None:
-        raise refuse("invalid_payload", "definition")
+        raise journal_error("invalid_payload", "definition")
     fields = {key: value[key] for key in KEYS - {"definition", "diagnostic", "state"}}
     job = Job(
         job_id=job_id, revision=revision, cycle=cycle, execution=execution, definition=definition,
-        diagnostic=diagnostic_of(value["diagnostic"]), state=state,
+        diagnostic=parse_diagnostic(value["diagnostic"]), state=state,
         **fields,  # type: ignore[arg-type]  # Validated by check_job().
     )  # fmt: skip
     check_job(job)
@@ -240,7 +240,7 @@ def _from_map(
 
 
 _U64: Final = struct.Struct(">Q")
-_K_ATTEMPT: Final = map_of(11) + text("attempt") + b"\x04"
+_K_ATTEMPT: Final = map_header(11) + text("attempt") + b"\x04"
 _K_ATTEMPTED: Final = text("attempted_at")
 _K_ORDER: Final = text("availability_order")
 _K_COMPLETED: Final = text("completed_at")
@@ -263,7 +263,7 @@ _COMPLETED_TAIL: Final = Template(
     _K_NEXT + b"\x00" + _K_STATE + text("completed") + _K_TERMINAL + b"\x04",
 )
 _DIAGNOSTICS: Final = {
-    encode_value(diagnostic_value(code)): code for code in (None, *range(1, 8))
+    encode_value(serialize_diagnostic(code)): code for code in (None, *range(1, 8))
 }  # fmt: skip
 _STATE_BY_BYTES: Final[dict[bytes, JobState]] = {text(state): state for state in STATES}
 

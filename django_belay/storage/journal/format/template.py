@@ -19,7 +19,7 @@ def text(body: str) -> bytes:
     return b"\x06" + _U32.pack(len(encoded)) + encoded
 
 
-def map_of(count: int) -> bytes:
+def map_header(count: int) -> bytes:
     """Encode the header of a map with ``count`` entries."""
     return b"\x09" + _U32.pack(count)
 

@@ -21,8 +21,8 @@ from __future__ import annotations
 import struct
 from typing import Final, TypeAlias
 
-from .errors import refuse
-from .limits import MAX_PAYLOAD_BYTES, MAX_U64, READING, ValueLimits
+from .errors import journal_error
+from .limits import MAX_PAYLOAD_BYTES, MAX_U64, READ_LIMITS, ValueLimits
 
 Value: TypeAlias = "bool | int | float | str | bytes | list[Value] | dict[str, Value] | None"
 
@@ -49,12 +49,12 @@ class _Reader:
 
     def read(self, depth: int) -> Value:
         if depth > self.depth:
-            raise refuse("resource_limit", "resource_limit", "depth")
+            raise journal_error("resource_limit", "resource_limit", "depth")
         if self.nodes == 0:
-            raise refuse("resource_limit", "resource_limit", "output_nodes")
+            raise journal_error("resource_limit", "resource_limit", "output_nodes")
         self.nodes -= 1
         if self.pos >= self.end:
-            raise refuse("invalid_payload", "truncated_value")
+            raise journal_error("invalid_payload", "truncated_value")
         tag = self.data[self.pos]
         self.pos += 1
         if tag == 6:
@@ -75,19 +75,19 @@ class _Reader:
         if tag == 3:
             number = int(_I64.unpack_from(self.data, self._take(8))[0])
             if number >= 0:
-                raise refuse("invalid_payload", "noncanonical_integer")
+                raise journal_error("invalid_payload", "noncanonical_integer")
             return number
         if tag == 5:
             start = self._take(8)
             if self.data[start] & 0x7F == 0x7F and self.data[start + 1] & 0xF0 == 0xF0:
-                raise refuse("invalid_payload", "nonfinite_float")
+                raise journal_error("invalid_payload", "nonfinite_float")
             return float(_F64.unpack_from(self.data, start)[0])
-        raise refuse("invalid_payload", "unknown_tag", tag)
+        raise journal_error("invalid_payload", "unknown_tag", tag)
 
     def _take(self, size: int) -> int:
         start = self.pos
         if self.end - start < size:
-            raise refuse("invalid_payload", "truncated_value")
+            raise journal_error("invalid_payload", "truncated_value")
         self.pos = start + size
         return start
 
@@ -95,7 +95,7 @@ class _Reader:
         (length,) = _U32.unpack_from(self.data, self._take(4))
         start = self._take(length)
         if length > self.binary:
-            raise refuse("resource_limit", "resource_limit", "binary_bytes")
+            raise journal_error("resource_limit", "resource_limit", "binary_bytes")
         self.binary -= length
         return self.data[start : start + length]
 
@@ -103,14 +103,14 @@ class _Reader:
         try:
             return self._body().decode()
         except UnicodeDecodeError:
-            raise refuse("invalid_payload", "utf8") from None
+            raise journal_error("invalid_payload", "utf8") from None
 
     def _count(self, each_bytes: int, each_nodes: int) -> int:
         (count,) = _U32.unpack_from(self.data, self._take(4))
         if count * each_bytes > self.end - self.pos:
-            raise refuse("invalid_payload", "truncated_value")
+            raise journal_error("invalid_payload", "truncated_value")
         if count * each_nodes > self.nodes:
-            raise refuse("resource_limit", "resource_limit", "output_nodes")
+            raise journal_error("resource_limit", "resource_limit", "output_nodes")
         return int(count)
 
     def _list(self, depth: int) -> list[Value]:
@@ -123,10 +123,10 @@ class _Reader:
             start = self.pos
             key = self.read(depth)
             if type(key) is not str:
-                raise refuse("invalid_payload", "map_key")
+                raise journal_error("invalid_payload", "map_key")
             body = self.data[start + 5 : self.pos]
             if previous is not None and body <= previous:
-                raise refuse("invalid_payload", "map_order")
+                raise journal_error("invalid_payload", "map_order")
             previous = body
             result[key] = self.read(depth)
         return result
@@ -135,7 +135,7 @@ class _Reader:
 _SCALARS: Final[tuple[None, bool, bool]] = (None, False, True)
 
 
-def decode_value(data: bytes | memoryview, limits: ValueLimits = READING) -> Value:
+def decode_value(data: bytes | memoryview, limits: ValueLimits = READ_LIMITS) -> Value:
     """Decode ``data`` as exactly one value.
 
     Raises:
@@ -144,17 +144,17 @@ def decode_value(data: bytes | memoryview, limits: ValueLimits = READING) -> Val
     """
     size = len(data)
     if size > MAX_PAYLOAD_BYTES:
-        raise refuse("invalid_payload", "payload_hard_limit", size)
+        raise journal_error("invalid_payload", "payload_hard_limit", size)
     if size > limits.encoded_bytes:
-        raise refuse("resource_limit", "resource_limit", "encoded_bytes")
+        raise journal_error("resource_limit", "resource_limit", "encoded_bytes")
     reader = _Reader(bytes(data), 0, limits)
     value = reader.read(1)
     if reader.pos != reader.end:
-        raise refuse("invalid_payload", "trailing_bytes")
+        raise journal_error("invalid_payload", "trailing_bytes")
     return value
 
 
-def decode_value_at(data: bytes, pos: int, limits: ValueLimits = READING) -> tuple[Value, int]:
+def decode_value_at(data: bytes, pos: int, limits: ValueLimits = READ_LIMITS) -> tuple[Value, int]:
     """Decode the value that starts at ``pos`` and return it with its end offset."""
     reader = _Reader(data, pos, limits)
     value = reader.read(1)
@@ -174,9 +174,9 @@ class _Writer:
 
     def write(self, value: object, depth: int) -> None:
         if depth > self.depth:
-            raise refuse("resource_limit", "resource_limit", "depth")
+            raise journal_error("resource_limit", "resource_limit", "depth")
         if self.nodes == 0:
-            raise refuse("resource_limit", "resource_limit", "output_nodes")
+            raise journal_error("resource_limit", "resource_limit", "output_nodes")
         self.nodes -= 1
         kind = type(value)
         if value is None:
@@ -196,57 +196,57 @@ class _Writer:
         elif kind is dict:
             self._map(value, depth + 1)  # type: ignore[arg-type]
         else:
-            raise refuse("invalid_payload", "invalid_value", kind.__name__)
+            raise journal_error("invalid_payload", "invalid_value", kind.__name__)
 
     def _body(self, tag: int, body: bytes) -> None:
         if len(body) > self.binary:
-            raise refuse("resource_limit", "resource_limit", "binary_bytes")
+            raise journal_error("resource_limit", "resource_limit", "binary_bytes")
         self.binary -= len(body)
         self.parts.append(_TAGGED_U32.pack(tag, len(body)))
         self.parts.append(body)
 
     def _list(self, items: list[object] | tuple[object, ...], depth: int) -> None:
         if len(items) > self.nodes:
-            raise refuse("resource_limit", "resource_limit", "output_nodes")
+            raise journal_error("resource_limit", "resource_limit", "output_nodes")
         self.parts.append(_TAGGED_U32.pack(8, len(items)))
         for item in items:
             self.write(item, depth)
 
     def _map(self, items: dict[object, object], depth: int) -> None:
         if 2 * len(items) > self.nodes:
-            raise refuse("resource_limit", "resource_limit", "output_nodes")
+            raise journal_error("resource_limit", "resource_limit", "output_nodes")
         if items and depth > self.depth:
-            raise refuse("resource_limit", "resource_limit", "depth")
+            raise journal_error("resource_limit", "resource_limit", "depth")
         pairs = sorted((_encode_key(key), key) for key in items)
         self.parts.append(_TAGGED_U32.pack(9, len(pairs)))
         for body, key in pairs:
             if self.nodes == 0:
-                raise refuse("resource_limit", "resource_limit", "output_nodes")
+                raise journal_error("resource_limit", "resource_limit", "output_nodes")
             self.nodes -= 1
             self._body(6, body)
             self.write(items[key], depth)
 
 
-def encode_value(value: object, limits: ValueLimits = READING) -> bytes:
+def encode_value(value: object, limits: ValueLimits = READ_LIMITS) -> bytes:
     """Encode a value in canonical form. Raise JournalError if it is unsupported or exceeds the limits."""
     writer = _Writer(limits)
     writer.write(value, 1)
     encoded = b"".join(writer.parts)
     if len(encoded) > limits.encoded_bytes:
-        raise refuse("resource_limit", "resource_limit", "encoded_bytes")
+        raise journal_error("resource_limit", "resource_limit", "encoded_bytes")
     if len(encoded) > MAX_PAYLOAD_BYTES:
-        raise refuse("invalid_payload", "payload_hard_limit", len(encoded))
+        raise journal_error("invalid_payload", "payload_hard_limit", len(encoded))
     return encoded
 
 
-def holds_opaque(value: Value) -> bool:
+def contains_bytes(value: Value) -> bool:
     """Return whether ``value`` contains a ``bytes`` object at any depth."""
     if type(value) is bytes:
         return True
     if type(value) is list:
-        return any(holds_opaque(item) for item in value)
+        return any(contains_bytes(item) for item in value)
     if type(value) is dict:
-        return any(holds_opaque(item) for item in value.values())
+        return any(contains_bytes(item) for item in value.values())
     return False
 
 
@@ -255,12 +255,12 @@ def _encode_integer(number: int) -> bytes:
         return _TAGGED_U64.pack(4, number)
     if -(2**63) <= number < 0:
         return b"\x03" + _I64.pack(number)
-    raise refuse("invalid_payload", "invalid_value", "integer outside -2^63..2^64-1")
+    raise journal_error("invalid_payload", "invalid_value", "integer outside -2^63..2^64-1")
 
 
 def _encode_float(number: float) -> bytes:
     if number != number or number in (float("inf"), float("-inf")):
-        raise refuse("invalid_payload", "nonfinite_float")
+        raise journal_error("invalid_payload", "nonfinite_float")
     return b"\x05" + _F64.pack(number)
 
 
@@ -268,10 +268,10 @@ def _encode_utf8(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError:
-        raise refuse("invalid_payload", "utf8") from None
+        raise journal_error("invalid_payload", "utf8") from None
 
 
 def _encode_key(key: object) -> bytes:
     if type(key) is not str:
-        raise refuse("invalid_payload", "map_key")
+        raise journal_error("invalid_payload", "map_key")
     return _encode_utf8(key)

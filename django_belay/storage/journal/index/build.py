@@ -17,7 +17,7 @@ from .rows import TABLES
 CHUNK: Final = 64
 
 
-def fill(file: IndexFile, store: JournalStore, *, pace: Callable[[], None]) -> None:
+def populate_index(file: IndexFile, store: JournalStore, *, between_chunks: Callable[[], None]) -> None:
     """Copy all rows from the journal into the empty index, within the caller's transaction.
 
     Rows that change during the copy may be stale, so the caller must track changes from before the call and
@@ -35,7 +35,7 @@ def fill(file: IndexFile, store: JournalStore, *, pace: Callable[[], None]) -> N
             chunk_ids = job_ids[max(start - CHUNK + 1, 0) : start + 1]
             jobs = {job_id: find_row(store, job_id) for job_id in reversed(chunk_ids)}
         file.write(Changes({job_id: row for job_id, row in jobs.items() if row is not None}, {}))
-        pace()
+        between_chunks()
     for table, table_keys in keys.items():
         for chunk in _chunks(table_keys):
             with store.journal.lock:
@@ -46,16 +46,16 @@ def fill(file: IndexFile, store: JournalStore, *, pace: Callable[[], None]) -> N
                     if _should_index(store, table, stored_rows.get(key))
                 }
             file.write(Changes({}, {table: rows}))
-            pace()
+            between_chunks()
 
 
 def find_row(store: JournalStore, job_id: int) -> Row | None:
     """Return a job's row, or ``None`` if it was pruned. The caller must hold the journal lock."""
     memory = store.memory
-    row = memory.view.open.get(job_id)
+    row = memory.indexes.open.get(job_id)
     if row is not None:
         return row
-    key = memory.ids.key_of(job_id)
+    key = memory.ids.get_key(job_id)
     if key is None or not memory.state.has_job(key):
         return None
     return memory.find(job_id)

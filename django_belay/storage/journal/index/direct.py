@@ -9,7 +9,7 @@ from typing import Any
 from django_belay.storage.journal.store.row import Row
 from django_belay.storage.journal.store.store import JournalStore
 
-from .build import fill
+from .build import populate_index
 from .file import Changes, IndexFile
 from .rows import TABLES
 
@@ -21,9 +21,9 @@ class DirectIndex:
         self._store = store
         self._file = IndexFile(path)
         with store.journal.lock, self._file.transaction():
-            self._file.make_tables()
-            fill(self._file, store, pace=lambda: None)
-            self._file.make_lookups()
+            self._file.recreate_tables()
+            populate_index(self._file, store, between_chunks=lambda: None)
+            self._file.create_indexes()
             self._write_watermark()
             self._unsubscribe = store.watch(self._on_change)
         store.index_lag = lambda: 0.0
@@ -46,4 +46,6 @@ class DirectIndex:
 
     def _write_watermark(self) -> None:
         generation, through = self._store.durable_sequence()
-        self._file.put_mark(store=self._store.journal.store_id.hex(), generation=generation, through=through)
+        self._file.write_watermark(
+            store=self._store.journal.store_id.hex(), generation=generation, through=through
+        )

@@ -29,7 +29,7 @@ _TRANSIENT_CODES: Final = _CONNECTION_USABLE_CODES | {
 }
 
 
-class Mark(NamedTuple):
+class Watermark(NamedTuple):
     """Identifies the journal that an index was built from and the last record it includes."""
 
     format: int
@@ -46,12 +46,12 @@ class Changes:
     tables: dict[str, dict[str, TableRow | None]]
 
 
-def is_passing(error: sqlite3.Error) -> bool:
+def is_transient(error: sqlite3.Error) -> bool:
     """Return whether an error is temporary, such as a full disk or a lock, so the file can be kept."""
     return _result_code(error) in _TRANSIENT_CODES
 
 
-def is_kept(error: sqlite3.Error) -> bool:
+def is_connection_usable(error: sqlite3.Error) -> bool:
     """Return whether the SQLite connection can still be used after an error."""
     return _result_code(error) in _CONNECTION_USABLE_CODES
 
@@ -114,7 +114,7 @@ class IndexFile:
         with suppress(sqlite3.Error):
             self._connection.close()
 
-    def is_whole(self) -> bool:
+    def check_integrity(self) -> bool:
         """Return whether the file passes SQLite's quick integrity check, which reads the entire file."""
         result = self._connection.execute("PRAGMA quick_check(1)").fetchone()
         return bool(result == ("ok",))
@@ -138,7 +138,7 @@ class IndexFile:
         (version,) = self._connection.execute("PRAGMA data_version").fetchone()
         return stat.st_ino, stat.st_size, stat.st_mtime_ns, version
 
-    def read_mark(self) -> Mark | None:
+    def read_watermark(self) -> Watermark | None:
         """Return the journal position that the index has reached, or ``None`` if it has not been built."""
         try:
             row = self._connection.execute(statement("read_mark")).fetchone()
@@ -146,7 +146,7 @@ class IndexFile:
             if "no such" in str(error):
                 return None
             raise
-        return None if row is None else Mark(*row)
+        return None if row is None else Watermark(*row)
 
     @property
     def wal_bytes(self) -> int:
@@ -168,7 +168,7 @@ class IndexFile:
                 self._connection.execute("ROLLBACK")
             raise
 
-    def make_tables(self) -> None:
+    def recreate_tables(self) -> None:
         """Drop all existing tables and create empty ones."""
         tables = self._connection.execute(
             "SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite%'"
@@ -179,12 +179,12 @@ class IndexFile:
         for sql in statements.schema():
             self._connection.execute(sql)
 
-    def make_lookups(self) -> None:
+    def create_indexes(self) -> None:
         """Create the SQL indexes. Call this after loading the rows."""
         for sql in statements.lookups():
             self._connection.execute(sql)
 
-    def put_mark(self, *, store: str, generation: str, through: int) -> None:
+    def write_watermark(self, *, store: str, generation: str, through: int) -> None:
         """Record the journal position that the index reaches when the current transaction commits."""
         self._connection.execute(statement("put_mark"), (FORMAT, store, generation, through))
 

@@ -20,9 +20,9 @@ from django_belay.logs import get_logger
 from django_belay.storage.journal.store.row import Row
 from django_belay.storage.journal.store.store import JournalStore
 
-from .build import CHUNK, fill, find_row
-from .file import CHECKPOINT_BYTES, Changes, IndexFile, Mark, is_kept, is_passing, remove
-from .pending import MOST_VALUES, REREAD, Pending
+from .build import CHUNK, find_row, populate_index
+from .file import CHECKPOINT_BYTES, Changes, IndexFile, Watermark, is_connection_usable, is_transient, remove
+from .pending import MAX_VALUES, REREAD, PendingChanges
 from .statements import FORMAT
 
 logger = get_logger("django_belay.journal")
@@ -54,7 +54,7 @@ class IndexOptions:
     reserve_bytes: int = 128 * 2**20
     wal_bytes: int = 128 * 2**20
     reader_timeout_s: float = 60.0
-    max_values: int = MOST_VALUES
+    max_values: int = MAX_VALUES
 
 
 class _Stopped(Exception):
@@ -75,13 +75,13 @@ class Indexer:
         self._store = store
         self._path = path
         self._options = options or IndexOptions()
-        self._pending = Pending(max_values=self._options.max_values)
+        self._pending = PendingChanges(max_values=self._options.max_values)
         self._stop = threading.Event()
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._run, name="belay-index", daemon=True)
         self._file: IndexFile | None = None
         #: The watermark that the file must have to be reused. Any other value triggers a rebuild.
-        self._watermark: Mark
+        self._watermark: Watermark
         self._busy_since: float | None = None
         self._blocked_since: float | None = None
         self._next_checkpoint_at = 0.0
@@ -96,12 +96,12 @@ class Indexer:
             self._unsubscribe = self._store.watch(self._on_change)
             self._watermark = self._position()
             # Refresh running jobs, whose lease details may exist only in memory.
-            for running in self._store.memory.view.running.values():
-                self._pending.note_ids(running)
+            for running in self._store.memory.indexes.running.values():
+                self._pending.mark_stale(running)
             # Remove jobs that were already pruned, because pruning does not advance the sequence number.
-            hidden = self._store.memory.hidden
+            hidden = self._store.memory.pruned
             if hidden:
-                self._pending.note(0, dict.fromkeys(hidden), {})
+                self._pending.add_changes(0, dict.fromkeys(hidden), {})
         self._wake.set()
         self._store.index_lag = self.lag_s
         self._thread.start()
@@ -125,13 +125,13 @@ class Indexer:
         rows: Mapping[int, Row | None],
         tables: Mapping[str, Mapping[str, dict[str, Any] | None]],
     ) -> None:
-        self._pending.note(sequence, rows, tables)
+        self._pending.add_changes(sequence, rows, tables)
         if not self._wake.is_set():
             self._wake.set()
 
-    def _position(self) -> Mark:
+    def _position(self) -> Watermark:
         generation, sequence = self._store.durable_sequence()
-        return Mark(FORMAT, self._store.journal.store_id.hex(), generation, sequence)
+        return Watermark(FORMAT, self._store.journal.store_id.hex(), generation, sequence)
 
     def _run(self) -> None:
         journal = self._store.journal
@@ -154,9 +154,9 @@ class Indexer:
         except _RetryLater as reason:
             self._pause(str(reason))
         except sqlite3.Error as error:
-            if not is_passing(error):
+            if not is_transient(error):
                 self._discard_file(f"the file is corrupt ({error})")
-            elif not is_kept(error):
+            elif not is_connection_usable(error):
                 self._close_file()
             self._pause(str(error))
         except OSError as error:
@@ -211,11 +211,11 @@ class Indexer:
             if not self._path.exists():
                 remove(self._path)  # Delete any WAL left behind by the missing file.
             self._file = IndexFile(self._path)
-            if not self._file.is_whole():
+            if not self._file.check_integrity():
                 self._discard_file("the file is corrupt")
                 self._file = IndexFile(self._path)
         if not self._is_current:
-            if self._file.read_mark() != self._watermark:
+            if self._file.read_watermark() != self._watermark:
                 self._build(self._file)
             self._is_current = True
         return self._file
@@ -224,16 +224,16 @@ class Indexer:
         """Rebuild the index in one transaction. Readers see the old contents until it commits."""
         started = self._busy_since = time.monotonic()
         self._check_space()
-        if file.read_mark() is None:
+        if file.read_watermark() is None:
             with file.transaction():
-                file.make_tables()  # Let readers see empty tables instead of errors during the first build.
+                file.recreate_tables()  # Let readers see empty tables instead of errors during the first build.
         with self._store.journal.lock:
-            self._pending = Pending(max_values=self._options.max_values)
+            self._pending = PendingChanges(max_values=self._options.max_values)
             mark = self._position()
         with file.transaction():
-            file.make_tables()
-            fill(file, self._store, pace=self._check_stop)
-            file.make_lookups()
+            file.recreate_tables()
+            populate_index(file, self._store, between_chunks=self._check_stop)
+            file.create_indexes()
             self._commit_watermark(file, mark)
         self._watermark = mark
         self._busy_since = None
@@ -246,7 +246,7 @@ class Indexer:
     def _write_pending(self, file: IndexFile) -> None:
         """Write all pending changes in one transaction, committing once they are durable in the journal."""
         with self._store.journal.lock:
-            batch, self._pending = self._pending, Pending(max_values=self._options.max_values)
+            batch, self._pending = self._pending, PendingChanges(max_values=self._options.max_values)
             mark = self._position()
             self._busy_since = batch.since
         if batch.is_empty and mark == self._watermark:
@@ -262,13 +262,13 @@ class Indexer:
                 self._commit_watermark(file, mark)
         except BaseException:
             with self._store.journal.lock:
-                batch.absorb(self._pending)
+                batch.merge(self._pending)
                 self._pending = batch
             raise
         self._watermark = mark
         self._busy_since = None
 
-    def _iter_changes(self, batch: Pending) -> Iterator[Changes]:
+    def _iter_changes(self, batch: PendingChanges) -> Iterator[Changes]:
         """Yield pending changes in chunks, reading rows that were not buffered from the store."""
         jobs = iter(batch.jobs.items())
         while chunk := dict(islice(jobs, CHUNK * 4)):
@@ -286,15 +286,15 @@ class Indexer:
                     rows = {key: stored_rows.get(key) if row is REREAD else row for key, row in rows.items()}
             yield Changes({}, {table: rows})
 
-    def _commit_watermark(self, file: IndexFile, mark: Mark) -> None:
+    def _commit_watermark(self, file: IndexFile, mark: Watermark) -> None:
         """Write the watermark once the journal is durable, so readers never see data a crash could undo."""
         self._await_durable()
-        file.put_mark(store=mark.store, generation=mark.generation, through=mark.through)
+        file.write_watermark(store=mark.store, generation=mark.generation, through=mark.through)
 
     def _await_durable(self) -> None:
         journal = self._store.journal
         generation, sequence = self._store.durable_sequence()
-        while journal.through < sequence and self._store.durable_sequence()[0] == generation:
+        while journal.durable_sequence < sequence and self._store.durable_sequence()[0] == generation:
             if journal.closed or journal.tail.poisoned:
                 raise _Stopped
             time.sleep(_DURABLE_POLL_S)  # The threads waiting on the pending batch will write it.

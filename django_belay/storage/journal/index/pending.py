@@ -11,7 +11,7 @@ from django_belay.storage.journal.store.row import Row
 from .rows import TABLES, TableRow
 
 #: The maximum number of buffered rows. Beyond this, only keys are kept and the rows are read again later.
-MOST_VALUES: Final = 8192
+MAX_VALUES: Final = 8192
 
 
 class _Reread:
@@ -21,10 +21,10 @@ class _Reread:
 REREAD: Final[Any] = _Reread()
 
 
-class Pending:
+class PendingChanges:
     """Changes that have not been written to the index yet. Hold the journal lock when adding changes."""
 
-    def __init__(self, *, max_values: int = MOST_VALUES) -> None:
+    def __init__(self, *, max_values: int = MAX_VALUES) -> None:
         self._max_values = max_values
         self._value_count = 0
         self.jobs: dict[int, Row | None] = {}
@@ -32,7 +32,7 @@ class Pending:
         #: The monotonic time of the oldest change, or ``None`` if there are no changes.
         self.since: float | None = None
 
-    def note(
+    def add_changes(
         self,
         sequence: int,
         rows: Mapping[int, Row | None],
@@ -50,7 +50,7 @@ class Pending:
         if self._value_count > self._max_values:
             self._drop_values()
 
-    def note_ids(self, job_ids: Iterable[int]) -> None:
+    def mark_stale(self, job_ids: Iterable[int]) -> None:
         """Mark jobs to be read from the store at the next index update."""
         self.jobs.update(dict.fromkeys(job_ids, REREAD))
         if self.jobs and self.since is None:
@@ -66,7 +66,7 @@ class Pending:
     def is_empty(self) -> bool:
         return not self.jobs and not any(self.tables.values())
 
-    def absorb(self, later: Pending) -> None:
+    def merge(self, later: PendingChanges) -> None:
         """Merge in a newer set of changes, which take precedence."""
         self.jobs.update(later.jobs)
         for table, rows in later.tables.items():

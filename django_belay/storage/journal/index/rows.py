@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from django_belay.contract.json_value import JsonError, json_text
 from django_belay.storage.journal.store.row import Row, unpack
-from django_belay.storage.journal.store.timestamps import to_instant
+from django_belay.storage.journal.store.timestamps import to_datetime
 
 #: The timestamp range of the models (``fields.EARLIEST`` to ``fields.LATEST``), in Unix milliseconds.
 EARLIEST_MS: Final = -62_135_424_000_000
@@ -23,7 +23,7 @@ def _to_json(value: Any) -> str:
         return json_text({"$unreadable": error.message})
 
 
-def instant_text(ms: int | None) -> str | None:
+def format_sqlite_timestamp(ms: int | None) -> str | None:
     """Format Unix milliseconds as Django stores datetimes in SQLite: UTC, with microseconds if nonzero."""
     if ms is None:
         return None
@@ -34,7 +34,7 @@ def instant_text(ms: int | None) -> str | None:
 
 @lru_cache(maxsize=4096)
 def _format_seconds(seconds: int) -> str:
-    return to_instant(seconds * 1000).replace(tzinfo=None).isoformat(" ")
+    return to_datetime(seconds * 1000).replace(tzinfo=None).isoformat(" ")
 
 
 def job_columns(row: Row) -> tuple[Any, ...]:
@@ -50,8 +50,8 @@ def job_columns(row: Row) -> tuple[Any, ...]:
         row["attempt"],
         row["max_attempts"],
         row["partition_key"],
-        instant_text(row["ready_at"]),
-        instant_text(row["lease_until"]),
+        format_sqlite_timestamp(row["ready_at"]),
+        format_sqlite_timestamp(row["lease_until"]),
         row["leased_by"],
         row["await_scope"],
         row["await_name"],
@@ -60,7 +60,7 @@ def job_columns(row: Row) -> tuple[Any, ...]:
         _to_json(row["wf_deps"]),
         _to_json(row["wf_ignore"]),
         row["cron_name"],
-        instant_text(row["cron_slot"]),
+        format_sqlite_timestamp(row["cron_slot"]),
         row["unique_key"],
         row["unique_mode"],
         row["parent_id"],
@@ -71,9 +71,9 @@ def job_columns(row: Row) -> tuple[Any, ...]:
         unpack(row["result"]),
         _to_json(row["errors"]),
         row["cancel_requested"],
-        instant_text(row["inserted_at"]),
-        instant_text(row["started_at"]),
-        instant_text(row["finished_at"]),
+        format_sqlite_timestamp(row["inserted_at"]),
+        format_sqlite_timestamp(row["started_at"]),
+        format_sqlite_timestamp(row["finished_at"]),
     )
 
 
@@ -88,16 +88,16 @@ def _step(_: str, row: TableRow) -> tuple[Any, ...]:
         unpack(row["value"]),
         row["usd_micros"],
         row["tokens"],
-        instant_text(row["inserted_at"]),
+        format_sqlite_timestamp(row["inserted_at"]),
     )
 
 
 def _event(_: str, row: TableRow) -> tuple[Any, ...]:
-    return row["job_id"], row["seq"], _to_json(row["payload"]), instant_text(row["inserted_at"])
+    return row["job_id"], row["seq"], _to_json(row["payload"]), format_sqlite_timestamp(row["inserted_at"])
 
 
 def _signal(_: str, row: TableRow) -> tuple[Any, ...]:
-    return row["scope"], row["name"], _to_json(row["payload"]), instant_text(row["inserted_at"])
+    return row["scope"], row["name"], _to_json(row["payload"]), format_sqlite_timestamp(row["inserted_at"])
 
 
 def _rate(_: str, row: TableRow) -> tuple[Any, ...]:
@@ -106,7 +106,11 @@ def _rate(_: str, row: TableRow) -> tuple[Any, ...]:
 
 def _queue(name: str, row: TableRow) -> tuple[Any, ...] | None:
     """Return a queue's column values, or ``None`` if it has only a pause flag and no stored options."""
-    return None if row["opts"] is None else (name, _to_json(row["opts"]), instant_text(row["updated_at"]))
+    return (
+        None
+        if row["opts"] is None
+        else (name, _to_json(row["opts"]), format_sqlite_timestamp(row["updated_at"]))
+    )
 
 
 def _cron(name: str, row: TableRow) -> tuple[Any, ...]:
@@ -117,7 +121,7 @@ def _cron(name: str, row: TableRow) -> tuple[Any, ...]:
         _to_json(row["input"]),
         _to_json(row["opts"]),
         row["paused"],
-        instant_text(row["updated_at"]),
+        format_sqlite_timestamp(row["updated_at"]),
     )
 
 

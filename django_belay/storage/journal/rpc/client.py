@@ -39,13 +39,13 @@ from django_belay.storage.base import (
     no_follow_ups,
 )
 from django_belay.storage.journal.store import read
-from django_belay.storage.journal.store.ids import LAST_NUMBER
-from django_belay.storage.journal.store.served import MOST_IDS
-from django_belay.storage.journal.store.store import ATOMIC_STEP, CAPABILITIES, JournalStore
+from django_belay.storage.journal.store.ids import MAX_JOB_ID
+from django_belay.storage.journal.store.served import MAX_RESERVED_IDS
+from django_belay.storage.journal.store.store import ATOMIC_STEP_ERROR, CAPABILITIES, JournalStore
 
-from .connection import Dial, Line, Lines
-from .frames import REQUEST_BYTES, TooMuch, frame
-from .handshake import USUAL, Terms
+from .connection import ClientSession, Connect, SessionPool
+from .frames import REQUEST_BYTES, TooMuch, encode_frame
+from .handshake import DEFAULT_WRITE_SETTINGS, WriteSettings
 from .leases import HeldLeases
 from .listener import RemoteListener
 from .operations import get_operation
@@ -82,24 +82,31 @@ class RemoteStore:
     """
 
     def __init__(
-        self, dial: Dial, *, connections: int = 64, patience_s: float = 10.0, terms: Terms = USUAL
+        self,
+        connect: Connect,
+        *,
+        connections: int = 64,
+        timeout_s: float = 10.0,
+        write_settings: WriteSettings = DEFAULT_WRITE_SETTINGS,
     ) -> None:
         self._held_leases = HeldLeases()
-        self._pool = Lines(dial, most=connections, patience_s=patience_s, terms=terms)
+        self._pool = SessionPool(
+            connect, max_size=connections, timeout_s=timeout_s, write_settings=write_settings
+        )
         self._pool.on_take_over = self._send_held_leases
 
-    def _send_held_leases(self, session: Line) -> None:
+    def _send_held_leases(self, session: ClientSession) -> None:
         """Send this process's leases to a new owner, because lease holders of core jobs aren't persisted."""
         leases = self._held_leases.all()
         if leases:
             operation = get_operation(JournalStore.adopt_leases)
-            session.ask(operation, operation.encode_call([leases], {}))
+            session.call(operation, operation.encode_call([leases], {}))
 
     def _call(
         self, method: Callable[Concatenate[JournalStore, P], T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         operation = get_operation(method)
-        result: T = self._pool.ask(operation, operation.encode_call(args, kwargs))
+        result: T = self._pool.call(operation, operation.encode_call(args, kwargs))
         return result
 
     @property
@@ -113,7 +120,7 @@ class RemoteStore:
         self._pool.close()
 
     def atomic_step(self) -> AbstractContextManager[Storage]:
-        raise ConfigurationError(ATOMIC_STEP)
+        raise ConfigurationError(ATOMIC_STEP_ERROR)
 
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
         """Insert jobs, giving each a random marker so that a resent request doesn't insert it twice."""
@@ -161,14 +168,14 @@ class RemoteStore:
     def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
         ids: list[int] = []
         while len(ids) < count:
-            ids += self._call(JournalStore.reserve_ids, min(count - len(ids), MOST_IDS), now=now)
+            ids += self._call(JournalStore.reserve_ids, min(count - len(ids), MAX_RESERVED_IDS), now=now)
         return ids
 
     def insert_reserved(self, jobs: Sequence[NewJob], ids: Sequence[int], *, now: datetime) -> list[Inserted]:
         return self._insert(JournalStore.insert_reserved, jobs, ids, now)
 
     def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
-        return read.list_jobs(self.look_at_jobs, jobs, limit=limit)
+        return read.list_jobs(self.scan_jobs, jobs, limit=limit)
 
     def claim(
         self, round_: ClaimRound, *, demands: Sequence[Demand], limited: Sequence[str] = (), now: datetime
@@ -191,8 +198,8 @@ class RemoteStore:
         self._held_leases.drop([lease for lease in leases if lease.key in renewal.lost])
         return renewal
 
-    def hand_back(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
-        results = self._call(JournalStore.hand_back, leases, now=now)
+    def release(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
+        results = self._call(JournalStore.release, leases, now=now)
         self._held_leases.drop(leases)
         return results
 
@@ -209,15 +216,15 @@ class RemoteStore:
     durable_sequence = _remote(JournalStore.durable_sequence)
     check_schema = _remote(JournalStore.check_schema)
     read_clock = _remote(JournalStore.read_clock)
-    facts = _remote(JournalStore.facts)
+    stats = _remote(JournalStore.stats)
     insert_members = _remote(JournalStore.insert_members)
     get_job = _remote(JournalStore.get_job)
-    look_at_jobs = _remote(JournalStore.look_at_jobs)
+    scan_jobs = _remote(JournalStore.scan_jobs)
     find_by_unique_key = _remote(JournalStore.find_by_unique_key)
     children = _remote(JournalStore.children)
     has_incomplete_child = _remote(JournalStore.has_incomplete_child)
     find_spawned = _remote(JournalStore.find_spawned)
-    child_ends = _remote(JournalStore.child_ends)
+    child_outcomes = _remote(JournalStore.child_outcomes)
     has_retry_ahead = _remote(JournalStore.has_retry_ahead)
     workflow_jobs = _remote(JournalStore.workflow_jobs)
     workflow_states = _remote(JournalStore.workflow_states)
@@ -235,9 +242,9 @@ class RemoteStore:
     freeze = _remote(JournalStore.freeze)
     unfreeze = _remote(JournalStore.unfreeze)
     erase_payload = _remote(JournalStore.erase_payload)
-    get_standing = _remote(JournalStore.get_standing)
+    get_run_status = _remote(JournalStore.get_run_status)
     get_steps = _remote(JournalStore.get_steps)
-    get_short_journals = _remote(JournalStore.get_short_journals)
+    get_short_histories = _remote(JournalStore.get_short_histories)
     find_step = _remote(JournalStore.find_step)
     put_step = _remote(JournalStore.put_step)
     append_event = _remote(JournalStore.append_event)
@@ -269,20 +276,20 @@ class RemoteStore:
     resume_cron = _remote(JournalStore.resume_cron)
     last_cron_slots = _remote(JournalStore.last_cron_slots)
     fire_cron = _remote(JournalStore.fire_cron)
-    beat = _remote(JournalStore.beat)
+    heartbeat = _remote(JournalStore.heartbeat)
     list_nodes = _remote(JournalStore.list_nodes)
 
 
-def check_members(jobs: Sequence[NewJob], *, workflow_id: str, now: datetime) -> None:
+def check_workflow_size(jobs: Sequence[NewJob], *, workflow_id: str, now: datetime) -> None:
     """Raise ``StorageError`` if a workflow is too large to send in one request.
 
     A workflow is inserted atomically, so its jobs can't be split across requests.
     """
     operation = get_operation(JournalStore.insert_members)
     arguments = operation.encode_call(
-        [jobs, [LAST_NUMBER] * len(jobs)], {"workflow_id": workflow_id, "now": now}
+        [jobs, [MAX_JOB_ID] * len(jobs)], {"workflow_id": workflow_id, "now": now}
     )
-    frame([LAST_NUMBER, operation.name, arguments, False], limit=REQUEST_BYTES)
+    encode_frame([MAX_JOB_ID, operation.name, arguments, False], limit=REQUEST_BYTES)
 
 
 def _sanitize_ack(ack: Ack) -> Ack:

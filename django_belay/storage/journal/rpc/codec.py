@@ -34,12 +34,12 @@ _LISTS: Final = frozenset({list, Sequence, Collection})
 _MAPS: Final = frozenset({dict, Mapping})
 
 
-class Unreadable(ValueError):
+class DecodeError(ValueError):
     """A JSON value doesn't match the expected type."""
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
+class Codec:
     """The functions that convert values of one type to and from JSON.
 
     Attributes:
@@ -55,11 +55,11 @@ class Form:
     def to_json(self, value: Any) -> Any:
         return value if self.encode is None else self.encode(value)
 
-    def of_json(self, found: Any) -> Any:
-        return found if self.decode is None else self.decode(found)
+    def from_json(self, data: Any) -> Any:
+        return data if self.decode is None else self.decode(data)
 
 
-def form_of(hint: Any, *, where: str, trusting: bool = False) -> Form:
+def build_codec(hint: Any, *, where: str, trusted: bool = False) -> Codec:
     """Return the codec for a type.
 
     Args:
@@ -72,22 +72,22 @@ def form_of(hint: Any, *, where: str, trusting: bool = False) -> Form:
         TypeError: The type isn't supported.
     """
     if hint is Any:
-        return Form(None, None)
+        return Codec(None, None)
     if hint in _PLAIN:
         allowed = _PLAIN[hint]
-        return Form(None, None) if trusting else Form(None, _type_checker(allowed), allowed)
+        return Codec(None, None) if trusted else Codec(None, _type_checker(allowed), allowed)
     if hint in _SPECIAL:
         return _SPECIAL[hint]
     if isinstance(hint, type) and is_dataclass(hint):
-        return _dataclass_codec(hint, trusting)
-    return _compound_codec(hint, partial(form_of, where=where, trusting=trusting), where, trusting)
+        return _dataclass_codec(hint, trusted)
+    return _compound_codec(hint, partial(build_codec, where=where, trusted=trusted), where, trusted)
 
 
-def _compound_codec(hint: Any, build: Callable[[Any], Form], where: str, trusted: bool) -> Form:
+def _compound_codec(hint: Any, build: Callable[[Any], Codec], where: str, trusted: bool) -> Codec:
     """Return the codec for a literal, union or container type."""
     origin, arguments = get_origin(hint), get_args(hint)
     if origin is Literal:
-        return Form(None, None if trusted else _choice_checker(arguments))
+        return Codec(None, None if trusted else _choice_checker(arguments))
     if origin in (Union, types.UnionType):
         return _union_codec(arguments, build, where, trusted)
     if origin in _LISTS:
@@ -106,7 +106,7 @@ def _compound_codec(hint: Any, build: Callable[[Any], Form], where: str, trusted
 def _type_checker(allowed: tuple[type, ...]) -> Convert:
     def decode(data: Any) -> Any:
         if type(data) not in allowed:
-            raise Unreadable(f"expected {allowed[0].__name__}, got {_describe(data)}")
+            raise DecodeError(f"expected {allowed[0].__name__}, got {_describe(data)}")
         return data
 
     return decode
@@ -117,7 +117,7 @@ def _choice_checker(choices: tuple[Any, ...]) -> Convert:
 
     def decode(data: Any) -> Any:
         if type(data) is not str or data not in known:
-            raise Unreadable(f"expected one of {', '.join(sorted(known))}, got {_describe(data)}")
+            raise DecodeError(f"expected one of {', '.join(sorted(known))}, got {_describe(data)}")
         return data
 
     return decode
@@ -134,7 +134,7 @@ def _encode_timestamp(value: datetime) -> int:
 
 def _decode_timestamp(data: Any) -> datetime:
     if type(data) is not int:
-        raise Unreadable(f"expected microseconds, got {_describe(data)}")
+        raise DecodeError(f"expected microseconds, got {_describe(data)}")
     return _to_datetime(data)
 
 
@@ -143,7 +143,7 @@ def _to_datetime(microseconds: int) -> datetime:
     try:
         return _EPOCH + timedelta(microseconds=microseconds)
     except OverflowError:
-        raise Unreadable(f"a timestamp of {microseconds} microseconds is out of range") from None
+        raise DecodeError(f"a timestamp of {microseconds} microseconds is out of range") from None
 
 
 def _encode_duration(value: timedelta) -> int:
@@ -152,11 +152,11 @@ def _encode_duration(value: timedelta) -> int:
 
 def _decode_duration(data: Any) -> timedelta:
     if type(data) is not int:
-        raise Unreadable(f"expected microseconds, got {_describe(data)}")
+        raise DecodeError(f"expected microseconds, got {_describe(data)}")
     try:
         return timedelta(microseconds=data)
     except OverflowError:
-        raise Unreadable(f"a duration of {data} microseconds is out of range") from None
+        raise DecodeError(f"a duration of {data} microseconds is out of range") from None
 
 
 def _encode_bytes(value: bytes) -> str:
@@ -165,21 +165,21 @@ def _encode_bytes(value: bytes) -> str:
 
 def _decode_bytes(data: Any) -> bytes:
     if type(data) is not str:
-        raise Unreadable(f"expected base64, got {_describe(data)}")
+        raise DecodeError(f"expected base64, got {_describe(data)}")
     try:
         return base64.b64decode(data, validate=True)
     except ValueError:
-        raise Unreadable("the string is not valid base64") from None
+        raise DecodeError("the string is not valid base64") from None
 
 
-_SPECIAL: Final[dict[Any, Form]] = {
-    datetime: Form(_encode_timestamp, _decode_timestamp),
-    timedelta: Form(_encode_duration, _decode_duration),
-    bytes: Form(_encode_bytes, _decode_bytes),
+_SPECIAL: Final[dict[Any, Codec]] = {
+    datetime: Codec(_encode_timestamp, _decode_timestamp),
+    timedelta: Codec(_encode_duration, _decode_duration),
+    bytes: Codec(_encode_bytes, _decode_bytes),
 }
 
 
-def _list_codec(item: Form, make: Callable[[list[Any]], Any]) -> Form:
+def _list_codec(item: Codec, make: Callable[[list[Any]], Any]) -> Codec:
     encode, decode = item.encode, item.decode
 
     def encode_all(values: Any) -> list[Any]:
@@ -187,13 +187,13 @@ def _list_codec(item: Form, make: Callable[[list[Any]], Any]) -> Form:
 
     def decode_all(data: Any) -> Any:
         if type(data) is not list:
-            raise Unreadable(f"expected an array, got {_describe(data)}")
+            raise DecodeError(f"expected an array, got {_describe(data)}")
         return make(data if decode is None else [decode(element) for element in data])
 
-    return Form(encode_all, decode_all)
+    return Codec(encode_all, decode_all)
 
 
-def _tuple_codec(codecs: tuple[Form, ...]) -> Form:
+def _tuple_codec(codecs: tuple[Codec, ...]) -> Codec:
     """Return the codec for a fixed-length tuple."""
 
     def encode(values: Any) -> list[Any]:
@@ -201,27 +201,27 @@ def _tuple_codec(codecs: tuple[Form, ...]) -> Form:
 
     def decode(data: Any) -> tuple[Any, ...]:
         if type(data) is not list or len(data) != len(codecs):
-            raise Unreadable(f"expected an array of length {len(codecs)}, got {_describe(data)}")
-        return tuple(codec.of_json(element) for codec, element in zip(codecs, data, strict=True))
+            raise DecodeError(f"expected an array of length {len(codecs)}, got {_describe(data)}")
+        return tuple(codec.from_json(element) for codec, element in zip(codecs, data, strict=True))
 
-    return Form(encode, decode)
+    return Codec(encode, decode)
 
 
-def _mapping_codec(key_hint: Any, key: Form, value: Form) -> Form:
+def _mapping_codec(key_hint: Any, key: Codec, value: Codec) -> Codec:
     """Return a mapping codec that uses an object for string keys with JSON values, and pairs otherwise."""
     if key_hint is str and value.decode is None:
-        return Form(dict, _type_checker((dict,)))
+        return Codec(dict, _type_checker((dict,)))
     pairs = _list_codec(_tuple_codec((key, value)), dict)
-    return Form(lambda data: pairs.to_json(data.items()), pairs.decode)
+    return Codec(lambda data: pairs.to_json(data.items()), pairs.decode)
 
 
 @cache
-def _dataclass_codec(cls: type[Any], trusted: bool) -> Form:
+def _dataclass_codec(cls: type[Any], trusted: bool) -> Codec:
     """Return a codec that encodes a dataclass as the list of its fields."""
     name = cls.__name__
     hints = get_type_hints(cls)
     names = tuple(field.name for field in fields(cls))
-    codecs = [form_of(hints[field], where=f"{name}.{field}", trusting=trusted) for field in names]
+    codecs = [build_codec(hints[field], where=f"{name}.{field}", trusted=trusted) for field in names]
     encoders = [(index, codec.encode) for index, codec in enumerate(codecs) if codec.encode is not None]
     decoders = [
         (index, codec.decode) for index, codec in enumerate(codecs) if codec.decode and not codec.plain
@@ -242,7 +242,7 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Form:
 
     def decode(data: Any) -> Any:
         if type(data) is not list or len(data) != len(names):
-            raise Unreadable(f"{name}: expected an array of length {len(names)}, got {_describe(data)}")
+            raise DecodeError(f"{name}: expected an array of length {len(names)}, got {_describe(data)}")
         index = 0
         try:
             for index, allowed in plain:
@@ -250,8 +250,8 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Form:
                     _type_checker(allowed)(data[index])
             for index, convert in decoders:
                 data[index] = convert(data[index])
-        except Unreadable as error:
-            raise Unreadable(f"{name}.{names[index]}: {error}") from None
+        except DecodeError as error:
+            raise DecodeError(f"{name}.{names[index]}: {error}") from None
         return make(data)
 
     def decode_trusted(data: Any) -> Any:
@@ -259,25 +259,25 @@ def _dataclass_codec(cls: type[Any], trusted: bool) -> Form:
             data[index] = convert(data[index])
         return make(data)
 
-    return Form(encode, decode_trusted if trusted else decode)
+    return Codec(encode, decode_trusted if trusted else decode)
 
 
-def _union_codec(members: tuple[Any, ...], build: Callable[[Any], Form], where: str, trusted: bool) -> Form:
+def _union_codec(members: tuple[Any, ...], build: Callable[[Any], Codec], where: str, trusted: bool) -> Codec:
     non_null = tuple(member for member in members if member is not type(None))
     codec = build(non_null[0]) if len(non_null) == 1 else _tagged_codec(non_null, where, trusted)
     return _optional_codec(codec) if len(non_null) < len(members) else codec
 
 
-def _optional_codec(codec: Form) -> Form:
+def _optional_codec(codec: Codec) -> Codec:
     plain = None if codec.plain is None else (*codec.plain, type(None))
-    return Form(_unless_none(codec.encode), _unless_none(codec.decode), plain)
+    return Codec(_unless_none(codec.encode), _unless_none(codec.decode), plain)
 
 
 def _unless_none(convert: Convert | None) -> Convert | None:
     return None if convert is None else lambda value: None if value is None else convert(value)
 
 
-def _tagged_codec(members: tuple[Any, ...], where: str, trusted: bool) -> Form:
+def _tagged_codec(members: tuple[Any, ...], where: str, trusted: bool) -> Codec:
     """Return a codec that encodes a union of dataclasses as ``[class name, fields]``."""
     if not all(isinstance(member, type) and is_dataclass(member) for member in members):
         raise TypeError(f"{where}: unions in RPC calls may only contain dataclasses, got {members!r}.")
@@ -289,7 +289,7 @@ def _tagged_codec(members: tuple[Any, ...], where: str, trusted: bool) -> Form:
 
     def decode(data: Any) -> Any:
         if type(data) is not list or len(data) != 2 or type(data[0]) is not str or data[0] not in codecs:
-            raise Unreadable(f"expected one of {', '.join(codecs)}, got {_describe(data)}")
-        return codecs[data[0]].of_json(data[1])
+            raise DecodeError(f"expected one of {', '.join(codecs)}, got {_describe(data)}")
+        return codecs[data[0]].from_json(data[1])
 
-    return Form(encode, decode)
+    return Codec(encode, decode)

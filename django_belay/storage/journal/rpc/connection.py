@@ -13,17 +13,17 @@ from typing import Any, Final, TypeAlias
 from django_belay.exceptions import StorageError, Unavailable
 
 from .errors import decode_error
-from .frames import ANSWER_BYTES, REQUEST_BYTES, BadFrame, FrameReader, frame
-from .handshake import Refused, Role, Terms, read_welcome, say_hello
+from .frames import REQUEST_BYTES, RESPONSE_BYTES, BadFrame, FrameReader, encode_frame
+from .handshake import ConnectionRejected, Role, WriteSettings, build_hello, parse_welcome
 from .operations import Operation
 
 #: Takes a timeout in seconds and returns a connected socket, or raises ``Unavailable``.
-Dial: TypeAlias = Callable[[float], socket.socket]
+Connect: TypeAlias = Callable[[float], socket.socket]
 
 _READ_BYTES: Final = 256 * 1024
 
 
-class Lost(Exception):
+class ConnectionLost(Exception):
     """The connection was lost. The journal owner may or may not have executed the request."""
 
 
@@ -35,16 +35,25 @@ class Connection:
     """
 
     def __init__(
-        self, connection: socket.socket, *, client: str, role: Role, terms: Terms, timeout_s: float
+        self,
+        connection: socket.socket,
+        *,
+        client: str,
+        role: Role,
+        write_settings: WriteSettings,
+        timeout_s: float,
     ) -> None:
         self._socket = connection
         self._process_id = os.getpid()
-        self._reader = FrameReader(ANSWER_BYTES)
+        self._reader = FrameReader(RESPONSE_BYTES)
         try:
             # The owner may already have sent a rejection and disconnected. Go on to read the reason.
-            with contextlib.suppress(Lost):
-                self.send(frame(say_hello(client, role, terms), limit=REQUEST_BYTES), timeout_s=timeout_s)
-            welcome = read_welcome(self.receive(timeout_s=timeout_s))
+            with contextlib.suppress(ConnectionLost):
+                self.send(
+                    encode_frame(build_hello(client, role, write_settings), limit=REQUEST_BYTES),
+                    timeout_s=timeout_s,
+                )
+            welcome = parse_welcome(self.receive(timeout_s=timeout_s))
         except BaseException:
             connection.close()
             raise
@@ -57,7 +66,7 @@ class Connection:
             self._socket.settimeout(max(timeout_s, 0.001))
             self._socket.sendall(data)
         except OSError as error:
-            raise Lost(str(error)) from error
+            raise ConnectionLost(str(error)) from error
 
     def receive(self, *, timeout_s: float) -> Any:
         """Return the content of the next frame.
@@ -71,7 +80,7 @@ class Connection:
             try:
                 response = self._reader.next()
             except BadFrame as error:
-                raise Lost(f"the owner sent an invalid frame: {error}") from error
+                raise ConnectionLost(f"the owner sent an invalid frame: {error}") from error
             if response is not None:
                 return response
             self._reader.feed(self._receive_some(deadline))
@@ -83,9 +92,9 @@ class Connection:
         except TimeoutError:
             raise
         except OSError as error:
-            raise Lost(str(error)) from error
+            raise ConnectionLost(str(error)) from error
         if not data:
-            raise Lost("the owner closed the connection")
+            raise ConnectionLost("the owner closed the connection")
         return data
 
     def close(self) -> None:
@@ -96,40 +105,40 @@ class Connection:
         self._socket.close()
 
 
-class Line:
+class ClientSession:
     """A client ID and request counter that persist across reconnections. Not thread-safe."""
 
-    def __init__(self, lines: Lines) -> None:
-        self._pool = lines
+    def __init__(self, pool: SessionPool) -> None:
+        self._pool = pool
         self._client = os.urandom(16).hex()
         self._request_number = 0
         self._connection: Connection | None = None
 
-    def ask(self, operation: Operation, cells: list[Any]) -> Any:
+    def call(self, operation: Operation, arguments: list[Any]) -> Any:
         """Send a request and return its result, resending the request if the connection is lost.
 
         Raises:
             Unavailable: No response arrived before the timeout.
         """
         self._request_number += 1
-        deadline = time.monotonic() + self._pool.patience_s
-        content = [self._request_number, operation.name, cells, False]
-        data = frame(content, limit=REQUEST_BYTES)
+        deadline = time.monotonic() + self._pool.timeout_s
+        content = [self._request_number, operation.name, arguments, False]
+        data = encode_frame(content, limit=REQUEST_BYTES)
         while True:
             try:
                 response = self._exchange(data, deadline)
-            except Lost as lost:
+            except ConnectionLost as lost:
                 self.close()
                 if time.monotonic() >= deadline:
                     raise _unavailable_error(operation, str(lost)) from lost
             except TimeoutError as error:
                 raise _unavailable_error(
-                    operation, f"no response within {self._pool.patience_s:g} s"
+                    operation, f"no response within {self._pool.timeout_s:g} s"
                 ) from error
             else:
                 return self._decode_response(operation, response)
             content[3] = True
-            data = frame(content, limit=REQUEST_BYTES)
+            data = encode_frame(content, limit=REQUEST_BYTES)
 
     def _exchange(self, data: bytes, deadline: float) -> Any:
         if self._connection is None:
@@ -141,7 +150,7 @@ class Line:
         match response:
             case [int(number), 0, result] if number == self._request_number:
                 try:
-                    return operation.answer.of_json(result)
+                    return operation.result_codec.from_json(result)
                 except (ValueError, TypeError, LookupError) as error:  # Raised by unvalidated decoding.
                     raise StorageError(
                         f"Could not decode the journal owner's response to {operation.method}(): {error}"
@@ -161,46 +170,48 @@ class Line:
 
 
 def _unavailable_error(operation: Operation, reason: str) -> Unavailable:
-    caveat = "" if operation.is_reading else " The operation may or may not have been applied."
+    caveat = "" if operation.is_read_only else " The operation may or may not have been applied."
     return Unavailable(f"Could not reach the journal owner for {operation.method}(): {reason}.{caveat}")
 
 
-class Lines:
+class SessionPool:
     """A thread-safe pool of client sessions. The most recently used session is reused first."""
 
-    def __init__(self, dial: Dial, *, most: int, patience_s: float, terms: Terms) -> None:
-        self.patience_s = patience_s
-        self._write_settings = terms
-        self._connect = dial
-        self._max_size = most
+    def __init__(
+        self, connect: Connect, *, max_size: int, timeout_s: float, write_settings: WriteSettings
+    ) -> None:
+        self.timeout_s = timeout_s
+        self._write_settings = write_settings
+        self._connect = connect
+        self._max_size = max_size
         self._store: str | None = None
         self._is_closed = False
         self._epoch: str | None = None
         #: Called with a dedicated session before any other request is sent to a new journal owner.
-        self.on_take_over: Callable[[Line], None] = lambda session: None
-        self._begin()
+        self.on_take_over: Callable[[ClientSession], None] = lambda session: None
+        self._reset()
 
-    def _begin(self) -> None:
-        self._free: list[Line] = []
+    def _reset(self) -> None:
+        self._free: list[ClientSession] = []
         self._lock = threading.Lock()
         self._takeover_lock = threading.RLock()
         self._slots = threading.Semaphore(self._max_size)
         self._process_id = os.getpid()  # Set last, because other threads take it to mean the pool is ready.
 
-    def ask(self, operation: Operation, cells: list[Any]) -> Any:
+    def call(self, operation: Operation, arguments: list[Any]) -> Any:
         """Send a request on a free session and return its result."""
         if self._process_id != os.getpid():
-            self._begin()  # A forked process must not share its parent's connections.
+            self._reset()  # A forked process must not share its parent's connections.
         slots = self._slots
-        if not slots.acquire(timeout=self.patience_s):
+        if not slots.acquire(timeout=self.timeout_s):
             raise Unavailable(
-                f"{operation.method}() timed out after {self.patience_s:g} s waiting for a free connection "
+                f"{operation.method}() timed out after {self.timeout_s:g} s waiting for a free connection "
                 f"to the journal owner (pool size: {self._max_size})."
             )
         try:
             session = self._acquire()
             try:
-                result = session.ask(operation, cells)
+                result = session.call(operation, arguments)
             except StorageError as error:
                 if isinstance(error, Unavailable):
                     session.close()
@@ -215,11 +226,11 @@ class Lines:
         finally:
             slots.release()
 
-    def _acquire(self) -> Line:
+    def _acquire(self) -> ClientSession:
         with self._lock:
-            return self._free.pop() if self._free else Line(self)
+            return self._free.pop() if self._free else ClientSession(self)
 
-    def _release(self, session: Line) -> None:
+    def _release(self, session: ClientSession) -> None:
         with self._lock:
             if not self._is_closed:
                 self._free.append(session)
@@ -241,12 +252,12 @@ class Lines:
                 connected,
                 client=client,
                 role=role,
-                terms=self._write_settings,
+                write_settings=self._write_settings,
                 timeout_s=max(deadline - time.monotonic(), 0.001),
             )
         except TimeoutError as error:
             raise Unavailable("The journal owner accepted the connection but did not respond.") from error
-        except Refused as error:
+        except ConnectionRejected as error:
             raise Unavailable(f"The handshake with the journal owner failed: {error}") from error
         if self._store is None:
             self._store = connection.store
@@ -273,7 +284,7 @@ class Lines:
             self._epoch = epoch
             if previous_epoch is None:
                 return
-            session = Line(self)
+            session = ClientSession(self)
             try:
                 self.on_take_over(session)
             except BaseException:

@@ -11,7 +11,7 @@ from typing import Final
 from django_belay.exceptions import Unavailable
 from django_belay.logs import get_logger
 
-from .directory import Place
+from .directory import JournalDirectory
 
 logger = get_logger("django_belay.journal")
 
@@ -20,13 +20,13 @@ RESTART_S: Final = 2.0
 _MAX_RESTART_S: Final = 60.0
 #: A process that takes longer than this to start an owner is assumed to be stalled. If two owners are
 #: started as a result, only one gets the store's lock.
-LONGEST_START_S: Final = 15.0
+START_TIMEOUT_S: Final = 15.0
 # Polling starts with a short interval, because a handover between owners may be in progress.
 _FIRST_WAIT_S: Final = 0.002
 _MAX_WAIT_S: Final = 0.05
 
 
-class Dialer:
+class Connector:
     """A thread-safe callable that returns sockets connected to the journal owner.
 
     If no owner is running, one of the connecting processes starts it and the others wait. No owner is started
@@ -37,8 +37,10 @@ class Dialer:
         after_s: How long to wait before starting an owner, so that a faster process can take over first.
     """
 
-    def __init__(self, place: Place, *, start: Callable[[], None] | None, after_s: float = 0.0) -> None:
-        self.place = place
+    def __init__(
+        self, journal_dir: JournalDirectory, *, start: Callable[[], None] | None, after_s: float = 0.0
+    ) -> None:
+        self.journal_dir = journal_dir
         self._start = start
         self._after_s = after_s
         self._has_connected = False
@@ -47,9 +49,9 @@ class Dialer:
         self._pause_s = RESTART_S
         self._other_starter_since: float | None = None
 
-    def __call__(self, patience_s: float) -> socket.socket:
+    def __call__(self, timeout_s: float) -> socket.socket:
         """Return a connected socket, or raise ``Unavailable`` if no owner accepts within the timeout."""
-        deadline = time.monotonic() + patience_s
+        deadline = time.monotonic() + timeout_s
         wait_s = _FIRST_WAIT_S
         while True:
             result = self._try_connect(max(deadline - time.monotonic(), 0.05))
@@ -65,7 +67,7 @@ class Dialer:
 
     def _try_connect(self, timeout_s: float) -> socket.socket | OSError:
         try:
-            connection = self.place.connect(min(timeout_s, 1.0))
+            connection = self.journal_dir.connect(min(timeout_s, 1.0))
         except OSError as error:
             return error
         self._has_connected = True
@@ -75,7 +77,7 @@ class Dialer:
 
     def _is_owner_pending(self, connect_error: OSError) -> bool:
         """Return whether an owner exists but is busy or still opening the store."""
-        return not _is_not_listening(connect_error) or self.place.told() is not None
+        return not _is_not_listening(connect_error) or self.journal_dir.read_startup_status() is not None
 
     def _ensure_owner(self, connect_error: OSError, deadline: float) -> None:
         """Start an owner unless one is already running or starting.
@@ -91,16 +93,20 @@ class Dialer:
             return
         try:
             if self._has_connected:
-                self.place.check_still_there()
-            with self.place.starting() as has_lock:
+                self.journal_dir.check_store_exists()
+            with self.journal_dir.try_start_lock() as has_lock:
                 may_start = has_lock or self._is_starter_stalled()
-                is_free = not (self.place.has_owner() or self.place.told() or self.place.is_held())
+                is_free = not (
+                    self.journal_dir.has_owner()
+                    or self.journal_dir.read_startup_status()
+                    or self.journal_dir.is_locked()
+                )
                 if may_start and is_free:
                     self._other_starter_since = None
                     self._start_and_wait(deadline)
         except OSError as error:
             raise Unavailable(
-                f"Could not start an owner process for the journal at {self.place.directory}: {error}"
+                f"Could not start an owner process for the journal at {self.journal_dir.directory}: {error}"
             ) from error
 
     def _is_starter_stalled(self) -> bool:
@@ -108,7 +114,7 @@ class Dialer:
         now = time.monotonic()
         if self._other_starter_since is None:
             self._other_starter_since = now
-        return now - self._other_starter_since >= LONGEST_START_S
+        return now - self._other_starter_since >= START_TIMEOUT_S
 
     def _start_and_wait(self, deadline: float) -> None:
         """Start an owner and wait briefly for it to come up. The caller holds off other processes."""
@@ -116,17 +122,17 @@ class Dialer:
         now = time.monotonic()
         self._next_start = now + self._pause_s
         self._pause_s = min(2 * self._pause_s, _MAX_RESTART_S)
-        logger.info("Starting an owner process for the journal at %s.", self.place.directory)
+        logger.info("Starting an owner process for the journal at %s.", self.journal_dir.directory)
         self._start()
         # Wait for RESTART_S only, so that this process's growing backoff doesn't delay other processes.
         while time.monotonic() < min(deadline, now + RESTART_S):
-            if self.place.told() is not None or self.place.has_owner():
+            if self.journal_dir.read_startup_status() is not None or self.journal_dir.has_owner():
                 return
             time.sleep(_MAX_WAIT_S / 5)
 
     def _unavailable_error(self, connect_error: OSError) -> Unavailable:
-        directory = self.place.directory
-        status = self.place.told()
+        directory = self.journal_dir.directory
+        status = self.journal_dir.read_startup_status()
         if status is not None:
             return Unavailable(
                 f"The journal at {directory} is not ready yet: process {status['pid']} is {_format_status(status)}. "
@@ -141,7 +147,7 @@ class Dialer:
             return Unavailable(
                 f"The owner of the journal at {directory} is not accepting connections: {connect_error}"
             )
-        if self.place.is_held():
+        if self.journal_dir.is_locked():
             return Unavailable(
                 f"The journal at {directory} is locked by a process that is not accepting connections. This "
                 "may be its owner, or a previous owner's writer process (writer_process.py) finishing its "
@@ -152,9 +158,9 @@ class Dialer:
                 f"No process is serving the journal at {directory}, and this process cannot start one. Run "
                 "'manage.py belay_worker' or 'manage.py belay_journal serve'."
             )
-        log_tail = self.place.last_words()
+        log_tail = self.journal_dir.read_log_tail()
         log_hint = (
-            f" If the problem persists, check {self.place.log}, which ends with: {log_tail}"
+            f" If the problem persists, check {self.journal_dir.log}, which ends with: {log_tail}"
             if log_tail
             else ""
         )

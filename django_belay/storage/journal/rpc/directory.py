@@ -30,17 +30,17 @@ from typing import Any, Final
 
 from django_belay.exceptions import ConfigurationError, StorageError, Unavailable
 from django_belay.storage.journal.files import disk, forked, layout
-from django_belay.storage.journal.files.filesystem import Durability, check_place
-from django_belay.storage.journal.files.initialise import initialise
+from django_belay.storage.journal.files.creation import create_store
+from django_belay.storage.journal.files.filesystem import Durability, check_store_path
 from django_belay.storage.journal.files.writer_process import fsync, rename_noreplace
 from django_belay.storage.journal.format.manifest import Retention
 
-from .peer_credentials import ROOT, is_trusted, peer_process, peer_user
+from .peer_credentials import ROOT, get_peer_pid, get_peer_uid, is_trusted
 
 #: A log larger than this is rotated to ``owner.log.1`` when an owner is started.
 LOG_BYTES: Final = 4 * 2**20
 # sun_path holds 108 bytes on Linux and 104 elsewhere, including the terminating NUL.
-_LONGEST_ADDRESS: Final = 107 if sys.platform.startswith("linux") else 103
+_MAX_ADDRESS_BYTES: Final = 107 if sys.platform.startswith("linux") else 103
 _BACKLOG: Final = 512
 _DESCRIPTORS: Final = "/proc/self/fd"
 _TEMP_SUFFIX: Final = ".new"
@@ -50,7 +50,7 @@ _ID_LIMIT_FILE: Final = "ids"
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class JournalDirectory:
     """The paths, socket and locks of a journal directory. Instantiating this class creates no files.
 
     Args:
@@ -94,7 +94,7 @@ class Place:
         self._import_marker.unlink()
         self._sync_directory()
 
-    def check_whole(self) -> None:
+    def check_import_finished(self) -> None:
         """Raise ``StorageError`` if an import into this journal didn't finish."""
         if self._import_marker.exists():
             raise StorageError(
@@ -132,7 +132,7 @@ class Place:
         if stat.S_IMODE(self.run.stat().st_mode) != 0o700:
             self.run.chmod(0o700)
 
-    def make_store(
+    def create_store(
         self,
         *,
         now_ms: int,
@@ -151,7 +151,7 @@ class Place:
         self._check_ownership(self.store)
         if self.store.exists():
             return False
-        check_place(str(self.store), durability, validated=validated_filesystem)
+        check_store_path(str(self.store), durability, validated=validated_filesystem)
         self.prepare()
         with self._hold_lock("make.lock"):
             if self.store.exists():
@@ -159,14 +159,14 @@ class Place:
             for leftover in self.directory.glob(f"store.*{_TEMP_SUFFIX}"):
                 shutil.rmtree(leftover)
             temp_path = self.directory / f"store.{os.getpid()}{_TEMP_SUFFIX}"
-            initialise(
+            create_store(
                 str(temp_path), now_ms=now_ms, retention=retention, durability=durability,
                 validated_filesystem=validated_filesystem,
             )  # fmt: skip
             self._publish(temp_path)
         return True
 
-    def check_still_there(self) -> None:
+    def check_store_exists(self) -> None:
         """Raise ``Unavailable`` if the store has disappeared.
 
         A process that has already used the store calls this before starting an owner, which would otherwise
@@ -278,7 +278,7 @@ class Place:
         return connection
 
     def _check_listener(self, connection: sockets.socket) -> None:
-        uid = peer_user(connection)
+        uid = get_peer_uid(connection)
         if is_trusted(uid):
             return
         if os.geteuid() == ROOT and self.store.exists() and self.store.lstat().st_uid == uid:
@@ -302,10 +302,10 @@ class Place:
     def find_owner(self) -> int | None:
         """Return the journal owner's process ID, or ``None`` if no owner accepts a connection."""
         with contextlib.suppress(OSError), self.connect(5.0) as connection:
-            return peer_process(connection)
+            return get_peer_pid(connection)
         return None
 
-    def is_held(self) -> bool:
+    def is_locked(self) -> bool:
         """Return whether the store is locked, either by an owner or by a previous owner's writer process.
 
         This check briefly takes the lock if it's free, so a process that is opening the store must retry.
@@ -332,7 +332,7 @@ class Place:
             lock.close()
 
     @contextlib.contextmanager
-    def starting(self) -> Iterator[bool]:
+    def try_start_lock(self) -> Iterator[bool]:
         """Try to take the lock for starting an owner, and yield whether it was acquired."""
         self.prepare()
         lock = _Lock(self.run / "start.lock")
@@ -341,14 +341,14 @@ class Place:
         finally:
             lock.close()
 
-    def given_ids(self) -> int | None:
+    def read_id_limit(self) -> int | None:
         """Return the upper bound on the job IDs allocated so far, or ``None`` if none is recorded."""
         try:
             return int((self.run / _ID_LIMIT_FILE).read_bytes())
         except (OSError, ValueError):
             return None
 
-    def promise_ids(self, number: int) -> None:
+    def save_id_limit(self, number: int) -> None:
         """Record ``number`` as the upper bound on allocated job IDs.
 
         The file isn't synced, because a machine crash also ends every process that holds an unused ID.
@@ -366,7 +366,7 @@ class Place:
         except OSError as error:
             raise disk.io_error(error, str(path)) from error
 
-    def told(self) -> dict[str, Any] | None:
+    def read_startup_status(self) -> dict[str, Any] | None:
         """Return the progress of an owner that is still starting, or ``None`` if there is no such owner."""
         try:
             lock = os.open(self.run / _STATUS_LOCK, os.O_RDONLY | os.O_CLOEXEC)
@@ -395,7 +395,7 @@ class Place:
                 self.log.replace(self.log.with_name("owner.log.1"))
         return os.open(self.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
-    def last_words(self, lines: int = 3) -> str:
+    def read_log_tail(self, lines: int = 3) -> str:
         """Return the last lines of the owner's log, joined into one line for an error message."""
         try:
             with self.log.open("rb") as file:
@@ -406,19 +406,19 @@ class Place:
         return " / ".join([line.strip() for line in text.splitlines() if line.strip()][-lines:])
 
 
-class Word:
+class StartupStatus:
     """A status file that shows waiting clients the progress of a starting journal owner.
 
     The status is valid only while the owner holds a lock, so it can't outlive a crashed owner.
     """
 
-    def __init__(self, place: Place) -> None:
-        self._run = place.run
+    def __init__(self, journal_dir: JournalDirectory) -> None:
+        self._run = journal_dir.run
         self._lock: _Lock | None = None
 
-    def tell(self, doing: str, **facts: Any) -> None:
+    def publish(self, activity: str, **details: Any) -> None:
         """Replace the published status. Raise ``OSError`` if the file can't be written."""
-        status = {"pid": os.getpid(), "doing": doing, **facts}
+        status = {"pid": os.getpid(), "doing": activity, **details}
         temp_path = self._run / f"owner.{os.getpid()}.json"
         temp_path.write_text(json.dumps(status))
         temp_path.replace(self._run / _STATUS_FILE)
@@ -426,7 +426,7 @@ class Word:
             self._lock = _Lock(self._run / _STATUS_LOCK)
             fcntl.flock(self._lock.fd, fcntl.LOCK_EX)
 
-    def end(self) -> None:
+    def clear(self) -> None:
         """Remove the status. Safe to call more than once."""
         if self._lock is not None:
             (self._run / _STATUS_FILE).unlink(missing_ok=True)
@@ -439,7 +439,7 @@ class _Lock:
 
     def __init__(self, path: Path) -> None:
         self.fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        forked.hold(self.fd)
+        forked.register_fd(self.fd)
 
     def try_acquire(self) -> bool:
         """Try to acquire the lock without blocking, and return whether it was acquired."""
@@ -450,7 +450,7 @@ class _Lock:
         return True
 
     def close(self) -> None:
-        forked.let_go(self.fd)
+        forked.unregister_fd(self.fd)
         os.close(self.fd)
 
 
@@ -470,7 +470,7 @@ def _address(directory: Path, name: str) -> Iterator[str]:
 
 
 def _is_short_enough(path: Path) -> bool:
-    return len(os.fsencode(path)) <= _LONGEST_ADDRESS
+    return len(os.fsencode(path)) <= _MAX_ADDRESS_BYTES
 
 
 def _short_link(directory: Path, name: str) -> Path:

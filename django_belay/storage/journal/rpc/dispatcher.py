@@ -13,12 +13,12 @@ from django_belay.storage.journal.store.responses import Call
 from django_belay.storage.journal.store.served import ServedStore
 from django_belay.storage.journal.store.store import JournalStore
 
-from .codec import Unreadable
+from .codec import DecodeError
 from .errors import encode_error
-from .frames import ANSWER_BYTES, frame
-from .handshake import Refused
+from .frames import RESPONSE_BYTES, encode_frame
+from .handshake import ConnectionRejected
 from .operations import OPERATIONS, Operation
-from .response_cache import Answers
+from .response_cache import ResponseCache
 
 logger = get_logger("django_belay.journal")
 
@@ -41,25 +41,25 @@ class Request:
     is_resent: bool
 
     @classmethod
-    def read(cls, found: Any) -> Request:
+    def decode(cls, data: Any) -> Request:
         """Build a request from a frame's content, or raise ``DecodeError``."""
-        match found:
+        match data:
             case [int(number), str(name), list(arguments), bool(is_resent)] if number > 0:
                 if name not in OPERATIONS:
-                    raise Unreadable(f"unknown operation {name!r:.60}")
+                    raise DecodeError(f"unknown operation {name!r:.60}")
                 operation = OPERATIONS[name]
                 return cls(number, operation, operation.decode_call(arguments), is_resent)
-        raise Unreadable("a request must have the form [number, operation, arguments, is_resent]")
+        raise DecodeError("a request must have the form [number, operation, arguments, is_resent]")
 
 
-class Desk:
+class Dispatcher:
     """Executes requests on the store, answering duplicate write requests from a cache."""
 
     def __init__(self, store: JournalStore) -> None:
         self._store = ServedStore(store)
-        self._responses = Answers()
+        self._responses = ResponseCache()
 
-    def answer(self, client: str, request: Request) -> bytes:
+    def dispatch(self, client: str, request: Request) -> bytes:
         """Execute a request and return the response frame, to be sent once the changes are durable.
 
         Raises:
@@ -67,18 +67,18 @@ class Desk:
         """
         last = self._responses.last_request(client)
         if request.number < last:
-            raise Refused(f"request {request.number} arrived out of order, after request {last}")
+            raise ConnectionRejected(f"request {request.number} arrived out of order, after request {last}")
         response = self._responses.find(client, request.number)
         if response is None:
             response = self._apply(client, request)
-            if not request.operation.is_reading:
-                self._responses.keep(client, request.number, response)
+            if not request.operation.is_read_only:
+                self._responses.put(client, request.number, response)
         return _encode_response(request.number, response)
 
-    def forget_idle(self) -> None:
+    def prune_responses(self) -> None:
         """Delete the stored responses of idle clients from the journal."""
         try:
-            self._store.forget_answers(now=datetime.now(UTC))
+            self._store.prune_responses(now=datetime.now(UTC))
         except StorageError as error:  # A full disk must not stop the owner from serving reads.
             logger.debug("Could not prune the stored responses of idle clients (will retry): %s", error)
 
@@ -86,17 +86,17 @@ class Desk:
         operation = request.operation
         call = Call(client, request.number, request.is_resent)
         try:
-            with nullcontext() if operation.is_repeatable else self._store.calling(call):
+            with nullcontext() if operation.is_repeatable else self._store.request_scope(call):
                 result = getattr(self._store, operation.method)(**request.arguments)
         except Exception as error:
             if not isinstance(error, StorageError):
                 logger.debug("Journal operation %s() failed.", operation.method, exc_info=True)
             return [FAILED, encode_error(error)]
-        return [DONE, operation.answer.to_json(result)]
+        return [DONE, operation.result_codec.to_json(result)]
 
 
 def _encode_response(number: int, response: list[Any]) -> bytes:
     try:
-        return frame([number, *response], limit=ANSWER_BYTES)
+        return encode_frame([number, *response], limit=RESPONSE_BYTES)
     except StorageError as error:
-        return frame([number, FAILED, encode_error(error)], limit=ANSWER_BYTES)
+        return encode_frame([number, FAILED, encode_error(error)], limit=RESPONSE_BYTES)

@@ -8,7 +8,7 @@ from django_belay import exceptions
 from django_belay.exceptions import BelayError, StorageError
 from django_belay.storage.base import AckGroupError, AckResult
 
-from .codec import form_of
+from .codec import build_codec
 
 _NAMES: Final = (
     "ConfigurationError", "Conflict", "Contended", "ContractTooNew", "CorruptRecord", "EnqueueError",
@@ -18,7 +18,7 @@ _NAMES: Final = (
     "WorkflowNotFound",
 )  # fmt: skip
 _CLASSES: Final[dict[str, type[BelayError]]] = {name: getattr(exceptions, name) for name in _NAMES}
-_RESULTS: Final = form_of(list[AckResult | None], where="AckGroupError.results")
+_RESULTS: Final = build_codec(list[AckResult | None], where="AckGroupError.results")
 _GROUP: Final = "AckGroupError"
 _SCALARS: Final = (str, int, float, bool, type(None))
 
@@ -41,15 +41,15 @@ def _to_json(value: object) -> Any:
     return value if isinstance(value, _SCALARS) else repr(value)
 
 
-def decode_error(found: Any) -> Exception:
+def decode_error(data: Any) -> Exception:
     """Reconstruct an exception that was encoded by :func:`encode_error`."""
-    match found:
+    match data:
         case [str(name), str(text), dict(attributes)] if name in _CLASSES:
             return _rebuild(_CLASSES[name], text, attributes)
         case [str(name), str(), {"results": results, "failures": list(failures)}] if name == _GROUP:
             try:
                 return AckGroupError(
-                    _RESULTS.of_json(results),
+                    _RESULTS.from_json(results),
                     {int(index): decode_error(failure) for index, failure in failures},
                 )
             except (TypeError, ValueError):  # Includes DecodeError.

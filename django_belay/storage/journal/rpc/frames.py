@@ -11,7 +11,7 @@ from django_belay.exceptions import StorageError
 
 #: The maximum sizes of a request and a response.
 REQUEST_BYTES: Final = 16 * 2**20
-ANSWER_BYTES: Final = 64 * 2**20
+RESPONSE_BYTES: Final = 64 * 2**20
 #: The maximum number of values in a frame. orjson limits the depth (1,024 to decode, 254 to encode).
 MAX_VALUES: Final = 4_000_000
 
@@ -28,7 +28,7 @@ class TooMuch(StorageError):
     """A message is too large for one frame and was not sent."""
 
 
-def frame(content: object, *, limit: int) -> bytes:
+def encode_frame(content: object, *, limit: int) -> bytes:
     """Encode ``content`` as a frame.
 
     Raises:

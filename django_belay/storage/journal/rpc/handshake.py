@@ -13,7 +13,7 @@ from django_belay._version import __version__
 from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.store.memory import Profile
 
-from .peer_credentials import is_trusted, peer_user
+from .peer_credentials import get_peer_uid, is_trusted
 
 #: Increment this whenever the wire format changes.
 PROTOCOL: Final = 4
@@ -30,19 +30,19 @@ _PROFILE_EFFECTS: Final = {
 }
 
 
-class Refused(Exception):
+class ConnectionRejected(Exception):
     """One side rejected the connection. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Terms:
+class WriteSettings:
     """The durability and profile that a client requires or that a journal owner provides."""
 
     durability: Durability = "write"
     profile: Profile = "belay"
 
 
-USUAL: Final = Terms()
+DEFAULT_WRITE_SETTINGS: Final = WriteSettings()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,7 +52,7 @@ class Hello:
     client: str
     role: Role
     pid: int
-    terms: Terms
+    write_settings: WriteSettings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,7 +68,7 @@ class Welcome:
     epoch: str
 
 
-def say_hello(client: str, role: Role, terms: Terms) -> dict[str, Any]:
+def build_hello(client: str, role: Role, write_settings: WriteSettings) -> dict[str, Any]:
     """Return the content of a client's first frame."""
     return {
         "belay": PROTOCOL,
@@ -76,15 +76,15 @@ def say_hello(client: str, role: Role, terms: Terms) -> dict[str, Any]:
         "client": client,
         "role": role,
         "pid": os.getpid(),
-        "durability": terms.durability,
-        "profile": terms.profile,
+        "durability": write_settings.durability,
+        "profile": write_settings.profile,
     }
 
 
-def read_hello(found: Any) -> Hello:
+def parse_hello(data: Any) -> Hello:
     """Parse a client's first frame, or raise :class:`ConnectionRejected`."""
-    _check_protocol(found, peer="client")
-    match found:
+    _check_protocol(data, peer="client")
+    match data:
         case {
             "client": str(client),
             "role": "calls" | "hints" as role,
@@ -92,43 +92,45 @@ def read_hello(found: Any) -> Hello:
             "durability": "sync" | "write" as durability,
             "profile": "belay" | "strict" as profile,
         } if _CLIENT_ID.fullmatch(client):
-            write_settings = Terms(durability=durability, profile=profile)
-            return Hello(client=client, role=role, pid=pid, terms=write_settings)
-    raise Refused("the client's handshake must contain a valid client ID, role, pid, durability and profile")
+            write_settings = WriteSettings(durability=durability, profile=profile)
+            return Hello(client=client, role=role, pid=pid, write_settings=write_settings)
+    raise ConnectionRejected(
+        "the client's handshake must contain a valid client ID, role, pid, durability and profile"
+    )
 
 
-def say_welcome(*, store: str, epoch: str) -> dict[str, Any]:
+def build_welcome(*, store: str, epoch: str) -> dict[str, Any]:
     """Return the content of the owner's first frame."""
     return {"belay": PROTOCOL, "version": __version__, "store": store, "epoch": epoch}
 
 
-def say_refused(why: str) -> dict[str, Any]:
+def build_rejection(reason: str) -> dict[str, Any]:
     """Return the content of the frame that the owner sends before closing a rejected connection."""
-    return {"refused": why}
+    return {"refused": reason}
 
 
-def read_welcome(found: Any) -> Welcome:
+def parse_welcome(data: Any) -> Welcome:
     """Parse the owner's first frame, or raise :class:`ConnectionRejected`."""
-    if isinstance(found, dict) and isinstance(found.get("refused"), str):
-        raise Refused(found["refused"])
-    _check_protocol(found, peer="owner")
-    match found:
+    if isinstance(data, dict) and isinstance(data.get("refused"), str):
+        raise ConnectionRejected(data["refused"])
+    _check_protocol(data, peer="owner")
+    match data:
         case {"store": str(store), "epoch": str(epoch)}:
             return Welcome(store=store, epoch=epoch)
-    raise Refused("the owner's handshake must contain a store ID and an epoch")
+    raise ConnectionRejected("the owner's handshake must contain a store ID and an epoch")
 
 
 def _check_protocol(data: Any, *, peer: str) -> None:
     protocol = data.get("belay") if isinstance(data, dict) else None
     if protocol != PROTOCOL:
         version = data.get("version") if isinstance(data, dict) else None
-        raise Refused(
+        raise ConnectionRejected(
             f"the {peer} (version {version!r:.40}) uses protocol {protocol!r:.40}, but version {__version__} "
             f"requires protocol {PROTOCOL}. Run the same version in all processes that share the journal."
         )
 
 
-def check_terms(*, asked: Terms, given: Terms) -> None:
+def check_write_settings(*, required: WriteSettings, provided: WriteSettings) -> None:
     """Raise ``ConnectionRejected`` if the owner's write settings don't satisfy the client's.
 
     Durability ``sync`` also satisfies a client that requires ``write``. Profiles must match exactly, because
@@ -136,16 +138,20 @@ def check_terms(*, asked: Terms, given: Terms) -> None:
     readers reject.
     """
     mismatches = []
-    if asked.durability == "sync" != given.durability:
+    if required.durability == "sync" != provided.durability:
         mismatches.append(
-            _describe_mismatch("durability", asked.durability, given.durability, _WRITE_DURABILITY_EFFECT)
+            _describe_mismatch(
+                "durability", required.durability, provided.durability, _WRITE_DURABILITY_EFFECT
+            )
         )
-    if asked.profile != given.profile:
+    if required.profile != provided.profile:
         mismatches.append(
-            _describe_mismatch("profile", asked.profile, given.profile, _PROFILE_EFFECTS[given.profile])
+            _describe_mismatch(
+                "profile", required.profile, provided.profile, _PROFILE_EFFECTS[provided.profile]
+            )
         )
     if mismatches:
-        raise Refused(
+        raise ConnectionRejected(
             f"{'; '.join(mismatches)}. Use the same settings in all processes that share the journal, then stop "
             f"process {os.getpid()} so that a new owner starts with those settings."
         )
@@ -155,11 +161,11 @@ def _describe_mismatch(option: str, required: str, provided: str, effect: str) -
     return f"the client requires {option} {required!r}, but the owner uses {provided!r}, which {effect}"
 
 
-def check_room(connection: socket.socket) -> None:
+def check_file_limit(connection: socket.socket) -> None:
     """Raise ``ConnectionRejected`` if the connection would leave too few file descriptors for the store."""
     max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if max_files != resource.RLIM_INFINITY and connection.fileno() >= max_files - _SPARE_FILES:
-        raise Refused(
+        raise ConnectionRejected(
             f"too many connections. The journal owner (process {os.getpid()}) is limited to {max_files:,} open "
             "files. Raise the limit with 'ulimit -n', or use the journal from fewer processes and threads."
         )
@@ -167,6 +173,8 @@ def check_room(connection: socket.socket) -> None:
 
 def check_user(connection: socket.socket) -> None:
     """Raise ``ConnectionRejected`` unless the client runs as the current user or as root."""
-    uid = peer_user(connection)
+    uid = get_peer_uid(connection)
     if not is_trusted(uid):
-        raise Refused(f"user {uid} is not allowed to use a journal that belongs to user {os.geteuid()}")
+        raise ConnectionRejected(
+            f"user {uid} is not allowed to use a journal that belongs to user {os.geteuid()}"
+        )

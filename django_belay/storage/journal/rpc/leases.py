@@ -17,7 +17,7 @@ class HeldLeases:
         self._leases: dict[tuple[int, int, str], Lease] = {}
 
     def add(self, jobs: Iterable[Job]) -> None:
-        for lease in map(Lease.of, jobs):
+        for lease in map(Lease.from_job, jobs):
             self._leases[lease.job_id, lease.attempt, lease.leased_by] = lease
 
     def drop(self, leases: Iterable[Lease]) -> None:

@@ -7,20 +7,20 @@ import threading
 import time
 from typing import Final
 
-from django_belay.contract.backoff import Patience
-from django_belay.contract.notification import Hint
+from django_belay.contract.backoff import ExponentialBackoff
+from django_belay.contract.notification import Notification
 from django_belay.exceptions import StorageError
 from django_belay.logs import get_logger
 
-from .codec import Unreadable, form_of
-from .connection import Connection, Lines, Lost
+from .codec import DecodeError, build_codec
+from .connection import Connection, ConnectionLost, SessionPool
 
 logger = get_logger("django_belay.notify")
 
 _CONNECT_TIMEOUT_S: Final = 2.0
 # How often wait() checks whether another thread has called close().
 _CLOSE_CHECK_S: Final = 0.5
-_NOTIFICATIONS_CODEC: Final = form_of(list[Hint], where="notifications")
+_NOTIFICATIONS_CODEC: Final = build_codec(list[Notification], where="notifications")
 
 
 class RemoteListener:
@@ -29,16 +29,16 @@ class RemoteListener:
     Only one thread may wait, but any thread may close the listener.
     """
 
-    def __init__(self, lines: Lines) -> None:
-        self._pool = lines
+    def __init__(self, pool: SessionPool) -> None:
+        self._pool = pool
         self._connection: Connection | None = None
         self._closed = threading.Event()
         self._wait_lock = threading.Lock()
-        self._backoff = Patience(0.1, 5.0)
+        self._backoff = ExponentialBackoff(0.1, 5.0)
         self._is_lost = False
         self._retry_at = 0.0
 
-    def wait(self, timeout_s: float) -> list[Hint] | None:
+    def wait(self, timeout_s: float) -> list[Notification] | None:
         """Return the notifications received within ``timeout_s``, or ``None`` just after (re)connecting.
 
         A connection failure results in an empty list, not an exception.
@@ -46,7 +46,7 @@ class RemoteListener:
         with self._wait_lock:
             return self._wait(time.monotonic() + timeout_s)
 
-    def _wait(self, give_up_at: float) -> list[Hint] | None:
+    def _wait(self, give_up_at: float) -> list[Notification] | None:
         if self._connection is None:
             return None if self._connect(give_up_at) else []
         while not self._closed.is_set():
@@ -56,7 +56,7 @@ class RemoteListener:
             except TimeoutError:
                 if remaining_s <= _CLOSE_CHECK_S:
                     return []
-            except (Lost, Unreadable) as error:
+            except (ConnectionLost, DecodeError) as error:
                 self._record_failure(error)
                 self._disconnect()
                 return []
@@ -68,8 +68,10 @@ class RemoteListener:
         with self._wait_lock:
             self._disconnect()
 
-    def _receive(self, connection: Connection, timeout_s: float) -> list[Hint]:
-        notifications: list[Hint] = _NOTIFICATIONS_CODEC.of_json(connection.receive(timeout_s=timeout_s))
+    def _receive(self, connection: Connection, timeout_s: float) -> list[Notification]:
+        notifications: list[Notification] = _NOTIFICATIONS_CODEC.from_json(
+            connection.receive(timeout_s=timeout_s)
+        )
         return notifications
 
     def _connect(self, give_up_at: float) -> bool:
@@ -81,7 +83,7 @@ class RemoteListener:
         try:
             deadline = time.monotonic() + _CONNECT_TIMEOUT_S
             self._connection = self._pool.connect(os.urandom(16).hex(), "hints", deadline)
-        except (StorageError, Lost) as error:
+        except (StorageError, ConnectionLost) as error:
             self._record_failure(error)
             return False
         self._backoff.reset()

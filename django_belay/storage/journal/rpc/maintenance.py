@@ -13,7 +13,7 @@ from typing import Any, Final
 from django_belay.exceptions import JournalError
 from django_belay.logs import get_logger
 from django_belay.storage.journal.files import layout
-from django_belay.storage.journal.files.compaction import CompactionReport, compact, keep_share
+from django_belay.storage.journal.files.compaction import CompactionReport, compact, make_throttle
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.state import finished
@@ -24,7 +24,7 @@ from django_belay.storage.journal.store.timestamps import floor_ms
 logger = get_logger("django_belay.journal")
 
 _MEBIBYTE: Final = 2**20
-_LOOK_EVERY_S: Final = 1.0
+_CHECK_INTERVAL_S: Final = 1.0
 _SAMPLE_SIZE: Final = 1000
 #: Log a warning when the free space, excluding the reserve, drops below this.
 _LOW_SPACE_BYTES: Final = 64 * _MEBIBYTE
@@ -54,14 +54,14 @@ class Policy:
     min_interval_s: float = 600.0
     growth: float = 1.0
     min_bytes: int = 64 * _MEBIBYTE
-    most_segments: int = 256
+    max_segments: int = 256
     expired_share: float = 0.25
     min_expired: int = 10_000
     share: float = 0.25
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Figures:
+class CompactionMetrics:
     """The store measurements that determine whether to compact."""
 
     base_bytes: int
@@ -71,33 +71,33 @@ class Figures:
     expired: int
 
 
-def find_reason(policy: Policy, figures: Figures) -> str | None:
+def find_compaction_reason(policy: Policy, metrics: CompactionMetrics) -> str | None:
     """Return a description of the compaction threshold that was reached, or ``None`` if none was."""
-    byte_threshold = max(policy.min_bytes, int(policy.growth * figures.base_bytes))
-    if figures.tail_bytes >= byte_threshold:
-        return f"{figures.tail_bytes:,} bytes were written since the last compaction (threshold: {byte_threshold:,})"
-    if figures.sealed >= policy.most_segments:
+    byte_threshold = max(policy.min_bytes, int(policy.growth * metrics.base_bytes))
+    if metrics.tail_bytes >= byte_threshold:
+        return f"{metrics.tail_bytes:,} bytes were written since the last compaction (threshold: {byte_threshold:,})"
+    if metrics.sealed >= policy.max_segments:
         return (
-            f"the number of segments sealed since the last compaction is {figures.sealed:,} "
-            f"(threshold: {policy.most_segments:,})"
+            f"the number of segments sealed since the last compaction is {metrics.sealed:,} "
+            f"(threshold: {policy.max_segments:,})"
         )
-    expired_threshold = max(policy.min_expired, int(policy.expired_share * figures.jobs))
-    if figures.expired >= expired_threshold:
-        return f"about {figures.expired:,} of {figures.jobs:,} jobs are past their retention period"
+    expired_threshold = max(policy.min_expired, int(policy.expired_share * metrics.jobs))
+    if metrics.expired >= expired_threshold:
+        return f"about {metrics.expired:,} of {metrics.jobs:,} jobs are past their retention period"
     return None
 
 
-def measure(store: JournalStore, *, retention: Retention, now_ms: int) -> Figures:
+def measure(store: JournalStore, *, retention: Retention, now_ms: int) -> CompactionMetrics:
     """Return the store's compaction metrics. The number of expired jobs is estimated from a sample."""
     journal = store.journal
     with journal.lock:
-        authority = journal.recovered.authority
+        authority = journal.recovered.generation
         segments = layout.list_segments(authority.segments)
         jobs = len(journal.state.jobs) + len(journal.state.extended)
         expired = _estimate_expired(store, retention, now_ms)
     first = authority.manifest.tail_segment_id
     tail = [size for segment_id, _, size in segments if segment_id >= first]
-    return Figures(
+    return CompactionMetrics(
         base_bytes=sum(base.size for base in authority.manifest.base_segments),
         tail_bytes=sum(tail),
         sealed=max(len(tail) - 1, 0),
@@ -108,7 +108,7 @@ def measure(store: JournalStore, *, retention: Retention, now_ms: int) -> Figure
 
 def _estimate_expired(store: JournalStore, retention: Retention, now_ms: int) -> int:
     """Estimate how many pruned jobs a compaction would remove."""
-    pruned, retention_ms = store.memory.hidden, retention.milliseconds
+    pruned, retention_ms = store.memory.pruned, retention.milliseconds
     if retention_ms is None or not pruned:
         return 0
     sample = list(islice(pruned, _SAMPLE_SIZE))
@@ -117,24 +117,24 @@ def _estimate_expired(store: JournalStore, retention: Retention, now_ms: int) ->
 
 
 def _get_finished_at(store: JournalStore, job_id: int) -> int:
-    key = store.memory.key_of(job_id)
+    key = store.memory.get_key(job_id)
     extended = store.journal.state.extended.get(key)
     if extended is not None:
         return int(extended.column("finished_at") or 0)
     entry = store.journal.state.jobs[key]
-    return finished.terminal_at_of(entry) if isinstance(entry, bytes) else int(entry.terminal_at or 0)
+    return finished.get_terminal_at(entry) if isinstance(entry, bytes) else int(entry.terminal_at or 0)
 
 
 def recheck(journal: Journal) -> None:
     """Verify that this process still owns the journal. Skip the check while a compaction is running."""
-    if journal.compacting.acquire(blocking=False):
+    if journal.compaction_lock.acquire(blocking=False):
         try:
             journal.recheck()
         finally:
-            journal.compacting.release()
+            journal.compaction_lock.release()
 
 
-class Upkeep:
+class Maintenance:
     """A background thread that checks ownership and disk space, and starts compactions.
 
     Args:
@@ -150,16 +150,16 @@ class Upkeep:
         *,
         retention: Retention,
         policy: Policy,
-        look: Callable[[], None],
-        failed: Callable[[BaseException], None],
+        check_ownership: Callable[[], None],
+        on_failure: Callable[[BaseException], None],
         clock: Callable[[], datetime] | None = None,
     ) -> None:
         self._store = store
         self._journal = store.journal
         self._retention = retention
         self._policy = policy
-        self._check_ownership = look
-        self._on_failure = failed
+        self._check_ownership = check_ownership
+        self._on_failure = on_failure
         self._clock = clock or store.read_clock
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="belay-journal-maintenance", daemon=True)
@@ -179,13 +179,13 @@ class Upkeep:
             if thread is not None and thread.ident is not None and thread is not threading.current_thread():
                 thread.join()
 
-    def facts(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, Any]:
         """Return statistics about the last compaction, or an empty dictionary if none has run."""
         return dict(self._stats)
 
     def _run(self) -> None:
         check_at = time.monotonic() + self._policy.check_every_s
-        while not self._stop.wait(_LOOK_EVERY_S):
+        while not self._stop.wait(_CHECK_INTERVAL_S):
             try:
                 self._check_ownership()
             except Exception as error:
@@ -221,7 +221,7 @@ class Upkeep:
         if self._compaction is not None and self._compaction.is_alive():
             return
         metrics = measure(self._store, retention=self._retention, now_ms=floor_ms(self._clock()))
-        reason = find_reason(self._policy, metrics)
+        reason = find_compaction_reason(self._policy, metrics)
         if reason is not None:
             self._compaction = threading.Thread(
                 target=self._try_compact, args=(reason,), name="belay-journal-compaction", daemon=True
@@ -260,10 +260,10 @@ class Upkeep:
             self._journal,
             now_ms=floor_ms(self._clock()),
             retention=self._retention,
-            keeper=self._store.memory,
+            pruner=self._store.memory,
             candidate_limit=limit,
             is_cancelled=self._stop.is_set,
-            pace=keep_share(self._policy.share),
+            throttle=make_throttle(self._policy.share),
         )
         elapsed_s = time.monotonic() - started_at
         self._stats = {

@@ -10,7 +10,7 @@ from typing import Any, Final, get_type_hints
 from django_belay.storage.base import Storage
 from django_belay.storage.journal.store.store import JournalStore
 
-from .codec import Form, Unreadable, form_of
+from .codec import Codec, DecodeError, build_codec
 
 #: Storage members that the client implements locally or in terms of other operations.
 LOCAL: Final = frozenset(
@@ -24,7 +24,7 @@ JOURNAL_ONLY: Final[tuple[Callable[..., Any], ...]] = (
     JournalStore.insert_marked,
     JournalStore.insert_members,
     JournalStore.insert_reserved,
-    JournalStore.look_at_jobs,
+    JournalStore.scan_jobs,
     JournalStore.reclaim,
     JournalStore.reserve_ids,
 )
@@ -65,7 +65,7 @@ class Parameter:
     """A parameter of an operation."""
 
     name: str
-    form: Form
+    codec: Codec
     default: Any
 
 
@@ -81,10 +81,10 @@ class Operation:
     name: str
     method: str
     parameters: tuple[Parameter, ...]
-    answer: Form
+    result_codec: Codec
 
     @property
-    def is_reading(self) -> bool:
+    def is_read_only(self) -> bool:
         return self.name in READ_ONLY
 
     @property
@@ -103,21 +103,21 @@ class Operation:
             value = arguments.pop(parameter.name, parameter.default)
             if value is inspect.Parameter.empty:
                 raise TypeError(f"{self.method}() is missing the required argument {parameter.name!r}.")
-            encoded.append(parameter.form.to_json(value))
+            encoded.append(parameter.codec.to_json(value))
         if arguments:
             raise TypeError(f"{self.method}() got an unexpected keyword argument {sorted(arguments)[0]!r}.")
         return encoded
 
-    def decode_call(self, cells: Any) -> dict[str, Any]:
+    def decode_call(self, encoded: Any) -> dict[str, Any]:
         """Decode a request's argument list into keyword arguments, or raise ``DecodeError``."""
-        if type(cells) is not list or len(cells) != len(self.parameters):
-            raise Unreadable(f"{self.name}: expected an argument list of length {len(self.parameters)}")
+        if type(encoded) is not list or len(encoded) != len(self.parameters):
+            raise DecodeError(f"{self.name}: expected an argument list of length {len(self.parameters)}")
         arguments: dict[str, Any] = {}
-        for parameter, value in zip(self.parameters, cells, strict=True):
+        for parameter, value in zip(self.parameters, encoded, strict=True):
             try:
-                arguments[parameter.name] = parameter.form.of_json(value)
-            except Unreadable as error:
-                raise Unreadable(f"{self.name}: invalid argument {parameter.name!r}: {error}") from None
+                arguments[parameter.name] = parameter.codec.from_json(value)
+            except DecodeError as error:
+                raise DecodeError(f"{self.name}: invalid argument {parameter.name!r}: {error}") from None
         return arguments
 
 
@@ -126,11 +126,11 @@ def _build_operation(name: str) -> Operation:
     where = f"JournalStore.{name}"
     hints = get_type_hints(method)
     parameters = [
-        Parameter(param.name, form_of(hints[param.name], where=f"{where}, {param.name}"), param.default)
+        Parameter(param.name, build_codec(hints[param.name], where=f"{where}, {param.name}"), param.default)
         for param in inspect.signature(method).parameters.values()
         if param.name != "self"
     ]
-    result_codec = form_of(hints["return"], where=where, trusting=True)
+    result_codec = build_codec(hints["return"], where=where, trusted=True)
     return Operation(WIRE_NAMES.get(name, name), name, tuple(parameters), result_codec)
 
 

@@ -23,8 +23,8 @@ from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.journal.store.timestamps import floor_ms
 
-from .directory import Place, Word
-from .maintenance import Policy, Upkeep, recheck
+from .directory import JournalDirectory, StartupStatus
+from .maintenance import Maintenance, Policy, recheck
 from .server import Server
 
 logger = get_logger("django_belay.journal")
@@ -33,7 +33,7 @@ Progress: TypeAlias = Callable[[int, int, int], None]
 _HOUR: Final = timedelta(hours=1)
 _LOCK_RETRY_S: Final = 0.005
 #: How long shutdown waits for a stalled disk.
-LONGEST_END_S: Final = 10.0
+SHUTDOWN_TIMEOUT_S: Final = 10.0
 # How often the status file and the log report progress while the store is being opened.
 _STATUS_EVERY_S: Final = 1.0
 _LOG_EVERY_S: Final = 5.0
@@ -73,7 +73,7 @@ class OwnerOptions:
     clock: Callable[[], datetime] | None = None
 
 
-def longest(retention: Mapping[State, timedelta | None]) -> Retention:
+def get_longest_retention(retention: Mapping[State, timedelta | None]) -> Retention:
     """Return the longest retention period of any state, rounded up to whole hours."""
     periods = list(retention.values())
     if not periods or None in periods:
@@ -92,26 +92,32 @@ class Owner:
         stopped: Set once the owner has stopped serving, for any reason.
     """
 
-    def __init__(self, place: Place, options: OwnerOptions, storage: JournalStore, word: Word) -> None:
-        self.place = place
+    def __init__(
+        self,
+        journal_dir: JournalDirectory,
+        options: OwnerOptions,
+        storage: JournalStore,
+        status: StartupStatus,
+    ) -> None:
+        self.journal_dir = journal_dir
         self.options = options
         self.storage = storage
         self.epoch = os.urandom(8).hex()
         self.failure: BaseException | None = None
-        self.ended = threading.Event()
-        self._startup_status = word
+        self.stopped = threading.Event()
+        self._startup_status = status
         self._journal = storage.journal
         self._close_lock = threading.Lock()
         self._server: Server | None = None
         self._thread: threading.Thread | None = None
-        self._maintenance: Upkeep | None = None
+        self._maintenance: Maintenance | None = None
         self._index: Closable | None = None
         self._unsubscribe: Callable[[], None] | None = None
 
     @classmethod
     def open(
         cls,
-        place: Place,
+        journal_dir: JournalDirectory,
         options: OwnerOptions,
         *,
         now: datetime,
@@ -131,37 +137,37 @@ class Owner:
             ConfigurationError: The directory belongs to another user.
             StorageError: An import into the journal didn't finish.
         """
-        place.make_store(
+        journal_dir.create_store(
             now_ms=floor_ms(now),
-            retention=longest(options.retention),
+            retention=get_longest_retention(options.retention),
             durability=options.durability,
             validated_filesystem=options.validated_filesystem,
         )
-        place.prepare()
-        place.check_whole()
-        reporter = _ProgressReporter(place, progress)
+        journal_dir.prepare()
+        journal_dir.check_import_finished()
+        reporter = _ProgressReporter(journal_dir, progress)
         try:
-            journal = _open_within(place, options, wait_s, reporter)
+            journal = _open_within(journal_dir, options, wait_s, reporter)
             try:
                 reporter.publish("building its indexes")
                 storage = JournalStore(journal, now=now, lease_ttl=options.lease_ttl, profile=options.profile)
-                storage.prune_anew(options.retention, now=now)
+                storage.prune_on_startup(options.retention, now=now)
                 storage.memory.ids.begin(
                     floor_ms(now) + int(reporter.elapsed_s * 1000),
-                    given=place.given_ids(),
-                    promise=place.promise_ids,
+                    previous_limit=journal_dir.read_id_limit(),
+                    save_limit=journal_dir.save_id_limit,
                 )
             except BaseException:
                 journal.close()
                 raise
         except BaseException:
-            reporter.status.end()
+            reporter.status.clear()
             raise
         logger.info(
             "Process %s now owns the journal at %s (records: %s, loaded in %.1f s).",
-            os.getpid(), place.directory, f"{journal.recovered.records:,}", reporter.elapsed_s,
+            os.getpid(), journal_dir.directory, f"{journal.recovered.records:,}", reporter.elapsed_s,
         )  # fmt: skip
-        return cls(place, options, storage, reporter.status)
+        return cls(journal_dir, options, storage, reporter.status)
 
     @property
     def clients(self) -> int:
@@ -171,23 +177,23 @@ class Owner:
     def start(self) -> None:
         """Start the indexer, server and maintenance threads."""
         if self.options.index is not None:
-            self._index = self.options.index(self.storage, self.place.index)
+            self._index = self.options.index(self.storage, self.journal_dir.index)
         self._journal.recheck()
         listener = self._listen()
         self._server = Server(self.storage, listener, epoch=self.epoch)
-        self._unsubscribe = self._journal.follow(self._on_batch)
+        self._unsubscribe = self._journal.subscribe(self._on_batch)
         self._thread = threading.Thread(target=self._serve, name="belay-journal-server", daemon=True)
         self._thread.start()
-        self._maintenance = Upkeep(
+        self._maintenance = Maintenance(
             self.storage,
-            retention=longest(self.options.retention),
+            retention=get_longest_retention(self.options.retention),
             policy=self.options.policy,
-            look=self._check_ownership,
-            failed=self._fail,
+            check_ownership=self._check_ownership,
+            on_failure=self._fail,
             clock=self.options.clock,
         )
         self._maintenance.start()
-        self._startup_status.end()
+        self._startup_status.clear()
 
     def join_until_idle(self, stop: threading.Event) -> None:
         """Block until ``stop`` is set or no client has been connected for ``idle_exit_s``.
@@ -197,11 +203,13 @@ class Owner:
         """
         limit_s = self.options.idle_exit_s
         while not stop.wait(0.1):
-            if self.ended.is_set():
+            if self.stopped.is_set():
                 break
             if limit_s is not None and self._server is not None and self._server.idle_for_s >= limit_s:
                 logger.info(
-                    "Closing the journal at %s after %g s without clients.", self.place.directory, limit_s
+                    "Closing the journal at %s after %g s without clients.",
+                    self.journal_dir.directory,
+                    limit_s,
                 )
                 break
         if self.failure is not None:
@@ -230,12 +238,12 @@ class Owner:
         except RuntimeError:  # No thread is available, so shut down in this one without a timeout.
             shut_down()
         else:
-            thread.join(LONGEST_END_S)
+            thread.join(SHUTDOWN_TIMEOUT_S)
         if thread.is_alive():
             logger.error(
                 "The journal at %s did not finish writing to disk within %g s. It stays locked until its "
                 "writer process completes the remaining writes.",
-                self.place.directory, LONGEST_END_S,
+                self.journal_dir.directory, SHUTDOWN_TIMEOUT_S,
             )  # fmt: skip
         if failures:
             raise failures[0]
@@ -250,11 +258,11 @@ class Owner:
 
     def _listen(self) -> socket.socket:
         try:
-            return self.place.listen()
+            return self.journal_dir.listen()
         except OSError as error:
             raise JournalError(
-                f"Could not create the socket {self.place.socket}: {error.strerror}",
-                path=str(self.place.socket),
+                f"Could not create the socket {self.journal_dir.socket}: {error.strerror}",
+                path=str(self.journal_dir.socket),
             ) from error
 
     def _serve(self) -> None:
@@ -273,18 +281,18 @@ class Owner:
     def _check_ownership(self) -> None:
         """Verify that this process still owns the store, and restore the socket file if it's missing."""
         recheck(self._journal)
-        if not self.place.is_reachable():
-            logger.warning("Restoring the missing journal socket %s.", self.place.socket)
-            self.place.restore_socket()
+        if not self.journal_dir.is_reachable():
+            logger.warning("Restoring the missing journal socket %s.", self.journal_dir.socket)
+            self.journal_dir.restore_socket()
 
     def _fail(self, error: BaseException) -> None:
         """Shut down asynchronously after a background thread fails, so that another owner can take over."""
-        if self.failure is not None or self.ended.is_set():
+        if self.failure is not None or self.stopped.is_set():
             return
         self.failure = error
         logger.error(
             "Process %s is releasing the journal at %s after an error, so a new owner can take over: %s",
-            os.getpid(), self.place.directory, error,
+            os.getpid(), self.journal_dir.directory, error,
         )  # fmt: skip
         threading.Thread(target=self._close_failed, name="belay-journal-end", daemon=True).start()
 
@@ -293,10 +301,12 @@ class Owner:
             try:
                 self._shut_down(grace_s=0.0)
             except Exception as error:
-                logger.error("Could not close the journal at %s cleanly: %s", self.place.directory, error)
+                logger.error(
+                    "Could not close the journal at %s cleanly: %s", self.journal_dir.directory, error
+                )
 
     def _shut_down(self, *, grace_s: float) -> None:
-        if self.ended.is_set():
+        if self.stopped.is_set():
             return
         try:
             if self._maintenance is not None:
@@ -306,19 +316,19 @@ class Owner:
                 self._thread.join()
             if self._unsubscribe is not None:
                 self._unsubscribe()
-            self.place.remove_socket()
-            self._startup_status.end()
+            self.journal_dir.remove_socket()
+            self._startup_status.clear()
             if self._index is not None:
                 self._index.close()
         finally:
             try:
                 self.storage.close()
             finally:
-                self.ended.set()
+                self.stopped.set()
 
 
 def _open_within(
-    journal_dir: Place, options: OwnerOptions, wait_s: float, reporter: _ProgressReporter
+    journal_dir: JournalDirectory, options: OwnerOptions, wait_s: float, reporter: _ProgressReporter
 ) -> Journal:
     """Open the journal, waiting up to ``wait_s`` for a previous owner to release the lock."""
     deadline = time.monotonic() + wait_s
@@ -342,11 +352,11 @@ def _open_within(
 class _ProgressReporter:
     """Reports the progress of opening a store to a callback, the log and the startup status file."""
 
-    def __init__(self, place: Place, progress: Progress | None) -> None:
-        self._journal_dir = place
+    def __init__(self, journal_dir: JournalDirectory, progress: Progress | None) -> None:
+        self._journal_dir = journal_dir
         self._progress = progress
         self._started_at = time.monotonic()
-        self.status = Word(place)
+        self.status = StartupStatus(journal_dir)
         self._published_at = float("-inf")
         self._logged_at = self._started_at
 
@@ -373,6 +383,6 @@ class _ProgressReporter:
     def publish(self, activity: str, **details: int) -> None:
         self._published_at = time.monotonic()
         try:
-            self.status.tell(activity, **details)
+            self.status.publish(activity, **details)
         except OSError as error:  # A full disk must not prevent the store from opening.
             logger.debug("Could not write the startup status file in %s: %s", self._journal_dir.run, error)

@@ -11,10 +11,10 @@ from .frames import REQUEST_BYTES, FrameReader
 from .handshake import Hello
 
 #: How long a client may take to send its handshake, and to finish sending a frame or read pending data.
-GREETING_S: Final = 5.0
-STALLED_S: Final = 30.0
+HANDSHAKE_TIMEOUT_S: Final = 5.0
+STALL_TIMEOUT_S: Final = 30.0
 #: A listener with more unread bytes than this is disconnected. It polls after reconnecting.
-HINT_BYTES: Final = 2**20
+MAX_NOTIFICATION_BYTES: Final = 2**20
 
 _READ_BYTES: Final = 256 * 1024
 
@@ -32,12 +32,12 @@ class Peer:
         connection.setblocking(False)
         self.connection = connection
         self.hello: Hello | None = None
-        self.is_asking = False
-        self.is_ending = False
+        self.has_pending_request = False
+        self.is_closing = False
         self.is_closed = False
         self.reader = FrameReader(REQUEST_BYTES)
         self._send_buffer: deque[memoryview] = deque()
-        self._receive_deadline: float | None = time.monotonic() + GREETING_S
+        self._receive_deadline: float | None = time.monotonic() + HANDSHAKE_TIMEOUT_S
         self._send_deadline: float | None = None
 
     def receive(self) -> bool:
@@ -55,7 +55,7 @@ class Peer:
         was_empty = self.reader.is_empty
         self.reader.feed(data)
         if was_empty and self.hello is not None:
-            self._receive_deadline = time.monotonic() + STALLED_S
+            self._receive_deadline = time.monotonic() + STALL_TIMEOUT_S
         return True
 
     def next_frame(self) -> Any:
@@ -65,9 +65,9 @@ class Peer:
             self._receive_deadline = None
         return content
 
-    def greeted(self, hello: Hello) -> None:
+    def complete_handshake(self, hello: Hello) -> None:
         self.hello = hello
-        self._receive_deadline = None if self.reader.is_empty else time.monotonic() + STALLED_S
+        self._receive_deadline = None if self.reader.is_empty else time.monotonic() + STALL_TIMEOUT_S
 
     def send(self, data: bytes) -> bool:
         """Add ``data`` to the send buffer, flush it, and return whether everything was sent."""
@@ -81,7 +81,7 @@ class Peer:
                 sent = self.connection.send(self._send_buffer[0])
             except (BlockingIOError, InterruptedError):
                 if self._send_deadline is None:
-                    self._send_deadline = time.monotonic() + STALLED_S
+                    self._send_deadline = time.monotonic() + STALL_TIMEOUT_S
                 return False
             self._send_deadline = None
             if sent < len(self._send_buffer[0]):

@@ -10,12 +10,12 @@ from typing import Final
 ROOT: Final = 0
 
 
-def peer_user(connection: socket.socket) -> int | None:
+def get_peer_uid(connection: socket.socket) -> int | None:
     """Return the peer's user ID, or ``None`` if the platform doesn't report it."""
     return _get_credentials(connection)[1]
 
 
-def peer_process(connection: socket.socket) -> int | None:
+def get_peer_pid(connection: socket.socket) -> int | None:
     """Return the peer's process ID, or ``None`` if the platform doesn't report it."""
     return _get_credentials(connection)[0]
 

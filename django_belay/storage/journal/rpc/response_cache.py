@@ -16,11 +16,11 @@ class CachedResponse:
     """A client's last write request number and the response to it."""
 
     request: int
-    answer: Any
+    response: Any
     used_at: float
 
 
-class Answers:
+class ResponseCache:
     """The latest response for each client. One is enough, because a client sends one request at a time."""
 
     def __init__(self) -> None:
@@ -34,12 +34,12 @@ class Answers:
     def find(self, client: str, request: int) -> Any | None:
         """Return the cached response to this request, or ``None``."""
         cached = self._by_client.get(client)
-        return cached.answer if cached is not None and cached.request == request else None
+        return cached.response if cached is not None and cached.request == request else None
 
-    def keep(self, client: str, request: int, answer: Any) -> None:
+    def put(self, client: str, request: int, response: Any) -> None:
         """Replace the client's cached response, and evict the responses of idle clients."""
         now = time.monotonic()
-        self._by_client[client] = CachedResponse(request, answer, now)
+        self._by_client[client] = CachedResponse(request, response, now)
         self._by_client.move_to_end(client)
         while self._by_client:
             oldest = next(iter(self._by_client))

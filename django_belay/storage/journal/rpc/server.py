@@ -15,33 +15,33 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from django_belay.contract.notification import Hint
+from django_belay.contract.notification import Notification
 from django_belay.exceptions import StorageError
 from django_belay.logs import get_logger
 from django_belay.storage.journal.store.store import JournalStore
 
-from .codec import Unreadable, form_of
-from .dispatcher import Desk, Request
-from .frames import ANSWER_BYTES, BadFrame, frame
+from .codec import DecodeError, build_codec
+from .dispatcher import Dispatcher, Request
+from .frames import RESPONSE_BYTES, BadFrame, encode_frame
 from .handshake import (
-    Refused,
-    Terms,
-    check_room,
-    check_terms,
+    ConnectionRejected,
+    WriteSettings,
+    build_rejection,
+    build_welcome,
+    check_file_limit,
     check_user,
-    read_hello,
-    say_refused,
-    say_welcome,
+    check_write_settings,
+    parse_hello,
 )
-from .peer import HINT_BYTES, Peer
+from .peer import MAX_NOTIFICATION_BYTES, Peer
 
 logger = get_logger("django_belay.journal")
 
 #: How often to check for stalled clients.
-_LOOK_S: Final = 1.0
+_STALL_CHECK_S: Final = 1.0
 #: How often to prune the stored responses of idle clients.
 _PRUNE_INTERVAL_S: Final = 600.0
-_NOTIFICATIONS_CODEC: Final = form_of(list[Hint], where="notifications")
+_NOTIFICATIONS_CODEC: Final = build_codec(list[Notification], where="notifications")
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,19 +63,19 @@ class Server:
 
     def __init__(self, store: JournalStore, listener: socket.socket, *, epoch: str) -> None:
         self._store = store
-        self._desk = Desk(store)
+        self._dispatcher = Dispatcher(store)
         self._listener = listener
-        self._welcome = frame(
-            say_welcome(store=store.journal.store_id.hex(), epoch=epoch), limit=ANSWER_BYTES
+        self._welcome = encode_frame(
+            build_welcome(store=store.journal.store_id.hex(), epoch=epoch), limit=RESPONSE_BYTES
         )
-        self._write_settings = Terms(
+        self._write_settings = WriteSettings(
             durability=store.journal.options.durability, profile=store.memory.profile
         )
         self._selector = selectors.DefaultSelector()
         self._wake_writer, self._wake_reader = socket.socketpair()
         self._peers: set[Peer] = set()
         self._pending: deque[_PendingResponse] = deque()
-        self._notifications: deque[list[Hint]] = deque()
+        self._notifications: deque[list[Notification]] = deque()
         self._client_count = 0
         self._idle_since = time.monotonic()
         self._stop_at: float | None = None
@@ -111,8 +111,8 @@ class Server:
         self._selector.register(self._listener, selectors.EVENT_READ, self._accept)
         self._selector.register(self._wake_reader, selectors.EVENT_READ, self._drain_wakes)
         unsubscribers = [
-            self._store.journal.follow(self._on_batch),
-            self._store.hub.subscribe(self._on_notifications),
+            self._store.journal.subscribe(self._on_batch),
+            self._store.notifier.subscribe(self._on_notifications),
         ]
         try:
             self._loop()
@@ -122,10 +122,10 @@ class Server:
             self._close()
 
     def _loop(self) -> None:
-        stall_check_at = time.monotonic() + _LOOK_S
+        stall_check_at = time.monotonic() + _STALL_CHECK_S
         prune_at = time.monotonic() + _PRUNE_INTERVAL_S
         while not self._should_stop():
-            timeout_s = _LOOK_S if self._stop_at is None else 0.01
+            timeout_s = _STALL_CHECK_S if self._stop_at is None else 0.01
             for key, events in self._selector.select(timeout_s):
                 if isinstance(key.data, Peer):
                     self._handle_events(key.data, events)
@@ -134,11 +134,11 @@ class Server:
             self._send_responses()
             self._send_notifications()
             if time.monotonic() >= stall_check_at:
-                stall_check_at = time.monotonic() + _LOOK_S
+                stall_check_at = time.monotonic() + _STALL_CHECK_S
                 self._close_stalled()
             if time.monotonic() >= prune_at:
                 prune_at = time.monotonic() + _PRUNE_INTERVAL_S
-                self._desk.forget_idle()
+                self._dispatcher.prune_responses()
 
     def _should_stop(self) -> bool:
         if self._stop_at is None:
@@ -151,7 +151,7 @@ class Server:
         self._is_broken = self._is_broken or error is not None
         self._wake()
 
-    def _on_notifications(self, notifications: list[Hint]) -> None:
+    def _on_notifications(self, notifications: list[Notification]) -> None:
         self._notifications.append(notifications)
         if threading.current_thread() is not self._thread:
             self._wake()
@@ -181,8 +181,8 @@ class Server:
         self._selector.register(connection, selectors.EVENT_READ, peer)
         try:
             check_user(connection)
-            check_room(connection)
-        except (Refused, OSError) as error:
+            check_file_limit(connection)
+        except (ConnectionRejected, OSError) as error:
             self._reject(peer, str(error))
 
     def _handle_events(self, peer: Peer, events: int) -> None:
@@ -192,11 +192,11 @@ class Server:
         try:
             if events & selectors.EVENT_WRITE:
                 self._flush(peer)
-            if events & selectors.EVENT_READ and not peer.is_closed and not peer.is_ending:
+            if events & selectors.EVENT_READ and not peer.is_closed and not peer.is_closing:
                 self._read(peer)
         except OSError:
             self._disconnect(peer)
-        except (BadFrame, Refused, Unreadable) as error:
+        except (BadFrame, ConnectionRejected, DecodeError) as error:
             self._reject(peer, str(error))
         except Exception as error:
             logger.exception("Unexpected error while handling a journal client's request.")
@@ -216,34 +216,34 @@ class Server:
             self._handle_request(peer, content)
 
     def _handle_handshake(self, peer: Peer, content: object) -> None:
-        hello = read_hello(content)
-        check_terms(asked=hello.terms, given=self._write_settings)
+        hello = parse_hello(content)
+        check_write_settings(required=hello.write_settings, provided=self._write_settings)
         for other in self._peers:
             if other.hello is not None and other.hello.client == hello.client:
                 self._disconnect(other)  # The client reconnected before its disconnect was detected.
                 break
-        peer.greeted(hello)
+        peer.complete_handshake(hello)
         self._client_count += 1
         self._send(peer, self._welcome)
 
     def _handle_request(self, peer: Peer, content: object) -> None:
         assert peer.hello is not None
-        if peer.is_asking or peer.hello.role != "calls":
-            raise Refused(
+        if peer.has_pending_request or peer.hello.role != "calls":
+            raise ConnectionRejected(
                 "a request arrived before the previous one was answered; send one request at a time"
             )
         if self._stop_at is not None:
             return  # The client will resend the request to the next owner.
-        request = Request.read(content)
-        peer.is_asking = True
-        response = self._desk.answer(peer.hello.client, request)
+        request = Request.decode(content)
+        peer.has_pending_request = True
+        response = self._dispatcher.dispatch(peer.hello.client, request)
         self._pending.append(_PendingResponse(self._store.durable_sequence(), peer, response))
 
     def _send_responses(self) -> None:
         """Send the pending responses whose changes are now durable."""
         while self._pending and not self._is_broken and self._store.is_durable(self._pending[0].mark):
             pending = self._pending.popleft()
-            pending.peer.is_asking = False
+            pending.peer.has_pending_request = False
             self._send(pending.peer, pending.data)
 
     def _send(self, peer: Peer, data: bytes) -> None:
@@ -259,7 +259,7 @@ class Server:
         if not peer.flush():
             return
         self._selector.modify(peer.connection, selectors.EVENT_READ, peer)
-        if peer.is_ending:
+        if peer.is_closing:
             self._disconnect(peer)
 
     def _send_notifications(self) -> None:
@@ -269,18 +269,18 @@ class Server:
             notification for batch in self._take_notifications() for notification in batch
         )
         try:
-            data = frame(_NOTIFICATIONS_CODEC.to_json(list(notifications)), limit=ANSWER_BYTES)
+            data = encode_frame(_NOTIFICATIONS_CODEC.to_json(list(notifications)), limit=RESPONSE_BYTES)
         except StorageError as error:  # Listeners also poll, so notifications may be dropped.
             logger.debug("Dropped notifications that could not be encoded: %s", error)
             return
         for peer in list(self._peers):
-            if peer.hello is not None and peer.hello.role == "hints" and not peer.is_ending:
-                if peer.unsent_bytes > HINT_BYTES:
+            if peer.hello is not None and peer.hello.role == "hints" and not peer.is_closing:
+                if peer.unsent_bytes > MAX_NOTIFICATION_BYTES:
                     self._disconnect(peer)
                 else:
                     self._send(peer, data)
 
-    def _take_notifications(self) -> list[list[Hint]]:
+    def _take_notifications(self) -> list[list[Notification]]:
         return [self._notifications.popleft() for _ in range(len(self._notifications))]
 
     def _reject(self, peer: Peer, reason: str) -> None:
@@ -288,10 +288,10 @@ class Server:
         if reason != self._last_rejection:  # Don't flood the log when a rejected client keeps retrying.
             self._last_rejection = reason
             logger.warning("Rejected a connection to the journal: %s", reason)
-        if peer.is_closed or peer.is_ending:
+        if peer.is_closed or peer.is_closing:
             return
-        peer.is_ending = True
-        self._send(peer, frame(say_refused(reason), limit=ANSWER_BYTES))
+        peer.is_closing = True
+        self._send(peer, encode_frame(build_rejection(reason), limit=RESPONSE_BYTES))
         if not peer.is_closed and not peer.unsent_bytes:
             self._disconnect(peer)
 

@@ -23,22 +23,22 @@ _STATE_MASK: Final = (1 << _STATE_BITS) - 1
 _NONE: Final = MAX_U64
 _OFFSET_BITS: Final = 30
 
-Load: TypeAlias = Callable[[int], JobDefinition]
+DefinitionLoader: TypeAlias = Callable[[int], JobDefinition]
 
 
-def location(segment_id: int, offset: int) -> int:
+def pack_position(segment_id: int, offset: int) -> int:
     """Pack a segment ID and offset into an integer record position. Return 0 (no position) on overflow."""
     packed = segment_id << _OFFSET_BITS | offset
     return packed if packed < MAX_U64 else 0
 
 
-def further(position: int, segments: int) -> int:
+def shift_position(position: int, segments: int) -> int:
     """Add ``segments`` to a position's segment ID. Return 0 if the position is 0 or overflows."""
     packed = position + (segments << _OFFSET_BITS)
     return packed if position and packed < MAX_U64 else 0
 
 
-def place(packed: int) -> tuple[int, int]:
+def unpack_position(packed: int) -> tuple[int, int]:
     """Return the segment ID and offset of a packed record position."""
     return packed >> _OFFSET_BITS, packed & ((1 << _OFFSET_BITS) - 1)
 
@@ -60,7 +60,7 @@ def pack(job: Job, position: int) -> bytes:
     )
 
 
-def unpack(job_id: bytes, packed: bytes, load: Load) -> Job:
+def unpack(job_id: bytes, packed: bytes, load: DefinitionLoader) -> Job:
     """Rebuild a job from its packed bytes, calling ``load`` to read its definition."""
     head, attempt, revision, cycle, inserted, attempted, terminal, position, _, _ = _PACKED.unpack(packed)
     name = STATES[head & _STATE_MASK]
@@ -83,40 +83,40 @@ def unpack(job_id: bytes, packed: bytes, load: Load) -> Job:
     )
 
 
-def state_of(packed: bytes) -> str:
+def get_state(packed: bytes) -> str:
     """Return a packed job's state without loading its definition."""
     return STATES[packed[0] & _STATE_MASK]
 
 
-def revision_of(packed: bytes) -> int:
+def get_revision(packed: bytes) -> int:
     return int.from_bytes(packed[3:11])
 
 
-def terminal_at_of(packed: bytes) -> int:
+def get_terminal_at(packed: bytes) -> int:
     """Return the time a packed job finished, in Unix milliseconds."""
     return int(_PACKED.unpack(packed)[6])
 
 
-def definition_bytes_of(packed: bytes) -> int:
+def get_definition_size(packed: bytes) -> int:
     """Return the size in bytes of a packed job's definition."""
     return int.from_bytes(packed[-4:])
 
 
-def moved(packed: bytes, position: int) -> bytes:
+def with_definition_position(packed: bytes, position: int) -> bytes:
     """Return a copy of a packed job with a new position for its definition record."""
     return packed[:-20] + position.to_bytes(8) + packed[-12:]
 
 
-def where_of(packed: bytes) -> int:
+def get_definition_position(packed: bytes) -> int:
     """Return the position of the record that contains a packed job's definition."""
     return int.from_bytes(packed[-20:-12])
 
 
-def with_result(packed: bytes, position: int) -> bytes:
+def with_result_position(packed: bytes, position: int) -> bytes:
     """Return a copy of a packed job with a new position for its result record, or 0 for no result."""
     return packed[:-12] + position.to_bytes(8) + packed[-4:]
 
 
-def result_of(packed: bytes) -> int:
+def get_result_position(packed: bytes) -> int:
     """Return the position of a packed job's result record, or 0 if it has no result."""
     return int.from_bytes(packed[-12:-4])

@@ -36,15 +36,15 @@ class Results(MutableMapping[bytes, int | ResultRecorded]):
     def __setitem__(self, job_id: bytes, result: int | ResultRecorded) -> None:
         job = self._jobs.get(job_id)
         if isinstance(result, int) and isinstance(job, bytes):
-            self._jobs[job_id] = finished.with_result(job, result)
+            self._jobs[job_id] = finished.with_result_position(job, result)
             self._unpacked.pop(job_id, None)
         else:
             self._unpacked[job_id] = result
 
     def __delitem__(self, job_id: bytes) -> None:
         job = self._jobs.get(job_id)
-        if isinstance(job, bytes) and finished.result_of(job):
-            self._jobs[job_id] = finished.with_result(job, 0)
+        if isinstance(job, bytes) and finished.get_result_position(job):
+            self._jobs[job_id] = finished.with_result_position(job, 0)
         else:
             del self._unpacked[job_id]
 
@@ -65,4 +65,4 @@ class Results(MutableMapping[bytes, int | ResultRecorded]):
 
     def _packed_position(self, job_id: bytes) -> int:
         job = self._jobs.get(job_id)
-        return finished.result_of(job) if isinstance(job, bytes) else 0
+        return finished.get_result_position(job) if isinstance(job, bytes) else 0

@@ -18,9 +18,9 @@ from typing import Any, Final
 
 import orjson
 
-from django_belay.storage.journal.format.domain import is_id, is_seq
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.extension import TABLES, Operation, Row, TableRows, decode_body
+from django_belay.storage.journal.format.validators import is_id, is_seq
 
 TERMINAL: Final = frozenset({"succeeded", "failed", "cancelled"})
 # The columns of a finished job that stay in memory. The others are read from disk on demand.
@@ -28,7 +28,7 @@ COLUMNS: Final = (
     "id", "state", "finished_at", "workflow_id", "wf_name", "parent_id", "unique_key", "unique_mode",
     "cron_name", "cron_slot", "queue",
 )  # fmt: skip
-MOST_PLACES: Final = 32
+MAX_TRAIL_LENGTH: Final = 32
 
 _STATES: Final = ("succeeded", "failed", "cancelled")
 # Fields: revision, state, trail length, id, finished_at.
@@ -103,7 +103,7 @@ class FinishedRow(bytes):
         columns["finished_at"] = None if finished_at == _NULL else finished_at
         return columns
 
-    def moved(self, trail: tuple[int, ...]) -> FinishedRow:
+    def with_trail(self, trail: tuple[int, ...]) -> FinishedRow:
         """Return a copy of this row with new record positions."""
         revision, state, trail_length, row_id, finished_at = _HEAD.unpack_from(self)
         head = _HEAD.pack(revision, state, len(trail), row_id, finished_at)
@@ -113,7 +113,7 @@ class FinishedRow(bytes):
 
 def can_shrink(job: ExtendedJob) -> bool:
     """Return whether the job is finished and its row can be rebuilt from a limited number of records."""
-    return job.row.get("state") in TERMINAL and 0 < len(job.trail) <= MOST_PLACES
+    return job.row.get("state") in TERMINAL and 0 < len(job.trail) <= MAX_TRAIL_LENGTH
 
 
 def shrink(job: ExtendedJob) -> FinishedRow | ExtendedJob:
@@ -135,7 +135,7 @@ def extend_trail(trail: tuple[int, ...], position: int, *, first: bool) -> tuple
     return (*trail, position) if position and (trail or first) else ()
 
 
-def stated_columns(item: object) -> dict[bytes, dict[str, Any]]:
+def read_columns_by_job(item: object) -> dict[bytes, dict[str, Any]]:
     """Return the columns that a row or operation record sets, keyed by job ID."""
     if isinstance(item, Row):
         return {item.job_id: read_row(item).row}
@@ -144,11 +144,11 @@ def stated_columns(item: object) -> dict[bytes, dict[str, Any]]:
     return {effect.job_id: effect.changes or {} for effect in effects}
 
 
-def columns_of(stated: Mapping[bytes, dict[str, Any]], job_id: bytes) -> dict[str, Any]:
+def get_job_columns(columns_by_job: Mapping[bytes, dict[str, Any]], job_id: bytes) -> dict[str, Any]:
     """Return the columns that a record sets for a job. Report corruption if the record omits the job."""
-    columns = stated.get(job_id)
+    columns = columns_by_job.get(job_id)
     if columns is None:
-        raise refuse("physical_corruption", "trail_mismatch", job_id.hex())
+        raise journal_error("physical_corruption", "trail_mismatch", job_id.hex())
     return columns
 
 
@@ -174,7 +174,7 @@ def read_row(record: Row) -> ExtendedJob:
     """Parse and validate the extended job in a row record (type 129)."""
     row = decode_body(record.row)
     if not isinstance(row, dict) or not is_seq(row.get("revision")) or not _are_scalars(row):
-        raise refuse("invalid_payload", "invalid_extension", 129)
+        raise journal_error("invalid_payload", "invalid_extension", 129)
     revision = row.pop("revision")
     return ExtendedJob(job_id=record.job_id, revision=revision, row=row)
 
@@ -183,17 +183,17 @@ def read_table(record: TableRows) -> dict[str, dict[str, Any]]:
     """Parse and validate the rows in a table record (type 130). Their keys must be in ascending order."""
     rows = decode_body(record.rows)
     if not isinstance(rows, list) or not rows:
-        raise refuse("invalid_payload", "invalid_extension", 130)
+        raise journal_error("invalid_payload", "invalid_extension", 130)
     result: dict[str, dict[str, Any]] = {}
     previous: str | None = None
     for item in rows:
         if not (isinstance(item, list) and len(item) == 2):
-            raise refuse("invalid_payload", "invalid_extension", 130)
+            raise journal_error("invalid_payload", "invalid_extension", 130)
         key, row = item
         if not (isinstance(key, str) and isinstance(row, dict)):
-            raise refuse("invalid_payload", "invalid_extension", 130)
+            raise journal_error("invalid_payload", "invalid_extension", 130)
         if previous is not None and key <= previous:
-            raise refuse("invalid_payload", "invalid_extension", 130, "key order")
+            raise journal_error("invalid_payload", "invalid_extension", 130, "key order")
         previous = key
         result[key] = row
     return result
@@ -203,14 +203,14 @@ def read_effects(record: Operation) -> Iterator[JobEffect | TableEffect]:
     """Yield the changes in an operation record (type 128), with job changes before table changes."""
     effects = decode_body(record.effects)
     if not isinstance(effects, dict) or not effects.keys() <= {"jobs", "tables"}:
-        raise refuse("invalid_payload", "invalid_extension", 128)
+        raise journal_error("invalid_payload", "invalid_extension", 128)
     yield from _job_effects(_require_object(effects.get("jobs", {})))
     for table, rows in _require_object(effects.get("tables", {})).items():
         if table not in TABLES:
-            raise refuse("invalid_payload", "invalid_extension", 128, table)
+            raise journal_error("invalid_payload", "invalid_extension", 128, table)
         for key, row in _require_object(rows).items():
             if row is not None and not isinstance(row, dict):
-                raise refuse("invalid_payload", "invalid_extension", 128)
+                raise journal_error("invalid_payload", "invalid_extension", 128)
             yield TableEffect(table=table, key=key, row=row)
 
 
@@ -219,17 +219,17 @@ def _job_effects(jobs: dict[str, Any]) -> Iterator[JobEffect]:
         try:
             job_id = bytes.fromhex(text)
         except ValueError:
-            raise refuse("invalid_payload", "invalid_extension", 128) from None
+            raise journal_error("invalid_payload", "invalid_extension", 128) from None
         if not is_id(job_id) or text != job_id.hex():
-            raise refuse("invalid_payload", "invalid_extension", 128)
+            raise journal_error("invalid_payload", "invalid_extension", 128)
         if effect is None:
             yield JobEffect(job_id=job_id, revision=0, changes=None)
             continue
         if not isinstance(effect, dict) or effect.keys() != {"revision", "set"}:
-            raise refuse("invalid_payload", "invalid_extension", 128)
+            raise journal_error("invalid_payload", "invalid_extension", 128)
         columns = effect["set"]
         if not (is_seq(effect["revision"]) and isinstance(columns, dict) and _are_scalars(columns)):
-            raise refuse("invalid_payload", "invalid_extension", 128)
+            raise journal_error("invalid_payload", "invalid_extension", 128)
         yield JobEffect(job_id=job_id, revision=effect["revision"], changes=columns)
 
 
@@ -240,5 +240,5 @@ def _are_scalars(columns: dict[str, Any]) -> bool:
 
 def _require_object(value: object) -> dict[str, Any]:
     if not isinstance(value, dict):
-        raise refuse("invalid_payload", "invalid_extension", 128)
+        raise journal_error("invalid_payload", "invalid_extension", 128)
     return value

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v2 import (
     OccurrenceDelivered,
     ScheduleAdvanced,
@@ -71,7 +71,7 @@ def advance(schedule: Schedule | None, event: ScheduleEvent) -> Schedule:
         at = event.at if schedule.cancelled_at is None else schedule.cancelled_at
         return replace(schedule, revision=schedule.revision + 1, cancelled_at=at)
     if schedule.cancelled_at is not None or event.due_at != schedule.next_at:
-        raise refuse("consumer_rejected", "invalid_transition", event.schedule_id)
+        raise journal_error("consumer_rejected", "invalid_transition", event.schedule_id)
     members, complete = schedule.active_job_ids, schedule.membership_complete
     if isinstance(event, OccurrenceDelivered):
         members = members if event.active_job_id is None else members | {event.active_job_id}
@@ -106,21 +106,21 @@ def checkpoint(schedule: Schedule, *, at: int, active_job_ids: frozenset[bytes])
 
 def _check_revision(schedule: Schedule | None, event: ScheduleEvent) -> None:
     if schedule is None and not isinstance(event, ScheduleRegistered | ScheduleState):
-        raise refuse("consumer_rejected", "missing_schedule", event.schedule_id)
+        raise journal_error("consumer_rejected", "missing_schedule", event.schedule_id)
     current = 0 if schedule is None else schedule.revision
     if current >= MAX_U64:
-        raise refuse("consumer_rejected", "logical_revision_exhausted", event.schedule_id)
+        raise journal_error("consumer_rejected", "logical_revision_exhausted", event.schedule_id)
     if event.expected_revision != current:
-        raise refuse(
+        raise journal_error(
             "consumer_rejected", "revision_conflict", event.schedule_id, event.expected_revision, current
         )
 
 
 def _verify_checkpoint(schedule: Schedule | None, event: ScheduleCheckpoint) -> Schedule:
     if schedule is None:
-        raise refuse("consumer_rejected", "missing_schedule", event.schedule_id)
+        raise journal_error("consumer_rejected", "missing_schedule", event.schedule_id)
     if event.revision != schedule.revision:
-        raise refuse(
+        raise journal_error(
             "consumer_rejected", "revision_conflict", event.schedule_id, event.revision, schedule.revision
         )
     return schedule

@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from django_belay.storage.journal.format import event_v1
 from django_belay.storage.journal.format.definition import JobDefinition
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v1 import Inserted, JobEvent
 from django_belay.storage.journal.format.event_v2 import (
     ResultRecorded,
@@ -17,7 +17,7 @@ from django_belay.storage.journal.format.event_v2 import (
     ScheduleState,
 )
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, TableRows
-from django_belay.storage.journal.format.pair import Payload
+from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.format.snapshot import TERMINAL, Job
 
 from . import finished, rows
@@ -25,7 +25,7 @@ from .results import Results
 from .schedule import Schedule, ScheduleEvent, advance, restore
 from .transition import check_revision, insert, transition
 
-Change: TypeAlias = dict[tuple[str, Any], Any]
+UndoLog: TypeAlias = dict[tuple[str, Any], Any]
 _MISSING: Final = object()
 _MUTATIONS: Final = frozenset(event_v1.CLASSES.values())
 
@@ -59,7 +59,7 @@ class StoreState:
         self._positions: dict[bytes, int] = {}
         self._unwritten: list[tuple[str, bytes, int]] | None = None
         self._buffered: list[tuple[Payload, int]] = []
-        self._undo_logs: list[Change] = []
+        self._undo_logs: list[UndoLog] = []
         self._orders: set[int] = set()
         self._last_keys: dict[str, Any] = {}
 
@@ -71,9 +71,9 @@ class StoreState:
     def find_row(self, job_id: bytes) -> rows.ExtendedJob | None:
         """Return an extended job, loading its row from disk if needed, or ``None`` if there is none."""
         entry = self.extended.get(job_id)
-        return None if entry is None else self.whole_row(job_id, entry)
+        return None if entry is None else self.load_full_row(job_id, entry)
 
-    def whole_row(self, job_id: bytes, entry: rows.ExtendedJob | rows.FinishedRow) -> rows.ExtendedJob:
+    def load_full_row(self, job_id: bytes, entry: rows.ExtendedJob | rows.FinishedRow) -> rows.ExtendedJob:
         """Return an extended job with all its columns, rebuilding the row from disk if it is packed."""
         if isinstance(entry, rows.ExtendedJob):
             return entry
@@ -90,7 +90,7 @@ class StoreState:
     def count_states(self) -> dict[str, int]:
         """Return the number of core jobs in each state."""
         counts = Counter(
-            finished.state_of(entry) if isinstance(entry, bytes) else entry.state
+            finished.get_state(entry) if isinstance(entry, bytes) else entry.state
             for entry in self.jobs.values()
         )
         return dict(sorted(counts.items()))
@@ -114,7 +114,7 @@ class StoreState:
         elif isinstance(item, TableRows):
             self._restore_table(item)
         else:
-            raise refuse("unsupported_semantics", "record_profile", type(item).__name__)
+            raise journal_error("unsupported_semantics", "record_profile", type(item).__name__)
 
     def finish_base(self, availability_frontier: int | None) -> None:
         """Finish loading the base snapshot, and advance ``next_order`` past every value used so far."""
@@ -125,7 +125,7 @@ class StoreState:
     def _restore_job(self, job: Job, position: int) -> None:
         self._check_ascending("jobs", job.job_id)
         if job.job_id in self.extended:
-            raise refuse("consumer_rejected", "duplicate_snapshot", job.job_id.hex())
+            raise journal_error("consumer_rejected", "duplicate_snapshot", job.job_id.hex())
         order = job.availability_order
         if order is not None:
             self._reserve_order(order)
@@ -135,7 +135,7 @@ class StoreState:
         job = rows.read_row(item)
         self._check_ascending("extended", job.job_id)
         if job.job_id in self.jobs:
-            raise refuse("consumer_rejected", "duplicate_snapshot", job.job_id.hex())
+            raise journal_error("consumer_rejected", "duplicate_snapshot", job.job_id.hex())
         self._put_row(job, rows.extend_trail((), position, first=True))
 
     def _restore_table(self, item: TableRows) -> None:
@@ -146,7 +146,7 @@ class StoreState:
 
     def _reserve_order(self, order: int) -> None:
         if order in self._orders:
-            raise refuse("consumer_rejected", "duplicate_availability_order", order)
+            raise journal_error("consumer_rejected", "duplicate_availability_order", order)
         self._orders.add(order)
         self.next_order = max(self.next_order, order + 1)
 
@@ -154,7 +154,7 @@ class StoreState:
         previous = self._last_keys.get(kind)
         if previous is not None and key <= previous:
             reason = "duplicate_snapshot" if key == previous else "snapshot_order"
-            raise refuse("consumer_rejected", reason, kind)
+            raise journal_error("consumer_rejected", reason, kind)
         self._last_keys[kind] = key
 
     def apply(self, item: Payload, position: int = 0) -> None:
@@ -169,9 +169,9 @@ class StoreState:
         else:
             self._apply(item, position)
 
-    def apply_together(self, items: list[tuple[Payload, int]]) -> None:
+    def apply_atomically(self, items: list[tuple[Payload, int]]) -> None:
         """Apply several records atomically, rolling all of them back if any is rejected."""
-        log: Change = {}
+        log: UndoLog = {}
         frame, buffered, order = self.open_frame, list(self._buffered), self.next_order
         unwritten = len(self._unwritten or ())
         self._undo_logs.append(log)
@@ -185,7 +185,7 @@ class StoreState:
                 del self._unwritten[unwritten:]
             raise
         finally:
-            self.unwatch(log)
+            self.stop_undo_log(log)
 
     def drop_open_frame(self) -> None:
         """Discard the buffered records of an uncommitted frame."""
@@ -195,16 +195,16 @@ class StoreState:
     def _apply_frame(self, item: Frame) -> None:
         if item.mark == "begin":
             if self.open_frame is not None:
-                raise refuse("consumer_rejected", "invalid_transition", "frame already open")
+                raise journal_error("consumer_rejected", "invalid_transition", "frame already open")
             self.open_frame = item.operation
             return
         if self.open_frame != item.operation:
-            raise refuse("consumer_rejected", "invalid_transition", "no such frame", item.operation)
+            raise journal_error("consumer_rejected", "invalid_transition", "no such frame", item.operation)
         buffered = list(self._buffered)
         self.drop_open_frame()
         if item.mark == "commit":
             try:
-                self.apply_together(buffered)
+                self.apply_atomically(buffered)
             except BaseException:  # A rejected commit is not written, so the frame is still open on disk.
                 self.open_frame, self._buffered = item.operation, buffered
                 raise
@@ -224,11 +224,11 @@ class StoreState:
         elif isinstance(item, Row):
             self._promote(item, position)
         else:
-            raise refuse("unsupported_semantics", "record_profile", kind.__name__)
+            raise journal_error("unsupported_semantics", "record_profile", kind.__name__)
 
     def _insert(self, event: Inserted, position: int) -> None:
         if self.has_job(event.job_id):
-            raise refuse("consumer_rejected", "duplicate_insert", event.job_id.hex())
+            raise journal_error("consumer_rejected", "duplicate_insert", event.job_id.hex())
         order = event.availability_order
         if order is not None:
             self._check_order(order)
@@ -240,10 +240,10 @@ class StoreState:
         job_id = event.job_id
         entry = self.jobs.get(job_id)
         if entry is None:
-            raise refuse("consumer_rejected", "missing_job", job_id.hex())
+            raise journal_error("consumer_rejected", "missing_job", job_id.hex())
         position = self._positions.get(job_id, 0)
         if type(entry) is bytes:
-            position = finished.where_of(entry)
+            position = finished.get_definition_position(entry)
             entry = self._unpack(job_id, entry)
         assert isinstance(entry, Job)
         check_revision(entry, event)
@@ -256,7 +256,7 @@ class StoreState:
 
     def _check_order(self, order: int) -> None:
         if order != self.next_order:
-            raise refuse("consumer_rejected", "availability_order_conflict", self.next_order, order)
+            raise journal_error("consumer_rejected", "availability_order_conflict", self.next_order, order)
 
     def _put_job(self, job: Job, position: int) -> None:
         entry: Job | bytes = job
@@ -277,15 +277,15 @@ class StoreState:
     def _record_result(self, item: ResultRecorded, position: int) -> None:
         entry = self.jobs.get(item.job_id)
         if entry is None:
-            raise refuse("consumer_rejected", "missing_job", item.job_id.hex())
-        state = finished.state_of(entry) if isinstance(entry, bytes) else entry.state
-        revision = finished.revision_of(entry) if isinstance(entry, bytes) else entry.revision
+            raise journal_error("consumer_rejected", "missing_job", item.job_id.hex())
+        state = finished.get_state(entry) if isinstance(entry, bytes) else entry.state
+        revision = finished.get_revision(entry) if isinstance(entry, bytes) else entry.revision
         if item.expected_revision != revision:
-            raise refuse(
+            raise journal_error(
                 "consumer_rejected", "revision_conflict", item.job_id.hex(), item.expected_revision, revision
             )
         if state != "completed" or item.job_id in self.results:
-            raise refuse("consumer_rejected", "invalid_transition", item.job_id.hex(), "result")
+            raise journal_error("consumer_rejected", "invalid_transition", item.job_id.hex(), "result")
         if not position or self._loader is None:
             self._put("results", item.job_id, item)
         elif self._unwritten is None:
@@ -298,10 +298,12 @@ class StoreState:
         job = rows.read_row(item)
         core = self.jobs.get(job.job_id)
         if core is None:
-            raise refuse("consumer_rejected", "missing_job", job.job_id.hex())
-        revision = finished.revision_of(core) if isinstance(core, bytes) else core.revision
+            raise journal_error("consumer_rejected", "missing_job", job.job_id.hex())
+        revision = finished.get_revision(core) if isinstance(core, bytes) else core.revision
         if job.revision != revision:
-            raise refuse("consumer_rejected", "revision_conflict", job.job_id.hex(), job.revision, revision)
+            raise journal_error(
+                "consumer_rejected", "revision_conflict", job.job_id.hex(), job.revision, revision
+            )
         self._remove("results", job.job_id)  # First, because the packed job may hold the result's position.
         self._remove("jobs", job.job_id)
         self._remove("_positions", job.job_id)
@@ -328,11 +330,11 @@ class StoreState:
 
     def _check_row(self, effect: rows.JobEffect) -> None:
         if effect.job_id in self.jobs:
-            raise refuse("consumer_rejected", "invalid_transition", effect.job_id.hex(), "core job")
+            raise journal_error("consumer_rejected", "invalid_transition", effect.job_id.hex(), "core job")
         before = self.extended.get(effect.job_id)
         current = 0 if before is None else before.revision
         if effect.changes is not None and effect.revision <= current:
-            raise refuse(
+            raise journal_error(
                 "consumer_rejected", "revision_conflict", effect.job_id.hex(), effect.revision, current
             )
 
@@ -374,17 +376,17 @@ class StoreState:
         else:
             self._put(name, effect.key, effect.row)
 
-    def watch(self) -> Change:
+    def start_undo_log(self) -> UndoLog:
         """Start and return an undo log, which records the original value of every entry that changes."""
-        log: Change = {}
+        log: UndoLog = {}
         self._undo_logs.append(log)
         return log
 
-    def unwatch(self, log: Change) -> None:
+    def stop_undo_log(self, log: UndoLog) -> None:
         """Stop recording changes in an undo log."""
         self._undo_logs[:] = [item for item in self._undo_logs if item is not log]
 
-    def keys_at(self, log: Change, name: str) -> list[Any]:
+    def keys_at(self, log: UndoLog, name: str) -> list[Any]:
         """Return sorted keys that include all those a table had when the undo log was started.
 
         The list may also contain newer keys and duplicates. This is safe while another thread applies
@@ -396,14 +398,14 @@ class StoreState:
         keys.sort()
         return keys
 
-    def entry_at(self, log: Change, name: str, key: Any) -> Any:
+    def entry_at(self, log: UndoLog, name: str, key: Any) -> Any:
         """Return an entry's value from when the undo log was started, or ``None``. This is thread-safe."""
         # Read the table before the log, because writers update the log before the table.
         current = self._table(name).get(key, _MISSING)
         original = log.get((name, key), current)
         return None if original is _MISSING else original
 
-    def forget(self, name: str, key: Any) -> None:
+    def drop_entry(self, name: str, key: Any) -> None:
         """Drop an entry that compaction did not keep."""
         self._remove(name, key)
 
@@ -411,7 +413,7 @@ class StoreState:
         """Update the position of a job's definition after compaction has rewritten it."""
         entry = self.jobs.get(job_id)
         if isinstance(entry, bytes):
-            self.jobs[job_id] = finished.moved(entry, position)
+            self.jobs[job_id] = finished.with_definition_position(entry, position)
         elif entry is not None and self._loader is not None:
             self._positions[job_id] = position
 
@@ -422,7 +424,7 @@ class StoreState:
         """
         self._unwritten = []
 
-    def written(self, before: int) -> None:
+    def mark_written(self, before: int) -> None:
         """Release the memory of finished jobs and results whose records are on disk before this position."""
         pending, self._unwritten = self._unwritten or [], []
         for item in pending:
@@ -464,7 +466,7 @@ class StoreState:
             return
         trail += tuple(position for position in entry.trail if position >= since)
         if isinstance(entry, rows.FinishedRow):
-            self.extended[job_id] = entry.moved(trail)
+            self.extended[job_id] = entry.with_trail(trail)
         else:
             self.extended[job_id] = replace(entry, trail=trail)
 
@@ -491,7 +493,7 @@ class StoreState:
         table: MutableMapping[Any, Any] = getattr(self, name)
         return table
 
-    def _undo(self, log: Change) -> None:
+    def _undo(self, log: UndoLog) -> None:
         for (name, key), before in log.items():
             table = self._table(name)
             if before is _MISSING:

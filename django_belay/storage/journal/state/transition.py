@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from django_belay.storage.journal.format.errors import refuse
+from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v1 import (
     COMPLETED,
     DISCARDED,
@@ -50,9 +50,9 @@ def insert(event: Inserted) -> Job:
 def check_revision(job: Job, event: JobEvent) -> None:
     """Reject an event if it expects a different job revision or the revision counter is exhausted."""
     if job.revision >= MAX_U64:
-        raise refuse("consumer_rejected", "logical_revision_exhausted", job.job_id.hex())
+        raise journal_error("consumer_rejected", "logical_revision_exhausted", job.job_id.hex())
     if event.expected_revision != job.revision:
-        raise refuse(
+        raise journal_error(
             "consumer_rejected", "revision_conflict", job.job_id.hex(), event.expected_revision, job.revision
         )
 
@@ -70,7 +70,7 @@ def transition(job: Job, event: JobEvent) -> Job:
         return _cancel(job, event)  # type: ignore[arg-type]
     if kind is Retried:
         return _retry(job, event)  # type: ignore[arg-type]
-    raise refuse("consumer_rejected", "duplicate_insert", job.job_id.hex())
+    raise journal_error("consumer_rejected", "duplicate_insert", job.job_id.hex())
 
 
 def _become_due(job: Job, event: Available) -> Job:
@@ -210,4 +210,4 @@ def _retry(job: Job, event: Retried) -> Job:
 
 def _reject_transition(job: Job, event: JobEvent) -> NoReturn:
     name = type(event).__name__.lower()
-    raise refuse("consumer_rejected", "invalid_transition", job.job_id.hex(), job.state, name)
+    raise journal_error("consumer_rejected", "invalid_transition", job.job_id.hex(), job.state, name)

@@ -14,10 +14,10 @@ from django_belay.storage.base import Ack, AckResult, Applied, Stale
 from . import transitions
 from .insert import Inserter
 from .row import Row
-from .transaction import Unit
+from .transaction import Transaction
 
 
-def lone_successes(acks: Sequence[Ack]) -> list[int]:
+def find_independent_successes(acks: Sequence[Ack]) -> list[int]:
     """Return the indexes of successful acks that affect only their own job and can share a transaction.
 
     The result depends only on the request, so a resent request is split the same way. These acks need no
@@ -34,7 +34,7 @@ def lone_successes(acks: Sequence[Ack]) -> list[int]:
     return indexes
 
 
-def apply_ack(txn: Unit, one: Ack) -> AckResult:
+def apply_ack(txn: Transaction, ack: Ack) -> AckResult:
     """Apply an attempt's outcome if its lease is still held (§7).
 
     The same transaction settles the job's workflow, signals its parent and inserts any follow-up jobs.
@@ -42,21 +42,21 @@ def apply_ack(txn: Unit, one: Ack) -> AckResult:
     Raises:
         PayloadTooLarge: The result is too large. The job is still running.
     """
-    job_id = one.lease.job_id
-    row = txn.view.open.get(job_id)
-    if row is None or not is_fenced(row, one.lease):
+    job_id = ack.lease.job_id
+    row = txn.indexes.open.get(job_id)
+    if row is None or not is_lease_held(row, ack.lease):
         return Stale(job_id)
-    outcome = one.outcome
+    outcome = ack.outcome
     if type(outcome) is Succeeded:
         _check_result(job_id, outcome.result or b"")
-    signal_present = isinstance(outcome, Awaiting) and transitions.is_signal_there(txn, outcome)
+    signal_present = isinstance(outcome, Awaiting) and transitions.has_signal(txn, outcome)
     cancel = row["cancel_requested"]
     changes = apply_outcome(outcome, now=txn.now, cancel_requested=cancel, signal_present=signal_present)
     transitions.change(txn, row, changes)
     if row["workflow_id"] is not None or row["parent_id"] is not None:
-        transitions.conclude(txn)
-    if one.enqueue:
-        Inserter(txn).insert(one.enqueue)
+        transitions.propagate(txn)
+    if ack.enqueue:
+        Inserter(txn).insert(ack.enqueue)
     return Applied(job_id, txn.rows[job_id]["state"])
 
 
@@ -67,19 +67,19 @@ def _check_result(job_id: int, result: bytes) -> None:
         raise PayloadTooLarge(subject, size=len(result), limit=limit, setting=limit_name)
 
 
-def find_written(txn: Unit, one: Ack) -> Applied | None:
+def find_applied(txn: Transaction, ack: Ack) -> Applied | None:
     """Return the result of an ack that has already been applied, or ``None`` if it hasn't been.
 
     A matching state and attempt number identify the ack, because only the lease holder could have set them.
     """
-    row = txn.find(one.lease.job_id)
-    if row is None or isinstance(one.outcome, Awaiting):
+    row = txn.find(ack.lease.job_id)
+    if row is None or isinstance(ack.outcome, Awaiting):
         return None
-    changes = apply_outcome(one.outcome, now=txn.now, cancel_requested=row["cancel_requested"])
-    is_applied = row["state"] == changes.state and row["attempt"] == one.lease.attempt + changes.attempt_delta
+    changes = apply_outcome(ack.outcome, now=txn.now, cancel_requested=row["cancel_requested"])
+    is_applied = row["state"] == changes.state and row["attempt"] == ack.lease.attempt + changes.attempt_delta
     return Applied(row["id"], row["state"]) if is_applied else None
 
 
-def is_fenced(row: Row, lease: Lease) -> bool:
+def is_lease_held(row: Row, lease: Lease) -> bool:
     """Return whether the job is still running under this lease (§7)."""
     return is_held(lease, state=row["state"], attempt=row["attempt"], leased_by=row["leased_by"])

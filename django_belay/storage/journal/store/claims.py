@@ -10,7 +10,7 @@ from itertools import islice
 
 from django_belay.contract.admission import (
     Limits,
-    WindowUse,
+    WindowUsage,
     admit_under_global_limit,
     admit_under_rate,
     debit,
@@ -24,9 +24,9 @@ from django_belay.storage.base import Claimed, ClaimRound, Demand, Reclaimed, Re
 from . import transitions
 from .insert import Inserter
 from .ready_queue import count_by_key
-from .row import Row, job_of
+from .row import Row, row_to_job
 from .timestamps import ceil_ms
-from .transaction import Unit
+from .transaction import Transaction
 
 logger = get_logger("django_belay.journal")
 
@@ -34,33 +34,37 @@ logger = get_logger("django_belay.journal")
 LAST_ATTEMPT = 2**31 - 1
 
 
-def claim(txn: Unit, round_: ClaimRound, demands: Sequence[Demand], limited: Sequence[str]) -> Claimed:
+def claim(txn: Transaction, round_: ClaimRound, demands: Sequence[Demand], limited: Sequence[str]) -> Claimed:
     """Claim due jobs from queues without limits, and report which ``limited`` queues have due jobs."""
     jobs: list[Job] = []
     for demand in demands:
         if demand.take > 0:
-            rows = txn.view.lane(demand.queue).take(demand.take, txn.at)
+            rows = txn.indexes.get_ready_queue(demand.queue).take(demand.take, txn.now_ms)
             jobs += _start_all(txn, rows, round_)
     claimable = [
-        queue for queue in limited if queue in txn.view.lanes and txn.view.lanes[queue].has_due(txn.at)
+        queue
+        for queue in limited
+        if queue in txn.indexes.ready_queues and txn.indexes.ready_queues[queue].has_due(txn.now_ms)
     ]
     return Claimed(jobs=jobs, claimable=tuple(claimable))
 
 
 def claim_limited(
-    txn: Unit, round_: ClaimRound, demand: Demand, limits: Limits, local_limit: int
+    txn: Transaction, round_: ClaimRound, demand: Demand, limits: Limits, local_limit: int
 ) -> list[Job]:
     """Claim due jobs from one queue, subject to its global concurrency, rate and partition limits."""
     take = _count_admitted(txn, demand, limits)
     if take <= 0:
         return []
-    ready_queue = txn.view.lane(demand.queue)
+    ready_queue = txn.indexes.get_ready_queue(demand.queue)
     if limits.partition is None:
-        rows = ready_queue.take(take, txn.at)
+        rows = ready_queue.take(take, txn.now_ms)
     else:
         per_key = limits.global_limit if limits.global_limit is not None else local_limit
-        running = count_by_key(txn.view.live(demand.queue, txn.at), limits.partition)
-        rows = ready_queue.take_partitioned(limits.partition, take, txn.at, per_key=per_key, running=running)
+        running = count_by_key(txn.indexes.list_leased(demand.queue, txn.now_ms), limits.partition)
+        rows = ready_queue.take_partitioned(
+            limits.partition, take, txn.now_ms, per_key=per_key, running=running
+        )
     jobs = _start_all(txn, rows, round_)
     if limits.rate is not None and jobs:
         rate = limits.rate
@@ -68,13 +72,13 @@ def claim_limited(
     return jobs
 
 
-def _start_all(txn: Unit, rows: Sequence[Row], round_: ClaimRound) -> list[Job]:
+def _start_all(txn: Transaction, rows: Sequence[Row], round_: ClaimRound) -> list[Job]:
     claimable = [row for row in rows if not _skip_unsupported(txn, row)]
     txn.taken += claimable
-    return [job_of(_start(txn, row, round_)) for row in claimable]
+    return [row_to_job(_start(txn, row, round_)) for row in claimable]
 
 
-def _skip_unsupported(txn: Unit, row: Row) -> bool:
+def _skip_unsupported(txn: Transaction, row: Row) -> bool:
     """Log a warning and return ``True`` if the ``strict`` profile can't record a claim of this job.
 
     Such a job is skipped, so that it doesn't block the rest of its queue.
@@ -90,25 +94,25 @@ def _skip_unsupported(txn: Unit, row: Row) -> bool:
     return True
 
 
-def _start(txn: Unit, row: Row, round_: ClaimRound) -> Row:
+def _start(txn: Transaction, row: Row, round_: ClaimRound) -> Row:
     updated = txn.edit(row)
     updated["state"] = "running"
     updated["attempt"] = min(row["attempt"], LAST_ATTEMPT - 1) + 1
     updated["lease_until"] = ceil_ms(round_.lease_until)
     updated["leased_by"] = round_.leased_by
     if row["started_at"] is None:
-        updated["started_at"] = txn.at
+        updated["started_at"] = txn.now_ms
     return updated
 
 
-def _count_admitted(txn: Unit, demand: Demand, limits: Limits) -> int:
+def _count_admitted(txn: Transaction, demand: Demand, limits: Limits) -> int:
     """Return how many jobs the global concurrency and rate limits allow to be claimed.
 
     For a partitioned queue, the caller applies the global concurrency limit per key.
     """
     take = demand.take
     if limits.global_limit is not None and limits.partition is None:
-        running = len(txn.view.live(demand.queue, txn.at))
+        running = len(txn.indexes.list_leased(demand.queue, txn.now_ms))
         take = admit_under_global_limit(limits.global_limit, running, demand=take)
     if limits.rate is not None:
         take = admit_under_rate(
@@ -117,14 +121,14 @@ def _count_admitted(txn: Unit, demand: Demand, limits: Limits) -> int:
     return take
 
 
-def _get_rate_usage(txn: Unit, queue: str, limits: Limits) -> WindowUse:
+def _get_rate_usage(txn: Transaction, queue: str, limits: Limits) -> WindowUsage:
     assert limits.rate is not None
     bucket, period_s = limits.rate.bucket(queue), limits.rate.period_s
     window = window_start(txn.now, period_s)
     current, previous = (
         txn.table_row("rate", rate_key(bucket, start)) for start in (window, window - period_s)
     )
-    return WindowUse(
+    return WindowUsage(
         current=0 if current is None else current["count"],
         previous=0 if previous is None else previous["count"],
     )
@@ -135,7 +139,7 @@ def rate_key(bucket: str, window: int) -> str:
     return f"{bucket}\0{window}"
 
 
-def debit_rate(txn: Unit, bucket: str, *, amount: int, period_s: int) -> None:
+def debit_rate(txn: Transaction, bucket: str, *, amount: int, period_s: int) -> None:
     """Add ``amount``, which may be negative, to a rate limit bucket's current window (§6)."""
     window = window_start(txn.now, period_s)
     key = rate_key(bucket, window)
@@ -144,7 +148,7 @@ def debit_rate(txn: Unit, bucket: str, *, amount: int, period_s: int) -> None:
     txn.put("rate", key, {"bucket": bucket, "window_start": window, "count": count})
 
 
-def prune_rate(txn: Unit, *, older_than: datetime) -> int:
+def prune_rate(txn: Transaction, *, older_than: datetime) -> int:
     """Delete the rate limit counters of old windows, and return how many were deleted (§8.7).
 
     Each bucket's two newest windows are kept regardless of age, because they may still affect the limit.
@@ -159,15 +163,17 @@ def prune_rate(txn: Unit, *, older_than: datetime) -> int:
     return len(old)
 
 
-def find_claimed(txn: Unit, rounds: Sequence[ClaimRound]) -> list[Lease]:
+def find_claimed(txn: Transaction, rounds: Sequence[ClaimRound]) -> list[Lease]:
     """Return the leases that were created by these claim rounds and haven't been renewed since."""
     known = {(round_.leased_by, ceil_ms(round_.lease_until)) for round_ in rounds}
-    rows = (txn.view.open[job_id] for ids in txn.view.running.values() for job_id in ids)
-    leases = (Lease.of(job_of(row)) for row in rows if (row["leased_by"], row["lease_until"]) in known)
+    rows = (txn.indexes.open[job_id] for ids in txn.indexes.running.values() for job_id in ids)
+    leases = (
+        Lease.from_job(row_to_job(row)) for row in rows if (row["leased_by"], row["lease_until"]) in known
+    )
     return sorted(leases, key=lambda lease: lease.job_id)
 
 
-def renew(txn: Unit, leases: Sequence[Lease], until: datetime) -> Renewal:
+def renew(txn: Transaction, leases: Sequence[Lease], until: datetime) -> Renewal:
     """Extend leases in memory. Renewals aren't persisted, because a new owner extends all leases anyway.
 
     The leases are adopted first. If all worker processes are busy, the supervisor's renewal may be the first
@@ -177,26 +183,26 @@ def renew(txn: Unit, leases: Sequence[Lease], until: datetime) -> Renewal:
     renewed, lost = set(), set()
     until_ms = ceil_ms(until)
     for lease in leases:
-        row = txn.view.open.get(lease.job_id)
+        row = txn.indexes.open.get(lease.job_id)
         if row is not None and row["state"] == "running" and row["leased_by"] == lease.leased_by:
-            txn.view.renew(row, until_ms)
+            txn.indexes.renew(row, until_ms)
             renewed.add(lease.key)
         else:
             lost.add(lease.key)
     return Renewal(renewed=frozenset(renewed), lost=frozenset(lost))
 
 
-def adopt(txn: Unit, leases: Sequence[Lease]) -> None:
+def adopt(txn: Transaction, leases: Sequence[Lease]) -> None:
     """Restore the lease holders of running core jobs after a change of journal owner.
 
     Core records don't store the holder. A core job is claimed once, so its attempt identifies the lease.
     """
     for lease in leases:
-        row = txn.view.open.get(lease.job_id)
+        row = txn.indexes.open.get(lease.job_id)
         if row is None or row["state"] != "running" or row["leased_by"] is not None:
             continue
         if row["attempt"] == lease.attempt:
-            txn.view.open[lease.job_id] = {**row, "leased_by": lease.leased_by}
+            txn.indexes.open[lease.job_id] = {**row, "leased_by": lease.leased_by}
 
 
 @dataclass(slots=True, frozen=True)
@@ -208,14 +214,15 @@ class Expired:
     attempt: int
 
 
-def find_expired(txn: Unit, *, limit: int) -> list[Expired]:
+def find_expired(txn: Transaction, *, limit: int) -> list[Expired]:
     """Return up to ``limit`` jobs with expired leases."""
     return [
-        Expired(row["id"], row["kind"], row["attempt"]) for row in islice(txn.view.expired(txn.at), limit)
+        Expired(row["id"], row["kind"], row["attempt"])
+        for row in islice(txn.indexes.expired(txn.now_ms), limit)
     ]
 
 
-def reclaim_one(txn: Unit, row: Row, delay: timedelta, follow_ups: Sequence[NewJob]) -> Reclaimed:
+def reclaim_one(txn: Transaction, row: Row, delay: timedelta, follow_ups: Sequence[NewJob]) -> Reclaimed:
     """Retry or fail a job whose lease has expired (§6). Insert ``follow_ups`` if the job fails."""
     outcome = reclaim_outcome(
         attempt=row["attempt"],
@@ -227,7 +234,7 @@ def reclaim_one(txn: Unit, row: Row, delay: timedelta, follow_ups: Sequence[NewJ
     transitions.change(
         txn, row, apply_outcome(outcome, now=txn.now, cancel_requested=row["cancel_requested"])
     )
-    transitions.conclude(txn)
+    transitions.propagate(txn)
     state = txn.get(row["id"])["state"]
     if state == "failed" and follow_ups:
         Inserter(txn).insert(inherit_meta(follow_ups, row["meta"]))

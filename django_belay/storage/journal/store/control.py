@@ -9,21 +9,21 @@ from typing import Any
 from django_belay.contract import names, transition
 from django_belay.contract.erasure import ERASED, ERASED_TEXT
 from django_belay.contract.outcome import Cancelled, apply_outcome
-from django_belay.contract.state import MOVABLE, RESCHEDULABLE, is_terminal, sources
+from django_belay.contract.state import MOVABLE, RESCHEDULABLE, is_terminal, source_states
 from django_belay.storage.base import Controlled
 
 from . import transitions
 from .row import Row, check_numbers
-from .transaction import Unit
+from .transaction import Transaction
 
 
-def retry(txn: Unit, job_ids: Sequence[int]) -> list[Controlled]:
+def retry(txn: Transaction, job_ids: Sequence[int]) -> list[Controlled]:
     """Retry failed or cancelled jobs. Jobs with dependencies are held and their workflows settled again."""
     results: dict[int, Controlled] = {}
     taken_keys: dict[str, int] = {}
     for job_id in job_ids:
         row = txn.find(job_id)
-        if row is None or row["state"] not in sources("retry"):
+        if row is None or row["state"] not in source_states("retry"):
             results[job_id] = _skipped_result(job_id, row)
         elif (holder := _find_key_holder(txn, row, taken_keys)) is not None:
             results[job_id] = Controlled.blocked(job_id, row["state"], holder_id=holder)
@@ -31,11 +31,11 @@ def retry(txn: Unit, job_ids: Sequence[int]) -> list[Controlled]:
             _retry(txn, row)
             if row["unique_mode"] == "incomplete" and row["unique_key"] is not None:
                 taken_keys[row["unique_key"]] = job_id
-    transitions.conclude(txn)
+    transitions.propagate(txn)
     return [results.get(job_id) or _applied_result(txn, job_id) for job_id in job_ids]
 
 
-def _retry(txn: Unit, row: Row) -> None:
+def _retry(txn: Transaction, row: Row) -> None:
     changes = transition.retry(workflow_id=row["workflow_id"], has_deps=bool(row["wf_deps"]), now=txn.now)
     transitions.change(txn, row, changes)
     updated = txn.edit(row)
@@ -43,14 +43,14 @@ def _retry(txn: Unit, row: Row) -> None:
     updated["max_attempts"] = max(updated["max_attempts"], min(updated["attempt"], 2**31 - 2) + 1)
 
 
-def _find_key_holder(txn: Unit, row: Row, taken_keys: dict[str, int]) -> int | None:
+def _find_key_holder(txn: Transaction, row: Row, taken_keys: dict[str, int]) -> int | None:
     key = row["unique_key"]
     if row["unique_mode"] != "incomplete" or key is None:
         return None
-    return taken_keys.get(key) or txn.view.open_keys.get(key)
+    return taken_keys.get(key) or txn.indexes.open_keys.get(key)
 
 
-def cancel(txn: Unit, job_ids: Sequence[int], *, reason: str) -> list[Controlled]:
+def cancel(txn: Transaction, job_ids: Sequence[int], *, reason: str) -> list[Controlled]:
     """Cancel waiting jobs and request the cancellation of running jobs (§8.6)."""
     results: dict[int, Controlled] = {}
     for job_id in job_ids:
@@ -60,21 +60,21 @@ def cancel(txn: Unit, job_ids: Sequence[int], *, reason: str) -> list[Controlled
         elif row["state"] == "running" and txn.memory.profile != "strict":
             txn.edit(row)["cancel_requested"] = True
             results[job_id] = Controlled(job_id=job_id, state="running", requested=True)
-        elif row["state"] not in sources("cancel") and row["state"] != "running":
+        elif row["state"] not in source_states("cancel") and row["state"] != "running":
             results[job_id] = Controlled.refused(job_id, row["state"])
         else:
             outcome = Cancelled(reason=reason)
             transitions.change(txn, row, apply_outcome(outcome, now=txn.now, cancel_requested=False))
-    transitions.conclude(txn)
+    transitions.propagate(txn)
     return [results.get(job_id) or _applied_result(txn, job_id) for job_id in job_ids]
 
 
-def tree_of(txn: Unit, job_id: int) -> list[int]:
+def collect_tree(txn: Transaction, job_id: int) -> list[int]:
     """Return the IDs of a job and its unfinished descendants, including those below finished jobs."""
     descendants: set[int] = set()
     to_visit = [job_id]
     while to_visit:
-        children = txn.view.children.get(to_visit.pop())
+        children = txn.indexes.children.get(to_visit.pop())
         new = [] if children is None else [child for child in children.states if child not in descendants]
         descendants.update(new)
         to_visit += new
@@ -82,23 +82,23 @@ def tree_of(txn: Unit, job_id: int) -> list[int]:
     return [job_id, *(descendant for descendant in sorted(descendants) if not _is_finished(txn, descendant))]
 
 
-def _is_finished(txn: Unit, job_id: int) -> bool:
-    state = txn.state_of(job_id)
+def _is_finished(txn: Transaction, job_id: int) -> bool:
+    state = txn.get_state(job_id)
     return state is None or is_terminal(state)
 
 
-def reschedule(txn: Unit, job_id: int, *, ready_at: datetime) -> Controlled:
+def reschedule(txn: Transaction, job_id: int, *, ready_at: datetime) -> Controlled:
     """Change when a ready job is due, or when an awaiting job times out."""
     row = txn.find(job_id)
     if row is None or row["state"] not in RESCHEDULABLE:
         return _skipped_result(job_id, row)
-    txn.edit(row)["ready_at"] = txn.due(ready_at)
+    txn.edit(row)["ready_at"] = txn.to_due_ms(ready_at)
     if ready_at <= txn.now:
         txn.queues_due.add(row["queue"])
     return Controlled(job_id=job_id, state=row["state"])
 
 
-def move(txn: Unit, job_id: int, *, queue: str | None, priority: int | None) -> Controlled:
+def move(txn: Transaction, job_id: int, *, queue: str | None, priority: int | None) -> Controlled:
     """Change the queue or priority of a waiting job."""
     row = txn.find(job_id)
     if row is None or row["state"] not in MOVABLE:
@@ -114,10 +114,10 @@ def move(txn: Unit, job_id: int, *, queue: str | None, priority: int | None) -> 
     return Controlled(job_id=job_id, state=row["state"])
 
 
-def freeze(txn: Unit, job_id: int) -> Controlled:
+def freeze(txn: Transaction, job_id: int) -> Controlled:
     """Pause a job. An awaiting job keeps its signal wait, but a wait that has timed out is cleared."""
     row = txn.find(job_id)
-    if row is None or row["state"] not in sources("freeze"):
+    if row is None or row["state"] not in source_states("freeze"):
         return _skipped_result(job_id, row)
     updated = txn.edit(row)
     if row["state"] != "awaiting":
@@ -126,19 +126,19 @@ def freeze(txn: Unit, job_id: int) -> Controlled:
     return Controlled(job_id=job_id, state="paused")
 
 
-def unfreeze(txn: Unit, job_id: int) -> Controlled:
+def unfreeze(txn: Transaction, job_id: int) -> Controlled:
     """Resume a paused job. It returns to awaiting if its signal hasn't arrived, and to ready otherwise."""
     row = txn.find(job_id)
-    if row is None or row["state"] not in sources("unfreeze"):
+    if row is None or row["state"] not in source_states("unfreeze"):
         return _skipped_result(job_id, row)
-    wait = transitions.wait_of(txn, row)
-    signal_present = wait is not None and transitions.is_signal_there(txn, wait)
+    wait = transitions.get_wait(txn, row)
+    signal_present = wait is not None and transitions.has_signal(txn, wait)
     changes = transition.unfreeze(is_waiting=wait is not None, signal_present=signal_present, now=txn.now)
     transitions.change(txn, row, changes)
     return _applied_result(txn, job_id)
 
 
-def erase_payload(txn: Unit, job_id: int) -> Controlled:
+def erase_payload(txn: Transaction, job_id: int) -> Controlled:
     """Erase a finished job's application data, keeping its structure, counters and timestamps."""
     row = txn.find(job_id)
     if row is None or not is_terminal(row["state"]):
@@ -151,11 +151,11 @@ def erase_payload(txn: Unit, job_id: int) -> Controlled:
     updated["errors"] = (
         [_erase_error(entry) for entry in row["errors"]] if isinstance(row["errors"], list) else []
     )
-    for key in list(txn.view.steps.get(job_id, {}).values()):
+    for key in list(txn.indexes.steps.get(job_id, {}).values()):
         step = txn.table_row("steps", key)
         if step is not None and step["value"] is not None:
             txn.put("steps", key, {**step, "value": ERASED_TEXT})
-    for seq in range(1, txn.view.events.get(job_id, 0) + 1):
+    for seq in range(1, txn.indexes.events.get(job_id, 0) + 1):
         event = txn.table_row("events", f"{job_id}/{seq}")
         if event is not None:
             txn.put("events", f"{job_id}/{seq}", {**event, "payload": dict(ERASED)})
@@ -172,7 +172,7 @@ def _erase_error(entry: Any) -> dict[str, Any]:
     return {"error": "$erased", "attempt": attempt} if is_number else {"error": "$erased"}
 
 
-def _applied_result(txn: Unit, job_id: int) -> Controlled:
+def _applied_result(txn: Transaction, job_id: int) -> Controlled:
     return Controlled(job_id=job_id, state=txn.get(job_id)["state"])
 
 

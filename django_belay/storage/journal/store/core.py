@@ -19,7 +19,7 @@ from django_belay.storage.journal.format.definition import JobDefinition, define
 from django_belay.storage.journal.format.event_v1 import Available, Cancelled, Finished, Inserted, Started
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.limits import MAX_TIMEOUT_MS, ValueLimits
-from django_belay.storage.journal.format.pair import Payload
+from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.format.snapshot import Job as CoreJob
 from django_belay.storage.journal.format.value import Value, encode_value
 
@@ -63,7 +63,7 @@ _unchanged_by_success: Final = _all_but("state", "result", "finished_at", "lease
 _unchanged_by_cancel: Final = _all_but("state", "errors", "finished_at", "order")
 
 
-def row_of(number: int, job: CoreJob, result: Value | ResultRecorded | None = None) -> Row:
+def build_row(number: int, job: CoreJob, result: Value | ResultRecorded | None = None) -> Row:
     """Build the job row for a core job."""
     definition = job.definition
     scheduled_at = definition.scheduled_at if definition.scheduled_at is not None else job.inserted_at
@@ -116,7 +116,7 @@ def _build_errors(job: CoreJob) -> list[dict[str, Any]]:
     return [{"error": _DIAGNOSTIC_ERRORS.get(job.diagnostic, "failure"), "attempt": job.attempt}]
 
 
-def definition_of(row: Row) -> JobDefinition | None:
+def build_definition(row: Row) -> JobDefinition | None:
     """Return the Store-v2 definition of a new job, or ``None`` if it must be stored as an extended job."""
     if row["state"] != "ready" or any(row[name] != expected for name, expected in _CORE_VALUES.items()):  # type: ignore[literal-required]
         return None
@@ -136,13 +136,13 @@ def definition_of(row: Row) -> JobDefinition | None:
         return None
 
 
-def beyond(row: Row, names: Mapping[str, str]) -> str | None:
+def find_extended_feature(row: Row, names: Mapping[str, str]) -> str | None:
     """Return the label in ``names`` of the first column whose value a core job can't have, if any."""
     extended = (name for name, expected in _CORE_VALUES.items() if row[name] != expected and name in names)  # type: ignore[literal-required]
     return next((names[name] for name in extended), None)
 
 
-def inserted(key: bytes, row: Row, definition: JobDefinition, order: int | None) -> Inserted:
+def build_inserted(key: bytes, row: Row, definition: JobDefinition, order: int | None) -> Inserted:
     """Build the record that inserts a core job. ``order`` is set only if the job is due immediately."""
     due_at = row["ready_at"]
     assert due_at is not None
@@ -156,17 +156,19 @@ def inserted(key: bytes, row: Row, definition: JobDefinition, order: int | None)
 
 
 @dataclass(slots=True)
-class Orders:
+class OrderCounter:
     """A counter that assigns availability orders, which break ties between jobs due at the same time."""
 
-    following: int
+    next_order: int
 
     def take(self) -> int:
-        self.following += 1
-        return self.following - 1
+        self.next_order += 1
+        return self.next_order - 1
 
 
-def events_of(job: CoreJob, before: Row, after: Row, *, at: int, orders: Orders) -> list[Payload] | None:
+def build_events(
+    job: CoreJob, before: Row, after: Row, *, at: int, orders: OrderCounter
+) -> list[Payload] | None:
     """Return the standard records for a change to a core job, or ``None`` if they can't represent it."""
     states = (before["state"], after["state"])
     if states == ("ready", "running") and _unchanged_by_start(before) == _unchanged_by_start(after):
@@ -181,7 +183,7 @@ def events_of(job: CoreJob, before: Row, after: Row, *, at: int, orders: Orders)
     return None
 
 
-def _build_start_events(job: CoreJob, after: Row, at: int, orders: Orders) -> list[Payload] | None:
+def _build_start_events(job: CoreJob, after: Row, at: int, orders: OrderCounter) -> list[Payload] | None:
     due_at = job.eligible_at
     if due_at is None or due_at > at or after["attempt"] != job.next_attempt or after["started_at"] != at:
         return None

@@ -17,7 +17,7 @@ from typing import Final
 from django_belay.exceptions import StorageError
 
 BITS: Final = 53
-LAST_NUMBER: Final = 2**BITS - 1
+MAX_JOB_ID: Final = 2**BITS - 1
 _EPOCH_MS: Final = 1_577_836_800_000  # 2020-01-01T00:00:00Z
 _COUNTER_BITS: Final = 12
 _HALF: Final = 8
@@ -26,7 +26,7 @@ _AHEAD_MS: Final = 1000
 _LIMIT_STEP: Final = 1 << 16
 
 
-class IdBook:
+class IdMap:
     """A job ID allocator and a two-way map between IDs and keys. Ascending IDs take 16 bytes each."""
 
     def __init__(self) -> None:
@@ -35,10 +35,10 @@ class IdBook:
         self._irregular_keys: dict[int, bytes] = {}
         self._foreign_ids: dict[bytes, int] = {}
         self._last = 0
-        self._limit = LAST_NUMBER
+        self._limit = MAX_JOB_ID
         self._save_limit: Callable[[int], None] = lambda number: None
 
-    def begin(self, now_ms: int, *, given: int | None, promise: Callable[[int], None]) -> None:
+    def begin(self, now_ms: int, *, previous_limit: int | None, save_limit: Callable[[int], None]) -> None:
         """Start allocating above any ID that a previous owner may have reserved for a pending insert.
 
         Args:
@@ -46,14 +46,14 @@ class IdBook:
                 starts randomly one to two seconds ahead, because that owner used its clients' clocks.
             save_limit: Called with a new upper bound before an ID above the current bound is allocated.
         """
-        if given is None:
+        if previous_limit is None:
             window = _AHEAD_MS << _COUNTER_BITS
-            given = _first_id_at(now_ms) + window
-            given += int.from_bytes(os.urandom(4)) % window
-        self._last = self._limit = max(self._last, given)
-        self._save_limit = promise
+            previous_limit = _first_id_at(now_ms) + window
+            previous_limit += int.from_bytes(os.urandom(4)) % window
+        self._last = self._limit = max(self._last, previous_limit)
+        self._save_limit = save_limit
 
-    def draw(self, now_ms: int) -> int:
+    def allocate(self, now_ms: int) -> int:
         """Return a new job ID that is higher than all earlier IDs, even if the clock moves backward.
 
         Raises:
@@ -63,7 +63,7 @@ class IdBook:
         number = max(self._last + 1, _first_id_at(now_ms))
         while number in self._irregular_keys:
             number += 1
-        check_number(number)
+        check_job_id(number)
         if number > self._limit:
             self._save_limit(number + _LIMIT_STEP)
             self._limit = number + _LIMIT_STEP
@@ -115,7 +115,7 @@ class IdBook:
         removed: set[int] = set()
         indexes: list[int] = []
         for key in keys:
-            number = self.number_of(key)
+            number = self.get_id(key)
             removed.add(number)
             if self._irregular_keys.pop(number, None) is None:
                 indexes.append(bisect_left(self._ids, number))
@@ -136,22 +136,22 @@ class IdBook:
             begin = index + 1
         self._ids, self._suffixes = numbers, suffixes
 
-    def key_of(self, number: int) -> bytes | None:
+    def get_key(self, number: int) -> bytes | None:
         """Return the key for a job ID, or ``None`` if the ID is unknown."""
         key = self._irregular_keys.get(number)
         if key is not None:
             return key
-        index = bisect_left(self._ids, number) if 0 < number <= LAST_NUMBER else len(self._ids)
+        index = bisect_left(self._ids, number) if 0 < number <= MAX_JOB_ID else len(self._ids)
         if index == len(self._ids) or self._ids[index] != number:
             return None
         return number.to_bytes(_HALF) + bytes(self._suffixes[_HALF * index : _HALF * (index + 1)])
 
-    def number_of(self, key: bytes) -> int:
+    def get_id(self, key: bytes) -> int:
         """Return the job ID for a registered key."""
         job_id = self._foreign_ids.get(key)
         return _derive_id(key) if job_id is None else job_id
 
-    def newest_first(self, *, below: int = LAST_NUMBER + 1) -> Iterator[int]:
+    def newest_first(self, *, below: int = MAX_JOB_ID + 1) -> Iterator[int]:
         """Yield all job IDs less than ``below``, in descending order."""
         irregular = sorted((number for number in self._irregular_keys if number < below), reverse=True)
         for number in reversed(self._ids[: bisect_left(self._ids, below)]):
@@ -163,7 +163,7 @@ class IdBook:
     def _find_free_id(self, key: bytes) -> int:
         number = _derive_id(key)
         tries = count()
-        while number == 0 or self.key_of(number) is not None:
+        while number == 0 or self.get_key(number) is not None:
             digest = hashlib.sha256(key + next(tries).to_bytes(_HALF)).digest()
             number = _derive_id(digest)
         return number
@@ -174,14 +174,14 @@ def _first_id_at(ms: int) -> int:
     return max(ms - _EPOCH_MS, 0) << _COUNTER_BITS
 
 
-def check_number(number: int) -> None:
+def check_job_id(number: int) -> None:
     """Raise ``StorageError`` if a job ID is out of range, since it could collide with another ID."""
-    if not 0 < number <= LAST_NUMBER:
+    if not 0 < number <= MAX_JOB_ID:
         raise StorageError(
-            f"Job ID {number} is outside the journal's range of 1 to {LAST_NUMBER}, which lasts until 2089. "
+            f"Job ID {number} is outside the journal's range of 1 to {MAX_JOB_ID}, which lasts until 2089. "
             "No jobs were inserted. Check the clock of the process that enqueued the job."
         )
 
 
 def _derive_id(key: bytes) -> int:
-    return int.from_bytes(key[:_HALF]) & LAST_NUMBER
+    return int.from_bytes(key[:_HALF]) & MAX_JOB_ID

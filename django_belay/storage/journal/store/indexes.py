@@ -16,14 +16,14 @@ from operator import gt
 from typing import Any, Final
 
 from django_belay.contract.names import read_scopes
-from django_belay.contract.state import TERMINAL, State, sources
+from django_belay.contract.state import TERMINAL, State, source_states
 
-from .ready_queue import Lane, is_claimable
+from .ready_queue import ReadyQueue, is_claimable
 from .row import Row
 
 #: The number of array items that are sorted at a time.
-_PIECE: Final = 1 << 16
-RETRIABLE: Final = sources("retry")
+_SORT_CHUNK_SIZE: Final = 1 << 16
+RETRIABLE: Final = source_states("retry")
 WINDOWED: Final = frozenset({"window", "always"})
 
 
@@ -55,31 +55,31 @@ class Children:
     open: set[int] = field(default_factory=set)
 
 
-class View:
+class Indexes:
     """The store's indexes by queue, lease, signal, workflow, parent and unique key."""
 
     def __init__(self) -> None:
         self.open: dict[int, Row] = {}
-        self.lanes: dict[str, Lane] = {}
+        self.ready_queues: dict[str, ReadyQueue] = {}
         self.running: defaultdict[str, set[int]] = defaultdict(set)
         self.leases: list[tuple[int, int]] = []
         self.waiting: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
         self.workflows: dict[str, Workflow] = {}
         self.children: dict[int, Children] = {}
         self.open_keys: dict[str, int] = {}
-        self.kept_keys: dict[str, int] = {}
+        self.retained_keys: dict[str, int] = {}
         self.slots: dict[tuple[str, int], int] = {}
         self.failed: Counter[str] = Counter()
         self.steps: defaultdict[int, dict[str, str]] = defaultdict(dict)
         self.events: Counter[int] = Counter()
         # Alternating finished_at and job ID values in finishing order, which takes 16 bytes per job.
-        self.ended: dict[State, array[int]] = {state: array("q") for state in TERMINAL}
+        self.finished: dict[State, array[int]] = {state: array("q") for state in TERMINAL}
 
-    def lane(self, queue: str) -> Lane:
+    def get_ready_queue(self, queue: str) -> ReadyQueue:
         """Return the claimable jobs of a queue, creating an empty backlog on first use."""
-        backlog = self.lanes.get(queue)
+        backlog = self.ready_queues.get(queue)
         if backlog is None:
-            backlog = self.lanes[queue] = Lane(queue, self.open.get)
+            backlog = self.ready_queues[queue] = ReadyQueue(queue, self.open.get)
         return backlog
 
     def replace(self, before: Row | None, after: Row | None) -> None:
@@ -102,16 +102,16 @@ class View:
             if state == "failed":
                 self.failed[row["queue"]] += 1
             if row["finished_at"] is not None:
-                self.ended[state].extend((row["finished_at"], job_id))
+                self.finished[state].extend((row["finished_at"], job_id))
             return
         self.open[job_id] = row
         if is_claimable(row):
-            self.lane(row["queue"]).push(row)
+            self.get_ready_queue(row["queue"]).push(row)
         if state == "running":
             self.running[row["queue"]].add(job_id)
             heapq.heappush(self.leases, (row["lease_until"] or 0, job_id))
         elif state == "awaiting":
-            for signal in waits_of(row):
+            for signal in list_awaited_signals(row):
                 self.waiting[signal].add(job_id)
         if row["unique_mode"] == "incomplete" and row["unique_key"] is not None:
             self.open_keys[row["unique_key"]] = job_id
@@ -126,7 +126,7 @@ class View:
         if state == "running":
             self.running[row["queue"]].discard(job_id)
         elif state == "awaiting":
-            for signal in waits_of(row):
+            for signal in list_awaited_signals(row):
                 waiters = self.waiting[signal]
                 waiters.discard(job_id)
                 if not waiters:
@@ -138,7 +138,7 @@ class View:
     def _add_relations(self, row: Row) -> None:
         job_id, is_open = row["id"], row["state"] not in TERMINAL
         if row["unique_key"] is not None and row["unique_mode"] in WINDOWED:
-            self.kept_keys[row["unique_key"]] = job_id
+            self.retained_keys[row["unique_key"]] = job_id
         if row["cron_name"] is not None and row["cron_slot"] is not None:
             self.slots[row["cron_name"], row["cron_slot"]] = job_id
         if row["parent_id"] is not None:
@@ -158,8 +158,8 @@ class View:
     def _remove_relations(self, row: Row) -> None:
         job_id = row["id"]
         key = row["unique_key"]
-        if key is not None and row["unique_mode"] in WINDOWED and self.kept_keys.get(key) == job_id:
-            del self.kept_keys[key]
+        if key is not None and row["unique_mode"] in WINDOWED and self.retained_keys.get(key) == job_id:
+            del self.retained_keys[key]
         if row["cron_name"] is not None and row["cron_slot"] is not None:
             self.slots.pop((row["cron_name"], row["cron_slot"]), None)
         if row["parent_id"] is not None:
@@ -214,9 +214,9 @@ class View:
             for dep in row["wf_deps"]:
                 workflow.dependents[dep].discard(row["id"])
 
-    def sort_ended(self) -> None:
+    def sort_finished(self) -> None:
         """Sort the finished jobs by finish time, after they were loaded in key order."""
-        for entries in self.ended.values():
+        for entries in self.finished.values():
             _sort_by_time(entries)
 
     def renew(self, row: Row, until_ms: int) -> None:
@@ -226,7 +226,7 @@ class View:
         self.open[row["id"]] = renewed
         heapq.heappush(self.leases, (until_ms, row["id"]))
 
-    def note_table(
+    def index_table_row(
         self, table: str, key: str, row: dict[str, Any] | None, before: dict[str, Any] | None
     ) -> None:
         """Update the step and event indexes for a changed extension table row."""
@@ -257,13 +257,13 @@ class View:
             for entry in yielded:
                 heapq.heappush(self.leases, entry)
 
-    def put_back(self, taken: Iterable[Row]) -> None:
+    def requeue(self, taken: Iterable[Row]) -> None:
         """Return jobs to their ready queues after a claim failed, for example because the disk is full."""
         for row in taken:
             if self.open.get(row["id"]) is row:
-                self.lane(row["queue"]).push(row)
+                self.get_ready_queue(row["queue"]).push(row)
 
-    def live(self, queue: str, now_ms: int) -> list[Row]:
+    def list_leased(self, queue: str, now_ms: int) -> list[Row]:
         """Return a queue's running jobs whose leases haven't expired (§6)."""
         rows = (self.open[job_id] for job_id in self.running.get(queue, ()))
         return [row for row in rows if (row["lease_until"] or 0) > now_ms]
@@ -275,9 +275,9 @@ def _sort_by_time(pairs: array[int]) -> None:
     Jobs finish roughly in ID order, so sorting overlapping chunks is usually enough. A full sort is only the
     fallback, because for a million jobs it needs more than half as much memory as the store itself.
     """
-    for begin in (0, _PIECE // 2):
-        for start in range(begin, len(pairs), _PIECE):
-            _sort_chunk(pairs, start, start + _PIECE)
+    for begin in (0, _SORT_CHUNK_SIZE // 2):
+        for start in range(begin, len(pairs), _SORT_CHUNK_SIZE):
+            _sort_chunk(pairs, start, start + _SORT_CHUNK_SIZE)
     times = pairs[::2]
     if any(map(gt, times, islice(times, 1, None))):
         _sort_chunk(pairs, 0, len(pairs))
@@ -290,7 +290,7 @@ def _sort_chunk(pairs: array[int], start: int, end: int) -> None:
     pairs[start + 1 : end : 2] = array("q", map(ids.__getitem__, order))
 
 
-def waits_of(row: Row) -> list[tuple[str, str]]:
+def list_awaited_signals(row: Row) -> list[tuple[str, str]]:
     """Return the ``(scope, name)`` of every signal that would wake an awaiting job."""
     name = row["await_name"]
     if name is None:

@@ -8,16 +8,16 @@ from typing import Final
 
 from django_belay.contract.job import NewJob
 from django_belay.contract.state import State
-from django_belay.contract.workflow_graph import duplicate_member, id_taken
+from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, StorageError
 from django_belay.storage.base import Inserted
 
-from .ids import check_number
+from .ids import check_job_id
 from .indexes import WINDOWED
 from .read import workflow_states
 from .row import Row, check_numbers, check_payloads
 from .timestamps import floor_ms
-from .transaction import Unit
+from .transaction import Transaction
 
 _TEXT_COLUMNS: Final = ("kind", "queue", "partition_key", "workflow_id", "wf_name", "cron_name", "unique_key")
 
@@ -25,7 +25,7 @@ _TEXT_COLUMNS: Final = ("kind", "queue", "partition_key", "workflow_id", "wf_nam
 class Inserter:
     """Inserts jobs in one transaction, detecting duplicates both in the store and within the batch."""
 
-    def __init__(self, txn: Unit) -> None:
+    def __init__(self, txn: Transaction) -> None:
         self._txn = txn
         self._open_keys: dict[str, int] = {}
         self._retained_keys: dict[str, int] = {}
@@ -41,7 +41,7 @@ class Inserter:
         """
         if len(marks) != len(jobs):
             raise ValueError(f"Expected one marker per job ({len(jobs)}), got {len(marks)}.")
-        find = partial(self._txn.memory.ids.find_marked, since_ms=self._txn.at)
+        find = partial(self._txn.memory.ids.find_marked, since_ms=self._txn.now_ms)
         existing_ids = [find(mark) if is_resent else None for mark in marks]
         return [
             self._insert(job, job_id, mark)
@@ -69,17 +69,17 @@ class Inserter:
         """
         is_resent = all(self._get_state(job_id) is not None for job_id in ids)
         if not is_resent and workflow_states(self._txn, workflow_id):
-            raise id_taken(workflow_id)
+            raise duplicate_workflow_error(workflow_id)
         inserted = self.insert(jobs, ids=ids)
         for job, result in zip(jobs, inserted, strict=True):
             if result.duplicate:
-                raise duplicate_member(job, result.job_id, result.state)
+                raise duplicate_member_error(job, result.job_id, result.state)
         return inserted
 
     def _insert(self, job: NewJob, reserved: int | None, mark: int | None = None) -> Inserted:
         txn = self._txn
         if reserved is not None:
-            check_number(reserved)
+            check_job_id(reserved)
             existing_state = self._get_state(reserved)
             if existing_state is not None:
                 self._remember(job, reserved)
@@ -91,24 +91,24 @@ class Inserter:
             assert state is not None
             return Inserted(job_id=holder, state=state, duplicate=True)
         id_map = txn.memory.ids
-        job_id = id_map.draw(txn.at) if reserved is None else reserved
+        job_id = id_map.allocate(txn.now_ms) if reserved is None else reserved
         row = _build_row(job, job_id, txn)
         check_numbers(row)
         check_payloads(row["input"], row["meta"])
         txn.add(row, id_map.new_key(job_id, mark))
         self._remember(job, job_id)
-        if row["state"] == "ready" and (row["ready_at"] or 0) <= txn.at:
+        if row["state"] == "ready" and (row["ready_at"] or 0) <= txn.now_ms:
             txn.queues_due.add(row["queue"])
         return Inserted(job_id=job_id, state=row["state"])
 
     def _find_duplicate(self, job: NewJob) -> int | None:
         """Return the ID of the job that already has this job's unique key or schedule slot (§5.2)."""
-        key, indexes = job.unique_key, self._txn.view
+        key, indexes = job.unique_key, self._txn.indexes
         holder_id: int | None = None
         if key is not None and job.unique_mode == "incomplete":
             holder_id = self._open_keys.get(key) or indexes.open_keys.get(key)
         elif key is not None and job.unique_mode in WINDOWED:
-            holder_id = self._retained_keys.get(key) or indexes.kept_keys.get(key)
+            holder_id = self._retained_keys.get(key) or indexes.retained_keys.get(key)
         if holder_id is None and job.cron_name is not None and job.cron_slot is not None:
             slot = (job.cron_name, floor_ms(job.cron_slot))
             holder_id = self._slots.get(slot) or indexes.slots.get(slot)
@@ -122,7 +122,7 @@ class Inserter:
 
     def _get_state(self, job_id: int) -> State | None:
         """Return a job's state. Include pruned jobs, so that a resent request doesn't insert them again."""
-        return self._txn.state_of(job_id) or self._txn.memory.last_state_of(job_id)
+        return self._txn.get_state(job_id) or self._txn.memory.get_last_state(job_id)
 
     def _remember(self, job: NewJob, job_id: int) -> None:
         """Record a job's unique key and schedule slot, to detect duplicates later in the batch.
@@ -148,8 +148,8 @@ def _check_texts(job: NewJob) -> None:
             )
 
 
-def _build_row(job: NewJob, job_id: int, txn: Unit) -> Row:
-    at = txn.at
+def _build_row(job: NewJob, job_id: int, txn: Transaction) -> Row:
+    at = txn.now_ms
     return {
         "id": job_id,
         "kind": job.kind,
@@ -161,7 +161,7 @@ def _build_row(job: NewJob, job_id: int, txn: Unit) -> Row:
         "attempt": 0,
         "max_attempts": job.max_attempts,
         "partition_key": job.partition_key,
-        "ready_at": at if job.ready_at is None else txn.due(job.ready_at),
+        "ready_at": at if job.ready_at is None else txn.to_due_ms(job.ready_at),
         "lease_until": None,
         "leased_by": None,
         "await_scope": None,

@@ -19,16 +19,16 @@ from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import MAX_BODY_BYTES, Frame, Operation, encode_body
 from django_belay.storage.journal.format.extension import Row as RowRecord
 from django_belay.storage.journal.format.limits import MAX_U64
-from django_belay.storage.journal.format.pair import Payload
+from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.format.snapshot import Job as CoreJob
 from django_belay.storage.journal.state import finished
 from django_belay.storage.journal.state.rows import ExtendedJob, FinishedRow
 
 from . import core, responses, strict
-from .ids import IdBook
-from .indexes import View
+from .ids import IdMap
+from .indexes import Indexes
 from .row import COLUMNS, Row
-from .transaction import Unit
+from .transaction import Transaction
 
 #: Called under the journal's lock after each change, with the last record's sequence number (0 if none was
 #: written), the job rows by ID, and the table rows by table and key. Deleted rows are ``None``. An observer
@@ -64,11 +64,11 @@ class Memory:
         self.journal = journal
         self.profile = profile
         self.state = journal.state
-        self.view = View()
-        self.ids = IdBook()
-        self.hidden: set[int] = set()
+        self.indexes = Indexes()
+        self.ids = IdMap()
+        self.pruned: set[int] = set()
         #: The IDs of pruned jobs, by the ``(column, value)`` that links them to a parent or workflow.
-        self.left_by: dict[_Relation, set[int]] = {}
+        self.pruned_by_relation: dict[_Relation, set[int]] = {}
         #: Entries that a running compaction removed from that index. They're restored if it's aborted.
         self._being_compacted: list[tuple[_Relation, int]] = []
         self.observers: list[Observer] = []
@@ -76,29 +76,31 @@ class Memory:
 
     def find(self, job_id: int) -> Row | None:
         """Return a job's full row, or ``None`` if it doesn't exist. Finished jobs are read from disk."""
-        row = self.view.open.get(job_id)
+        row = self.indexes.open.get(job_id)
         if row is not None:
             return row
-        key = self.ids.key_of(job_id)
-        if key is None or job_id in self.hidden:
+        key = self.ids.get_key(job_id)
+        if key is None or job_id in self.pruned:
             return None
         return self._read(job_id, key)
 
     def has(self, job_id: int) -> bool:
         """Return whether the job exists and hasn't been pruned."""
-        return job_id in self.view.open or (job_id not in self.hidden and self.ids.key_of(job_id) is not None)
+        return job_id in self.indexes.open or (
+            job_id not in self.pruned and self.ids.get_key(job_id) is not None
+        )
 
     def is_core(self, job_id: int) -> bool:
         """Return whether an existing job is stored entirely in standard Store-v2 records."""
-        return self.key_of(job_id) in self.state.jobs
+        return self.get_key(job_id) in self.state.jobs
 
-    def ended_state_of(self, job_id: int) -> State | None:
+    def get_finished_state(self, job_id: int) -> State | None:
         """Return a finished job's state without reading from disk, or ``None`` if the job was pruned."""
-        return None if job_id in self.hidden else self.last_state_of(job_id)
+        return None if job_id in self.pruned else self.get_last_state(job_id)
 
-    def last_state_of(self, job_id: int) -> State | None:
+    def get_last_state(self, job_id: int) -> State | None:
         """Return a finished job's state, even if it was pruned, until compaction removes the job."""
-        key = self.ids.key_of(job_id)
+        key = self.ids.get_key(job_id)
         if key is None:
             return None
         extended = self.state.extended.get(key)
@@ -106,25 +108,25 @@ class Memory:
             state: State = extended.column("state")
             return state
         entry = self.state.jobs[key]
-        return _FINISHED_STATES[finished.state_of(entry) if isinstance(entry, bytes) else entry.state]
+        return _FINISHED_STATES[finished.get_state(entry) if isinstance(entry, bytes) else entry.state]
 
     def newest_first(self, *, below: int | None = None) -> Iterator[int]:
         """Return job IDs in descending order, optionally only those less than ``below``."""
         ids = self.ids.newest_first() if below is None else self.ids.newest_first(below=below)
-        return (job_id for job_id in ids if job_id not in self.hidden)
+        return (job_id for job_id in ids if job_id not in self.pruned)
 
-    def relations_of(self, job_id: int) -> Row | None:
+    def get_indexed_columns(self, job_id: int) -> Row | None:
         """Return a finished job's indexed columns, avoiding a disk read. Other columns may be ``None``."""
-        key = self.ids.key_of(job_id)
-        if key is None or job_id in self.hidden:
+        key = self.ids.get_key(job_id)
+        if key is None or job_id in self.pruned:
             return None
         entry = self.state.extended.get(key) or self.state.jobs[key]
         if isinstance(entry, FinishedRow) or not isinstance(entry, bytes):
             return self._load_index_row(job_id, key, entry)
-        state = _FINISHED_STATES[finished.state_of(entry)]
+        state = _FINISHED_STATES[finished.get_state(entry)]
         if state == "failed":  # Failed jobs are counted per queue, and the queue name is only on disk.
             return self._read(job_id, key)
-        return _fill_columns({"id": job_id, "state": state, "finished_at": finished.terminal_at_of(entry)})
+        return _fill_columns({"id": job_id, "state": state, "finished_at": finished.get_terminal_at(entry)})
 
     def table(self, name: str) -> Mapping[str, dict[str, Any]]:
         """Return the rows of an extension table, by key."""
@@ -136,7 +138,7 @@ class Memory:
             return _fill_columns(extended.row)
         job = self.state.find_job(key)
         assert job is not None
-        return core.row_of(job_id, job, self._result(key))
+        return core.build_row(job_id, job, self._result(key))
 
     def _result(self, key: bytes) -> ResultRecorded | None:
         entry = self.state.results.get(key)
@@ -153,11 +155,11 @@ class Memory:
                 if row["state"] == "running":
                     row = row.copy()
                     row["lease_until"] = max(row["lease_until"] or 0, lease_until)
-                self.view.replace(None, row)
-        self.view.sort_ended()
+                self.indexes.replace(None, row)
+        self.indexes.sort_finished()
         for table in ("steps", "events"):
             for key_text, table_row in self.table(table).items():
-                self.view.note_table(table, key_text, table_row, None)
+                self.indexes.index_table_row(table, key_text, table_row, None)
 
     def _load_index_row(self, number: int, key: bytes, entry: Any) -> Row | None:
         """Return the row to index for a stored job.
@@ -167,17 +169,17 @@ class Memory:
         if isinstance(entry, FinishedRow):
             return _fill_columns(entry.columns())
         if isinstance(entry, bytes):
-            if finished.state_of(entry) == "discarded":
+            if finished.get_state(entry) == "discarded":
                 return self._read(number, key)
-            state = _FINISHED_STATES[finished.state_of(entry)]
-            self.view.ended[state].extend((finished.terminal_at_of(entry), number))
+            state = _FINISHED_STATES[finished.get_state(entry)]
+            self.indexes.finished[state].extend((finished.get_terminal_at(entry), number))
             return None
         if isinstance(entry, CoreJob):
-            return core.row_of(number, entry, self._result(key))
+            return core.build_row(number, entry, self._result(key))
         assert isinstance(entry, ExtendedJob)
         return _fill_columns(entry.row)
 
-    def commit(self, txn: Unit) -> int:
+    def commit(self, txn: Transaction) -> int:
         """Write a transaction's changes. Return the sequence number to wait for, or 0 if nothing changed.
 
         Raises:
@@ -198,52 +200,52 @@ class Memory:
             before, key = records.old_rows[job_id], records.keys[job_id]
             stored = self.state.extended.get(key)
             if self.profile == "strict":
-                after = txn.rows[job_id] = strict.row_after(self.state, key, after)
+                after = txn.rows[job_id] = strict.reload_row(self.state, key, after)
             if isinstance(stored, ExtendedJob):
                 after = stored.row  # type: ignore[assignment]  # Share the row to save memory.
-            self.view.replace(before, after)
+            self.indexes.replace(before, after)
         for relation in records.detached:
-            self.left_by.pop(relation, None)
+            self.pruned_by_relation.pop(relation, None)
         for table, rows in txn.tables.items():
             for key_text, row in rows.items():
-                self.view.note_table(table, key_text, row, records.old_tables.get((table, key_text)))
+                self.indexes.index_table_row(table, key_text, row, records.old_tables.get((table, key_text)))
         for observer in self.observers:
             observer(sequence, txn.rows, txn.tables)
         return sequence
 
-    def key_of(self, job_id: int) -> bytes:
+    def get_key(self, job_id: int) -> bytes:
         """Return the 16-byte key of an existing job."""
-        key = self.ids.key_of(job_id)
+        key = self.ids.get_key(job_id)
         assert key is not None
         return key
 
-    def hide(self, row: Row) -> None:
+    def prune(self, row: Row) -> None:
         """Hide a finished job from all reads. Its records stay on disk until a compaction removes them."""
-        self.view.replace(row, None)
-        self.hidden.add(row["id"])
-        self.view.steps.pop(row["id"], None)
-        self.view.events.pop(row["id"], None)
+        self.indexes.replace(row, None)
+        self.pruned.add(row["id"])
+        self.indexes.steps.pop(row["id"], None)
+        self.indexes.events.pop(row["id"], None)
         self._track_pruned(row)
         for observer in self.observers:
             observer(0, {row["id"]: None}, {})
 
     def _track_pruned(self, row: Row) -> None:
         """Track a pruned job under its parent and workflow for as long as they exist and can be retried."""
-        self.left_by.pop(("parent_id", row["id"]), None)
+        self.pruned_by_relation.pop(("parent_id", row["id"]), None)
         for relation in _get_relations(row):
             name, value = relation
-            if self.has(value) if name == "parent_id" else value in self.view.workflows:
-                self.left_by.setdefault(relation, set()).add(row["id"])
+            if self.has(value) if name == "parent_id" else value in self.indexes.workflows:
+                self.pruned_by_relation.setdefault(relation, set()).add(row["id"])
             else:
-                self.left_by.pop(relation, None)
+                self.pruned_by_relation.pop(relation, None)
 
-    def may_go(self, job_id: bytes) -> bool:
+    def try_prune(self, job_id: bytes) -> bool:
         """Return whether compaction may remove a finished job, which requires that it has been pruned.
 
         Once this returns ``True``, no new record may refer to the job.
         """
-        number = self.ids.number_of(job_id)
-        if number not in self.hidden:
+        number = self.ids.get_id(job_id)
+        if number not in self.pruned:
             return False
         entry = self.state.extended.get(job_id)
         for relation in (
@@ -251,37 +253,37 @@ class Memory:
             if entry is not None
             else ()
         ):
-            job_ids = self.left_by.get(relation, set())
+            job_ids = self.pruned_by_relation.get(relation, set())
             if number in job_ids:
                 job_ids.discard(number)
                 self._being_compacted.append((relation, number))
             if not job_ids:
-                self.left_by.pop(relation, None)
+                self.pruned_by_relation.pop(relation, None)
         return True
 
-    def stay(self) -> None:
+    def cancel_pruning(self) -> None:
         """Resume tracking the pruned jobs that an aborted compaction was going to remove."""
         for relation, number in self._being_compacted:
-            self.left_by.setdefault(relation, set()).add(number)
+            self.pruned_by_relation.setdefault(relation, set()).add(number)
         self._being_compacted.clear()
 
-    def number_of(self, job_id: bytes) -> int:
+    def get_job_number(self, job_id: bytes) -> int:
         """Return the integer ID for an existing job's 16-byte key."""
-        return self.ids.number_of(job_id)
+        return self.ids.get_id(job_id)
 
     def forget(self, job_ids: set[bytes]) -> None:
         """Drop the IDs of the pruned jobs that a compaction has removed."""
         self._being_compacted.clear()
-        self.hidden -= self.ids.remove(job_ids)
+        self.pruned -= self.ids.remove(job_ids)
 
 
 class _RecordBuilder:
     """Builds the journal records for one transaction."""
 
-    def __init__(self, memory: Memory, txn: Unit) -> None:
+    def __init__(self, memory: Memory, txn: Transaction) -> None:
         self._memory = memory
         self._txn = txn
-        self._orders = core.Orders(memory.state.next_order)
+        self._orders = core.OrderCounter(memory.state.next_order)
         self._records: list[Payload] = []
         self._jobs: dict[str, Any] = {}
         self._promoted: dict[int, int] = {}
@@ -299,7 +301,7 @@ class _RecordBuilder:
         """
         txn = self._txn
         if self._memory.profile == "strict":
-            strict.refuse_tables(txn.tables)
+            strict.reject_tables(txn.tables)
         # A transaction that finishes one job and inserts another must survive a power failure as a whole,
         # because no client will resend it. Core records can't be grouped, so use an operation record.
         self._needs_operation = 0 < len(txn.keys) < len(txn.rows) and self._memory.profile != "strict"
@@ -320,14 +322,14 @@ class _RecordBuilder:
     def _try_core_insert(self, key: bytes, row: Row) -> bool:
         """Try to record a new job as a core job, and return whether that was possible."""
         self.old_rows[row["id"]] = None
-        definition = None if self._txn.states_rows else core.definition_of(row)
+        definition = None if self._txn.force_extended else core.build_definition(row)
         if definition is None and self._memory.profile == "strict":
-            strict.refuse_insertion(row)
+            strict.reject_insertion(row)
         if definition is None:
             return False
-        order = self._orders.take() if _is_due(row, self._txn.at) else None
+        order = self._orders.take() if _is_due(row, self._txn.now_ms) else None
         row["order"] = order
-        self._records.append(core.inserted(key, row, definition, order))
+        self._records.append(core.build_inserted(key, row, definition, order))
         return True
 
     def _try_core_change(self, row: Row) -> bool:
@@ -336,17 +338,17 @@ class _RecordBuilder:
         before = memory.find(row["id"])
         assert before is not None
         self.old_rows[row["id"]] = before
-        key = self.keys[row["id"]] = memory.key_of(row["id"])
+        key = self.keys[row["id"]] = memory.get_key(row["id"])
         job = memory.state.find_job(key)
         if job is None and memory.profile == "strict":
-            strict.refuse("changing a job that uses features of the 'belay' profile")
+            strict.reject("changing a job that uses features of the 'belay' profile")
         if job is None:
             return False
         events = None
         if not self._needs_operation:
-            events = core.events_of(job, before, row, at=self._txn.at, orders=self._orders)
+            events = core.build_events(job, before, row, at=self._txn.now_ms, orders=self._orders)
         if events is None and memory.profile == "strict":
-            events = strict.events_of(job, before, row, at=self._txn.at, orders=self._orders)
+            events = strict.build_events(job, before, row, at=self._txn.now_ms, orders=self._orders)
         if events is None:
             body = encode_body({**before, "revision": job.revision})
             self._records.append(RowRecord(job_id=key, row=body))
@@ -360,13 +362,13 @@ class _RecordBuilder:
         """Add an extended job's changed columns to the operation record."""
         job_id, before = row["id"], self.old_rows[row["id"]]
         if before is None:
-            row["order"] = self._orders.take() if _is_due(row, self._txn.at) else None
+            row["order"] = self._orders.take() if _is_due(row, self._txn.now_ms) else None
             self._jobs[self._txn.keys[job_id].hex()] = {"revision": 1, "set": dict(row)}
             return
         if row["state"] != "ready":
             row["order"] = None
         elif before["state"] != "ready" or before["ready_at"] != row["ready_at"]:
-            row["order"] = self._orders.take() if _is_due(row, self._txn.at) else None
+            row["order"] = self._orders.take() if _is_due(row, self._txn.now_ms) else None
         key = self.keys[job_id]
         revision = self._promoted.get(job_id)
         columns: Mapping[str, Any] = before
@@ -387,8 +389,8 @@ class _RecordBuilder:
         Otherwise the next owner would consider them still needed, and they would reappear.
         """
         for relation in (("parent_id", row["id"]), ("workflow_id", row["workflow_id"])):
-            for job_id in sorted(self._memory.left_by.get(relation, ())):
-                key = self._memory.key_of(job_id)
+            for job_id in sorted(self._memory.pruned_by_relation.get(relation, ())):
+                key = self._memory.get_key(job_id)
                 revision = self._memory.state.extended[key].revision
                 effect = self._jobs.setdefault(key.hex(), {"revision": revision + 1, "set": {}})
                 effect["set"][relation[0]] = None
@@ -409,13 +411,13 @@ class _RecordBuilder:
         """Append the operation records, adding begin and commit markers where atomicity requires them."""
         if not jobs and not tables:
             return
-        if self._txn.answer is not None:
-            key, row = self._txn.answer
+        if self._txn.response is not None:
+            key, row = self._txn.response
             tables = {**tables, responses.TABLE: {key: row}}
         bodies = list(_split(jobs, tables))
         operations: list[Payload] = [
             Operation(
-                at=self._txn.at,
+                at=self._txn.now_ms,
                 client=self._txn.client,
                 effects=body,
                 op=self._txn.name,

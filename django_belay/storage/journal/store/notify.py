@@ -6,12 +6,12 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 
-from django_belay.contract.notification import Ended, Hint, Poke
+from django_belay.contract.notification import Ended, Notification, Poke
 
-Subscriber = Callable[[list[Hint]], None]
+Subscriber = Callable[[list[Notification]], None]
 
 
-class Hub:
+class Notifier:
     """Delivers notifications to subscribers in this process."""
 
     def __init__(self) -> None:
@@ -37,12 +37,12 @@ class Hub:
             if len(self._waiters) % 1_000 == 0:
                 self._waiters = {key: until for key, until in self._waiters.items() if until >= now_ms}
 
-    def publish(self, *, queues: Iterable[str], ended: Iterable[int]) -> None:
+    def publish(self, *, queues: Iterable[str], finished: Iterable[int]) -> None:
         """Notify subscribers of queues with due jobs, and of finished jobs that have a registered waiter."""
         with self._lock:
-            notifications: list[Hint] = [Poke(queue) for queue in sorted(queues)]
+            notifications: list[Notification] = [Poke(queue) for queue in sorted(queues)]
             notifications += [
-                Ended(job_id) for job_id in ended if self._waiters.pop(job_id, None) is not None
+                Ended(job_id) for job_id in finished if self._waiters.pop(job_id, None) is not None
             ]
             subscribers = self._subscribers
         if notifications:
@@ -50,17 +50,17 @@ class Hub:
                 subscriber(notifications)
 
 
-class HubListener:
+class LocalListener:
     """A :class:`~django_belay.storage.base.Listener` in the owner's own process."""
 
-    def __init__(self, hub: Hub) -> None:
+    def __init__(self, notifier: Notifier) -> None:
         self._condition = threading.Condition()
-        self._notifications: dict[Hint, None] = {}
+        self._notifications: dict[Notification, None] = {}
         self._is_new = True
         self._is_closed = False
-        self._unsubscribe = hub.subscribe(self._receive)
+        self._unsubscribe = notifier.subscribe(self._receive)
 
-    def wait(self, timeout_s: float) -> list[Hint] | None:
+    def wait(self, timeout_s: float) -> list[Notification] | None:
         """Return the notifications received within ``timeout_s``.
 
         The first call returns ``None``, to indicate that earlier notifications may have been missed.
@@ -86,7 +86,7 @@ class HubListener:
             self._is_closed = True
             self._condition.notify_all()
 
-    def _receive(self, notifications: list[Hint]) -> None:
+    def _receive(self, notifications: list[Notification]) -> None:
         with self._condition:
             self._notifications.update(dict.fromkeys(notifications))
             self._condition.notify_all()

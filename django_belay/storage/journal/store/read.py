@@ -9,34 +9,34 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from django_belay.contract.job import Job
-from django_belay.contract.names import spawn_stem
+from django_belay.contract.names import spawn_key_prefix
 from django_belay.contract.state import TERMINAL
-from django_belay.storage.base import ChildEnd, JobFilter, MemberState, QueueStats
+from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
 
-from .row import Row, job_of, unpack
-from .timestamps import ceil_ms, to_instant
-from .transaction import Unit
+from .row import Row, row_to_job, unpack
+from .timestamps import ceil_ms, to_datetime
+from .transaction import Transaction
 
 #: The work allowed per scan (about 20 ms) before other requests are served. Each job costs 1, plus
 #: _DISK_READ_COST if it has to be read from disk.
-_LOOK: Final = 20_000
-_READING: Final = 100
+_SCAN_BUDGET: Final = 20_000
+_DISK_READ_COST: Final = 100
 _SPAWN_KEY = re.compile(r"^(.*):[0-9]+$", re.DOTALL)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
-class Look:
+class ScanResult:
     """The jobs found by one scan. The next scan starts below ``before_id``, which is ``None`` at the end."""
 
     jobs: list[Job]
     before_id: int | None
 
 
-def list_jobs(look: Callable[..., Look], jobs: JobFilter, *, limit: int) -> list[Job]:
+def list_jobs(scan: Callable[..., ScanResult], jobs: JobFilter, *, limit: int) -> list[Job]:
     """Return matching jobs, newest first, using short scans so that other requests can run in between."""
     matches: list[Job] = []
     while len(matches) < limit:
-        page = look(jobs, limit=limit - len(matches))
+        page = scan(jobs, limit=limit - len(matches))
         matches += page.jobs
         if page.before_id is None:
             break
@@ -44,28 +44,28 @@ def list_jobs(look: Callable[..., Look], jobs: JobFilter, *, limit: int) -> list
     return matches
 
 
-def look_at_jobs(txn: Unit, jobs: JobFilter, *, limit: int) -> Look:
+def scan_jobs(txn: Transaction, jobs: JobFilter, *, limit: int) -> ScanResult:
     """Return up to ``limit`` matching jobs, newest first, stopping early if the scan budget is used up."""
     matches: list[Job] = []
     cost = 0
     for job_id in _candidates(txn, jobs):
         if jobs.before_id is not None and job_id >= jobs.before_id:
             continue
-        if len(matches) >= limit or cost >= _LOOK:
-            return Look(jobs=matches, before_id=job_id + 1)
+        if len(matches) >= limit or cost >= _SCAN_BUDGET:
+            return ScanResult(jobs=matches, before_id=job_id + 1)
         cost += 1
-        if jobs.states is not None and txn.state_of(job_id) not in jobs.states:
+        if jobs.states is not None and txn.get_state(job_id) not in jobs.states:
             continue
-        cost += 0 if job_id in txn.view.open else _READING
+        cost += 0 if job_id in txn.indexes.open else _DISK_READ_COST
         row = txn.find(job_id)
         if row is not None and _matches_filter(row, jobs):
-            matches.append(job_of(row))
-    return Look(jobs=matches, before_id=None)
+            matches.append(row_to_job(row))
+    return ScanResult(jobs=matches, before_id=None)
 
 
-def _candidates(txn: Unit, jobs: JobFilter) -> Iterable[int]:
+def _candidates(txn: Transaction, jobs: JobFilter) -> Iterable[int]:
     """Return the IDs of the jobs that could match the filter, in descending order."""
-    indexes = txn.view
+    indexes = txn.indexes
     if jobs.ids is not None:
         return sorted(set(jobs.ids), reverse=True)
     if jobs.parent_id is not None:
@@ -89,40 +89,42 @@ def _matches_filter(row: Row, jobs: JobFilter) -> bool:
     )
 
 
-def find_by_unique_key(txn: Unit, key: str) -> Job | None:
+def find_by_unique_key(txn: Transaction, key: str) -> Job | None:
     """Return the newest job with this unique key, whether or not the job still holds the key."""
-    holders = [job_id for job_id in (txn.view.open_keys.get(key), txn.view.kept_keys.get(key)) if job_id]
+    holders = [
+        job_id for job_id in (txn.indexes.open_keys.get(key), txn.indexes.retained_keys.get(key)) if job_id
+    ]
     newest = max(holders, default=0)
     for job_id in txn.memory.newest_first():
         if job_id == newest:
             break
-        row = txn.memory.relations_of(job_id) if _may_have_key(txn, job_id) else None
+        row = txn.memory.get_indexed_columns(job_id) if _may_have_key(txn, job_id) else None
         if row is not None and row["unique_key"] == key:
-            return job_of(txn.get(job_id))
-    return job_of(txn.get(newest)) if newest else None
+            return row_to_job(txn.get(job_id))
+    return row_to_job(txn.get(newest)) if newest else None
 
 
-def _may_have_key(txn: Unit, job_id: int) -> bool:
+def _may_have_key(txn: Transaction, job_id: int) -> bool:
     """Return whether the job is an extended job. Core jobs never have a unique key."""
-    key = txn.memory.ids.key_of(job_id)
+    key = txn.memory.ids.get_key(job_id)
     return key is not None and key in txn.memory.state.extended
 
 
-def children(txn: Unit, parent_id: int) -> list[Job]:
+def children(txn: Transaction, parent_id: int) -> list[Job]:
     """Return a job's child jobs, ordered by ID (§8.4)."""
-    family = txn.view.children.get(parent_id)
-    return [] if family is None else [job_of(txn.get(job_id)) for job_id in sorted(family.states)]
+    family = txn.indexes.children.get(parent_id)
+    return [] if family is None else [row_to_job(txn.get(job_id)) for job_id in sorted(family.states)]
 
 
-def has_incomplete_child(txn: Unit, parent_id: int, *, spawns: Sequence[str] | None) -> bool:
+def has_incomplete_child(txn: Transaction, parent_id: int, *, spawns: Sequence[str] | None) -> bool:
     """Return whether a job has an unfinished child, optionally only among the named ``spawns``."""
-    family = txn.view.children.get(parent_id)
+    family = txn.indexes.children.get(parent_id)
     if family is None or not family.open:
         return False
     if spawns is None:
         return True
-    stems = {spawn_stem(parent_id, name) for name in spawns}
-    return any(_stem(txn.view.open[job_id]["unique_key"]) in stems for job_id in family.open)
+    stems = {spawn_key_prefix(parent_id, name) for name in spawns}
+    return any(_stem(txn.indexes.open[job_id]["unique_key"]) in stems for job_id in family.open)
 
 
 def _stem(key: str | None) -> str | None:
@@ -130,25 +132,25 @@ def _stem(key: str | None) -> str | None:
     return None if match is None else match[1]
 
 
-def find_spawned(txn: Unit, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
+def find_spawned(txn: Transaction, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
     """Return the IDs of the child jobs that have these unique keys, by key (§8.4)."""
-    family = txn.view.children.get(parent_id)
+    family = txn.indexes.children.get(parent_id)
     if family is None:
         return {}
-    matches = ((key, txn.view.kept_keys.get(key)) for key in keys)
+    matches = ((key, txn.indexes.retained_keys.get(key)) for key in keys)
     return {key: job_id for key, job_id in matches if job_id is not None and job_id in family.states}
 
 
-def child_ends(txn: Unit, parent_id: int, ids: Sequence[int]) -> list[ChildEnd]:
+def child_outcomes(txn: Transaction, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
     """Return the outcomes of the given child jobs, omitting jobs that don't exist (§8.4)."""
-    family = txn.view.children.get(parent_id)
+    family = txn.indexes.children.get(parent_id)
     if family is None:
         return []
     return [_to_child_outcome(txn.get(job_id)) for job_id in dict.fromkeys(ids) if job_id in family.states]
 
 
-def _to_child_outcome(row: Row) -> ChildEnd:
-    return ChildEnd(
+def _to_child_outcome(row: Row) -> ChildOutcome:
+    return ChildOutcome(
         job_id=row["id"],
         kind=row["kind"],
         state=row["state"],
@@ -160,15 +162,15 @@ def _to_child_outcome(row: Row) -> ChildEnd:
     )
 
 
-def workflow_jobs(txn: Unit, workflow_id: str) -> list[Job]:
+def workflow_jobs(txn: Transaction, workflow_id: str) -> list[Job]:
     """Return a workflow's jobs, ordered by ID (§8.3)."""
-    workflow = txn.view.workflows.get(workflow_id)
-    return [] if workflow is None else [job_of(txn.get(job_id)) for job_id in sorted(workflow.states)]
+    workflow = txn.indexes.workflows.get(workflow_id)
+    return [] if workflow is None else [row_to_job(txn.get(job_id)) for job_id in sorted(workflow.states)]
 
 
-def workflow_states(txn: Unit, workflow_id: str) -> list[MemberState]:
+def workflow_states(txn: Transaction, workflow_id: str) -> list[MemberState]:
     """Return the name and state of each job in a workflow, ordered by ID (§8.3)."""
-    workflow = txn.view.workflows.get(workflow_id)
+    workflow = txn.indexes.workflows.get(workflow_id)
     if workflow is None:
         return []
     return [
@@ -177,20 +179,20 @@ def workflow_states(txn: Unit, workflow_id: str) -> list[MemberState]:
     ]
 
 
-def has_retry_ahead(txn: Unit, queues: Sequence[str]) -> bool:
+def has_retry_ahead(txn: Transaction, queues: Sequence[str]) -> bool:
     """Return whether any of the queues has a retry scheduled for the future."""
     wanted = frozenset(queues)
     return any(
         row["state"] == "ready"
         and row["queue"] in wanted
-        and (row["ready_at"] or 0) > txn.at
+        and (row["ready_at"] or 0) > txn.now_ms
         and row["started_at"] is not None
         and row["attempt"] > 0
-        for row in txn.view.open.values()
+        for row in txn.indexes.open.values()
     )
 
 
-def queue_stats(txn: Unit) -> list[QueueStats]:
+def queue_stats(txn: Transaction) -> list[QueueStats]:
     """Return job counts by state for each queue that has unfinished or failed jobs."""
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     oldest: dict[str, int] = {}
@@ -198,7 +200,7 @@ def queue_stats(txn: Unit) -> list[QueueStats]:
         counts[queue][status] += 1
         if status == "ready" and ready_at is not None:
             oldest[queue] = min(ready_at, oldest.get(queue, ready_at))
-    for queue, failed in txn.view.failed.items():
+    for queue, failed in txn.indexes.failed.items():
         if failed:
             counts[queue]["failed"] = failed
     return [
@@ -211,16 +213,16 @@ def queue_stats(txn: Unit) -> list[QueueStats]:
             held=by_status["held"],
             paused=by_status["paused"],
             failed=by_status["failed"],
-            oldest_ready_at=to_instant(oldest.get(queue)),
+            oldest_ready_at=to_datetime(oldest.get(queue)),
         )
         for queue, by_status in sorted(counts.items())
     ]
 
 
-def _open_rows(txn: Unit) -> Iterator[tuple[str, str, int | None]]:
-    for row in txn.view.open.values():
+def _open_rows(txn: Transaction) -> Iterator[tuple[str, str, int | None]]:
+    for row in txn.indexes.open.values():
         ready_at = row["ready_at"]
         status: str = row["state"]
-        if status == "ready" and ready_at is not None and ready_at > txn.at:
+        if status == "ready" and ready_at is not None and ready_at > txn.now_ms:
             status = "scheduled"
         yield row["queue"], status, ready_at

@@ -24,13 +24,13 @@ def is_claimable(row: Row) -> bool:
     return row["state"] == "ready" or (row["state"] == "awaiting" and row["ready_at"] is not None)
 
 
-def entry_of(row: Row) -> Entry:
+def make_entry(row: Row) -> Entry:
     """Return the heap entry that determines a job's position in the claim order."""
     ready_at = row["ready_at"]
     return (row["priority"], _NULL if ready_at is None else ready_at, row["order"] or 0, row["id"])
 
 
-class Lane:
+class ReadyQueue:
     """The jobs in one queue that can be claimed now or later.
 
     Args:
@@ -45,7 +45,7 @@ class Lane:
         self._partition: Partition | None = None
 
     def push(self, row: Row) -> None:
-        heapq.heappush(self._scheduled, (entry_of(row)[1], row["id"]))
+        heapq.heappush(self._scheduled, (make_entry(row)[1], row["id"]))
 
     def has_due(self, now_ms: int) -> bool:
         """Return whether any job can be claimed now."""
@@ -102,7 +102,7 @@ class Lane:
                 row is not None
                 and row["queue"] == self._queue
                 and is_claimable(row)
-                and entry_of(row) == entry
+                and make_entry(row) == entry
             ):
                 if entry[1] <= now_ms:
                     return row
@@ -118,7 +118,7 @@ class Lane:
             row = self._find(job_id)
             if row is None or row["queue"] != self._queue or not is_claimable(row):
                 continue
-            entry = entry_of(row)
+            entry = make_entry(row)
             if entry[1] > now_ms:
                 continue  # The job was rescheduled and has a newer entry.
             heapq.heappush(self._due.setdefault(self._key(row), []), entry)

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Final
 
-from django_belay.contract.job import Standing
+from django_belay.contract.job import RunStatus
 from django_belay.storage.base import Applied, Controlled, Inserted, Stale, StepWritten
 
 TABLE: Final = "answers"
@@ -24,7 +24,7 @@ _RECORDS: Final[dict[str, type[Any]]] = {
     "Controlled": Controlled,
     "Inserted": Inserted,
     "Stale": Stale,
-    "Standing": Standing,
+    "Standing": RunStatus,
     "StepWritten": StepWritten,
 }
 _STORED_NAMES: Final = {record: name for name, record in _RECORDS.items()}
@@ -49,26 +49,26 @@ class Call:
 
 
 @dataclass(slots=True, frozen=True)
-class Known:
+class StoredResponse:
     """A stored response, wrapped so that a ``None`` result is distinct from a missing response."""
 
-    answer: Any
+    result: Any
 
 
-def find(answers: Mapping[str, Mapping[str, Any]], key: str, request: int) -> Known | None:
+def find(table: Mapping[str, Mapping[str, Any]], key: str, request: int) -> StoredResponse | None:
     """Return the response stored under ``key`` if it belongs to this request number."""
-    row = answers.get(key)
-    return Known(_unpack(row["answer"])) if row is not None and row["request"] == request else None
+    row = table.get(key)
+    return StoredResponse(_unpack(row["answer"])) if row is not None and row["request"] == request else None
 
 
-def row_of(request: int, answer: Any, *, at: int) -> dict[str, Any]:
+def build_row(request: int, result: Any, *, at: int) -> dict[str, Any]:
     """Build the table row that stores a response."""
-    return {"request": request, "answer": _pack(answer), "at": at}
+    return {"request": request, "answer": _pack(result), "at": at}
 
 
-def idle_keys(answers: Mapping[str, Mapping[str, Any]], *, now_ms: int) -> list[str]:
+def find_expired_keys(table: Mapping[str, Mapping[str, Any]], *, now_ms: int) -> list[str]:
     """Return the keys of the responses that are old enough to delete."""
-    return [key for key, row in answers.items() if row["at"] < now_ms - IDLE_MS]
+    return [key for key, row in table.items() if row["at"] < now_ms - IDLE_MS]
 
 
 def _pack(value: Any) -> Any:

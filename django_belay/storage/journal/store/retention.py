@@ -17,7 +17,7 @@ from django_belay.storage.journal.format.manifest import Retention
 from .indexes import RETRIABLE
 from .memory import Memory
 from .row import Row
-from .timestamps import floor_ms, to_instant
+from .timestamps import floor_ms, to_datetime
 
 
 def prune_jobs(
@@ -26,7 +26,7 @@ def prune_jobs(
     *,
     now: datetime,
     limit: int,
-    began: dict[str, int] | None = None,
+    workflow_times: dict[str, int] | None = None,
 ) -> int:
     """Prune up to ``limit`` finished jobs that are past their retention period, and return the count.
 
@@ -40,19 +40,21 @@ def prune_jobs(
     # Prune succeeded jobs last, because some are only kept for a failed job that is pruned first.
     for state, period in sorted(retention.items(), key=lambda item: item[0] == "succeeded"):
         if period is not None and is_terminal(state):
-            pruned += _prune_state(memory, state, period, now=now, limit=limit - pruned, workflow_times=began)
+            pruned += _prune_state(
+                memory, state, period, now=now, limit=limit - pruned, workflow_times=workflow_times
+            )
     return pruned
 
 
-def prune_anew(memory: Memory, retention: Mapping[State, timedelta | None], *, now: datetime) -> None:
+def prune_on_startup(memory: Memory, retention: Mapping[State, timedelta | None], *, now: datetime) -> None:
     """Prune the jobs that the previous owner had pruned, because pruning isn't persisted.
 
     If a workflow ID has been reused, the pruned jobs don't count as members of the new workflow.
     """
-    prune_jobs(memory, retention, now=now, limit=sys.maxsize, began={})
+    prune_jobs(memory, retention, now=now, limit=sys.maxsize, workflow_times={})
 
 
-def prune_at_rest(journal: Journal, retention: Retention, *, now_ms: int) -> Memory:
+def prune_offline(journal: Journal, retention: Retention, *, now_ms: int) -> Memory:
     """Load an offline store and prune all jobs that are past ``retention``.
 
     Pass the result to a compaction to remove those jobs along with their steps and events.
@@ -62,7 +64,7 @@ def prune_at_rest(journal: Journal, retention: Retention, *, now_ms: int) -> Mem
     if milliseconds is not None and milliseconds <= now_ms:
         period = timedelta(milliseconds=milliseconds)
         states = dict.fromkeys(TERMINAL, period)
-        prune_anew(memory, states, now=to_instant(now_ms))
+        prune_on_startup(memory, states, now=to_datetime(now_ms))
     return memory
 
 
@@ -77,7 +79,7 @@ def _prune_state(
 ) -> int:
     now_ms, period_ms = floor_ms(now), period // timedelta(milliseconds=1)
     cutoff = floor_ms(now - period)
-    entries = memory.view.ended[state]
+    entries = memory.indexes.finished[state]
     pruned = index = 0
     retained: list[int] = []
     while index < len(entries) and pruned < limit and not cutoff < entries[index] <= now_ms:
@@ -86,9 +88,9 @@ def _prune_state(
         if finished_at > now_ms:  # The clock moved backward, so later entries may still have expired.
             retained += (finished_at, job_id)
             continue
-        if memory.ended_state_of(job_id) != state:
+        if memory.get_finished_state(job_id) != state:
             continue  # The job has been retried.
-        row = memory.relations_of(job_id)
+        row = memory.get_indexed_columns(job_id)
         if row is None or row["finished_at"] != finished_at:
             continue
         is_id_reused = workflow_times is not None and _is_workflow_id_reused(
@@ -97,7 +99,7 @@ def _prune_state(
         if _is_needed(memory, row, now, is_id_reused=is_id_reused):
             retained += (finished_at, job_id)
             continue
-        memory.hide(row)
+        memory.prune(row)
         pruned += 1
     entries[:index] = type(entries)("q", retained)
     return pruned
@@ -108,7 +110,7 @@ def _is_workflow_id_reused(memory: Memory, row: Row, until: int, workflow_times:
     workflow_id, name = row["workflow_id"], row["wf_name"]
     if workflow_id is None:
         return False
-    workflow = memory.view.workflows[workflow_id]
+    workflow = memory.indexes.workflows[workflow_id]
     if not (workflow.open or workflow.retriable):
         return False  # This workflow retains no jobs, so avoid the disk read below.
     if name is not None and workflow.newest[name] == row["id"] and workflow.dependents.get(name):
@@ -121,11 +123,11 @@ def _is_workflow_id_reused(memory: Memory, row: Row, until: int, workflow_times:
 
 
 def _is_needed(memory: Memory, row: Row, now: datetime, *, is_id_reused: bool) -> bool:
-    indexes, parent_id, has_succeeded = memory.view, row["parent_id"], row["state"] == "succeeded"
+    indexes, parent_id, has_succeeded = memory.indexes, row["parent_id"], row["state"] == "succeeded"
     if parent_id is not None:
         if parent_id in indexes.open:
             return True
-        if has_succeeded and memory.ended_state_of(parent_id) in RETRIABLE:
+        if has_succeeded and memory.get_finished_state(parent_id) in RETRIABLE:
             return True
     is_member = row["workflow_id"] is not None and not is_id_reused
     workflow = indexes.workflows.get(row["workflow_id"] or "") if is_member else None
@@ -135,5 +137,5 @@ def _is_needed(memory: Memory, row: Row, now: datetime, *, is_id_reused: bool) -
         return False
     full_row = memory.find(row["id"])
     assert full_row is not None
-    ends_at = window_ends_at(row["unique_key"], to_instant(full_row["inserted_at"]))
+    ends_at = window_ends_at(row["unique_key"], to_datetime(full_row["inserted_at"]))
     return ends_at is not None and ends_at > now

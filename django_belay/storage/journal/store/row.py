@@ -16,7 +16,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.contract.state import State
 from django_belay.exceptions import StorageError
 
-from .timestamps import to_instant
+from .timestamps import to_datetime
 
 #: Bytes as a JSON value. Only envelopes from other SDKs can be invalid UTF-8 and need the base64 form.
 Packed: TypeAlias = "str | dict[str, str]"
@@ -95,7 +95,7 @@ def check_payloads(*values: JSON) -> None:
         ) from None
 
 
-def job_of(row: Row) -> Job:
+def row_to_job(row: Row) -> Job:
     return Job(
         row["id"],
         row["kind"],
@@ -107,8 +107,8 @@ def job_of(row: Row) -> Job:
         row["attempt"],
         row["max_attempts"],
         row["partition_key"],
-        to_instant(row["ready_at"]),
-        to_instant(row["lease_until"]),
+        to_datetime(row["ready_at"]),
+        to_datetime(row["lease_until"]),
         row["leased_by"],
         row["await_scope"],
         row["await_name"],
@@ -117,7 +117,7 @@ def job_of(row: Row) -> Job:
         row["wf_deps"],
         row["wf_ignore"],
         row["cron_name"],
-        to_instant(row["cron_slot"]),
+        to_datetime(row["cron_slot"]),
         row["unique_key"],
         row["unique_mode"],
         row["parent_id"],
@@ -128,9 +128,9 @@ def job_of(row: Row) -> Job:
         unpack(row["result"]),
         row["errors"],
         row["cancel_requested"],
-        to_instant(row["inserted_at"]),
-        to_instant(row["started_at"]),
-        to_instant(row["finished_at"]),
+        to_datetime(row["inserted_at"]),
+        to_datetime(row["started_at"]),
+        to_datetime(row["finished_at"]),
     )
 
 

@@ -9,16 +9,16 @@ from django_belay.contract.job import JSON, NewJob
 from django_belay.storage.base import CronRow, Inserted, QueueRow
 
 from .insert import Inserter
-from .timestamps import floor_ms, to_instant
-from .transaction import Unit
+from .timestamps import floor_ms, to_datetime
+from .transaction import Transaction
 
 
-def put_queue(txn: Unit, name: str, opts: JSON) -> None:
+def put_queue(txn: Transaction, name: str, opts: JSON) -> None:
     """Save a queue's options without changing whether it's paused."""
-    txn.put("queues", name, {**_get_queue_row(txn, name), "opts": opts, "updated_at": txn.at})
+    txn.put("queues", name, {**_get_queue_row(txn, name), "opts": opts, "updated_at": txn.now_ms})
 
 
-def delete_queue(txn: Unit, name: str) -> bool:
+def delete_queue(txn: Transaction, name: str) -> bool:
     """Delete a queue's options and pauses, and return whether it had any."""
     row = txn.table_row("queues", name)
     if row is None:
@@ -27,7 +27,7 @@ def delete_queue(txn: Unit, name: str) -> bool:
     return _is_configured(row)
 
 
-def list_queues(txn: Unit) -> list[QueueRow]:
+def list_queues(txn: Transaction) -> list[QueueRow]:
     """Return the queues that have options or are paused, ordered by name."""
     return [
         QueueRow(
@@ -35,7 +35,7 @@ def list_queues(txn: Unit) -> list[QueueRow]:
             opts={} if row["opts"] is None else row["opts"],
             paused=row["paused"],
             paused_nodes=tuple(row["paused_nodes"]),
-            updated_at=to_instant(row["updated_at"]),
+            updated_at=to_datetime(row["updated_at"]),
         )
         for name, row in txn.table("queues")
         if _is_configured(row)
@@ -46,28 +46,28 @@ def _is_configured(row: dict[str, Any]) -> bool:
     return row["opts"] is not None or row["paused"] or bool(row["paused_nodes"])
 
 
-def pause_queue(txn: Unit, name: str, node: str | None) -> None:
+def pause_queue(txn: Transaction, name: str, node: str | None) -> None:
     """Pause a queue on one node, or on all nodes if ``node`` is ``None``."""
     before = _get_queue_row(txn, name)
     nodes = before["paused_nodes"] if node is None else sorted({*before["paused_nodes"], node})
     paused = before["paused"] or node is None
-    txn.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": txn.at})
+    txn.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": txn.now_ms})
 
 
-def resume_queue(txn: Unit, name: str, node: str | None) -> None:
+def resume_queue(txn: Transaction, name: str, node: str | None) -> None:
     """Remove a queue's pause for one node, or its global pause if ``node`` is ``None``."""
     before = _get_queue_row(txn, name)
     nodes = [other for other in before["paused_nodes"] if other != node]
     paused = before["paused"] and node is not None
-    txn.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": txn.at})
+    txn.put("queues", name, {**before, "paused": paused, "paused_nodes": nodes, "updated_at": txn.now_ms})
 
 
-def _get_queue_row(txn: Unit, name: str) -> dict[str, Any]:
+def _get_queue_row(txn: Transaction, name: str) -> dict[str, Any]:
     row = txn.table_row("queues", name)
     return {"opts": None, "paused": False, "paused_nodes": []} if row is None else row
 
 
-def put_cron(txn: Unit, cron: CronRow) -> None:
+def put_cron(txn: Transaction, cron: CronRow) -> None:
     """Create or replace a schedule."""
     txn.put(
         "crons",
@@ -80,12 +80,12 @@ def put_cron(txn: Unit, cron: CronRow) -> None:
             "paused": cron.paused,
             "timezone": cron.timezone,
             "catch_up": cron.catch_up,
-            "updated_at": txn.at,
+            "updated_at": txn.now_ms,
         },
     )
 
 
-def delete_cron(txn: Unit, name: str) -> bool:
+def delete_cron(txn: Transaction, name: str) -> bool:
     """Delete a schedule and return whether it existed."""
     if txn.table_row("crons", name) is None:
         return False
@@ -93,7 +93,7 @@ def delete_cron(txn: Unit, name: str) -> bool:
     return True
 
 
-def list_crons(txn: Unit) -> list[CronRow]:
+def list_crons(txn: Transaction) -> list[CronRow]:
     """Return the stored schedules, ordered by name."""
     return [
         CronRow(
@@ -105,30 +105,30 @@ def list_crons(txn: Unit) -> list[CronRow]:
             paused=row["paused"],
             timezone=row["timezone"],
             catch_up=row["catch_up"],
-            updated_at=to_instant(row["updated_at"]),
+            updated_at=to_datetime(row["updated_at"]),
         )
         for name, row in txn.table("crons")
     ]
 
 
-def set_cron_paused(txn: Unit, name: str, *, paused: bool) -> bool:
+def set_cron_paused(txn: Transaction, name: str, *, paused: bool) -> bool:
     """Pause or resume a stored schedule, and return whether it exists."""
     row = txn.table_row("crons", name)
     if row is None:
         return False
-    txn.put("crons", name, {**row, "paused": paused, "updated_at": txn.at})
+    txn.put("crons", name, {**row, "paused": paused, "updated_at": txn.now_ms})
     return True
 
 
-def last_cron_slots(txn: Unit) -> dict[str, datetime]:
+def last_cron_slots(txn: Transaction) -> dict[str, datetime]:
     """Return the latest fired slot of each schedule, from the ``slots`` table and from existing jobs."""
     newest = {name: row["slot"] for name, row in txn.table("slots")}
-    for name, slot in txn.view.slots:
+    for name, slot in txn.indexes.slots:
         newest[name] = max(slot, newest.get(name, slot))
-    return {name: to_instant(slot) for name, slot in newest.items()}
+    return {name: to_datetime(slot) for name, slot in newest.items()}
 
 
-def fire_cron(txn: Unit, job: NewJob) -> Inserted | None:
+def fire_cron(txn: Transaction, job: NewJob) -> Inserted | None:
     """Insert a schedule's job and record its slot, or return ``None`` if the slot already fired (§8.5).
 
     If another job holds the unique key, the slot still counts as fired and that job is returned.
@@ -139,8 +139,8 @@ def fire_cron(txn: Unit, job: NewJob) -> Inserted | None:
     before = txn.table_row("slots", job.cron_name)
     if before is not None and before["slot"] >= slot:
         return None
-    txn.put("slots", job.cron_name, {"slot": slot, "fired_at": txn.at})
+    txn.put("slots", job.cron_name, {"slot": slot, "fired_at": txn.now_ms})
     [inserted] = Inserter(txn).insert([job])
-    if inserted.duplicate and txn.view.slots.get((job.cron_name, slot)) == inserted.job_id:
+    if inserted.duplicate and txn.indexes.slots.get((job.cron_name, slot)) == inserted.job_id:
         return None
     return inserted

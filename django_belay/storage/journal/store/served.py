@@ -15,10 +15,10 @@ from . import acks, responses, steps
 from .responses import Call
 from .store import JournalStore
 from .timestamps import floor_ms
-from .transaction import Unit
+from .transaction import Transaction
 
 #: The maximum number of job IDs that one request may reserve.
-MOST_IDS: Final = 100_000
+MAX_RESERVED_IDS: Final = 100_000
 
 T = TypeVar("T")
 
@@ -32,7 +32,7 @@ class ServedStore(JournalStore):
 
     def __init__(self, store: JournalStore) -> None:
         self.journal = store.journal
-        self.hub = store.hub
+        self.notifier = store.notifier
         self.memory = store.memory
         self._nodes = store._nodes
         self.index_lag = lambda: store.index_lag()  # The indexer may replace store.index_lag later.
@@ -43,7 +43,7 @@ class ServedStore(JournalStore):
         return self._call is not None and self._call.is_resent
 
     @contextmanager
-    def calling(self, call: Call) -> Iterator[None]:
+    def request_scope(self, call: Call) -> Iterator[None]:
         """Store the results of operations in this block under ``call``, or reuse them if it was resent."""
         self._call = call
         try:
@@ -51,11 +51,11 @@ class ServedStore(JournalStore):
         finally:
             self._call = None
 
-    def forget_answers(self, *, now: datetime) -> None:
+    def prune_responses(self, *, now: datetime) -> None:
         """Delete the stored responses of clients that have been idle for an hour."""
 
-        def prune(txn: Unit) -> None:
-            for key in responses.idle_keys(self.memory.table(responses.TABLE), now_ms=floor_ms(now)):
+        def prune(txn: Transaction) -> None:
+            for key in responses.find_expired_keys(self.memory.table(responses.TABLE), now_ms=floor_ms(now)):
                 txn.drop(responses.TABLE, key)
 
         self._apply("forget_answers", now, prune)
@@ -63,7 +63,7 @@ class ServedStore(JournalStore):
     def _wait(self) -> None:
         """Do nothing, because the server waits for durability before it sends the response."""
 
-    def _apply(self, name: str, now: datetime, operation: Callable[[Unit], T], *, part: int = 1) -> T:
+    def _apply(self, name: str, now: datetime, operation: Callable[[Transaction], T], *, part: int = 1) -> T:
         call = self._call
         if call is None:
             return super()._apply(name, now, operation)
@@ -72,28 +72,30 @@ class ServedStore(JournalStore):
             with self.journal.lock:
                 stored = responses.find(self.memory.table(responses.TABLE), key, call.request)
             if stored is not None:
-                stored_result: T = stored.answer
+                stored_result: T = stored.result
                 return stored_result
 
-        def run_and_store(txn: Unit) -> T:
+        def run_and_store(txn: Transaction) -> T:
             result = operation(txn)
             txn.client, txn.request = call.client, call.request
-            txn.answer = (key, responses.row_of(call.request, result, at=txn.at))
+            txn.response = (key, responses.build_row(call.request, result, at=txn.now_ms))
             return result
 
         return super()._apply(name, now, run_and_store)
 
-    def _apply_ack(self, txn: Unit, ack: Ack) -> AckResult:
+    def _apply_ack(self, txn: Transaction, ack: Ack) -> AckResult:
         """Apply an ack. Report a resent ack as applied, not stale, if the previous owner recorded it."""
         result = super()._apply_ack(txn, ack)
         if isinstance(result, Stale) and self._is_resent:
-            return acks.find_written(txn, ack) or result
+            return acks.find_applied(txn, ack) or result
         return result
 
     def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
         """Reserve job IDs. The count is limited because allocation blocks all other clients."""
-        if count > MOST_IDS:
-            raise StorageError(f"Cannot reserve {count:,} job IDs in one request. The limit is {MOST_IDS:,}.")
+        if count > MAX_RESERVED_IDS:
+            raise StorageError(
+                f"Cannot reserve {count:,} job IDs in one request. The limit is {MAX_RESERVED_IDS:,}."
+            )
         return super().reserve_ids(count, now=now)
 
     def request_cancel(
@@ -116,7 +118,7 @@ class ServedStore(JournalStore):
         ]
 
     def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
-        def put(txn: Unit) -> StepWritten:
+        def put(txn: Transaction) -> StepWritten:
             return replace(steps.put_step(txn, job_id, step), value=None)  # Stored responses omit values.
 
         written = self._write("put_step", now, put)

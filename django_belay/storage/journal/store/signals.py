@@ -7,16 +7,18 @@ from datetime import datetime
 from typing import Any
 
 from django_belay.contract.job import Lease, Signal
-from django_belay.contract.names import CHILDREN_SIGNAL, job_of_scope, workflow_of_scope
+from django_belay.contract.names import CHILDREN_SIGNAL, parse_job_scope, parse_workflow_scope
 from django_belay.contract.transition import wake
 from django_belay.exceptions import JobNotFound
 
 from . import steps, transitions
-from .timestamps import floor_ms, to_instant
-from .transaction import Unit
+from .timestamps import floor_ms, to_datetime
+from .transaction import Transaction
 
 
-def find_signal(txn: Unit, scopes: Sequence[str], name: str, *, newer_than: datetime | None) -> Signal | None:
+def find_signal(
+    txn: Transaction, scopes: Sequence[str], name: str, *, newer_than: datetime | None
+) -> Signal | None:
     """Return the named signal from the first of ``scopes`` that has it."""
     after = None if newer_than is None else floor_ms(newer_than)
     for scope in scopes:
@@ -26,20 +28,20 @@ def find_signal(txn: Unit, scopes: Sequence[str], name: str, *, newer_than: date
     return None
 
 
-def list_signals(txn: Unit, scope: str) -> list[Signal]:
+def list_signals(txn: Transaction, scope: str) -> list[Signal]:
     """Return the signals in a scope, ordered by name."""
     signals = [_to_signal(row) for _, row in txn.table("signals") if row["scope"] == scope]
     return sorted(signals, key=lambda signal: signal.name)
 
 
-def check_target(txn: Unit, scope: str, *, to_job: bool) -> None:
+def check_target(txn: Transaction, scope: str, *, to_job: bool) -> None:
     """Raise ``JobNotFound`` if a signal is addressed to a job that doesn't exist."""
-    job_id = job_of_scope(scope) if to_job else None
+    job_id = parse_job_scope(scope) if to_job else None
     if to_job and (job_id is None or not txn.has(job_id)):
         raise JobNotFound(job_id or 0)
 
 
-def clear(txn: Unit, scope: str, name: str) -> bool:
+def clear(txn: Transaction, scope: str, name: str) -> bool:
     """Delete a signal and return whether it existed."""
     key = transitions.signal_key(scope, name)
     if txn.table_row("signals", key) is None:
@@ -48,33 +50,33 @@ def clear(txn: Unit, scope: str, name: str) -> bool:
     return True
 
 
-def clear_in_run(txn: Unit, lease: Lease, scope: str, name: str, *, step: str | None) -> bool | None:
+def clear_in_run(txn: Transaction, lease: Lease, scope: str, name: str, *, step: str | None) -> bool | None:
     """Delete a signal on behalf of a running job, and return whether it existed.
 
     Do nothing and return ``None`` if the lease was lost or ``step`` is already recorded.
     """
-    row = txn.view.open.get(lease.job_id)
+    row = txn.indexes.open.get(lease.job_id)
     if row is None or row["state"] != "running" or row["leased_by"] != lease.leased_by:
         return None
     if step is not None and steps.find_step(txn, lease.job_id, step) is not None:
         return None
     existed = clear(txn, scope, name)
     if step is not None:
-        steps.note_step(txn, lease.job_id, step, b"true" if existed else b"false")
+        steps.record_free_step(txn, lease.job_id, step, b"true" if existed else b"false")
     return existed
 
 
-def resettle(txn: Unit, *, limit: int) -> int:
+def resettle(txn: Transaction, *, limit: int) -> int:
     """Wake awaiting jobs whose signal has already arrived, and return the count (§8.4).
 
     This backend signals and wakes atomically, but a store from another writer may contain missed wake-ups.
     """
     woken = 0
-    waiting = sorted({job_id for job_ids in txn.view.waiting.values() for job_id in job_ids})
+    waiting = sorted({job_id for job_ids in txn.indexes.waiting.values() for job_id in job_ids})
     for job_id in waiting:
-        row = txn.view.open[job_id]
-        wait = transitions.wait_of(txn, row)
-        if wait is not None and transitions.is_signal_there(txn, wait):
+        row = txn.indexes.open[job_id]
+        wait = transitions.get_wait(txn, row)
+        if wait is not None and transitions.has_signal(txn, wait):
             transitions.change(txn, row, wake(txn.now))
             woken += 1
             if woken == limit:
@@ -82,11 +84,11 @@ def resettle(txn: Unit, *, limit: int) -> int:
     return woken
 
 
-def resettle_parents(txn: Unit, *, limit: int) -> int:
+def resettle_parents(txn: Transaction, *, limit: int) -> int:
     """Wake parent jobs that still await children that have all finished, and return the count (§8.4)."""
     woken = 0
-    for parent_id, children in sorted(txn.view.children.items()):
-        row = txn.view.open.get(parent_id)
+    for parent_id, children in sorted(txn.indexes.children.items()):
+        row = txn.indexes.open.get(parent_id)
         if row is None or children.open or row["state"] != "awaiting":
             continue
         if row["await_name"] != CHILDREN_SIGNAL:
@@ -98,7 +100,7 @@ def resettle_parents(txn: Unit, *, limit: int) -> int:
     return woken
 
 
-def prune(txn: Unit, *, older_than: datetime, limit: int) -> int:
+def prune(txn: Transaction, *, older_than: datetime, limit: int) -> int:
     """Delete up to ``limit`` old signals, oldest first, and return the count (§8.7).
 
     Signals to unfinished jobs and workflows are kept, because they may not have been read yet.
@@ -114,10 +116,10 @@ def prune(txn: Unit, *, older_than: datetime, limit: int) -> int:
     return len(old[:limit])
 
 
-def _is_scope_active(txn: Unit, scope: str) -> bool:
+def _is_scope_active(txn: Transaction, scope: str) -> bool:
     """Return whether the scope belongs to an unfinished job or workflow."""
-    workflow = txn.view.workflows.get(workflow_of_scope(scope) or "")
-    return job_of_scope(scope) in txn.view.open or (workflow is not None and workflow.open > 0)
+    workflow = txn.indexes.workflows.get(parse_workflow_scope(scope) or "")
+    return parse_job_scope(scope) in txn.indexes.open or (workflow is not None and workflow.open > 0)
 
 
 def _to_signal(row: dict[str, Any]) -> Signal:
@@ -125,5 +127,5 @@ def _to_signal(row: dict[str, Any]) -> Signal:
         scope=row["scope"],
         name=row["name"],
         payload=row["payload"],
-        inserted_at=to_instant(row["inserted_at"]),
+        inserted_at=to_datetime(row["inserted_at"]),
     )

@@ -18,17 +18,17 @@ def free_bytes(journal: Journal) -> int:
     return info.f_bavail * info.f_frsize - journal.options.reserve_bytes
 
 
-def facts_of(journal: Journal, memory: Memory) -> dict[str, JSON]:
+def collect_stats(journal: Journal, memory: Memory) -> dict[str, JSON]:
     """Return the store's statistics. The caller must hold the journal's lock.
 
     ``generation`` identifies the last compaction, and ``last_sequence`` counts the records since then.
     ``bytes`` is the size of all segments, and ``room_bytes`` is the space left before writes are rejected.
     ``last_write_s`` is the time that the last batch took to write, including fsync.
     """
-    authority = journal.recovered.authority
+    authority = journal.recovered.generation
     segments = layout.list_segments(authority.segments)
-    jobs = len(journal.state.jobs) + len(journal.state.extended) - len(memory.hidden)
-    jobs_open = sum(row["state"] in INCOMPLETE for row in memory.view.open.values())
+    jobs = len(journal.state.jobs) + len(journal.state.extended) - len(memory.pruned)
+    jobs_open = sum(row["state"] in INCOMPLETE for row in memory.indexes.open.values())
     return {
         "store_id": journal.store_id.hex(),
         "generation": authority.current.epoch_id.hex(),

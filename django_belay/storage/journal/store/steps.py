@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from django_belay.contract.job import JSON, Event, Standing, Step
+from django_belay.contract.job import JSON, Event, RunStatus, Step
 from django_belay.exceptions import JobNotFound
-from django_belay.storage.base import SHORT_JOURNAL_STEPS, SHORT_STEP_BYTES, NewStep, StepWritten
+from django_belay.storage.base import SHORT_HISTORY_STEPS, SHORT_STEP_BYTES, NewStep, StepWritten
 
 from .row import Row, check_numbers, pack, unpack
-from .timestamps import to_instant
-from .transaction import Unit
+from .timestamps import to_datetime
+from .transaction import Transaction
 
 
-def standing_of(row: Row) -> Standing:
+def to_run_status(row: Row) -> RunStatus:
     """Return the job fields that a worker checks before running each step (§8.2)."""
-    return Standing(
+    return RunStatus(
         state=row["state"],
         leased_by=row["leased_by"],
         cancel_requested=row["cancel_requested"],
@@ -27,17 +27,17 @@ def standing_of(row: Row) -> Standing:
     )
 
 
-def get_steps(txn: Unit, job_id: int) -> list[Step]:
+def get_steps(txn: Transaction, job_id: int) -> list[Step]:
     """Return a job's recorded steps in order."""
-    rows = (txn.table_row("steps", key) for key in txn.view.steps.get(job_id, {}).values())
+    rows = (txn.table_row("steps", key) for key in txn.indexes.steps.get(job_id, {}).values())
     return sorted((_to_step(row) for row in rows if row is not None), key=lambda step: step.seq)
 
 
-def get_short_journals(txn: Unit, job_ids: Sequence[int]) -> dict[int, list[Step]]:
+def get_short_histories(txn: Transaction, job_ids: Sequence[int]) -> dict[int, list[Step]]:
     """Return the step histories of several jobs, omitting jobs with many steps or a large step value."""
     histories: dict[int, list[Step]] = {}
     for job_id in job_ids:
-        if len(txn.view.steps.get(job_id, {})) > SHORT_JOURNAL_STEPS:
+        if len(txn.indexes.steps.get(job_id, {})) > SHORT_HISTORY_STEPS:
             continue
         steps = get_steps(txn, job_id)
         if all(len(step.value or b"") <= SHORT_STEP_BYTES for step in steps):
@@ -45,13 +45,13 @@ def get_short_journals(txn: Unit, job_ids: Sequence[int]) -> dict[int, list[Step
     return histories
 
 
-def find_step(txn: Unit, job_id: int, name: str) -> Step | None:
-    key = txn.view.steps.get(job_id, {}).get(name)
+def find_step(txn: Transaction, job_id: int, name: str) -> Step | None:
+    key = txn.indexes.steps.get(job_id, {}).get(name)
     row = None if key is None else txn.table_row("steps", key)
     return None if row is None else _to_step(row)
 
 
-def put_step(txn: Unit, job_id: int, step: NewStep) -> StepWritten:
+def put_step(txn: Transaction, job_id: int, step: NewStep) -> StepWritten:
     """Record a step and add its cost to the job's spending (§8.2).
 
     If the step is already recorded, the first value is kept but the cost is charged again.
@@ -68,19 +68,19 @@ def put_step(txn: Unit, job_id: int, step: NewStep) -> StepWritten:
         check_numbers(row)
     existing = find_step(txn, job_id, step.name)
     if existing is not None:
-        return StepWritten(value=existing.value, inserted=False, standing=standing_of(row))
+        return StepWritten(value=existing.value, inserted=False, status=to_run_status(row))
     _add_step(txn, job_id, step)
-    return StepWritten(value=step.value, inserted=True, standing=standing_of(row))
+    return StepWritten(value=step.value, inserted=True, status=to_run_status(row))
 
 
-def note_step(txn: Unit, job_id: int, name: str, value: bytes) -> None:
+def record_free_step(txn: Transaction, job_id: int, name: str, value: bytes) -> None:
     """Record a step that has no cost. The caller must check that it isn't already recorded."""
     _add_step(txn, job_id, NewStep(name=name, value=value))
 
 
-def _add_step(txn: Unit, job_id: int, step: NewStep) -> None:
+def _add_step(txn: Transaction, job_id: int, step: NewStep) -> None:
     # A job's steps are only pruned together, so their count equals the highest sequence number.
-    seq = len(txn.view.steps.get(job_id, {})) + 1
+    seq = len(txn.indexes.steps.get(job_id, {})) + 1
     txn.put(
         "steps",
         f"{job_id}/{seq}",
@@ -91,24 +91,24 @@ def _add_step(txn: Unit, job_id: int, step: NewStep) -> None:
             "value": pack(step.value),
             "usd_micros": step.usd_micros,
             "tokens": step.tokens,
-            "inserted_at": txn.at,
+            "inserted_at": txn.now_ms,
         },
     )
 
 
-def append_event(txn: Unit, job_id: int, payload: JSON) -> int:
+def append_event(txn: Transaction, job_id: int, payload: JSON) -> int:
     """Append an event to a job's stream and return its sequence number, or raise ``JobNotFound``."""
     if not txn.has(job_id):
         raise JobNotFound(job_id)
-    seq = txn.view.events.get(job_id, 0) + 1
-    row = {"job_id": job_id, "seq": seq, "payload": payload, "inserted_at": txn.at}
+    seq = txn.indexes.events.get(job_id, 0) + 1
+    row = {"job_id": job_id, "seq": seq, "payload": payload, "inserted_at": txn.now_ms}
     txn.put("events", f"{job_id}/{seq}", row)
     return seq
 
 
-def list_events(txn: Unit, job_id: int, *, after: int, limit: int) -> list[Event]:
+def list_events(txn: Transaction, job_id: int, *, after: int, limit: int) -> list[Event]:
     """Return up to ``limit`` of a job's events with sequence numbers above ``after``, in order."""
-    last = txn.view.events.get(job_id, 0)
+    last = txn.indexes.events.get(job_id, 0)
     numbers = range(max(after, 0) + 1, min(last, max(after, 0) + limit) + 1)
     rows = (txn.table_row("events", f"{job_id}/{seq}") for seq in numbers)
     return [
@@ -116,7 +116,7 @@ def list_events(txn: Unit, job_id: int, *, after: int, limit: int) -> list[Event
             job_id=job_id,
             seq=row["seq"],
             payload=row["payload"],
-            inserted_at=to_instant(row["inserted_at"]),
+            inserted_at=to_datetime(row["inserted_at"]),
         )
         for row in rows
         if row is not None
@@ -131,5 +131,5 @@ def _to_step(row: dict[str, Any]) -> Step:
         value=unpack(row["value"]),
         usd_micros=row["usd_micros"],
         tokens=row["tokens"],
-        inserted_at=to_instant(row["inserted_at"]),
+        inserted_at=to_datetime(row["inserted_at"]),
     )

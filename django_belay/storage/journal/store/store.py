@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from django_belay.contract.admission import Limits
-from django_belay.contract.job import JSON, Event, Job, Lease, NewJob, Signal, Standing, Step
+from django_belay.contract.job import JSON, Event, Job, Lease, NewJob, RunStatus, Signal, Step
 from django_belay.contract.outcome import Snoozed
 from django_belay.contract.state import State
 from django_belay.exceptions import ConfigurationError
@@ -24,7 +24,7 @@ from django_belay.storage.base import (
     AckResult,
     Backoff,
     Capabilities,
-    ChildEnd,
+    ChildOutcome,
     Claimed,
     ClaimRound,
     Controlled,
@@ -48,27 +48,27 @@ from django_belay.storage.base import (
 from django_belay.storage.journal.files.journal import Journal
 
 from . import claims, control, read, runtime, signals, steps, transitions
-from .acks import apply_ack, lone_successes
+from .acks import apply_ack, find_independent_successes
 from .claims import Expired
 from .insert import Inserter
 from .memory import Memory, Observer, Profile
-from .notify import Hub, HubListener
-from .read import Look
-from .retention import prune_anew, prune_jobs
-from .row import Row, job_of
-from .stats import facts_of
+from .notify import LocalListener, Notifier
+from .read import ScanResult
+from .retention import prune_jobs, prune_on_startup
+from .row import Row, row_to_job
+from .stats import collect_stats
 from .timestamps import floor_ms
-from .transaction import Unit
+from .transaction import Transaction
 
 logger = get_logger("django_belay.sweeper")
 
 T = TypeVar("T")
 
 CAPABILITIES: Final = Capabilities(
-    transactional_enqueue=False, hints=True, resolution=timedelta(milliseconds=1)
+    transactional_enqueue=False, notifications=True, resolution=timedelta(milliseconds=1)
 )
 
-ATOMIC_STEP: Final = (
+ATOMIC_STEP_ERROR: Final = (
     "The journal backend does not support atomic steps, because it cannot share a transaction with your "
     "database. Remove atomic=True and make the step's database writes safe to repeat."
 )
@@ -92,7 +92,7 @@ class JournalStore:
         profile: Profile = "belay",
     ) -> None:
         self.journal = journal
-        self.hub = Hub()
+        self.notifier = Notifier()
         with journal.lock:
             self.memory = Memory(
                 journal,
@@ -115,7 +115,7 @@ class JournalStore:
         return datetime.now(UTC)
 
     def listener(self) -> Listener | None:
-        return HubListener(self.hub)
+        return LocalListener(self.notifier)
 
     def close(self) -> None:
         self.journal.close()
@@ -137,7 +137,7 @@ class JournalStore:
         Sequence numbers restart after a compaction, so they're only comparable within a generation.
         """
         with self.journal.lock:
-            generation = self.journal.recovered.authority.current.epoch_id.hex()
+            generation = self.journal.recovered.generation.current.epoch_id.hex()
             return generation, self.journal.tail.planned.next_sequence - 1
 
     def is_durable(self, mark: tuple[str, int]) -> bool:
@@ -147,15 +147,15 @@ class JournalStore:
         """
         with self.journal.lock:
             generation, _ = self.durable_sequence()
-            return generation != mark[0] or self.journal.through >= mark[1]
+            return generation != mark[0] or self.journal.durable_sequence >= mark[1]
 
-    def facts(self) -> dict[str, JSON]:
+    def stats(self) -> dict[str, JSON]:
         """Return the journal's statistics for monitoring."""
         with self.journal.lock:
-            values = facts_of(self.journal, self.memory)
+            values = collect_stats(self.journal, self.memory)
         return {**values, "index_lag_s": self.index_lag()}
 
-    def _apply(self, name: str, now: datetime, operation: Callable[[Unit], T], *, part: int = 1) -> T:
+    def _apply(self, name: str, now: datetime, operation: Callable[[Transaction], T], *, part: int = 1) -> T:
         """Run a transaction that a client may resend. ``ServedStore`` overrides this to detect duplicates.
 
         Args:
@@ -163,25 +163,25 @@ class JournalStore:
         """
         return self._transact(name, now, operation)
 
-    def _transact(self, name: str, now: datetime, operation: Callable[[Unit], T]) -> T:
+    def _transact(self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
         """Run ``operation`` in a transaction and commit it. Call :meth:`_wait` before using the result."""
-        with self.journal.deciding():
-            txn = Unit(self.memory, name, now)
+        with self.journal.lock_for_write():
+            txn = Transaction(self.memory, name, now)
             try:
                 result = operation(txn)
                 written = self.memory.commit(txn)
             except BaseException:
-                self.memory.view.put_back(txn.taken)
+                self.memory.indexes.requeue(txn.taken)
                 raise
             if written:
-                self._written = written, self.journal.turn
-        if txn.queues_due or txn.ended:
-            self.hub.publish(queues=txn.queues_due, ended=txn.ended)
+                self._written = written, self.journal.generation
+        if txn.queues_due or txn.finished:
+            self.notifier.publish(queues=txn.queues_due, finished=txn.finished)
         return result
 
     _written: tuple[int, int] | None = None
 
-    def _write(self, name: str, now: datetime, operation: Callable[[Unit], T]) -> T:
+    def _write(self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
         result = self._apply(name, now, operation)
         self._wait()
         return result
@@ -191,9 +191,9 @@ class JournalStore:
         if self._written is not None:
             self.journal.wait(*self._written)
 
-    def _read(self, operation: Callable[[Unit], T], now: datetime | None = None) -> T:
+    def _read(self, operation: Callable[[Transaction], T], now: datetime | None = None) -> T:
         with self.journal.lock:
-            return operation(Unit(self.memory, "read", now if now is not None else _NEVER))
+            return operation(Transaction(self.memory, "read", now if now is not None else _NEVER))
 
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
         return self._write("insert", now, lambda txn: Inserter(txn).insert(jobs))
@@ -217,7 +217,7 @@ class JournalStore:
     def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
         """Reserve IDs for jobs that will be inserted after the caller's database transaction commits."""
         with self.journal.lock:
-            return [self.memory.ids.draw(floor_ms(now)) for _ in range(count)]
+            return [self.memory.ids.allocate(floor_ms(now)) for _ in range(count)]
 
     def insert_reserved(self, jobs: Sequence[NewJob], ids: Sequence[int], *, now: datetime) -> list[Inserted]:
         """Insert jobs with reserved IDs. Repeating the call doesn't insert them twice."""
@@ -232,14 +232,14 @@ class JournalStore:
         )
 
     def get_job(self, job_id: int) -> Job:
-        return self._read(lambda txn: job_of(txn.get(job_id)))
+        return self._read(lambda txn: row_to_job(txn.get(job_id)))
 
     def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
-        return read.list_jobs(self.look_at_jobs, jobs, limit=limit)
+        return read.list_jobs(self.scan_jobs, jobs, limit=limit)
 
-    def look_at_jobs(self, jobs: JobFilter, *, limit: int) -> Look:
+    def scan_jobs(self, jobs: JobFilter, *, limit: int) -> ScanResult:
         """Run one scan for :meth:`list_jobs`, bounded so that it holds the journal's lock only briefly."""
-        return self._read(lambda txn: read.look_at_jobs(txn, jobs, limit=limit))
+        return self._read(lambda txn: read.scan_jobs(txn, jobs, limit=limit))
 
     def find_by_unique_key(self, key: str) -> Job | None:
         return self._read(lambda txn: read.find_by_unique_key(txn, key))
@@ -253,8 +253,8 @@ class JournalStore:
     def find_spawned(self, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
         return self._read(lambda txn: read.find_spawned(txn, parent_id, keys))
 
-    def child_ends(self, parent_id: int, ids: Sequence[int]) -> list[ChildEnd]:
-        return self._read(lambda txn: read.child_ends(txn, parent_id, ids))
+    def child_outcomes(self, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
+        return self._read(lambda txn: read.child_outcomes(txn, parent_id, ids))
 
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
         return self._read(lambda txn: read.has_retry_ahead(txn, queues), now)
@@ -266,14 +266,14 @@ class JournalStore:
         return self._read(lambda txn: read.workflow_states(txn, workflow_id))
 
     def has_open_member(self, workflow_id: str) -> bool:
-        workflow = self.memory.view.workflows.get(workflow_id)
+        workflow = self.memory.indexes.workflows.get(workflow_id)
         return workflow is not None and workflow.open > 0
 
     def queue_stats(self, *, now: datetime) -> list[QueueStats]:
         return self._read(read.queue_stats, now)
 
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:
-        self.hub.register_waiter(job_id, until_ms=floor_ms(until), now_ms=floor_ms(now))
+        self.notifier.register_waiter(job_id, until_ms=floor_ms(until), now_ms=floor_ms(now))
 
     def claim(
         self,
@@ -305,7 +305,7 @@ class JournalStore:
         """Notify observers of lease changes, which aren't written to the journal."""
         if not self.memory.observers:
             return
-        rows = self.memory.view.open
+        rows = self.memory.indexes.open
         renewed = {lease.job_id: rows[lease.job_id] for lease in leases if lease.job_id in rows}
         for observer in self.memory.observers:
             observer(0, renewed, {})
@@ -358,8 +358,8 @@ class JournalStore:
         limit: int,
     ) -> list[Reclaimed]:
         reclaimed: list[Reclaimed] = []
-        with self.journal.deciding():
-            for row in self.memory.view.expired(floor_ms(now)):
+        with self.journal.lock_for_write():
+            for row in self.memory.indexes.expired(floor_ms(now)):
                 if len(reclaimed) == limit:
                     break
                 if (result := self._reclaim_job(row, get_delay, follow_ups, now)) is not None:
@@ -415,7 +415,7 @@ class JournalStore:
 
         Return an empty list if the transaction fails, so that the caller applies each ack separately.
         """
-        indexes = lone_successes(acks)
+        indexes = find_independent_successes(acks)
         if len(indexes) < 2:
             return []
         try:
@@ -426,10 +426,10 @@ class JournalStore:
             return []
         return list(zip(indexes, results, strict=True))
 
-    def _apply_ack(self, txn: Unit, ack: Ack) -> AckResult:
+    def _apply_ack(self, txn: Transaction, ack: Ack) -> AckResult:
         return apply_ack(txn, ack)
 
-    def hand_back(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
+    def release(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
         return self.ack_group([Ack(lease=lease, outcome=Snoozed(until=now)) for lease in leases], now=now)
 
     def retry(self, job_id: int, *, now: datetime) -> Controlled:
@@ -438,8 +438,8 @@ class JournalStore:
     def request_cancel(
         self, job_id: int, *, reason: str, tree: bool = False, now: datetime
     ) -> list[Controlled]:
-        def cancel(txn: Unit) -> list[Controlled]:
-            ids = control.tree_of(txn, job_id) if tree and txn.has(job_id) else [job_id]
+        def cancel(txn: Transaction) -> list[Controlled]:
+            ids = control.collect_tree(txn, job_id) if tree and txn.has(job_id) else [job_id]
             return control.cancel(txn, ids, reason=reason)
 
         return self._write("cancel", now, cancel)
@@ -468,16 +468,16 @@ class JournalStore:
         return self._write("erase_payload", now, lambda txn: control.erase_payload(txn, job_id))
 
     def atomic_step(self) -> AbstractContextManager[Storage]:
-        raise ConfigurationError(ATOMIC_STEP)
+        raise ConfigurationError(ATOMIC_STEP_ERROR)
 
-    def get_standing(self, job_id: int) -> Standing:
-        return self._read(lambda txn: steps.standing_of(txn.get(job_id)))
+    def get_run_status(self, job_id: int) -> RunStatus:
+        return self._read(lambda txn: steps.to_run_status(txn.get(job_id)))
 
     def get_steps(self, job_id: int) -> list[Step]:
         return self._read(lambda txn: steps.get_steps(txn, job_id))
 
-    def get_short_journals(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
-        return self._read(lambda txn: steps.get_short_journals(txn, job_ids))
+    def get_short_histories(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
+        return self._read(lambda txn: steps.get_short_histories(txn, job_ids))
 
     def find_step(self, job_id: int, name: str) -> Step | None:
         return self._read(lambda txn: steps.find_step(txn, job_id, name))
@@ -502,7 +502,7 @@ class JournalStore:
     def put_signal(
         self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
     ) -> list[int]:
-        def put(txn: Unit) -> list[int]:
+        def put(txn: Transaction) -> list[int]:
             signals.check_target(txn, scope, to_job=to_job)
             return transitions.deliver(txn, scope, name, payload)
 
@@ -511,14 +511,14 @@ class JournalStore:
     def write_signal(
         self, scope: str, name: str, payload: JSON, *, to_job: bool = False, now: datetime
     ) -> None:
-        def write(txn: Unit) -> None:
+        def write(txn: Transaction) -> None:
             signals.check_target(txn, scope, to_job=to_job)
             transitions.write_signal(txn, scope, name, payload)
 
         self._write("put_signal", now, write)
 
     def wake_awaiting(self, scope: str, name: str, *, now: datetime) -> list[int]:
-        def wake(txn: Unit) -> list[int]:
+        def wake(txn: Transaction) -> list[int]:
             signal_present = txn.table_row("signals", transitions.signal_key(scope, name)) is not None
             return transitions.wake(txn, scope, name) if signal_present else []
 
@@ -547,10 +547,10 @@ class JournalStore:
         with self.journal.lock:
             return prune_jobs(self.memory, retention, now=now, limit=limit)
 
-    def prune_anew(self, retention: Mapping[State, timedelta | None], *, now: datetime) -> None:
+    def prune_on_startup(self, retention: Mapping[State, timedelta | None], *, now: datetime) -> None:
         """Repeat the previous owner's pruning, so that pruned jobs don't reappear and hold unique keys."""
         with self.journal.lock:
-            prune_anew(self.memory, retention, now=now)
+            prune_on_startup(self.memory, retention, now=now)
 
     def prune_signals(self, *, older_than: datetime, limit: int = 500) -> int:
         return self._write(
@@ -583,7 +583,7 @@ class JournalStore:
 
     def _held_workflows(self) -> list[str]:
         with self.journal.lock:
-            rows = self.memory.view.open.values()
+            rows = self.memory.indexes.open.values()
             held = {row["workflow_id"] for row in rows if row["state"] == "held"}
         return sorted(workflow_id for workflow_id in held if workflow_id is not None)
 
@@ -623,7 +623,7 @@ class JournalStore:
     def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
         return self._write("fire_cron", now, lambda txn: runtime.fire_cron(txn, job))
 
-    def beat(self, node: NodeRow) -> None:
+    def heartbeat(self, node: NodeRow) -> None:
         self._nodes[node.incarnation] = node
 
     def list_nodes(self) -> list[NodeRow]:

@@ -23,7 +23,7 @@ from django_belay.storage.journal.format.event_v1 import (
     Retried,
     Started,
 )
-from django_belay.storage.journal.format.pair import Payload
+from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.format.snapshot import Job as CoreJob
 from django_belay.storage.journal.state.retry import due_window
 from django_belay.storage.journal.state.store_state import StoreState
@@ -68,23 +68,23 @@ _TIMEOUTS: Final = frozenset({"django_belay.exceptions.Timeout", "timeout"})
 _RAISED, _DIED, _TIMED_OUT, _INTERRUPTED = 2, 4, 5, 7
 
 
-def refuse(feature: str) -> NoReturn:
+def reject(feature: str) -> NoReturn:
     raise NotSupportedByProfile(
         f"The journal's 'strict' profile does not support {feature}. Nothing was written. "
         "Use the 'belay' profile if you need this."
     )
 
 
-def refuse_tables(tables: Mapping[str, Mapping[str, Any]]) -> None:
+def reject_tables(tables: Mapping[str, Mapping[str, Any]]) -> None:
     """Reject any change to an extension table, since standard Store-v2 has no such tables."""
     for table, rows in tables.items():
         if rows:
-            refuse(_TABLES.get(table, table))
+            reject(_TABLES.get(table, table))
 
 
-def refuse_insertion(row: Row) -> NoReturn:
+def reject_insertion(row: Row) -> NoReturn:
     """Raise ``NotSupportedByProfile``, naming the feature that prevents a new job from being stored."""
-    refuse(core.beyond(row, _FEATURES) or _describe_unsupported(row))
+    reject(core.find_extended_feature(row, _FEATURES) or _describe_unsupported(row))
 
 
 def _describe_unsupported(row: Row) -> str:
@@ -96,13 +96,15 @@ def _describe_unsupported(row: Row) -> str:
     )
 
 
-def events_of(job: CoreJob, before: Row, after: Row, *, at: int, orders: core.Orders) -> list[Payload]:
+def build_events(
+    job: CoreJob, before: Row, after: Row, *, at: int, orders: core.OrderCounter
+) -> list[Payload]:
     """Return the standard records for a change to a job, or raise ``NotSupportedByProfile``."""
     match before["state"], after["state"]:
         case "ready", "running":
             return _build_start_events(job, at, orders)
         case "running", "succeeded":
-            refuse("results that are too large, too deeply nested or not JSON")
+            reject("results that are too large, too deeply nested or not JSON")
         case "running", "ready" if after["errors"] != before["errors"]:
             return [_build_failed(job, after, at, final=False)]
         case "running", "failed":
@@ -110,38 +112,38 @@ def events_of(job: CoreJob, before: Row, after: Row, *, at: int, orders: core.Or
         case "running", "ready" if _is_released(after, at):
             return [_build_interrupted(job, at)]
         case "running", "ready":
-            refuse("snoozing a job")
+            reject("snoozing a job")
         case "running", "awaiting":
-            refuse("waiting for a signal")
+            reject("waiting for a signal")
         case (("ready" | "running"), "cancelled"):
             return [_build_cancelled(job, at)]
         case "failed", "ready":
             return [_build_retried(job, at, orders, mode=1)]
         case "cancelled", "ready":
-            refuse("retrying a cancelled job")
+            reject("retrying a cancelled job")
         case "ready", "ready" if job.state == "retryable" and _is_due(after, at):
             return [_build_retried(job, at, orders, mode=0)]
         case _, "paused":
-            refuse("freezing a job")
+            reject("freezing a job")
     changed = (name for name in sorted(_FEATURES) if before[name] != after[name])  # type: ignore[literal-required]
-    refuse(next((_FEATURES[name] for name in changed), "this change to a job"))
+    reject(next((_FEATURES[name] for name in changed), "this change to a job"))
 
 
-def row_after(state: StoreState, key: bytes, row: Row) -> Row:
+def reload_row(state: StoreState, key: bytes, row: Row) -> Row:
     """Rebuild an unfinished job's row from its records, so that it matches what a new owner would load."""
     if is_terminal(row["state"]):
         return row
     job = state.find_job(key)
     assert job is not None
-    stored = core.row_of(row["id"], job)
+    stored = core.build_row(row["id"], job)
     stored["lease_until"], stored["leased_by"] = row["lease_until"], row["leased_by"]
     return stored
 
 
-def _build_start_events(job: CoreJob, at: int, orders: core.Orders) -> list[Payload]:
+def _build_start_events(job: CoreJob, at: int, orders: core.OrderCounter) -> list[Payload]:
     due_at, attempt = job.eligible_at, job.next_attempt
     if due_at is None or attempt is None or attempt > job.definition.max_attempts:
-        refuse("running a job beyond its max attempts")
+        reject("running a job beyond its max attempts")
     events: list[Payload] = []
     revision = job.revision
     if job.state != "available":
@@ -165,9 +167,9 @@ def _build_failed(job: CoreJob, after: Row, at: int, *, final: bool) -> Finished
     """Build the record for a failed attempt. Store-v2 retries if and only if attempts remain."""
     is_last = job.attempt >= job.definition.max_attempts
     if final and not is_last:
-        refuse("failing a job permanently while it has attempts left")
+        reject("failing a job permanently while it has attempts left")
     if is_last and not final:
-        refuse("retrying a job after its last attempt")
+        reject("retrying a job after its last attempt")
     errors = after["errors"]
     outcome, code = _classify_error(errors[-1] if isinstance(errors, list) and errors else None)
     if final:
@@ -205,7 +207,7 @@ def _build_cancelled(job: CoreJob, at: int) -> Cancelled:
     return Cancelled(job_id=job.job_id, expected_revision=job.revision, at=at, execution_token=job.execution)
 
 
-def _build_retried(job: CoreJob, at: int, orders: core.Orders, *, mode: int) -> Retried:
+def _build_retried(job: CoreJob, at: int, orders: core.OrderCounter, *, mode: int) -> Retried:
     return Retried(
         job_id=job.job_id,
         expected_revision=job.revision,

@@ -27,11 +27,11 @@ def ceil_ms(value: datetime | None) -> int | None:
 
 
 @overload
-def to_instant(ms: int) -> datetime: ...
+def to_datetime(ms: int) -> datetime: ...
 @overload
-def to_instant(ms: None) -> None: ...
+def to_datetime(ms: None) -> None: ...
 @lru_cache(maxsize=4096)  # Jobs that are inserted or claimed together share timestamps.
-def to_instant(ms: int | None) -> datetime | None:
+def to_datetime(ms: int | None) -> datetime | None:
     """Convert milliseconds to a datetime, clamped to the range that ``datetime`` supports."""
     if ms is None:
         return None

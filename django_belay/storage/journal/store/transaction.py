@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 OWNER: Final = "owner"
 
 
-class Unit:
+class Transaction:
     """One operation's view of the store, including its uncommitted changes.
 
     Args:
@@ -32,33 +32,33 @@ class Unit:
 
     def __init__(self, memory: Memory, name: str, now: datetime) -> None:
         self.memory = memory
-        self.view = memory.view
+        self.indexes = memory.indexes
         self.name = name
         self.now = now
-        self.at = floor_ms(now)
+        self.now_ms = floor_ms(now)
         self.rows: dict[int, Row] = {}
         self.keys: dict[int, bytes] = {}
         self.tables: defaultdict[str, dict[str, dict[str, Any] | None]] = defaultdict(dict)
         #: Jobs that a claim removed from their ready queues. They're put back if the transaction fails.
         self.taken: list[Row] = []
         self.queues_due: set[str] = set()
-        self.ended: list[int] = []
+        self.finished: list[int] = []
         self.reheld: list[int] = []
         #: Whether to store every new job as an extended job, which preserves all of its columns.
-        self.states_rows = False
+        self.force_extended = False
         #: The client ID and request number to store in the operation record.
         self.client = OWNER
         self.request = 0
         #: The key and row of the response to store, if the transaction writes an operation record.
-        self.answer: tuple[str, dict[str, Any]] | None = None
+        self.response: tuple[str, dict[str, Any]] | None = None
 
-    def due(self, value: datetime | None) -> int | None:
+    def to_due_ms(self, value: datetime | None) -> int | None:
         """Convert a due time to milliseconds, rounding future times up but keeping past times due.
 
         Otherwise a job that is due now would wait for the next millisecond, and no worker would be notified.
         """
         due = ceil_ms(value)
-        return min(due, self.at) if due is not None and value is not None and value <= self.now else due
+        return min(due, self.now_ms) if due is not None and value is not None and value <= self.now else due
 
     def find(self, job_id: int) -> Row | None:
         """Return a job's row with any uncommitted changes, or ``None`` if the job doesn't exist."""
@@ -88,10 +88,10 @@ class Unit:
         """Return whether the job exists."""
         return job_id in self.rows or self.memory.has(job_id)
 
-    def state_of(self, job_id: int) -> State | None:
+    def get_state(self, job_id: int) -> State | None:
         """Return a job's state without reading from disk, or ``None`` if the job doesn't exist."""
-        row = self.rows.get(job_id) or self.view.open.get(job_id)
-        return self.memory.ended_state_of(job_id) if row is None else row["state"]
+        row = self.rows.get(job_id) or self.indexes.open.get(job_id)
+        return self.memory.get_finished_state(job_id) if row is None else row["state"]
 
     def table_row(self, table: str, key: str) -> dict[str, Any] | None:
         """Return a row of an extension table, or ``None`` if it doesn't exist."""

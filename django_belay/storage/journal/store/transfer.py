@@ -7,15 +7,22 @@ from datetime import datetime
 from typing import Any, Final
 
 from django_belay.exceptions import StorageError
-from django_belay.storage.transfer import INSTANTS, TABLES, Row, instant, plain, row_of
+from django_belay.storage.transfer import (
+    TABLES,
+    TIMESTAMP_COLUMNS,
+    Row,
+    encode_column,
+    job_to_row,
+    parse_timestamp,
+)
 
 from . import runtime, transitions
 from .claims import rate_key
-from .ids import LAST_NUMBER
-from .row import check_numbers, check_payloads, job_of
+from .ids import MAX_JOB_ID
+from .row import check_numbers, check_payloads, row_to_job
 from .store import JournalStore
-from .timestamps import ceil_ms, floor_ms, to_instant
-from .transaction import Unit
+from .timestamps import ceil_ms, floor_ms, to_datetime
+from .transaction import Transaction
 
 #: These timestamps are rounded up so that nothing happens early. All others are rounded down.
 _DUE_COLUMNS: Final = frozenset({"ready_at", "lease_until"})
@@ -40,15 +47,15 @@ class JournalRows:
             return iter(runtime.list_queues(self._begin()))
         return iter(self._memory.table(table))
 
-    def running(self) -> int:
-        return sum(row["state"] == "running" for row in self._memory.view.open.values())
+    def count_running(self) -> int:
+        return sum(row["state"] == "running" for row in self._memory.indexes.open.values())
 
-    def alive(self, *, since: datetime) -> list[str]:
+    def list_live_workers(self, *, since: datetime) -> list[str]:
         """Return an empty list, since no worker can be running while this process has exclusive access."""
         return []
 
-    def _begin(self, now: datetime | None = None, name: str = "read") -> Unit:
-        return Unit(self._memory, name, to_instant(0) if now is None else now)
+    def _begin(self, now: datetime | None = None, name: str = "read") -> Transaction:
+        return Transaction(self._memory, name, to_datetime(0) if now is None else now)
 
     def dump(self, table: str) -> Iterator[Row]:
         if table == "jobs":
@@ -64,7 +71,7 @@ class JournalRows:
                 raise StorageError(
                     f"Job {job_id} was deleted during the export. The journal is still in use."
                 )
-            yield row_of(job_of(row))
+            yield job_to_row(row_to_job(row))
 
     def _unpruned_rows(self, table: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
         """Return a table's rows, skipping those of pruned jobs, which remain until the next compaction."""
@@ -80,18 +87,18 @@ class JournalRows:
     def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> None:
         import_row = self._import_job if table == "jobs" else _make_importer(table)
 
-        def import_rows(txn: Unit) -> None:
-            txn.states_rows = True
+        def import_rows(txn: Transaction) -> None:
+            txn.force_extended = True
             for row in rows:
                 import_row(txn, row)
 
         self._store._write("transfer", now, import_rows)
 
-    def _import_job(self, txn: Unit, row: Row) -> None:
+    def _import_job(self, txn: Transaction, row: Row) -> None:
         job_id = row["id"]
-        if not 0 < job_id <= LAST_NUMBER:
+        if not 0 < job_id <= MAX_JOB_ID:
             raise StorageError(
-                f"Cannot import job {job_id}. Journal job IDs must be between 1 and {LAST_NUMBER}."
+                f"Cannot import job {job_id}. Journal job IDs must be between 1 and {MAX_JOB_ID}."
             )
         stored: Any = {**_to_stored("jobs", row), "order": None}
         try:
@@ -107,10 +114,10 @@ class JournalRows:
         """Do nothing, because new job IDs are always allocated above the highest imported ID."""
 
 
-def _make_importer(table: str) -> Callable[[Unit, Row], None]:
+def _make_importer(table: str) -> Callable[[Transaction, Row], None]:
     """Return a function that imports one row into an extension table."""
 
-    def put(txn: Unit, row: Row) -> None:
+    def put(txn: Transaction, row: Row) -> None:
         stored = _to_stored(table, row)
         key = _key(table, stored)
         for name in _KEY_COLUMNS.get(table, ()):
@@ -148,12 +155,12 @@ def _sort_key(item: tuple[str, Mapping[str, Any]]) -> tuple[int, int]:
 
 
 def _to_exported(table: str, row: Mapping[str, Any]) -> Row:
-    return {**row, **{name: plain(to_instant(row.get(name))) for name in INSTANTS[table]}}
+    return {**row, **{name: encode_column(to_datetime(row.get(name))) for name in TIMESTAMP_COLUMNS[table]}}
 
 
 def _to_stored(table: str, row: Row) -> dict[str, Any]:
     stored = dict(row)
-    for name in INSTANTS[table]:
-        at = instant(row[name])
+    for name in TIMESTAMP_COLUMNS[table]:
+        at = parse_timestamp(row[name])
         stored[name] = None if at is None else ceil_ms(at) if name in _DUE_COLUMNS else floor_ms(at)
     return stored

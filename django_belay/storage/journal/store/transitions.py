@@ -12,47 +12,47 @@ from dataclasses import replace
 from datetime import datetime
 
 from django_belay.contract import names, transition
-from django_belay.contract.error_entry import storable_entry, with_entry
+from django_belay.contract.error_entry import append_error_entry, storable_entry
 from django_belay.contract.job import JSON
 from django_belay.contract.outcome import Awaiting, Changes
 from django_belay.contract.settlement import Member, Settlement, settle
 from django_belay.contract.state import is_terminal
 from django_belay.contract.wait_record import latest_newer_than, recorded_wait
 
-from .indexes import Workflow, waits_of
+from .indexes import Workflow, list_awaited_signals
 from .row import Row, pack, unpack
 from .timestamps import floor_ms
-from .transaction import Unit
+from .transaction import Transaction
 
 
-def change(txn: Unit, row: Row, changes: Changes) -> None:
+def change(txn: Transaction, row: Row, changes: Changes) -> None:
     """Apply a state change to a job. Call :func:`propagate` afterward to update its workflow and parent."""
     updated = txn.edit(row)
     updated["state"] = changes.state
     updated["lease_until"] = updated["leased_by"] = None
     updated["attempt"] = row["attempt"] + changes.attempt_delta
     if not changes.keep_ready_at:
-        updated["ready_at"] = txn.due(changes.ready_at)
+        updated["ready_at"] = txn.to_due_ms(changes.ready_at)
     if changes.state == "succeeded":
         updated["result"] = pack(changes.result)
     if changes.error is not None:
         errors = row["errors"] if isinstance(row["errors"], list) else [row["errors"]]
-        updated["errors"] = with_entry(errors, storable_entry(changes.error))
+        updated["errors"] = append_error_entry(errors, storable_entry(changes.error))
     updated["finished_at"] = None if changes.finished_at is None else floor_ms(changes.finished_at)
     if not changes.keep_await:
         updated["await_scope"], updated["await_name"] = changes.await_scope, changes.await_name
-    if changes.state == "ready" and (updated["ready_at"] is None or updated["ready_at"] <= txn.at):
+    if changes.state == "ready" and (updated["ready_at"] is None or updated["ready_at"] <= txn.now_ms):
         txn.queues_due.add(updated["queue"])
     if is_terminal(changes.state):
-        txn.ended.append(row["id"])
+        txn.finished.append(row["id"])
     elif changes.state == "held":
         txn.reheld.append(row["id"])
 
 
-def conclude(txn: Unit) -> None:
+def propagate(txn: Transaction) -> None:
     """Settle the workflows of jobs that finished or are held again, then signal parents (§8.3, §8.4)."""
     _settle_changed(txn)
-    parents = {txn.rows[job_id]["parent_id"] for job_id in txn.ended}
+    parents = {txn.rows[job_id]["parent_id"] for job_id in txn.finished}
     for parent_id in sorted(parent for parent in parents if parent is not None):
         deliver(txn, names.job_scope(parent_id), names.CHILDREN_SIGNAL, {})
 
@@ -62,34 +62,34 @@ def signal_key(scope: str, name: str) -> str:
     return f"{scope}\0{name}"
 
 
-def write_signal(txn: Unit, scope: str, name: str, payload: JSON) -> None:
+def write_signal(txn: Transaction, scope: str, name: str, payload: JSON) -> None:
     """Create or replace a signal. Its timestamp always increases, even if the clock moves backward."""
     before = txn.table_row("signals", signal_key(scope, name))
-    at = txn.at if before is None else max(txn.at, before["inserted_at"] + 1)
+    at = txn.now_ms if before is None else max(txn.now_ms, before["inserted_at"] + 1)
     row = {"scope": scope, "name": name, "payload": payload, "inserted_at": at}
     txn.put("signals", signal_key(scope, name), row)
 
 
-def deliver(txn: Unit, scope: str, name: str, payload: JSON) -> list[int]:
+def deliver(txn: Transaction, scope: str, name: str, payload: JSON) -> list[int]:
     """Write a signal, wake the jobs that await it, and return their IDs (§8.1)."""
     write_signal(txn, scope, name, payload)
     return wake(txn, scope, name)
 
 
-def wake(txn: Unit, scope: str, name: str) -> list[int]:
+def wake(txn: Transaction, scope: str, name: str) -> list[int]:
     """Wake the jobs that await a signal, and return their IDs in ascending order."""
-    waiting: Set[int] = txn.view.waiting.get((scope, name), frozenset())
+    waiting: Set[int] = txn.indexes.waiting.get((scope, name), frozenset())
     parked_now = {job_id for job_id, row in txn.rows.items() if row["state"] == "awaiting"}
     woken = []
     for job_id in sorted({*waiting, *parked_now}):
         row = txn.find(job_id)
-        if row is not None and row["state"] == "awaiting" and (scope, name) in waits_of(row):
+        if row is not None and row["state"] == "awaiting" and (scope, name) in list_awaited_signals(row):
             change(txn, row, transition.wake(txn.now))
             woken.append(job_id)
     return woken
 
 
-def is_signal_there(txn: Unit, park: Awaiting) -> bool:
+def has_signal(txn: Transaction, park: Awaiting) -> bool:
     """Return whether a stored signal already satisfies this wait (§7)."""
     newer_than = None if park.newer_than is None else floor_ms(park.newer_than)
     for scope in {park.scope, *park.read_scopes}:
@@ -99,29 +99,29 @@ def is_signal_there(txn: Unit, park: Awaiting) -> bool:
     return False
 
 
-def wait_of(txn: Unit, row: Row) -> Awaiting | None:
+def get_wait(txn: Transaction, row: Row) -> Awaiting | None:
     """Reconstruct a job's signal wait from its row and step history, or return ``None`` if it has none."""
     name = row["await_name"]
     if name is None:
         return None
-    newer_than = newer_than_of(txn, row["id"], name)
+    newer_than = get_newer_than(txn, row["id"], name)
     return recorded_wait(
         row["id"], row["workflow_id"], scope=row["await_scope"], name=name, newer_than=newer_than
     )
 
 
-def newer_than_of(txn: Unit, job_id: int, name: str) -> datetime | None:
+def get_newer_than(txn: Transaction, job_id: int, name: str) -> datetime | None:
     """Return the timestamp that a signal must be newer than to satisfy the job's current wait."""
-    keys = txn.view.steps.get(job_id, {})
+    keys = txn.indexes.steps.get(job_id, {})
     rows = ((step, txn.table_row("steps", key)) for step, key in keys.items() if step.startswith("$await:"))
     return latest_newer_than(name, ((step, unpack(row["value"])) for step, row in rows if row is not None))
 
 
-def _settle_changed(txn: Unit) -> None:
+def _settle_changed(txn: Transaction) -> None:
     reheld = {txn.rows[job_id]["workflow_id"] for job_id in txn.reheld}
     for workflow_id in sorted(value for value in reheld if value is not None):
         settle_workflow(txn, workflow_id)
-    finished = deque(txn.ended)
+    finished = deque(txn.finished)
     while finished:
         row = txn.rows[finished.popleft()]
         if row["workflow_id"] is None or row["wf_name"] is None or row["workflow_id"] in reheld:
@@ -130,7 +130,7 @@ def _settle_changed(txn: Unit) -> None:
         finished.extend(_apply(txn, settlement))
 
 
-def settle_workflow(txn: Unit, workflow_id: str) -> int:
+def settle_workflow(txn: Transaction, workflow_id: str) -> int:
     """Release or doom every eligible held job in a workflow, and return how many jobs changed."""
     members = dict(_members(txn, workflow_id))
     settlement = settle(members.values())
@@ -138,15 +138,15 @@ def settle_workflow(txn: Unit, workflow_id: str) -> int:
     return len(settlement.releases) + len(settlement.dooms)
 
 
-def resettle(txn: Unit, workflow_id: str) -> int:
+def resettle(txn: Transaction, workflow_id: str) -> int:
     """Settle a whole workflow and propagate the effects. Return how many of its jobs changed (§11)."""
     changed = settle_workflow(txn, workflow_id)
-    conclude(txn)
+    propagate(txn)
     return changed
 
 
-def _members(txn: Unit, workflow_id: str) -> Iterable[tuple[int, Member]]:
-    workflow = txn.view.workflows.get(workflow_id, Workflow())
+def _members(txn: Transaction, workflow_id: str) -> Iterable[tuple[int, Member]]:
+    workflow = txn.indexes.workflows.get(workflow_id, Workflow())
     ids = {
         *workflow.states,
         *(job_id for job_id, row in txn.rows.items() if row["workflow_id"] == workflow_id),
@@ -154,8 +154,8 @@ def _members(txn: Unit, workflow_id: str) -> Iterable[tuple[int, Member]]:
     return ((job_id, _member(txn, workflow, job_id)) for job_id in ids)
 
 
-def _member(txn: Unit, workflow: Workflow, job_id: int) -> Member:
-    row = txn.rows.get(job_id) or txn.view.open.get(job_id)
+def _member(txn: Transaction, workflow: Workflow, job_id: int) -> Member:
+    row = txn.rows.get(job_id) or txn.indexes.open.get(job_id)
     if row is None:
         return Member(job_id=job_id, name=workflow.names[job_id], state=workflow.states[job_id])
     is_held = row["state"] == "held"
@@ -168,17 +168,18 @@ def _member(txn: Unit, workflow: Workflow, job_id: int) -> Member:
     )
 
 
-def _settle_dependents(txn: Unit, workflow_id: str, finished_name: str) -> Settlement:
+def _settle_dependents(txn: Transaction, workflow_id: str, finished_name: str) -> Settlement:
     """Return which direct dependents of a finished workflow member to release or doom.
 
     Only those jobs and their dependencies are read, so a large batch settles in linear time. The caller
     repeats this for each doomed job.
     """
-    workflow = txn.view.workflows.get(workflow_id)
+    workflow = txn.indexes.workflows.get(workflow_id)
     if workflow is None:
         return Settlement()
     waiting = (
-        txn.rows.get(job_id) or txn.view.open[job_id] for job_id in workflow.dependents.get(finished_name, ())
+        txn.rows.get(job_id) or txn.indexes.open[job_id]
+        for job_id in workflow.dependents.get(finished_name, ())
     )
     held = [
         row for row in waiting if row["state"] == "held" and _may_settle(txn, workflow, row, finished_name)
@@ -196,13 +197,13 @@ def _settle_dependents(txn: Unit, workflow_id: str, finished_name: str) -> Settl
     )
 
 
-def _may_settle(txn: Unit, workflow: Workflow, held: Row, finished_name: str) -> bool:
+def _may_settle(txn: Transaction, workflow: Workflow, held: Row, finished_name: str) -> bool:
     """Return whether a finished dependency could release or doom a held job.
 
     While another dependency is unfinished, the job can only be doomed, so the rest needn't be read.
     """
     newest = workflow.newest.get(finished_name)
-    state = None if newest is None else txn.state_of(newest)
+    state = None if newest is None else txn.get_state(newest)
     if state in ("failed", "cancelled") and state not in held["wf_ignore"]:
         return True
     last = workflow.open_deps.get(held["id"])
@@ -216,13 +217,13 @@ def _may_settle(txn: Unit, workflow: Workflow, held: Row, finished_name: str) ->
     return False
 
 
-def _is_open(txn: Unit, workflow: Workflow, name: str) -> bool:
+def _is_open(txn: Transaction, workflow: Workflow, name: str) -> bool:
     newest = workflow.newest.get(name)
-    state = None if newest is None else txn.state_of(newest)
+    state = None if newest is None else txn.get_state(newest)
     return state is not None and not is_terminal(state)
 
 
-def _apply(txn: Unit, settlement: Settlement) -> Sequence[int]:
+def _apply(txn: Transaction, settlement: Settlement) -> Sequence[int]:
     for job_id in settlement.releases:
         change(txn, txn.get(job_id), transition.release())
     for job_id in settlement.dooms:

@@ -1,4 +1,4 @@
--- recent_ends · belay_jobs_prune_idx
+-- recent_outcomes · belay_jobs_prune_idx
 -- unprepared
 -- Count recently succeeded and failed jobs by queue and time slot. If the row limit is reached, the slots
 -- cover only the period for which both counts are complete, and earlier jobs get slot -1.

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Final, Literal, TypeAlias
 
 from . import event_v1, event_v2, extension
-from .errors import refuse
+from .errors import journal_error
 from .event_v1 import JobEvent
 from .event_v2 import EventV2, decode_event_v2, encode_event_v2
 from .extension import Extension, decode_extension, encode_extension
-from .limits import READING, ValueLimits
+from .limits import READ_LIMITS, ValueLimits
 from .mutation import decode_mutation, encode_mutation
 from .snapshot import Job, decode_snapshot, encode_snapshot
 
-Place: TypeAlias = Literal["base", "tail"]
+Section: TypeAlias = Literal["base", "tail"]
 Payload: TypeAlias = Job | JobEvent | EventV2 | Extension
 
 BASE_PAIRS: Final = frozenset({(7, 1), (10, 2), (12, 2), (13, 2), (129, 1), (130, 1)})
@@ -26,7 +26,7 @@ _EXTENSIONS: Final = frozenset(extension.CLASSES.values())
 
 
 def decode_payload(
-    record_type: int, schema: int, payload: bytes, place: Place, limits: ValueLimits = READING
+    record_type: int, schema: int, payload: bytes, section: Section, limits: ValueLimits = READ_LIMITS
 ) -> Payload:
     """Decode the payload of a record from a base or tail segment.
 
@@ -34,12 +34,12 @@ def decode_payload(
         UnsupportedFormat: The type and schema are unknown, or not allowed in that kind of segment.
         CorruptRecord: The payload is invalid.
     """
-    if place == "tail" and record_type == 8 and schema == 1:
+    if section == "tail" and record_type == 8 and schema == 1:
         return decode_mutation(payload, limits)
     if schema not in _SCHEMAS:
-        raise refuse("unsupported_semantics", "payload_schema", record_type, schema)
-    if (record_type, schema) not in (BASE_PAIRS if place == "base" else TAIL_PAIRS):
-        raise refuse("unsupported_semantics", "record_profile", record_type, schema, place)
+        raise journal_error("unsupported_semantics", "payload_schema", record_type, schema)
+    if (record_type, schema) not in (BASE_PAIRS if section == "base" else TAIL_PAIRS):
+        raise journal_error("unsupported_semantics", "record_profile", record_type, schema, section)
     if schema == 2:
         return decode_event_v2(record_type, schema, payload, limits)
     if record_type == 7:

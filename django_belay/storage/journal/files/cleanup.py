@@ -5,38 +5,38 @@ from __future__ import annotations
 import stat
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.segment import segment_id_of
+from django_belay.storage.journal.format.segment import parse_segment_name
 
 from . import disk, layout
-from .authority import Authority, read_metadata
 from .disk import Directory
+from .generations import Generation, read_metadata
 
 
-def reclaim_predecessor(root: Directory, authority: Authority) -> bool:
+def remove_previous_generation(root: Directory, generation: Generation) -> bool:
     """Delete the generation that the current one replaced, and return whether it is gone.
 
     A failure is harmless, because deletion resumes the next time the store is opened.
     """
-    source = authority.manifest.source_epoch_id
-    if source is None or source == authority.current.epoch_id:
+    source = generation.manifest.source_epoch_id
+    if source is None or source == generation.current.epoch_id:
         return True
     name = layout.epoch_name(source)
     try:
-        info = disk.entry_stat(authority.epochs, name)
+        info = disk.entry_stat(generation.epochs, name)
         if info is None:
             return True
-        if read_metadata(root, layout.CURRENT) != authority.current_bytes:
+        if read_metadata(root, layout.CURRENT) != generation.current_bytes:
             return False
         if not stat.S_ISDIR(info.st_mode):
             return False
-        epoch = disk.open_directory(name, within=authority.epochs)
+        epoch = disk.open_directory(name, within=generation.epochs)
         try:
             if not _remove_contents(epoch):
                 return False
         finally:
             epoch.close()
-        disk.rmdir(authority.epochs, name, "reclaim.epoch.rmdir")
-        disk.fsync_dir(authority.epochs, "reclaim.epochs.fsync_dir")
+        disk.rmdir(generation.epochs, name, "reclaim.epoch.rmdir")
+        disk.fsync_dir(generation.epochs, "reclaim.epochs.fsync_dir")
     except (OSError, JournalError):
         return False
     return True
@@ -68,7 +68,7 @@ def _remove_contents(epoch: Directory) -> bool:
 def _remove_segments(segments: Directory) -> bool:
     names = layout.list_names(segments)
     for name in names:
-        if segment_id_of(name) is None or not disk.is_single_file(disk.entry_stat(segments, name)):
+        if parse_segment_name(name) is None or not disk.is_single_file(disk.entry_stat(segments, name)):
             return False
     for name in names:
         disk.unlink(segments, name, "reclaim.segment.unlink")

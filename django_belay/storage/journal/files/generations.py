@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from django_belay.exceptions import JournalError
-from django_belay.storage.journal.format.errors import located, refuse
+from django_belay.storage.journal.format.errors import journal_error, with_location
 from django_belay.storage.journal.format.limits import MAX_MANIFEST_BYTES
 from django_belay.storage.journal.format.manifest import Manifest, decode_manifest
 from django_belay.storage.journal.format.metadata import (
@@ -33,7 +33,7 @@ LIMITS: Final = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Authority:
+class Generation:
     """The metadata and open directories of the generation that CURRENT points to."""
 
     store_id: bytes
@@ -51,14 +51,14 @@ class Authority:
             directory.close()
 
 
-def read_authority(root: Directory) -> Authority:
+def open_generation(root: Directory) -> Generation:
     """Open the current generation, checking that STORE-V2, CURRENT and MANIFEST are consistent."""
     marker_bytes = read_metadata(root, layout.MARKER)
     current_bytes = read_metadata(root, layout.CURRENT)
     store_id = _decode(decode_marker, marker_bytes, root.child(layout.MARKER))
     current = _decode(decode_current, current_bytes, root.child(layout.CURRENT))
     if current.store_id != store_id:
-        raise refuse("physical_corruption", "store_id_mismatch", path=root.child(layout.CURRENT))
+        raise journal_error("physical_corruption", "store_id_mismatch", path=root.child(layout.CURRENT))
     epochs = _open(layout.EPOCHS, root)
     try:
         epoch = _open(layout.epoch_name(current.epoch_id), epochs)
@@ -72,21 +72,21 @@ def read_authority(root: Directory) -> Authority:
         raise
 
 
-def recheck_authority(root: Directory, authority: Authority) -> None:
+def recheck_generation(root: Directory, generation: Generation) -> None:
     """Raise JournalError if STORE-V2, CURRENT or the generation's directories have been replaced."""
     if (read_metadata(root, layout.MARKER), read_metadata(root, layout.CURRENT)) != (
-        authority.marker_bytes,
-        authority.current_bytes,
+        generation.marker_bytes,
+        generation.current_bytes,
     ):
-        raise refuse("changed_view", "authority_changed", path=root.path)
-    name = layout.epoch_name(authority.current.epoch_id)
+        raise journal_error("changed_view", "authority_changed", path=root.path)
+    name = layout.epoch_name(generation.current.epoch_id)
     unchanged = (
-        disk.same_entry(root, layout.EPOCHS, authority.epochs.fd)
-        and disk.same_entry(authority.epochs, name, authority.epoch.fd)
-        and disk.same_entry(authority.epoch, layout.SEGMENTS, authority.segments.fd)
+        disk.is_same_entry(root, layout.EPOCHS, generation.epochs.fd)
+        and disk.is_same_entry(generation.epochs, name, generation.epoch.fd)
+        and disk.is_same_entry(generation.epoch, layout.SEGMENTS, generation.segments.fd)
     )
     if not unchanged:
-        raise refuse("changed_view", "path_or_extent_changed", path=authority.epoch.path)
+        raise journal_error("changed_view", "path_or_extent_changed", path=generation.epoch.path)
 
 
 def read_metadata(directory: Directory, name: str) -> bytes:
@@ -97,14 +97,14 @@ def read_metadata(directory: Directory, name: str) -> bytes:
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.ELOOP, errno.EISDIR, errno.ENXIO):
             raise disk.io_error(error, path) from error
-        raise refuse("physical_corruption", "metadata_missing_or_invalid", path=path) from error
+        raise journal_error("physical_corruption", "metadata_missing_or_invalid", path=path) from error
     try:
         info = os.fstat(file.fd)
         if not disk.is_single_file(info) or not 0 < info.st_size <= LIMITS[name]:
-            raise refuse("physical_corruption", "metadata_missing_or_invalid", info.st_size, path=path)
+            raise journal_error("physical_corruption", "metadata_missing_or_invalid", info.st_size, path=path)
         data = disk.read_exactly(file.fd, 0, info.st_size + 1)
         if len(data) != info.st_size:
-            raise refuse("io", "changed_file_or_short_read", path=path)
+            raise journal_error("io", "changed_file_or_short_read", path=path)
         return data
     except OSError as error:
         raise disk.io_error(error, path) from error
@@ -114,18 +114,18 @@ def read_metadata(directory: Directory, name: str) -> bytes:
 
 def _read_epoch(
     epochs: Directory, epoch: Directory, current: Current, current_bytes: bytes, marker_bytes: bytes
-) -> Authority:
+) -> Generation:
     layout.check_epoch(epoch)
     path = epoch.child(layout.MANIFEST)
     manifest_bytes = read_metadata(epoch, layout.MANIFEST)
     manifest = _decode(decode_manifest, manifest_bytes, path)
     if manifest.store_id != current.store_id:
-        raise refuse("physical_corruption", "store_id_mismatch", path=path)
+        raise journal_error("physical_corruption", "store_id_mismatch", path=path)
     if manifest.epoch_id != current.epoch_id:
-        raise refuse("physical_corruption", "epoch_mismatch", path=path)
+        raise journal_error("physical_corruption", "epoch_mismatch", path=path)
     if hashlib.sha256(manifest_bytes).digest() != current.manifest_sha256:
-        raise refuse("physical_corruption", "manifest_digest", path=path)
-    return Authority(
+        raise journal_error("physical_corruption", "manifest_digest", path=path)
+    return Generation(
         store_id=current.store_id,
         current=current,
         current_bytes=current_bytes,
@@ -142,7 +142,7 @@ def _decode(decode: Callable[[bytes], T], data: bytes, path: str) -> T:
     try:
         return decode(data)
     except JournalError as error:
-        raise located(error, path=path) from None
+        raise with_location(error, path=path) from None
 
 
 def _open(name: str, within: Directory) -> Directory:

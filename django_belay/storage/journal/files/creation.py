@@ -7,21 +7,21 @@ import os
 import re
 from typing import Final
 
-from django_belay.storage.journal.format.errors import refuse
-from django_belay.storage.journal.format.manifest import Retention, encode_manifest, first_manifest
+from django_belay.storage.journal.format.errors import journal_error
+from django_belay.storage.journal.format.manifest import Retention, encode_manifest, make_initial_manifest
 from django_belay.storage.journal.format.metadata import Current, encode_current, encode_marker
 from django_belay.storage.journal.format.segment import SegmentHeader, encode_header, segment_name
 
 from . import disk, layout
 from .disk import Directory
-from .filesystem import Durability, check_place
+from .filesystem import Durability, check_store_path
 from .ownership import Ownership, create_lock
 from .recovery import recover
 
 _LEFTOVER: Final = re.compile(r"\.tay-(?:v2-marker|current)-[0-9a-f]{32}\.tmp")
 
 
-def initialise(
+def create_store(
     path: str,
     *,
     now_ms: int,
@@ -44,12 +44,12 @@ def initialise(
             created store is never completed, so delete its directory and try again.
     """
     path = os.path.abspath(path)
-    store_id = store_id or layout.draw_id()
-    epoch_id = epoch_id or layout.draw_id()
+    store_id = store_id or layout.generate_id()
+    epoch_id = epoch_id or layout.generate_id()
     manifest = encode_manifest(
-        first_manifest(store_id=store_id, epoch_id=epoch_id, captured_at=now_ms, retention=retention)
+        make_initial_manifest(store_id=store_id, epoch_id=epoch_id, captured_at=now_ms, retention=retention)
     )
-    check_place(path, durability, validated=validated_filesystem)
+    check_store_path(path, durability, validated=validated_filesystem)
     try:
         root = make_root(path, use_empty=use_empty)
     except OSError as error:
@@ -102,8 +102,8 @@ def publish_current(root: Directory, current: Current, *, point: str, replacing:
         else:
             disk.rename_new(root, stage, layout.CURRENT, f"{point}.rename")
         disk.fsync_dir(root, f"{point}.fsync_dir")
-        if not disk.same_entry(root, layout.CURRENT, file.fd):
-            raise refuse("changed_view", "authority_changed", path=root.child(layout.CURRENT))
+        if not disk.is_same_entry(root, layout.CURRENT, file.fd):
+            raise journal_error("changed_view", "authority_changed", path=root.child(layout.CURRENT))
     finally:
         file.close()
 
@@ -177,4 +177,4 @@ def _check_empty(root: Directory, *, use_empty: bool) -> None:
     """Require ``use_empty`` and an empty directory, ignoring leftover lock and temporary files."""
     names = [name for name in layout.list_names(root) if not _LEFTOVER.fullmatch(name)]
     if not use_empty or any(name != layout.LOCK for name in names):
-        raise refuse("argument", "already_initialized", path=root.path)
+        raise journal_error("argument", "already_initialized", path=root.path)
