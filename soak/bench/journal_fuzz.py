@@ -20,7 +20,7 @@ import atheris  # type: ignore[import-not-found, unused-ignore]
 with atheris.instrument_imports(include=["django_belay.storage.journal"]):
     from django_belay.exceptions import JournalError
     from django_belay.storage.journal.files.catalog import decode_catalog
-    from django_belay.storage.journal.format.event_v1 import decode_event_v1, encode_event_v1
+    from django_belay.storage.journal.format.event_v1 import decode_event_v1
     from django_belay.storage.journal.format.manifest import decode_manifest, encode_manifest
     from django_belay.storage.journal.format.metadata import (
         append_crc,
@@ -35,9 +35,10 @@ with atheris.instrument_imports(include=["django_belay.storage.journal"]):
         decode_payload,
         encode_payload,
     )
-    from django_belay.storage.journal.format.record import IncompleteRecord, decode_record, encode_record
+    from django_belay.storage.journal.format.record import IncompleteRecord, decode_record
     from django_belay.storage.journal.format.scan import SegmentScan
     from django_belay.storage.journal.format.value import decode_value, encode_value
+    from tests.unit.journal.helpers import encode_event_v1, encode_record
 
 PAIRS = [("base", *pair) for pair in sorted(BASE_PAIRS)] + [("tail", *pair) for pair in sorted(TAIL_PAIRS)]
 MEMORY_BASE, MEMORY_FACTOR = 2_000_000, 400
