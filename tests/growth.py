@@ -1,13 +1,13 @@
-"""How the time that some work takes grows with its input: says the same on a fast machine and on a slow one."""
+"""Detect quadratic running time from a ratio of CPU times, independently of the machine's speed."""
 
 import time
 from collections.abc import Callable
 
-SMALL, LARGE = 1_000, 8_000  # parts; what looks a bounded piece back is no longer quadratic here
+SMALL, LARGE = 1_000, 8_000
 
 
 def grows_linearly(work: Callable[[int], object]) -> bool:
-    """Whether `work(size)` takes time in proportion to its size; a quadratic one takes 64 times as long, not 8."""
+    """Return whether ``work(size)`` is roughly linear. Quadratic work takes 64 times as long, not 8."""
     small = min(_seconds(work, SMALL) for _ in range(5))
     return min(_seconds(work, LARGE) for _ in range(2)) < 3 * small * LARGE / SMALL
 

@@ -17,7 +17,7 @@ TIME_ZONE = "Europe/Berlin"  # not UTC, so that a missing conversion shows
 LANGUAGE_CODE = "en"
 ROOT_URLCONF = "tests.urls"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-# Settings come before pytest's options; the variable tells xdist's processes and the workers.
+# Settings are loaded before pytest parses its options. Subprocesses inherit the variable.
 if "--belay-storage=journal" in sys.argv:
     os.environ["BELAY_TEST_STORAGE"] = "journal"
 DATABASES: dict[str, dict[str, object]] = {
@@ -39,8 +39,8 @@ if os.environ.get("BELAY_TEST_STORAGE") == "journal":
     BELAY["STORAGE"] = {
         "BACKEND": "django_belay.storage.journal",
         "OPTIONS": {
-            # Never made: tests have a journal of their own, or name one.
-            "directory": os.path.join(tempfile.gettempdir(), "belay-tests-of-nobody"),
+            # Never created: each test uses a temporary journal.
+            "directory": os.path.join(tempfile.gettempdir(), "belay-tests-unused"),
             "durability": "write",
             "validated_filesystem": True,
         },
@@ -77,9 +77,9 @@ TEMPLATES = [
         },
     }
 ]
-# A hash that costs nothing: the tests log in often.
+# A fast hasher, because the tests log in often.
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
-# Django 5.2 has its tasks from a package.
+# Django 5.2 needs the django-tasks backport.
 if django.VERSION >= (6, 0) or importlib.util.find_spec("django_tasks"):
     TASKS = {
         "default": {

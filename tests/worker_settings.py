@@ -1,4 +1,4 @@
-"""Settings of worker processes that tests start; what differs comes from the environment."""
+"""Settings for the workers that tests start. Each test passes its options in the environment."""
 
 import json
 import os
@@ -6,7 +6,7 @@ import os
 from django_belay.databases import with_belay_index
 from tests.settings import *  # noqa: F403
 
-# A fifth of what a worker needs to start, and these tests start hundreds.
+# Workers start faster without the admin.
 INSTALLED_APPS = [app for app in INSTALLED_APPS if app != "django.contrib.admin"]  # noqa: F405
 
 DATABASES = {"default": json.loads(os.environ["BELAY_TEST_WORKER_DATABASE"])}

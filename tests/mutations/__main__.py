@@ -1,7 +1,6 @@
-"""``python -m tests.mutations``: does a test fail when a protection is taken away?
+"""``python -m tests.mutations [NAME ...]``: check that a test fails when a safeguard is removed.
 
-Each protection is removed from a copy of the project, and the test that guards it is run there. Ends with 1
-where one passes all the same. Arguments choose protections by a part of their names.
+Each mutation is applied to a copy of the project. Arguments select mutations by part of their name.
 """
 
 from __future__ import annotations
@@ -16,15 +15,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.mutations.protections import PROTECTIONS, Protection
+from tests.prerequisites import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 COPIED = ("django_belay", "example_project", "soak", "tests", "docs", "pyproject.toml", "README.md")
-#: pytest's codes for "passed" and "some failed": anything else is no verdict.
+#: pytest's exit codes. Any other code means that the test did not run.
 PASSED, FAILED = 0, 1
 
 
 def copy_project(target: Path) -> None:
-    """What the tests need, without the history and the environment."""
     for name in COPIED:
         source = ROOT / name
         if source.is_dir():
@@ -34,14 +32,14 @@ def copy_project(target: Path) -> None:
 
 
 def run_without(protection: Protection) -> tuple[int, str]:
-    """pytest's exit code and its last lines, with the protection gone."""
+    """Run the protection's test on mutated code, and return pytest's exit code and last lines."""
     with tempfile.TemporaryDirectory(prefix="belay-mutation-", dir="/var/tmp") as name:
         root = Path(name)
         copy_project(root)
         file = root / "django_belay" / protection.file
         text = file.read_text()
         if text.count(protection.text) != 1:
-            return -1, f"{protection.file} holds {text.count(protection.text)} times {protection.text!r}"
+            return -1, f"{protection.file} must contain {protection.text!r} exactly once."
         file.write_text(text.replace(protection.text, protection.without))
         command = [sys.executable, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", protection.test]
         environment = {**os.environ, "PYTHONPATH": str(root)}
@@ -50,20 +48,18 @@ def run_without(protection: Protection) -> tuple[int, str]:
 
 
 def main(wanted: list[str]) -> int:
-    chosen = [one for one in PROTECTIONS if not wanted or any(part in one.name for part in wanted)]
+    chosen = [item for item in PROTECTIONS if not wanted or any(part in item.name for part in wanted)]
     if not chosen:
-        sys.exit(
-            f"no protection is named like {' or '.join(wanted)}; tests/mutations/protections.py has them"
-        )
+        sys.exit(f"No protection matches {' or '.join(wanted)}. See tests/mutations/protections.py.")
     missed = []
     began = time.monotonic()
     with ThreadPoolExecutor(3) as pool:
-        for protection, (code, said) in zip(chosen, pool.map(run_without, chosen), strict=True):
-            word = {FAILED: "noticed", PASSED: "NOT NOTICED"}.get(code, f"no verdict ({code})")
-            line = f"{word}: without {protection.name}: {protection.test}"
+        for protection, (code, output) in zip(chosen, pool.map(run_without, chosen), strict=True):
+            result = {FAILED: "detected", PASSED: "NOT DETECTED"}.get(code, f"not run ({code})")
+            line = f"{result}: without {protection.name}: {protection.test}"
             print(line, flush=True)
             if code != FAILED:
-                missed.append(f"{line}\n{said}")
+                missed.append(f"{line}\n{output}")
     print(f"{time.monotonic() - began:.0f} s")
     print(f"{len(chosen) - len(missed)} passed, {len(missed)} failed", *missed, sep="\n")
     return 1 if missed else 0

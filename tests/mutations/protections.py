@@ -1,4 +1,4 @@
-"""The protections that jobs rely on, each with an edit that takes it away and a test that must fail then."""
+"""Safeguards in the package, each with an edit that removes it and a test that must then fail."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True)
 class Protection:
-    """One of them.
+    """A safeguard and the mutation that removes it.
 
     Attributes:
-        file: In ``django_belay/``.
-        text: What stands there, once.
-        without: What stands there when the protection is gone.
-        test: The test that notices.
+        file: A path relative to ``django_belay/``.
+        text: Source code that occurs exactly once in the file.
+        without: The replacement for ``text``.
+        test: The ID of the test that must fail.
     """
 
     name: str
@@ -35,49 +35,49 @@ PROTECTIONS: Final = (
         "tests/behaviour/storage/test_ack.py::test_7_the_attempt_fences_of_its_own",
     ),
     Protection(
-        "claim-round fence (rule 15)",
+        "claim-round fence",
         "contract/fence.py",
         " and leased_by == fence.leased_by",
         "",
         "tests/behaviour/storage/test_ack.py::test_15_a_resent_park_does_not_hit_the_next_run_of_the_same_attempt[postgres]",
     ),
     Protection(
-        "claim-round fence on the journal (rule 15)",
+        "claim-round fence on the journal",
         "contract/fence.py",
         " and leased_by == fence.leased_by",
         "",
         "tests/behaviour/storage/test_ack.py::test_15_a_resent_park_does_not_hit_the_next_run_of_the_same_attempt[journal]",
     ),
     Protection(
-        "scope locks (§7, rule 23)",
+        "scope locks (§7)",
         f"{_SQL}/lock_advisory.sql",
         "count(pg_advisory_xact_lock(k.hash))",
         "count(k.hash)",
         "tests/behaviour/postgres/test_locks_taken.py::test_23_a_park_waits_for_every_scope_that_it_reads_and_finds_what_was_delivered",
     ),
     Protection(
-        "lock order (rule 19)",
+        "lock order",
         f"{_SQL}/lock_rows.sql",
         "ORDER BY j.id FOR NO KEY UPDATE",
         "ORDER BY j.id DESC FOR NO KEY UPDATE",
         "tests/behaviour/postgres/test_locks_taken.py::test_19_rows_are_locked_by_id_whatever_they_are_locked_for",
     ),
     Protection(
-        "group-ack fallback (rule 21)",
+        "group-ack fallback",
         "storage/postgres/grouping.py",
         "elif len(group) == 1:\n                failures[group[0]] = error",
         "elif True:\n                failures.update(dict.fromkeys(group, error))",
         "tests/behaviour/storage/test_ack.py::test_21_when_a_group_fails_its_members_are_sent_one_by_one",
     ),
     Protection(
-        "supervisor renewal (rule 16)",
+        "supervisor renewal",
         "engine/supervisor/renewal.py",
         "for start in range(0, len(held), BATCH):",
         "for start in ():",
         "tests/integration/worker/test_lifecycle.py::test_busy_interpreter_does_not_lose_its_lease",
     ),
     Protection(
-        "prune guard (rule 36)",
+        "prune guard",
         f"{_SQL}/find_prunable.sql",
         "WHERE p.id = page.parent_id",
         "WHERE false AND p.id = page.parent_id",
@@ -91,7 +91,7 @@ PROTECTIONS: Final = (
         "tests/crash/test_power_cut.py::test_append_and_rotation",
     ),
     Protection(
-        "scribe (mapping page)",
+        "separate session for the writer process",
         "storage/journal/files/writer.py",
         "start_new_session=True",
         "start_new_session=False",
@@ -105,14 +105,14 @@ PROTECTIONS: Final = (
         "tests/behaviour/storage/test_retry.py::test_8_6_a_member_with_deps_is_held_again_until_they_allow[postgres]",
     ),
     Protection(
-        "the look before a park (§7)",
+        "signal check before parking (§7)",
         "contract/outcome.py",
         "case Awaiting() if signal_present:",
         "case Awaiting() if False:",
         "tests/model/test_parks.py::test_7_no_signal_is_lost",
     ),
     Protection(
-        "a request to cancel outlives the run (rule 22)",
+        "cancellation request outlives the attempt",
         "contract/outcome.py",
         "if cancel_requested and isinstance",
         "if False and isinstance",
@@ -126,9 +126,9 @@ PROTECTIONS: Final = (
         "tests/model/test_workflows.py::test_8_3_what_the_members_did_decides_not_their_order",
     ),
     Protection(
-        "budget looked at before a step (§8.2)",
+        "budget check before a step (§8.2)",
         "engine/context/steps.py",
-        "if standing.over_budget:",
+        "if status.over_budget:",
         "if False:",
         "tests/behaviour/engine/test_steps.py::test_a_crash_after_the_crossing_step_executes_no_further_one",
     ),

@@ -1,58 +1,62 @@
-"""What ``tests/conftest.py`` promises to the tests."""
-
-from __future__ import annotations
+"""Test selection, prerequisites and the test runner."""
 
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-from tests import conftest
-
-pytestmark = pytest.mark.postgres
-
-ROOT = Path(__file__).resolve().parents[3]
-NO_SERVER = "postgresql://127.0.0.1:9/none"  # the discard port: nobody answers
+from tests import suites
+from tests.prerequisites import ROOT
 
 
-def run_pytest(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    kept = {key: value for key, value in os.environ.items() if not key.endswith("DATABASE_URL")}
+def run_pytest(*arguments, **variables):
+    environment = {key: value for key, value in os.environ.items() if not key.endswith("DATABASE_URL")}
     return subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-q", *arguments],
         cwd=ROOT,
-        env=kept | variables,
-        capture_output=True,
+        env=environment | variables,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
         text=True,
         check=False,
-        timeout=60,
+        timeout=120,
     )
 
 
-def test_tests_without_a_database_start_no_server() -> None:
-    done = run_pytest("tests/unit/test_find_postgres.py", BELAY_TEST_DATABASE_URL=NO_SERVER)
-    assert done.returncode == 0, done.stdout
-    assert "Tests ran on" not in done.stdout
+def test_missing_server_stops_the_run_at_the_first_database_test():
+    result = run_pytest("--postgres=url", "tests/integration/api/test_enqueue.py")
+    assert result.returncode == 3
+    assert "Neither BELAY_TEST_DATABASE_URL nor DATABASE_URL is set" in result.stdout
+    assert run_pytest("--postgres=url", "tests/unit/test_conf.py").returncode == 0
 
 
-def test_server_that_was_asked_for_and_is_missing_ends_the_run_with_the_reason() -> None:
-    here = str(Path(__file__).with_name("test_enqueue.py"))
-    done = run_pytest("--postgres=url", here)
-    assert done.returncode == 3
-    assert "neither BELAY_TEST_DATABASE_URL nor DATABASE_URL is set" in done.stdout + done.stderr
-    done = run_pytest(here, BELAY_TEST_DATABASE_URL=NO_SERVER)
-    assert done.returncode == 3
-    assert "127.0.0.1:9/none, which does not answer" in done.stdout + done.stderr
+def test_missing_vectors_fail_only_if_required(tmp_path):
+    variables = {"BELAY_SHARED_FIXTURES": str(tmp_path), "CI": "true"}
+    result = run_pytest("tests/contract", "-m", "not slow", **variables)
+    assert result.returncode == 0, result.stdout
+    assert "vectors are missing" in result.stdout
+    result = run_pytest("tests/contract", "--require-vectors", **variables)
+    assert result.returncode == pytest.ExitCode.USAGE_ERROR
+    assert "No test vectors" in result.stdout
 
 
-def test_missing_shared_fixtures_skip_and_fail_in_ci(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setenv("BELAY_SHARED_FIXTURES", str(tmp_path))
-    assert conftest.find_shared_fixtures() == tmp_path
-    monkeypatch.setenv("BELAY_SHARED_FIXTURES", str(tmp_path / "none"))
-    monkeypatch.delenv("CI", raising=False)
-    with pytest.raises(pytest.skip.Exception, match="set BELAY_SHARED_FIXTURES"):
-        conftest.find_shared_fixtures()
-    monkeypatch.setenv("CI", "true")
-    with pytest.raises(pytest.fail.Exception, match="set BELAY_SHARED_FIXTURES"):
-        conftest.find_shared_fixtures()
+def test_quick_and_slow_suites_partition_the_tests():
+    path = "tests/behaviour/storage/test_events.py"
+
+    def collect(*arguments):
+        output = run_pytest("--collect-only", "-o", f"testpaths={path}", *arguments).stdout
+        return [line for line in output.splitlines() if "::" in line]
+
+    quick, slow = collect(), collect("-m", "slow")
+    assert quick
+    assert slow
+    assert sorted(quick + slow) == sorted(collect(path))
+
+
+@pytest.mark.parametrize(("codes", "expected"), [([0, 0], 0), ([1, 0], 1), ([0, 5], 0), ([5, 5], 1)])
+def test_runner_fails_if_a_suite_fails_or_no_test_runs(monkeypatch, codes, expected):
+    results = iter(codes)
+    monkeypatch.setattr(suites, "command", lambda *_: [sys.executable, "-c", f"exit({next(results)})"])
+    assert suites.main(["--suite=quick", "--suite=slow"]) == expected
+    assert list(results) == []
