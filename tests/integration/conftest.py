@@ -1,4 +1,4 @@
-"""Real workers for the tests of this folder."""
+"""Fixtures that start real worker processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is in the storage, whichever it is: read through the client."""
+"""Job lookups that go through the client, so they work on either storage backend."""
 
 from __future__ import annotations
 
@@ -10,20 +10,18 @@ from django_belay.contract.job import Job
 
 
 def rows(**where: Any) -> list[Job]:
-    """The jobs that fit, oldest first; keywords are those of ``client.list_jobs``."""
+    """Return the jobs that match the ``client.list_jobs`` filters, oldest first."""
     return [handle.job for handle in client.list_jobs(**where, limit=10_000)][::-1]
 
 
 def get_row(job_id: int) -> Job:
-    """One job."""
     return client.get_row(job_id)
 
 
 def count(**where: Any) -> int:
-    """How many jobs fit."""
     return len(rows(**where))
 
 
-def is_at(found: datetime | None, wanted: datetime) -> bool:
-    """Whether an instant is that one, as far as a storage that counts milliseconds can tell."""
-    return found is not None and abs(found - wanted) <= timedelta(milliseconds=1)
+def is_at(actual: datetime | None, expected: datetime) -> bool:
+    """Compare two timestamps to within a millisecond, which is the journal's precision."""
+    return actual is not None and abs(actual - expected) <= timedelta(milliseconds=1)

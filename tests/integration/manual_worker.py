@@ -1,4 +1,4 @@
-"""A worker by hand: claims and ends jobs over the client's own connection."""
+"""Claim and ack jobs on the client's connection, without running them."""
 
 from __future__ import annotations
 
@@ -13,31 +13,30 @@ from django_belay.storage.base import Ack, AckResult, ClaimRound, Demand, Storag
 
 
 def storage() -> Storage:
-    """The storage over this thread's Django connection."""
+    """Return the storage backend that the client uses in this thread."""
     return storage_for_client().storage
 
 
 def claim(queue: str = "default", *, take: int = 10, now: datetime | None = None) -> list[Job]:
-    """Claim jobs of a queue."""
     at = now or timezone.now()
     round_ = ClaimRound(leased_by="tests:1:1", lease_until=at + timedelta(seconds=30))
     return storage().claim(round_, demands=[Demand(queue=queue, take=take)], now=at).jobs
 
 
 def end(job: Job, outcome: Outcome) -> AckResult:
-    """End a claimed job."""
+    """Record the outcome of a claimed job."""
     return storage().ack(Ack(lease=Lease.from_job(job), outcome=outcome), now=timezone.now())
 
 
 def run(outcome: Outcome, queue: str = "default") -> Job:
-    """Claim the next job and end it so."""
+    """Claim the next job and ack it with ``outcome``."""
     (job,) = claim(queue, take=1)
     end(job, outcome)
     return job
 
 
 def park(name: str, queue: str = "default") -> Job:
-    """Claim the next job and park it on a signal of its own scope."""
+    """Claim the next job and park it until it receives the signal ``name``."""
     (job,) = claim(queue, take=1)
     scope = f"job:{job.id}"
     end(job, Awaiting(scope=scope, name=name, read_scopes=(scope,)))

@@ -1,4 +1,4 @@
-"""Real worker processes on the tests' database, and waiting for what they do."""
+"""Helpers that start real workers on the test database and wait for their effects."""
 
 from __future__ import annotations
 
@@ -20,10 +20,9 @@ from django.test import override_settings
 from django_belay.db import temporary_journal
 from django_belay.exceptions import Unavailable
 from django_belay.storage.journal.rpc.directory import JournalDirectory
+from tests.prerequisites import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
-
-#: Cadences short enough for tests; a lease must outlast a busy machine's hiccups.
+#: Short intervals for tests. The lease is long enough to survive pauses on a busy machine.
 FAST = {
     "QUEUES": {"work": 20},
     "LEASE_TTL": 2,
@@ -36,19 +35,22 @@ FAST = {
 
 
 def eventually(condition: Callable[[], Any], *, timeout_s: float = 60.0, what: object = "") -> Any:
-    """The first truthy answer; fails the test when none comes in time."""
+    """Poll ``condition`` and return its first truthy result.
+
+    On timeout, the failure message includes ``what``, or its result if it is callable.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
-        if answer := condition():
-            return answer
+        if result := condition():
+            return result
         if time.monotonic() > deadline:
-            said = what() if callable(what) else what
-            raise AssertionError(f"not within {timeout_s:g} s: {said or condition}")
-        time.sleep(0.02)  # polls other processes: there is nothing to be woken by
+            description = what() if callable(what) else what
+            raise AssertionError(f"Timed out after {timeout_s:g} s waiting for {description or condition}")
+        time.sleep(0.02)
 
 
 class Site:
-    """The directory that jobs and tests share."""
+    """A directory of files through which a test communicates with its jobs."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -61,7 +63,7 @@ class Site:
         (self.path / f"{name}.go").touch()
 
     def started(self, name: str, count: int = 1) -> list[str]:
-        """Wait until so many runs have said that they started."""
+        """Wait until ``<name>.started`` has at least ``count`` lines, and return them."""
         return eventually(
             lambda: lines if len(lines := self.lines(f"{name}.started")) >= count else None,
             what=f"{count} starts of {name}",
@@ -69,11 +71,11 @@ class Site:
 
 
 class Worker:
-    """A ``manage.py belay_worker``, or what else starts one, of its own process group.
+    """A worker command that runs in its own process group.
 
     Args:
-        path: The directory of its log, which it shares with the test.
-        arguments: Of the interpreter.
+        path: The ``Site`` directory, which also holds the worker's log.
+        arguments: Command-line arguments for the Python interpreter.
     """
 
     def __init__(self, path: Path, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
@@ -98,13 +100,20 @@ class Worker:
     def log(self) -> str:
         return self.log_path.read_text(errors="replace")
 
-    def await_log(self, text: str, *, count: int = 1, timeout_s: float = 30.0) -> None:
-        eventually(
-            lambda: self.log.count(text) >= count, timeout_s=timeout_s, what=f"{text!r} in\n{self.log}"
-        )
+    def await_log(self, text: str, *, count: int = 1, timeout_s: float = 60.0) -> None:
+        """Wait until ``text`` has been logged ``count`` times. Fail at once if the worker exits first."""
+
+        def is_logged() -> bool:
+            exit_code = self.process.poll()  # before reading, so that the last lines are not missed
+            if self.log.count(text) >= count:
+                return True
+            assert exit_code is None, f"Worker exited with {exit_code} before logging {text!r}:\n{self.log}"
+            return False
+
+        eventually(is_logged, timeout_s=timeout_s, what=lambda: f"{text!r} in:\n{self.log}")
 
     def children(self) -> list[int]:
-        """Process ids of the children, as the log names them."""
+        """Return the IDs of the supervisor's child processes."""
         import psutil
 
         return [child.pid for child in psutil.Process(self.process.pid).children()]
@@ -113,7 +122,7 @@ class Worker:
         self.process.send_signal(signal.SIGTERM)
 
     def kill_all(self) -> None:
-        """kill -9 for the whole group, as a machine's power switch would."""
+        """Send SIGKILL to the whole process group."""
         os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait(timeout=10)
 
@@ -121,28 +130,30 @@ class Worker:
         return self.process.wait(timeout=timeout_s)
 
     def end(self) -> None:
-        """Leave nothing of the group running."""
+        """Kill any processes that remain in the group."""
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait(timeout=10)
 
 
 def reach_tests(options: Mapping[str, Any], database: Mapping[str, Any] | None = None) -> dict[str, str]:
-    """What in the environment of another process makes it work on the tests' database."""
+    """Return the environment variables that point a subprocess at the test database."""
     return {
         "DJANGO_SETTINGS_MODULE": "tests.worker_settings",
-        "BELAY_TEST_WORKER_DATABASE": json.dumps(_kept(database or connections["default"].settings_dict)),
+        "BELAY_TEST_WORKER_DATABASE": json.dumps(
+            _connection_settings(database or connections["default"].settings_dict)
+        ),
         "BELAY_TEST_WORKER_OPTIONS": json.dumps({**FAST, **options}),
     }
 
 
-KEPT = (
+DATABASE_KEYS = (
     "ENGINE", "NAME", "HOST", "PORT", "USER", "PASSWORD", "OPTIONS", "CONN_MAX_AGE", "CONN_HEALTH_CHECKS",
 )  # fmt: skip
 
 
-def _kept(settings: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: settings[key] for key in KEPT}
+def _connection_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: settings[key] for key in DATABASE_KEYS}
 
 
 StartWorker = Callable[..., Worker]
@@ -150,9 +161,9 @@ StartWorker = Callable[..., Worker]
 
 @contextmanager
 def worker_site(path: Path) -> Iterator[tuple[Site, StartWorker]]:
-    """A shared directory and a way to start workers, all of which are ended.
+    """Yield a ``Site`` and a function that starts workers, and kill those workers on exit.
 
-    On the journal they share a store there, with whoever owns it.
+    On the journal backend, the test and its workers share a journal under ``path``.
     """
     site = Site(path)
     workers: list[Worker] = []
@@ -179,7 +190,7 @@ def worker_site(path: Path) -> Iterator[tuple[Site, StartWorker]]:
 
 @contextmanager
 def journal_site(path: Path) -> Iterator[dict[str, Any]]:
-    """The settings of a journal for this process and others; none where the tests run on PostgreSQL."""
+    """Use a journal under ``path`` and yield its settings for subprocesses. Yield ``{}`` on PostgreSQL."""
     belay = settings.BELAY
     if "STORAGE" not in belay:
         yield {}
@@ -197,13 +208,13 @@ def journal_site(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def owner_pid(directory: Path) -> int | None:
-    """Who serves a journal; ``None`` for nobody."""
+    """Return the journal owner's process ID, or ``None`` if there is no owner."""
     return JournalDirectory(directory).find_owner()
 
 
 def end_owner(directory: Path) -> None:
-    """End who serves a journal, if somebody still does."""
+    """Stop the journal owner, if there is one."""
     with suppress(ProcessLookupError, Unavailable):
         if (pid := owner_pid(directory)) is not None:
             os.kill(pid, signal.SIGTERM)
-            eventually(lambda: not JournalDirectory(directory).has_owner(), what=f"the end of owner {pid}")
+            eventually(lambda: not JournalDirectory(directory).has_owner(), what=f"owner {pid} to exit")
