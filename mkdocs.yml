@@ -76,6 +76,7 @@ plugins:
             filters: ["!^_"]
             inherited_members: true
             members_order: source
+            merge_init_into_class: true
             separate_signature: true
             show_bases: false
             show_root_heading: true

@@ -259,23 +259,23 @@ class Job(ReadOnlyModel):
         return to_dollars(self.spent_usd_micros)
 
     def retry(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
-        """Run a failed or cancelled job again; see :func:`django_belay.client.retry`."""
+        """Run a failed or cancelled job again; see ``django_belay.client.retry()``."""
         return control.retry(self.pk, join=join)
 
     def cancel(
         self, reason: str = "", *, tree: bool = False, join: bool = False
     ) -> Controlled | Deferred[Controlled]:
-        """Cancel the job; see :func:`django_belay.client.cancel`."""
+        """Cancel the job; see ``django_belay.client.cancel()``."""
         return control.cancel(self.pk, reason=reason, tree=tree, join=join)
 
     def signal(
         self, name: str, payload: JSON = None, *, join: bool = False
     ) -> list[int] | Deferred[list[int]]:
-        """Send a signal to the job; see :func:`django_belay.client.signal`."""
+        """Send a signal to the job; see ``django_belay.client.signal()``."""
         return control.signal(self.pk, name, payload, join=join)
 
     def steer(self, payload: JSON, *, join: bool = False) -> list[int] | Deferred[list[int]]:
-        """Send a steering payload to the job; see :func:`django_belay.client.steer`."""
+        """Send a steering payload to the job; see ``django_belay.client.steer()``."""
         return control.steer(self.pk, payload, join=join)
 
     # Templates must not call these.
