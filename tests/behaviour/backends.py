@@ -1,4 +1,4 @@
-"""Worlds for histories: PostgreSQL, the journal, and the journal with a new owner before each operation."""
+"""Create empty storage backends for the backend comparison tests."""
 
 from __future__ import annotations
 
@@ -24,18 +24,39 @@ from django_belay.testing.clock import SimClock
 from tests.behaviour.comparison import Side, World
 from tests.behaviour.recovering import RecoveringStore
 
-#: Above what any payload holds, so that an id is known in a text.
+#: Larger than any number in a payload, so that job IDs can be recognized inside strings.
 FIRST_ID = 900_000_000
 
 
+def clear_tables(connection: psycopg.Connection) -> None:
+    """Empty every table except ``belay_meta``.
+
+    ``TRUNCATE`` recreates each index and is much slower than ``DELETE`` on a small table. Use it only if dead
+    rows or a stale row estimate could affect query plans.
+    """
+    tables = connection.execute(
+        r"SELECT relname, reltuples >= 0 OR pg_relation_size(oid) > 32768 FROM pg_class WHERE relkind = 'r'"
+        r" AND relname LIKE 'belay\_%' AND relname <> 'belay_meta' AND pg_table_is_visible(oid)"
+    ).fetchall()
+    # The lock waits for any transaction that the previous test left running.
+    statements = (
+        sql.SQL("TRUNCATE {0} CASCADE" if truncate else "LOCK {0}; DELETE FROM {0}").format(
+            sql.Identifier(name)
+        )
+        for name, truncate in tables
+    )
+    connection.execute(sql.SQL("; ").join(statements))
+
+
 class Worlds:
-    """Makes worlds with empty storages, one after the other.
+    """A factory for sets of empty storage backends. Only one set can be in use at a time.
 
     Args:
-        connection: To a migrated database that is nobody else's, in autocommit.
-        session: A pool on the same database.
-        root: A directory for journals.
-        recovering: Whether the recovering journal takes part; it costs as much as the other two.
+        connection: An autocommit connection to a dedicated, migrated database.
+        session: A pool for the same database.
+        root: The directory in which to create journals.
+        recovering: Whether to include a journal that is reopened before each operation. This takes as long
+            as the other two backends together.
     """
 
     def __init__(
@@ -52,30 +73,30 @@ class Worlds:
     def make(self) -> World:
         self.made += 1
         clock = SimClock()
-        self._empty()
+        self._reset_database()
         postgres: Storage = PostgresStore(self._session, poke=PokePolicy(mode="off"))
-        journal = self._journal(clock)
+        journal = self._create_and_open_journal(clock)
         sides = [Side("postgres", postgres, lambda: postgres), Side("journal", journal, lambda: journal)]
         if self._recovering:
-            path = self._new_store()
+            path = self._create_journal()
             recovering = RecoveringStore(lambda: self._open(path, clock))
             self._stores.append(recovering)
             sides.append(Side("recovering", recovering, lambda: recovering.owner))
         return World(sides, clock)
 
     def end(self, world: World) -> None:
-        """Close what the world's storages hold."""
+        """Close the journals and delete their files."""
         while self._stores:
             self._stores.pop().close()
         for path in self._root.iterdir():
             shutil.rmtree(path)
 
-    def _journal(self, clock: SimClock) -> Storage:
-        store = self._open(self._new_store(), clock)
+    def _create_and_open_journal(self, clock: SimClock) -> Storage:
+        store = self._open(self._create_journal(), clock)
         self._stores.append(store)
         return store
 
-    def _new_store(self) -> str:
+    def _create_journal(self) -> str:
         path = str(self._root / f"store-{next(self._numbers)}")
         create_store(path, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
         return path
@@ -84,14 +105,8 @@ class Worlds:
         options = JournalOptions(durability="write", validated_filesystem=True, writer="inline")
         return JournalStore(open_journal(path, options), now=clock.now())
 
-    def _empty(self) -> None:
-        rows = self._connection.execute(
-            r"SELECT relname FROM pg_class WHERE relkind = 'r' AND relname LIKE 'belay\_%'"
-            r" AND relname <> 'belay_meta' AND pg_table_is_visible(oid)"
-        ).fetchall()
-        verb = "TRUNCATE {}" if self.made % 50 == 1 else "DELETE FROM {}"
-        for (name,) in rows:
-            self._connection.execute(sql.SQL(verb).format(sql.Identifier(name)))
+    def _reset_database(self) -> None:
+        clear_tables(self._connection)
         self._connection.execute(
             "SELECT setval(pg_get_serial_sequence('belay_jobs', 'id'), %s, false)", (FIRST_ID,)
         )
@@ -99,7 +114,7 @@ class Worlds:
 
 @contextmanager
 def worlds(params: Mapping[str, str], root: Path, *, recovering: bool = True) -> Iterator[Worlds]:
-    """Worlds on a database that is there and empty; it is migrated."""
+    """Migrate an existing, empty database and yield a factory that uses it."""
     root.mkdir(exist_ok=True)
     session = PoolSession(params, PoolOptions(size=2))
     try:

@@ -1,11 +1,12 @@
-"""What every test of a Storage's promises may use: ``store``, once for each adapter, and ``clock``.
+"""Fixtures for storage tests. A test that uses ``store`` runs once per storage backend.
 
-PostgreSQL tests run on a database of their own, reached by a pool like a worker's, so that
-real concurrent connections can be used; nothing here goes through Django.
+PostgreSQL tests bypass Django. They reach a dedicated database through the worker's connection pool, so they
+can use concurrent connections.
 """
 
 from __future__ import annotations
 
+import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -13,7 +14,6 @@ from typing import Any
 
 import psycopg
 import pytest
-from psycopg import sql
 
 from django_belay.contract.notification import PokePolicy
 from django_belay.engine.clock import SystemClock
@@ -29,6 +29,7 @@ from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from django_belay.testing.postgres import PostgresServer
 from soak.database import fresh_database
+from tests.behaviour.backends import clear_tables
 from tests.behaviour.recovering import RecoveringStore
 from tests.behaviour.rpc_server import served
 from tests.behaviour.supervised import MakeChild, Supervised
@@ -40,41 +41,52 @@ def clock() -> SimClock:
     return SimClock()
 
 
-# What a test asks for that only PostgreSQL has: rows to spoil, locks to hold, plans to read.
-POSTGRES_ALONE = frozenset({"behaviour_params", "connection", "make_postgres_store", "postgres_server"})
+# Tests that request one of these fixtures run only on PostgreSQL.
+POSTGRES_ONLY_FIXTURES = frozenset(
+    {"behaviour_params", "connection", "make_postgres_store", "postgres_server"}
+)
 
 
-# What needs one owner for the whole test: threads that work beside it, or what it holds in memory.
-OWNER_ALONE = frozenset({"make_child", "one_owner"})
+# Tests that request one of these fixtures skip the "recovering" store, which keeps reopening the journal.
+SINGLE_OWNER_FIXTURES = frozenset({"make_child", "one_owner"})
 
 
 @pytest.fixture
 def one_owner() -> None:
-    """Asked for by tests that a new owner each time would make endless, and by those of what an owner keeps
-    in memory: a pruned job's bytes go by compaction alone."""
+    """Skip the "recovering" store, for tests that would be too slow on it or that rely on in-memory state.
+
+    For example, a pruned job stays on disk until compaction, so it reappears when the journal is reopened.
+    """
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run every test of ``store`` on each storage that has what it asks for."""
+    """Parametrize ``store`` with every backend that supports the test's other fixtures."""
     if "store" in metafunc.fixturenames:
-        asked = set(metafunc.definition.fixturenames)
-        storages = ["postgres"] if POSTGRES_ALONE & asked else ["postgres", "journal", "remote"]
-        if "journal" in storages and not OWNER_ALONE & asked:
+        requested = set(metafunc.definition.fixturenames)
+        storages = ["postgres"] if POSTGRES_ONLY_FIXTURES & requested else ["postgres", "journal", "remote"]
+        if "journal" in storages and not SINGLE_OWNER_FIXTURES & requested:
             storages.append("recovering")
         metafunc.parametrize("store", storages, indirect=True)
 
 
 @pytest.fixture
 def store(request: pytest.FixtureRequest) -> Storage:
-    """A storage with empty tables."""
+    """An empty storage backend."""
     return request.getfixturevalue(f"{request.param}_store")
 
 
-@pytest.fixture
-def own_journal(tmp_path: Path, clock: SimClock) -> Callable[[], JournalStore]:
-    """Opens one journal anew each time; its owner is this process."""
-    root = str(tmp_path / "store")
+@pytest.fixture(scope="session")
+def journal_template(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """An empty journal to copy, because creating a journal waits for several disk syncs."""
+    root = str(tmp_path_factory.mktemp("template") / "store")
     create_store(root, now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
+    return root
+
+
+@pytest.fixture
+def own_journal(journal_template: str, tmp_path: Path, clock: SimClock) -> Callable[[], JournalStore]:
+    """A function that opens the test's journal, with this process as the journal owner."""
+    root = shutil.copytree(journal_template, str(tmp_path / "store"))
     options = JournalOptions(durability="write", validated_filesystem=True, writer="inline")
     return lambda: JournalStore(open_journal(root, options), now=clock.now())
 
@@ -95,7 +107,7 @@ def recovering_store(own_journal: Callable[[], JournalStore]) -> Iterator[Recove
 
 @pytest.fixture
 def remote_store(own_journal: Callable[[], JournalStore]) -> Iterator[RemoteStore]:
-    """The journal through its owner's socket; a path of its own, for a socket's may hold 108 bytes."""
+    """The journal accessed over RPC. ``tmp_path`` can exceed the 108-byte limit on socket paths."""
     with (
         tempfile.TemporaryDirectory(prefix="belay-") as directory,
         served(own_journal(), Path(directory) / "s") as store,
@@ -103,13 +115,10 @@ def remote_store(own_journal: Callable[[], JournalStore]) -> Iterator[RemoteStor
         yield store
 
 
-# -- a worker's child ---------------------------------------------------------------
-
-
 @pytest.fixture
 def make_child(store: Storage) -> Iterator[MakeChild]:
-    """Makes children whose kind ``k`` is the given function; keywords are worker options."""
-    made: list[Supervised] = []
+    """A factory for in-process workers that run ``function`` as kind ``k``. Keywords are worker options."""
+    workers: list[Supervised] = []
 
     def make(
         function: Callable[..., Any],
@@ -121,20 +130,17 @@ def make_child(store: Storage) -> Iterator[MakeChild]:
         clock: Any = SystemClock()
         bench = Workbench(store, clock, **{"busy_poll_s": 0.01, "idle_poll_s": 0.05, **options})
         bench.define(function, **definition or {})
-        made.append(Supervised(bench, once=once))
-        return made[-1]
+        workers.append(Supervised(bench, once=once))
+        return workers[-1]
 
     yield make
-    for one in made:
-        one.stop()
-
-
-# -- PostgreSQL -------------------------------------------------------------------
+    for worker in workers:
+        worker.stop()
 
 
 @pytest.fixture(scope="session")
 def behaviour_params(postgres_server: PostgresServer) -> Iterator[dict[str, str]]:
-    """psycopg's parameters of a migrated database that belongs to these tests alone."""
+    """The psycopg parameters of a migrated database dedicated to these tests."""
     with fresh_database(postgres_server, "belay_behaviour") as database:
         with psycopg.connect(database.dsn, autocommit=True) as connection:
             schema.migrate(connection)
@@ -143,27 +149,44 @@ def behaviour_params(postgres_server: PostgresServer) -> Iterator[dict[str, str]
 
 @pytest.fixture
 def connection(behaviour_params: dict[str, str]) -> Iterator[psycopg.Connection[Any]]:
-    """A connection beside the store's, in autocommit, to look at rows and to spoil them."""
+    """An autocommit connection outside the store's pool, for inspecting and modifying rows directly."""
     with psycopg.connect(**behaviour_params, autocommit=True) as connection:
         yield connection
 
 
+@pytest.fixture(scope="session")
+def clear_database(behaviour_params: dict[str, str]) -> Iterator[Callable[[], None]]:
+    """A function that empties the tables over one shared connection, because connecting is slow."""
+
+    def connect() -> psycopg.Connection[Any]:
+        connection = psycopg.connect(**behaviour_params, autocommit=True)
+        connection.execute("SET lock_timeout = '20s'")
+        return connection
+
+    def clear() -> None:
+        nonlocal connection
+        try:
+            connection.execute("SELECT")
+        except psycopg.Error:  # A test restarted the server or terminated its sessions.
+            connection.close()
+            connection = connect()
+        clear_tables(connection)
+
+    connection = connect()
+    yield clear
+    connection.close()
+
+
 @pytest.fixture
-def empty_tables(connection: psycopg.Connection[Any]) -> None:
-    rows = connection.execute(
-        r"SELECT relname FROM pg_class WHERE relkind = 'r' AND relname LIKE 'belay\_%'"
-        r" AND relname <> 'belay_meta' AND pg_table_is_visible(oid)"
-    ).fetchall()
-    tables = sql.SQL(", ").join(sql.Identifier(name) for (name,) in rows)
-    connection.execute("SET lock_timeout = '20s'")
-    connection.execute(sql.SQL("TRUNCATE {}").format(tables))
+def empty_tables(clear_database: Callable[[], None]) -> None:
+    clear_database()
 
 
 @pytest.fixture
 def make_postgres_store(
     behaviour_params: dict[str, str], empty_tables: None
 ) -> Iterator[Callable[..., PostgresStore]]:
-    """Makes stores with a pool each; options are those of ``PoolOptions``."""
+    """A factory for stores that each have their own pool. Keywords are passed to ``PoolOptions``."""
     sessions: list[PoolSession] = []
 
     def make(*, poke: PokePolicy | None = None, **options: Any) -> PostgresStore:
