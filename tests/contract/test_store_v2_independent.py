@@ -1,4 +1,4 @@
-"""A reader that shares no code with the package agrees with what the package writes."""
+"""Check stores written by the package with a reader that shares no code with it."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ from django_belay.storage.journal.state.store_state import StoreState
 from tests.unit.journal import reference_codec
 from tests.unit.journal.history import History
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=16_384, reserve_bytes=0)
 SCALARS = (
     "state", "attempt", "next_attempt", "revision", "cycle", "execution", "inserted_at", "attempted_at",
@@ -27,7 +29,7 @@ SCALARS = (
 )  # fmt: skip
 
 
-def ours(journal: Journal) -> dict[str, Any]:
+def dump_journal(journal: Journal) -> dict[str, Any]:
     state = journal.state
     jobs = {}
     for job_id in state.jobs:
@@ -55,24 +57,24 @@ def ours(journal: Journal) -> dict[str, Any]:
     position = journal.tail.planned
     return {
         "jobs": jobs, "results": results, "schedules": schedules,
-        "extended": {job_id: whole_row(state, job_id) for job_id in state.extended},
+        "extended": {job_id: load_row(state, job_id) for job_id in state.extended},
         "tables": {name: rows for name, rows in state.tables.items() if rows},
         "next_sequence": position.next_sequence, "next_order": state.next_order,
     }  # fmt: skip
 
 
-def whole_row(state: StoreState, job_id: bytes) -> tuple[int, dict[str, Any]]:
+def load_row(state: StoreState, job_id: bytes) -> tuple[int, dict[str, Any]]:
     job = state.find_row(job_id)
     assert job is not None
     return job.revision, job.row
 
 
-class Mixed:
-    """A history of the contract's records with the project's own among them."""
+class MixedHistory:
+    """A generator of random core records interleaved with extension records."""
 
     def __init__(self, seed: int) -> None:
         self.core = History(seed=seed)
-        self.rng = random.Random(seed + 1_000)  # not the ids that the core draws
+        self.rng = random.Random(seed + 1_000)  # Avoid generating the same job IDs as self.core.
         self.number = 0
 
     def draw(self, state: StoreState) -> list[Payload]:
@@ -90,7 +92,7 @@ class Mixed:
         return [Frame(mark="begin", operation=name), operation, Frame(mark=mark, operation=name)]
 
     def _promote(self, state: StoreState) -> list[Payload]:
-        """A core job of any state, its result with it, becomes an extended one and is changed at once."""
+        """Return records that promote a random core job to an extended job and then update it."""
         job = state.find_job(self.rng.choice(self.core.ids))
         if job is None:
             return [self._operation(state)]
@@ -108,8 +110,8 @@ class Mixed:
         else:
             job_id = self.rng.choice(sorted(state.extended))
             name = self.rng.choice(["ready", "running", "succeeded", "failed"])
-            ended = self.core.now if name in ("succeeded", "failed") else None
-            change = {"state": name, "finished_at": ended, "note": self.number, "order": None}
+            finished_at = self.core.now if name in ("succeeded", "failed") else None
+            change = {"state": name, "finished_at": finished_at, "note": self.number, "order": None}
             revision = state.extended[job_id].revision + self.rng.randrange(1, 3)
             jobs[job_id.hex()] = None if self.rng.random() < 0.05 else {"revision": revision, "set": change}
         table = self.rng.choice(["steps", "signals", "queues", "ids"])
@@ -122,43 +124,43 @@ class Mixed:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_reader_agrees_on_the_projects_own_records(seed: int, tmp_path: Path) -> None:
+def test_reference_reader_agrees_on_extension_records(seed: int, tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "store"
     create_store(str(root), now_ms=1, retention=INFINITY, durability="write")
-    mixed = Mixed(seed)
+    mixed = MixedHistory(seed)
     for generation in range(3):
         with open_journal(str(root), OPTIONS) as journal:
             for _ in range(500):
                 journal.submit(mixed.draw(journal.state))
             journal.flush()
             assert journal.tail.written.segment_id > 5
-            want = ours(journal)
-        assert len(want["extended"]) > 20
-        assert len(want["tables"]) == 4
-        assert reference_codec.read_store(root) == want
+            expected = dump_journal(journal)
+        assert len(expected["extended"]) > 20
+        assert len(expected["tables"]) == 4
+        assert reference_codec.read_store(root) == expected
         if generation == 2:
             break
         with open_journal(str(root), OPTIONS) as journal:
             hour = Retention(unit="hours", amount=1)
             later = mixed.core.now + 3_000_000
 
-            def pace(done: int, journal: Journal = journal) -> None:
+            def throttle(done: int, journal: Journal = journal) -> None:
                 journal.submit(mixed.draw(journal.state))
 
             compact(
                 journal,
                 now_ms=mixed.core.now if generation else later,
                 retention=INFINITY if generation else hour,
-                throttle=pace if generation else None,
+                throttle=throttle if generation else None,
             )
         with open_journal(str(root), OPTIONS) as journal:
-            want = ours(journal)
-        assert reference_codec.read_store(root) == want
-        mixed.core.ids = [job_id for job_id in mixed.core.ids if job_id in want["jobs"]]
+            expected = dump_journal(journal)
+        assert reference_codec.read_store(root) == expected
+        mixed.core.ids = [job_id for job_id in mixed.core.ids if job_id in expected["jobs"]]
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_reader_agrees_over_a_long_history(seed: int, tmp_path: Path) -> None:
+def test_reference_reader_agrees_on_core_records(seed: int, tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "store"
     create_store(str(root), now_ms=1, retention=INFINITY, durability="write")
     history = History(seed=seed)
@@ -168,16 +170,16 @@ def test_reader_agrees_over_a_long_history(seed: int, tmp_path: Path) -> None:
                 journal.submit([history.draw(journal.state)])
             journal.flush()
             assert journal.tail.written.segment_id > 5
-            want = ours(journal)
-        assert reference_codec.read_store(root) == want
+            expected = dump_journal(journal)
+        assert reference_codec.read_store(root) == expected
         if generation == 2:
             break
         with open_journal(str(root), OPTIONS) as journal:
             retention = INFINITY if generation else Retention(unit="hours", amount=1)
             now = history.now if generation else history.now + 3_000_000
             compact(journal, now_ms=now, retention=retention, offline=generation == 1)
-        # The members of a schedule are cut to open jobs by the base; read them back.
+        # The new base lists only each schedule's unfinished jobs, so reload the state from disk.
         with open_journal(str(root), OPTIONS) as journal:
-            want = ours(journal)
-        assert reference_codec.read_store(root) == want
-        history.ids = [job_id for job_id in history.ids if job_id in want["jobs"]]
+            expected = dump_journal(journal)
+        assert reference_codec.read_store(root) == expected
+        history.ids = [job_id for job_id in history.ids if job_id in expected["jobs"]]

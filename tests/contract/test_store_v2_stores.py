@@ -1,4 +1,4 @@
-"""The shared whole stores: each opens with the state it says, or is refused as it says."""
+"""Open each store in the published vectors and check its expected state or error."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from django_belay.storage.journal.files.ownership import acquire
 from django_belay.storage.journal.files.recovery import RecoveredStore, recover
 from django_belay.storage.journal.format.manifest import INFINITY
 
-from .test_store_v2_vectors import by_id, load
+from .test_store_v2_vectors import load, make_params
 
 STORES = load("stores.json")
 REFERENCE = load("reference-stores.json")
@@ -40,18 +40,18 @@ def open_store(root: Path, **options: Any) -> RecoveredStore:
         return recover(ownership, **options)
 
 
-@pytest.mark.parametrize("keep", [True, False], ids=["whole", "packed"])
-@pytest.mark.parametrize("case", by_id([*STORES, *REFERENCE]))
-def test_shared_store(case: dict[str, Any], keep: bool, tmp_path: Path) -> None:
+@pytest.mark.parametrize("keep", [True, False], ids=["in memory", "packed"])
+@pytest.mark.parametrize("case", make_params([*STORES, *REFERENCE]))
+def test_store_vector(case: dict[str, Any], keep: bool, tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "store"
     before = write_store(case, root)
     expect = case["expect"]
     if expect["outcome"] == "refuse":
         with pytest.raises(JournalError) as caught:
-            open_store(root, keep_whole=keep)
+            open_store(root, keep_in_memory=keep)
         assert caught.value.refusal in expect["reasons"]
     else:
-        recovered = open_store(root, keep_whole=keep)
+        recovered = open_store(root, keep_in_memory=keep)
         check_accepted(recovered, expect)
         recovered.close()
     assert read_tree(root) == before
@@ -70,8 +70,7 @@ def check_accepted(recovered: RecoveredStore, expect: dict[str, Any]) -> None:
         assert set(recovered.state.jobs) == {bytes.fromhex(job_id) for job_id in expect["job_states"]}
 
 
-def test_base_is_byte_for_byte_the_references(tmp_path: Path) -> None:
-    """The same history, compacted at rest here and by the reference, gives the same base."""
+def test_compacted_base_matches_reference_implementation(tmp_path: Path) -> None:
     cases = {case["id"]: case for case in REFERENCE}
     root = Path(os.path.realpath(tmp_path)) / "store"
     write_store(cases["lifecycles"], root)
@@ -79,22 +78,22 @@ def test_base_is_byte_for_byte_the_references(tmp_path: Path) -> None:
     with open_journal(str(root), options) as journal:
         compact(journal, now_ms=1_790_000_100_000, retention=INFINITY, offline=True)
         segments = Path(journal.recovered.generation.segments.path)
-        ours = (segments / "00000000000000000001.tay").read_bytes()
+        actual = (segments / "00000000000000000001.tay").read_bytes()
     files = cases["compacted-infinity"]["files"]
-    theirs = bytes.fromhex(next(data for path, data in files.items() if path.endswith("0001.tay")))
-    assert ours[44:-64] == theirs[44:-64]
+    expected = bytes.fromhex(next(data for path, data in files.items() if path.endswith("0001.tay")))
+    assert actual[44:-64] == expected[44:-64]
     assert recovered_jobs(root) == set(cases["compacted-infinity"]["expect"]["job_states"])
 
 
 def recovered_jobs(root: Path) -> set[str]:
     recovered = open_store(root)
-    found = {job_id.hex() for job_id in recovered.state.jobs}
+    job_ids = {job_id.hex() for job_id in recovered.state.jobs}
     recovered.close()
-    return found
+    return job_ids
 
 
-@pytest.mark.parametrize("case", by_id(REFERENCE))
-def test_activation_adds_and_removes_exactly_what_the_reference_does(
+@pytest.mark.parametrize("case", make_params(REFERENCE))
+def test_activation_changes_same_files_as_reference_implementation(
     case: dict[str, Any], tmp_path: Path
 ) -> None:
     root = Path(os.path.realpath(tmp_path)) / "store"
@@ -103,11 +102,13 @@ def test_activation_adds_and_removes_exactly_what_the_reference_does(
     after = read_tree(root)
     activation = case["expect"]["activation"]
     removed = {path for path in before if path not in after}
-    assert removed == {path for path in before if any(under(path, gone) for gone in activation["removed"])}
+    assert removed == {
+        path for path in before if any(is_under(path, prefix) for prefix in activation["removed"])
+    }
     added = {path: data.hex() for path, data in after.items() if path not in before}
     assert added == activation["added"]
     assert all(after[path] == before[path] for path in after if path in before)
 
 
-def under(path: str, gone: str) -> bool:
-    return path == gone or path.startswith(gone.rstrip("/") + "/")
+def is_under(path: str, prefix: str) -> bool:
+    return path == prefix or path.startswith(prefix.rstrip("/") + "/")

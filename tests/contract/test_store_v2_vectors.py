@@ -1,10 +1,9 @@
-"""The shared Store-v2 vectors, each by its name."""
+"""Test the journal's codecs against the published Store v2 vectors."""
 
 from __future__ import annotations
 
 import hashlib
 import json
-import os
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,47 +22,32 @@ from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.segment import check_continuity
 from django_belay.storage.journal.format.snapshot import decode_snapshot, encode_snapshot
 from django_belay.storage.journal.format.value import decode_value, encode_value
+from tests.prerequisites import vectors
 from tests.unit.journal.helpers import decode_legacy_marker, encode_event_v1, encode_record
 
-
-def find_fixtures() -> Path | None:
-    """The shared vectors, from the environment or beside the repository."""
-    named = os.environ.get("BELAY_SHARED_FIXTURES")
-    root = Path(named) if named else Path(__file__).resolve().parents[3] / "shared" / "fixtures"
-    folder = root / "store-v2"
-    return folder if folder.is_dir() else None
-
-
-FIXTURES = find_fixtures()
-if FIXTURES is None and not os.environ.get("CI"):
-    pytest.skip(
-        "the shared Store-v2 vectors are not here: set BELAY_SHARED_FIXTURES, or put them in "
-        "../shared/fixtures; in CI they are required",
-        allow_module_level=True,
-    )
-assert FIXTURES is not None, "CI is set, so the shared Store-v2 vectors must be there"
+VECTOR_DIR = vectors("store-v2")
 
 
 def load(name: str) -> list[dict[str, Any]]:
-    cases: list[dict[str, Any]] = json.loads((FIXTURES / name).read_text())  # type: ignore[operator]
+    cases: list[dict[str, Any]] = json.loads((VECTOR_DIR / name).read_text())
     return cases
 
 
-def by_id(cases: list[dict[str, Any]]) -> list[Any]:
+def make_params(cases: list[dict[str, Any]]) -> list[Any]:
     return [pytest.param(case, id=case["id"]) for case in cases]
 
 
 def event_bytes(name: str) -> bytes:
-    return bytes.fromhex("".join((FIXTURES / "events/v1" / f"{name}.hex").read_text().split()))  # type: ignore[operator]
+    return bytes.fromhex("".join((VECTOR_DIR / "events/v1" / f"{name}.hex").read_text().split()))
 
 
-def labelled(name: str, separator: str | None) -> dict[str, bytes]:
-    lines = (FIXTURES / name).read_text().split("\n")  # type: ignore[operator]
+def load_labeled(name: str, separator: str | None) -> dict[str, bytes]:
+    lines = (VECTOR_DIR / name).read_text().split("\n")
     pairs = (line.split(separator, 1) for line in lines if line.strip())
     return {label.strip(): bytes.fromhex("".join(body.split())) for label, body in pairs}
 
 
-@pytest.mark.parametrize("case", by_id(load("record-v1.json")))
+@pytest.mark.parametrize("case", make_params(load("record-v1.json")))
 def test_record_vector(case: dict[str, Any]) -> None:
     data, expect = bytes.fromhex(case["hex"]), case["expect"]
     if expect["outcome"] == "refuse":
@@ -73,21 +57,21 @@ def test_record_vector(case: dict[str, Any]) -> None:
         assert list(caught.value.details) == expect["args"]
         assert caught.value.kind.startswith("unsupported") == (expect["class"] == "unsupported")
         return
-    found = decode_record(data)
+    decoded = decode_record(data)
     if expect["outcome"] == "incomplete":
-        assert isinstance(found, IncompleteRecord)
+        assert isinstance(decoded, IncompleteRecord)
         for name in set(expect) - {"outcome"}:
-            assert str(getattr(found, name)) == str(expect[name]), name
+            assert str(getattr(decoded, name)) == str(expect[name]), name
         return
-    assert isinstance(found, DecodedRecord)
-    record = found.record
+    assert isinstance(decoded, DecodedRecord)
+    record = decoded.record
     assert (record.format_version, record.record_type, record.flags, record.payload_schema) == (
         expect["format_version"], expect["record_type"], expect["flags"], expect["payload_schema"],
     )  # fmt: skip
     assert record.sequence == int(expect["sequence"])
     assert record.payload.hex() == expect["payload_hex"]
-    assert bytes(found.remainder).hex() == expect["remainder_hex"]
-    assert encode_record(record) == data[: found.size]
+    assert bytes(decoded.remainder).hex() == expect["remainder_hex"]
+    assert encode_record(record) == data[: decoded.size]
 
 
 SEGMENTS = load("segment-v1.json")
@@ -107,18 +91,18 @@ def scan_hex(hex_bytes: str, context: dict[str, Any]) -> SegmentScan:
     return scan
 
 
-@pytest.mark.parametrize("case", by_id([case for case in SEGMENTS if "context" in case]))
+@pytest.mark.parametrize("case", make_params([case for case in SEGMENTS if "context" in case]))
 def test_segment_vector(case: dict[str, Any]) -> None:
     expect = case["expect"]
     if expect["outcome"] == "accept":
         summary = scan_hex(case["hex"], case["context"]).summary
         assert summary is not None
-        got = {
+        actual = {
             "state": summary.state, "segment_id": summary.segment_id, "bytes": summary.size,
             "first_sequence": summary.first_sequence, "record_count": summary.record_count,
             "last_sequence": summary.last_sequence,
         }  # fmt: skip
-        assert got == {key: expect[key] for key in got}
+        assert actual == {key: expect[key] for key in actual}
         return
     with pytest.raises(JournalError) as caught:
         scan_hex(case["hex"], case["context"])
@@ -129,13 +113,13 @@ def test_segment_vector(case: dict[str, Any]) -> None:
     assert list(caught.value.details[: len(reason)]) == reason
 
 
-@pytest.mark.parametrize("case", by_id([case for case in SEGMENTS if "files" in case]))
+@pytest.mark.parametrize("case", make_params([case for case in SEGMENTS if "files" in case]))
 def test_segment_topology_vector(case: dict[str, Any]) -> None:
     store = bytes.fromhex("00112233445566778899aabbccddeeff").hex()
     summaries = []
     for number, hex_bytes in enumerate(case["files"].values(), start=1):
-        highest = number == len(case["files"])
-        context = {"expect_id": number, "store_id": store, "highest": highest}
+        is_last = number == len(case["files"])
+        context = {"expect_id": number, "store_id": store, "highest": is_last}
         summary = scan_hex(hex_bytes, context).summary
         assert summary is not None
         summaries.append((summary.segment_id, summary.first_sequence, summary.record_count))
@@ -147,7 +131,7 @@ def test_segment_topology_vector(case: dict[str, Any]) -> None:
     assert [caught.value.refusal, *caught.value.details] == case["expect"]["reason"]
 
 
-@pytest.mark.parametrize("case", by_id([case for case in SEGMENTS if case["id"].startswith("legacy")]))
+@pytest.mark.parametrize("case", make_params([case for case in SEGMENTS if case["id"].startswith("legacy")]))
 def test_legacy_marker_vector(case: dict[str, Any]) -> None:
     data = bytes.fromhex(case["hex"])
     if case["expect"]["outcome"] == "legacy":
@@ -158,8 +142,8 @@ def test_legacy_marker_vector(case: dict[str, Any]) -> None:
     assert caught.value.refusal == case["expect"]["reason"]
 
 
-def test_event_vectors_are_the_published_ones() -> None:
-    sums = (FIXTURES / "events/v1/SHA256SUMS").read_text().split("\n")  # type: ignore[operator]
+def test_event_vectors_match_published_checksums() -> None:
+    sums = (VECTOR_DIR / "events/v1/SHA256SUMS").read_text().split("\n")
     for digest, name in (line.split() for line in sums if line.strip()):
         data = event_bytes(Path(name.lstrip("*")).stem)
         assert hashlib.sha256(data).hexdigest() == digest, name
@@ -167,7 +151,7 @@ def test_event_vectors_are_the_published_ones() -> None:
 
 VALUES = ("00", "01", "02", "03", "04", "05", "06", "08", "09", "11", "12", "14", "15", "16", "17", "19",
           "20", "21", "22", "23")  # fmt: skip
-MEANINGS: dict[str, Any] = {
+EXPECTED_VALUES: dict[str, Any] = {
     "V00": None, "V01": False, "V02": True, "V03": -(2**63), "V04": -1, "V05": 0, "V06": 2**63 - 1,
     "V08": 2**64 - 1, "V09": 0.0, "V11": 1.0, "V12": 5e-324, "V14": "", "V15": "\x00", "V16": "\u00e9",
     "V17": "e\u0301", "V19": "\U0001f600", "V20": "\U0010ffff", "V21": [], "V22": {},
@@ -179,9 +163,9 @@ def test_value_vector(name: str) -> None:
     data = event_bytes(name)
     value = decode_value(data)
     assert encode_value(value) == data
-    if name in MEANINGS:
-        assert value == MEANINGS[name]
-        assert type(value) is type(MEANINGS[name])
+    if name in EXPECTED_VALUES:
+        assert value == EXPECTED_VALUES[name]
+        assert type(value) is type(EXPECTED_VALUES[name])
 
 
 @pytest.mark.parametrize(
@@ -199,7 +183,7 @@ def test_value_vector(name: str) -> None:
         ("N4", "unknown_tag"),
     ],
 )
-def test_value_refusal_vector(name: str, reason: str) -> None:
+def test_invalid_value_vector(name: str, reason: str) -> None:
     with pytest.raises(JournalError) as caught:
         decode_value(event_bytes(name))
     assert caught.value.refusal == reason
@@ -207,9 +191,9 @@ def test_value_refusal_vector(name: str, reason: str) -> None:
 
 @pytest.mark.parametrize(("name", "size"), [("E1", 404), ("E2", 104), ("E4", 269), ("E5", 105)])
 def test_event_vector(name: str, size: int) -> None:
-    found = decode_record(event_bytes(name))
-    assert isinstance(found, DecodedRecord)
-    record = found.record
+    decoded = decode_record(event_bytes(name))
+    assert isinstance(decoded, DecodedRecord)
+    record = decoded.record
     assert len(record.payload) == size
     event = decode_event_v1(record.record_type, record.payload_schema, record.payload)
     assert encode_event_v1(event) == record.payload
@@ -218,10 +202,10 @@ def test_event_vector(name: str, size: int) -> None:
         assert (event.diagnostic, event.next_attempt, event.next_due_at) == (1, 2, 1011)
 
 
-def test_event_e1_needs_exactly_its_budgets() -> None:
-    found = decode_record(event_bytes("E1"))
-    assert isinstance(found, DecodedRecord)
-    payload = found.record.payload
+def test_event_e1_fits_exact_limits() -> None:
+    decoded = decode_record(event_bytes("E1"))
+    assert isinstance(decoded, DecodedRecord)
+    payload = decoded.record.payload
     exact = {"depth": 4, "nodes": 35, "binary_bytes": 185, "encoded_bytes": 404}
     decode_event_v1(1, 1, payload, ValueLimits(**exact))
     for name in exact:
@@ -231,26 +215,26 @@ def test_event_e1_needs_exactly_its_budgets() -> None:
         assert caught.value.refusal == "resource_limit"
 
 
-def test_event_n5_lacks_a_key() -> None:
+def test_event_n5_is_rejected_for_missing_key() -> None:
     with pytest.raises(JournalError) as caught:
         decode_event_v1(5, 1, event_bytes("N5"))
     assert caught.value.refusal == "invalid_event"
 
 
-def test_event_n7_is_good_by_itself() -> None:
-    found = decode_record(event_bytes("N7"))
-    assert isinstance(found, DecodedRecord)
-    event = decode_event_v1(3, 1, found.record.payload)
+def test_event_n7_is_valid_in_isolation() -> None:
+    decoded = decode_record(event_bytes("N7"))
+    assert isinstance(decoded, DecodedRecord)
+    event = decode_event_v1(3, 1, decoded.record.payload)
     assert event.expected_revision == 2
 
 
 @pytest.mark.parametrize("label", ["snapshot", "inserted", "available", "started", "cancelled"])
 def test_store_record_vector(label: str) -> None:
-    data = labelled("v2/records.hex", ":")[label]
-    found = decode_record(data)
-    assert isinstance(found, DecodedRecord)
-    assert encode_record(found.record) == data
-    payload = found.record.payload
+    data = load_labeled("v2/records.hex", ":")[label]
+    decoded = decode_record(data)
+    assert isinstance(decoded, DecodedRecord)
+    assert encode_record(decoded.record) == data
+    payload = decoded.record.payload
     if label == "snapshot":
         job = decode_snapshot(payload)
         assert encode_snapshot(job) == payload
@@ -265,9 +249,9 @@ def test_store_record_vector(label: str) -> None:
 ACCEPTED_MANIFESTS = {"infinity", "bounded", "zero"}
 
 
-@pytest.mark.parametrize("label", sorted(labelled("v2/phase_c/manifests.hex", None)))
+@pytest.mark.parametrize("label", sorted(load_labeled("v2/phase_c/manifests.hex", None)))
 def test_manifest_vector(label: str) -> None:
-    data = labelled("v2/phase_c/manifests.hex", None)[label]
+    data = load_labeled("v2/phase_c/manifests.hex", None)[label]
     if label in ACCEPTED_MANIFESTS:
         manifest = decode_manifest(data)
         assert encode_manifest(manifest) == data
@@ -278,16 +262,16 @@ def test_manifest_vector(label: str) -> None:
     assert caught.value.refusal == "terminal_retention"
 
 
-def test_current_vector_names_the_bounded_manifest() -> None:
-    text = (FIXTURES / "v2/phase_c/current.hex").read_text()  # type: ignore[operator]
+def test_current_vector_points_to_bounded_manifest() -> None:
+    text = (VECTOR_DIR / "v2/phase_c/current.hex").read_text()
     data = bytes.fromhex(text.split()[-1])
     current = decode_current(data)
     assert encode_current(current) == data
-    manifest = labelled("v2/phase_c/manifests.hex", None)["bounded"]
+    manifest = load_labeled("v2/phase_c/manifests.hex", None)["bounded"]
     assert current.manifest_sha256 == hashlib.sha256(manifest).digest()
 
 
-@pytest.mark.parametrize("case", by_id(load("events/v2/derived.json")))
+@pytest.mark.parametrize("case", make_params(load("events/v2/derived.json")))
 def test_schema_2_vector(case: dict[str, Any]) -> None:
     payload, expect = bytes.fromhex(case["payload_hex"]), case["expect"]
     if expect["outcome"] == "accept":

@@ -253,6 +253,7 @@ def deep(tag: bytes, levels: int) -> bytes:
     return b"\x83" + tag * levels
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [

@@ -108,6 +108,7 @@ def test_text_around_secret_is_kept() -> None:
     assert mask_secrets('{"url": "/a?token=x", "status": 500}') == '{"url": "/a?token=***", "status": 500}'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "part",
     [

@@ -1,20 +1,20 @@
-"""The project's own literal fixtures: how each was assembled by hand, and what it means.
+"""Definitions of the Store v2 fixtures, built with the reference codec.
 
-The bytes stand in ``tests/fixtures/store_v2/*.hex`` with their SHA256SUMS. They are frozen: when a
-test fails, the code is wrong. ``python -m tests.unit.journal.fixtures`` writes the files that do
-not exist yet and never changes one that does.
+The bytes are committed in ``tests/fixtures/store_v2/`` and must never change. If a test fails, fix the
+code. ``python -m tests.unit.journal.fixtures`` writes missing files and never overwrites existing ones.
 """
 
 from __future__ import annotations
 
 import hashlib
 import struct
-from pathlib import Path
 from typing import Any
+
+from tests.prerequisites import ROOT
 
 from .reference_codec import Opaque, current, footer, header, manifest, marker, record, value
 
-FOLDER = Path(__file__).resolve().parents[2] / "fixtures" / "store_v2"
+FIXTURE_DIR = ROOT / "tests" / "fixtures" / "store_v2"
 STORE = bytes.fromhex("be1a000000000000000000000000d001")
 EPOCH = bytes.fromhex("be1a000000000000000000000000e001")
 OLDER = bytes.fromhex("be1a000000000000000000000000e000")
@@ -39,7 +39,7 @@ SCHEDULE: dict[str, Any] = {
 DIAGNOSTIC = {"code": 2, "version": 1}
 
 
-def bare(kind: int, expected: int, **body: Any) -> bytes:
+def event_v1(kind: int, expected: int, **body: Any) -> bytes:
     return value({"at": T + kind, "expected_revision": expected, "job_id": Opaque(JOB), **body})
 
 
@@ -69,12 +69,12 @@ STATE = {
 
 # name: (type, schema, payload)
 PAYLOADS: dict[str, tuple[int, int, bytes]] = {
-    "event-1-1-inserted": (1, 1, bare(1, 0, definition=DEFINITION, eligible_at=T + 1)),
-    "event-2-1-available": (2, 1, bare(2, 1, due_at=T)),
-    "event-3-1-started": (3, 1, bare(3, 2, attempt=1, cycle_token=1)),
-    "event-4-1-finished": (4, 1, bare(4, 3, **FINISHED)),
-    "event-5-1-cancelled": (5, 1, bare(5, 4, execution_token=None)),
-    "event-6-1-retried": (6, 1, bare(6, 4, mode=1, new_due_at=T + 6)),
+    "event-1-1-inserted": (1, 1, event_v1(1, 0, definition=DEFINITION, eligible_at=T + 1)),
+    "event-2-1-available": (2, 1, event_v1(2, 1, due_at=T)),
+    "event-3-1-started": (3, 1, event_v1(3, 2, attempt=1, cycle_token=1)),
+    "event-4-1-finished": (4, 1, event_v1(4, 3, **FINISHED)),
+    "event-5-1-cancelled": (5, 1, event_v1(5, 4, execution_token=None)),
+    "event-6-1-retried": (6, 1, event_v1(6, 4, mode=1, new_due_at=T + 6)),
     "snapshot-7-1-available": (7, 1, snapshot(1, 1, None, state="available", availability_order=9, eligible_at=T, next_attempt=1)),
     "snapshot-7-1-executing": (7, 1, snapshot(3, 1, 3, state="executing", attempt=1, attempted_at=T + 3, next_attempt=1)),
     "snapshot-7-1-completed": (
@@ -129,11 +129,11 @@ def _segments() -> dict[str, bytes]:
     first = PAYLOADS["mutation-8-1-inserted"]
     second = PAYLOADS["mutation-8-1-cancelled"]
     head = header(1, 1, STORE)
-    whole = head + record(first[0], first[1], 1, first[2]) + record(second[0], second[1], 2, second[2])
+    unsealed = head + record(first[0], first[1], 1, first[2]) + record(second[0], second[1], 2, second[2])
     return {
         "segment-empty": head,
-        "segment-active": whole,
-        "segment-sealed": whole + footer(1, 1, 2, STORE, whole),
+        "segment-active": unsealed,
+        "segment-sealed": unsealed + footer(1, 1, 2, STORE, unsealed),
     }
 
 
@@ -158,27 +158,29 @@ def _metadata() -> dict[str, bytes]:
     }
 
 
-def by_name() -> dict[str, bytes]:
-    """Every fixture, assembled by hand; payloads as whole records of sequence 1."""
+def build_fixtures() -> dict[str, bytes]:
+    """Return the bytes of every fixture by name. Each payload is wrapped in a record with sequence 1."""
     records = {name: record(kind, schema, 1, payload) for name, (kind, schema, payload) in PAYLOADS.items()}
     return {**records, **_segments(), **_metadata()}
 
 
 def load(name: str) -> bytes:
-    """The committed bytes of a fixture."""
-    return bytes.fromhex("".join((FOLDER / f"{name}.hex").read_text().split()))
+    """Return the committed bytes of a fixture."""
+    return bytes.fromhex("".join((FIXTURE_DIR / f"{name}.hex").read_text().split()))
 
 
 def main() -> None:
-    FOLDER.mkdir(parents=True, exist_ok=True)
-    for name, data in by_name().items():
-        file = FOLDER / f"{name}.hex"
+    FIXTURE_DIR.mkdir(parents=True, exist_ok=True)
+    for name, data in build_fixtures().items():
+        file = FIXTURE_DIR / f"{name}.hex"
         if not file.exists():
             text = data.hex()
             file.write_text("\n".join(text[at : at + 96] for at in range(0, len(text), 96)) + "\n")
-    sums = FOLDER / "SHA256SUMS"
+    sums = FIXTURE_DIR / "SHA256SUMS"
     if not sums.exists():
-        lines = [f"{hashlib.sha256(data).hexdigest()}  {name}\n" for name, data in sorted(by_name().items())]
+        lines = [
+            f"{hashlib.sha256(data).hexdigest()}  {name}\n" for name, data in sorted(build_fixtures().items())
+        ]
         sums.write_text("".join(lines))
 
 

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
+
+import pytest
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.inspection import error_as_json, inspect
 from django_belay.storage.journal.files.recovery import Progress
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v1 import JobEvent, check_event, get_body_fields
-from django_belay.storage.journal.format.limits import MAX_U64
-from django_belay.storage.journal.format.record import Record, _check_fields, pack_record
+from django_belay.storage.journal.format.record import Record, pack_record
 from django_belay.storage.journal.format.segment import check_block
 from django_belay.storage.journal.format.validators import ZERO_ID
 from django_belay.storage.journal.format.value import encode_value
@@ -22,39 +24,21 @@ LEGACY = struct.Struct(">4sBBH16sI")
 LEGACY_BYTES = 28
 
 
+def catch_error(call: Callable[..., Any], *args: Any, **kwargs: Any) -> JournalError:
+    """Assert that a call raises JournalError, and return the error."""
+    with pytest.raises(JournalError) as caught:
+        call(*args, **kwargs)
+    return caught.value
+
+
+def catch_code(call: Callable[..., Any], *args: Any, **kwargs: Any) -> str:
+    """Assert that a call raises JournalError, and return the error code."""
+    return catch_error(call, *args, **kwargs).refusal
+
+
 def encode_record(record: Record) -> bytes:
-    """Validate and encode a record."""
-    if type(record) is not Record:
-        raise journal_error("argument", "invalid_argument", "record")
-    _check_primitives(record)
-    if record.format_version == 0:
-        raise journal_error("argument", "invalid_record", "invalid_format", 0)
-    if record.format_version != 1:
-        raise journal_error("unsupported_physical", "format", record.format_version)
-    if record.flags:
-        raise journal_error("unsupported_physical", "flags", record.flags)
-    length = len(record.payload)
-    try:
-        _check_fields(record.record_type, 0, record.payload_schema, record.sequence, length)
-    except Exception as error:
-        reason = getattr(error, "refusal", "")
-        raise journal_error("argument", "invalid_record", reason, *getattr(error, "details", ())) from None
+    assert (record.format_version, record.flags) == (1, 0)
     return pack_record(record.record_type, record.payload_schema, record.sequence, record.payload)
-
-
-def _check_primitives(record: Record) -> None:
-    for name, top in (
-        ("format_version", 255),
-        ("record_type", 255),
-        ("flags", 255),
-        ("payload_schema", 255),
-        ("sequence", MAX_U64),
-    ):
-        value = getattr(record, name)
-        if type(value) is not int or not 0 <= value <= top:
-            raise journal_error("argument", "field", name)
-    if type(record.payload) is not bytes:
-        raise journal_error("argument", "field", "payload")
 
 
 def encode_event_v1(event: JobEvent) -> bytes:

@@ -1,4 +1,4 @@
-"""Random legal histories: what an engine might write, drawn from a seeded generator."""
+"""Generate reproducible random sequences of valid journal records."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def schedule(**changes: object) -> ScheduleDefinition:
 
 @dataclass
 class History:
-    """Draws the next legal record for a state it is told about."""
+    """A seeded generator of job and schedule records."""
 
     seed: int = 0
     now: int = 1_700_000_000_000
@@ -63,7 +63,7 @@ class History:
         self.rng = random.Random(self.seed)
 
     def draw(self, state: StoreState) -> Payload:
-        """One record that ``state`` accepts."""
+        """Return a random record that can be applied to ``state``."""
         self.now += self.rng.randrange(0, 2_000)
         pick = self.rng.random()
         if pick < 0.06:
@@ -80,8 +80,8 @@ class History:
     def _insert(self, state: StoreState) -> Inserted:
         job_id = self.rng.randbytes(16)
         self.ids.append(job_id)
-        later = self.rng.random() < 0.3
-        due = self.now + 5_000 if later else self.now
+        is_delayed = self.rng.random() < 0.3
+        due = self.now + 5_000 if is_delayed else self.now
         text = "é" * self.rng.randrange(0, 60)
         return Inserted(
             job_id=job_id,
@@ -89,11 +89,11 @@ class History:
             definition=definition(
                 args={"text": text, "list": [1, -1, 1.5, None, True, {"k": ""}]},
                 max_attempts=self.rng.randrange(1, 4),
-                scheduled_at=due if later else None,
+                scheduled_at=due if is_delayed else None,
                 queue_key=self.rng.choice(["default", "mail"]),
             ),
             eligible_at=due,
-            availability_order=None if later else state.next_order,
+            availability_order=None if is_delayed else state.next_order,
         )
 
     def _event(self, job: Job, state: StoreState) -> JobEvent | ResultRecorded | None:
@@ -144,10 +144,10 @@ class History:
             return Finished(
                 diagnostic=code, disposition=2, next_attempt=None, next_due_at=None, outcome=outcome, **common,  # type: ignore[arg-type]
             )  # fmt: skip
-        following = job.attempt if outcome == 3 else job.attempt + 1
+        next_attempt = job.attempt if outcome == 3 else job.attempt + 1
         due = draw_due(job.attempt, self.now, self.rng.randrange)
         return Finished(
-            diagnostic=code, disposition=1, next_attempt=following, next_due_at=due, outcome=outcome, **common,  # type: ignore[arg-type]
+            diagnostic=code, disposition=1, next_attempt=next_attempt, next_due_at=due, outcome=outcome, **common,  # type: ignore[arg-type]
         )  # fmt: skip
 
     def _schedule(self, state: StoreState) -> Payload:
@@ -173,7 +173,7 @@ class History:
 
 
 def view(state: StoreState) -> dict[str, object]:
-    """Everything a state holds, whole, for comparison."""
+    """Return the contents of a store's state, with all jobs unpacked, for use in comparisons."""
     return {
         "jobs": {job_id: state.find_job(job_id) for job_id in state.jobs},
         "results": set(state.results),

@@ -1,7 +1,7 @@
-"""A Store-v2 reader and encoder written from the format's description alone.
+"""An independent Store v2 reader and encoder, written from the format's documentation.
 
-Plain ``struct`` and ``hashlib``; nothing of the package is imported, not even its CRC. It
-asserts instead of refusing, is slow, and serves as the second opinion on what the package writes.
+Tests use it to cross-check the package's output, so it imports nothing from the package and has its
+own CRC. It is slow, and reports invalid data with assertions.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ import struct
 from pathlib import Path
 from typing import Any
 
-TABLE = []
+CRC_TABLE = []
 for _n in range(256):
     _c = _n
     for _ in range(8):
         _c = (_c >> 1) ^ 0x82F63B78 if _c & 1 else _c >> 1
-    TABLE.append(_c)
+    CRC_TABLE.append(_c)
 
 
 def crc(data: bytes) -> int:
     register = 0xFFFFFFFF
     for byte in data:
-        register = TABLE[(register ^ byte) & 0xFF] ^ (register >> 8)
+        register = CRC_TABLE[(register ^ byte) & 0xFF] ^ (register >> 8)
     return register ^ 0xFFFFFFFF
 
 
@@ -31,14 +31,11 @@ assert crc(b"123456789") == 0xE3069283
 
 
 class Opaque(bytes):
-    """A tag-07 value."""
-
-
-# -- values -------------------------------------------------------------------
+    """A byte string, encoded with tag 0x07."""
 
 
 def value(item: Any) -> bytes:
-    """The canonical encoding."""
+    """Return the canonical encoding of a value."""
     if item is None:
         return b"\x00"
     if item is False:
@@ -97,9 +94,6 @@ def _value_at(data: bytes, at: int) -> tuple[Any, int]:
     return result, at
 
 
-# -- frames -------------------------------------------------------------------
-
-
 def record(kind: int, schema: int, sequence: int, payload: bytes) -> bytes:
     head = struct.pack(">4sBBBBQI", b"TAY\0", 1, kind, 0, schema, sequence, len(payload))
     return head + struct.pack(">I", crc(head)) + payload + struct.pack(">I", crc(head + payload))
@@ -136,7 +130,7 @@ def manifest(content: dict[str, Any]) -> bytes:
 def read_segment(
     data: bytes, segment_id: int, store: bytes
 ) -> tuple[int, list[tuple[int, int, int, bytes]], bool]:
-    """First sequence, records (kind, schema, sequence, payload), and whether it is sealed."""
+    """Return (first sequence, records, is sealed). Each record is (kind, schema, sequence, payload)."""
     magic, version, flags, reserved, number, first, owner, check = struct.unpack_from(">4sBBHQQ16sI", data)
     assert (magic, version, flags, reserved) == (b"TAYS", 1, 0, 0)
     assert (number, owner, check) == (segment_id, store, crc(data[:40]))
@@ -158,11 +152,8 @@ def read_segment(
     return first, records, False
 
 
-# -- whole stores ---------------------------------------------------------------
-
-
 def read_store(root: Path, reader: Reader | None = None) -> dict[str, Any]:
-    """Jobs, results, schedules, extended rows and tables, the next sequence and availability order."""
+    """Validate and replay a store, and return the resulting state as a dictionary."""
     store = (root / "STORE-V2").read_bytes()[8:24]
     assert (root / "STORE-V2").read_bytes() == marker(store)
     pointer = (root / "CURRENT").read_bytes()
@@ -203,7 +194,7 @@ def read_store(root: Path, reader: Reader | None = None) -> dict[str, Any]:
 
 
 def pairs_of(root: Path) -> set[tuple[int, int]]:
-    """Kind and schema of every record of a store that reads well."""
+    """Validate a store and return the (kind, schema) pairs of its records."""
     read_store(root)
     store = (root / "STORE-V2").read_bytes()[8:24]
     epoch = (root / "CURRENT").read_bytes()[24:40]
@@ -217,15 +208,15 @@ def pairs_of(root: Path) -> set[tuple[int, int]]:
 
 
 def body_of(data: bytes) -> Any:
-    """The JSON in an extension record: UTF-8, keys sorted, no spaces."""
+    """Parse an extension record's JSON, which must be UTF-8 with sorted keys and no extra whitespace."""
     content = json.loads(bytes(data).decode())
-    again = json.dumps(content, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
-    assert again.encode() == data
+    canonical = json.dumps(content, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
+    assert canonical.encode() == data
     return content
 
 
 class Reader:
-    """Applies records the way the description says."""
+    """The state of a store, built by applying its base records and then its tail records."""
 
     def __init__(self) -> None:
         self.jobs: dict[bytes, dict[str, Any]] = {}
@@ -329,27 +320,27 @@ class Reader:
             if kind == 128:
                 self._operation(body)
             else:
-                held = self.jobs.pop(bytes(body["job_id"]))
+                existing = self.jobs.pop(bytes(body["job_id"]))
                 self.results.pop(bytes(body["job_id"]), None)
                 self._row(body)
-                assert self.extended[bytes(body["job_id"])][0] == held["revision"]
+                assert self.extended[bytes(body["job_id"])][0] == existing["revision"]
             return
         if kind == 10:
             self._result(body)
             return
         name = body["schedule_id"]
-        held = self.schedules.get(name, {"revision": 0})
-        assert body["expected_revision"] == held["revision"]
+        existing = self.schedules.get(name, {"revision": 0})
+        assert body["expected_revision"] == existing["revision"]
         if kind == 13:
             self._schedule(body)
         elif kind == 9:
-            held.update(revision=held["revision"] + 1, cancelled_at=body["at"])
+            existing.update(revision=existing["revision"] + 1, cancelled_at=body["at"])
         else:
             assert kind == 11
-            assert held["next_at"] == body["due_at"]
-            members = set(held["members"]) | ({body["active_job_id"]} - {None})
-            held.update(
-                revision=held["revision"] + 1,
+            assert existing["next_at"] == body["due_at"]
+            members = set(existing["members"]) | ({body["active_job_id"]} - {None})
+            existing.update(
+                revision=existing["revision"] + 1,
                 last_at=body["due_at"],
                 next_at=body["next_at"],
                 members=members,

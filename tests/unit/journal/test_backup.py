@@ -1,4 +1,4 @@
-"""Backup, restore and salvage: what comes out opens, and nothing that went in is changed."""
+"""Test backing up, restoring and salvaging a store."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.extension import Frame, Operation, encode_body
 from django_belay.storage.journal.format.manifest import INFINITY, Retention, decode_manifest
 
-from .helpers import verify
+from .helpers import catch_code, verify
 from .history import History, view
 from .reference_codec import crc
 from .test_rare_errors import repoint
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
-FAST = CopyOptions(durability="write")
+COPY_OPTIONS = CopyOptions(durability="write")
 
 
 @pytest.fixture
@@ -40,9 +40,14 @@ def base(tmp_path: Path) -> str:
 
 
 @pytest.fixture
-def root(base: str) -> str:
-    """A store with a base, several tail segments and an active one."""
-    path = os.path.join(base, "store")
+def root(template: str, base: str) -> str:
+    return shutil.copytree(template, os.path.join(base, "store"))
+
+
+@pytest.fixture(scope="module")
+def template(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """A store with a base, several sealed tail segments and an active segment."""
+    path = str(tmp_path_factory.mktemp("template") / "store")
     create_store(path, now_ms=1_000, retention=INFINITY, durability="write")
     history = History(seed=1)
     with open_journal(path, OPTIONS) as journal:
@@ -54,62 +59,60 @@ def root(base: str) -> str:
     return path
 
 
-def tree(path: str) -> dict[str, bytes]:
+def read_tree(path: str) -> dict[str, bytes]:
     return {str(f.relative_to(path)): f.read_bytes() for f in Path(path).rglob("*") if f.is_file()}
 
 
-def seen(path: str) -> dict[str, object]:
+def read_state(path: str) -> dict[str, object]:
     with acquire(path) as ownership:
         recovered = recover(ownership)
-        found = view(recovered.state)
+        state = view(recovered.state)
         recovered.close()
-    return found
+    return state
 
 
 def tail_file(path: str) -> Path:
     return sorted(Path(path).glob("epochs/e-*/segments/*.tay"))[-1]
 
 
-def refusal(call: object, *args: object, **kwargs: object) -> str:
-    with pytest.raises(JournalError) as caught:
-        call(*args, **kwargs)  # type: ignore[operator]
-    return caught.value.refusal
-
-
-def test_backup_and_restore_give_the_same_store(root: str, base: str) -> None:
-    report = backup(root, f"{base}/copy", f"{base}/copy.json", FAST)
-    assert tree(f"{base}/copy") == tree(root)
-    assert report.files == len(tree(root))
-    restore(f"{base}/copy", f"{base}/again", f"{base}/again.json", f"{base}/copy.json", FAST)
-    assert seen(f"{base}/again") == seen(root)
+def test_backup_and_restore_round_trip(root: str, base: str) -> None:
+    report = backup(root, f"{base}/copy", f"{base}/copy.json", COPY_OPTIONS)
+    assert read_tree(f"{base}/copy") == read_tree(root)
+    assert report.files == len(read_tree(root))
+    restore(f"{base}/copy", f"{base}/again", f"{base}/again.json", f"{base}/copy.json", COPY_OPTIONS)
+    assert read_state(f"{base}/again") == read_state(root)
     catalog = json.loads(Path(f"{base}/copy.json").read_text())
     assert catalog["version"] == 1
-    assert set(catalog["files"]) == set(tree(root))
+    assert set(catalog["files"]) == set(read_tree(root))
 
 
-def test_restore_refuses_a_copy_that_does_not_match_its_catalog(root: str, base: str) -> None:
-    backup(root, f"{base}/copy", f"{base}/copy.json", FAST)
+def test_restore_rejects_backup_that_differs_from_catalog(root: str, base: str) -> None:
+    backup(root, f"{base}/copy", f"{base}/copy.json", COPY_OPTIONS)
     with tail_file(f"{base}/copy").open("ab") as file:
         file.write(b"x")
-    reason = refusal(restore, f"{base}/copy", f"{base}/b", f"{base}/b.json", f"{base}/copy.json", FAST)
-    assert reason == "archive_checksum_mismatch"
+    code = catch_code(
+        restore, f"{base}/copy", f"{base}/b", f"{base}/b.json", f"{base}/copy.json", COPY_OPTIONS
+    )
+    assert code == "archive_checksum_mismatch"
     assert not os.path.exists(f"{base}/b")
 
 
-@pytest.mark.parametrize("name", ["../../planted", "/etc/passwd", "epochs/../../planted", "a\0b"])
-def test_restore_writes_no_file_that_a_catalog_makes_up(root: str, base: str, name: str) -> None:
-    backup(root, f"{base}/copy", f"{base}/copy.json", FAST)
+@pytest.mark.parametrize("name", ["../planted", "{base}/planted", "epochs/../../planted", "a\0b"])
+def test_restore_rejects_forged_catalog_paths(root: str, base: str, name: str) -> None:
+    backup(root, f"{base}/copy", f"{base}/copy.json", COPY_OPTIONS)
     catalog = json.loads(Path(f"{base}/copy.json").read_text())
-    catalog["files"][name] = {"bytes": 0, "sha256": hashlib.sha256(b"").hexdigest()}
+    catalog["files"][name.format(base=base)] = {"bytes": 0, "sha256": hashlib.sha256(b"").hexdigest()}
     Path(f"{base}/copy.json").write_text(json.dumps(catalog))
     before = sorted(os.listdir(base))
-    reason = refusal(restore, f"{base}/copy", f"{base}/b", f"{base}/b.json", f"{base}/copy.json", FAST)
-    assert reason == "archive_checksum_mismatch"
+    code = catch_code(
+        restore, f"{base}/copy", f"{base}/b", f"{base}/b.json", f"{base}/copy.json", COPY_OPTIONS
+    )
+    assert code == "archive_checksum_mismatch"
     assert sorted(os.listdir(base)) == before
 
 
-def test_a_link_that_is_put_there_during_a_copy_is_not_followed(root: str, base: str) -> None:
-    """Who can write to a store must not read by it what root can read."""
+def test_symlink_created_during_backup_is_not_followed(root: str, base: str) -> None:
+    """A user who can write to the store must not be able to make root's backup copy other files."""
     secret = Path(f"{base}/secret")
     secret.write_bytes(b"hunter2" * 100)
 
@@ -119,13 +122,13 @@ def test_a_link_that_is_put_there_during_a_copy_is_not_followed(root: str, base:
 
     last = tail_file(root).name
     with pytest.raises(JournalError):
-        backup(root, f"{base}/copy", f"{base}/copy.json", FAST, progress=swap)
+        backup(root, f"{base}/copy", f"{base}/copy.json", COPY_OPTIONS, progress=swap)
     copied = [path for path in Path(base).rglob("*") if path.is_file() and not path.is_symlink()]
     assert [path for path in copied if b"hunter2" in path.read_bytes()] == [secret]
 
 
 @pytest.mark.parametrize(
-    ("destination", "catalog", "reason"),
+    ("destination", "catalog", "code"),
     [
         ("{base}/store/in", "{base}/c.json", "overlapping_paths"),
         ("{base}/copy", "{base}/store/c.json", "catalog_must_be_external"),
@@ -136,57 +139,61 @@ def test_a_link_that_is_put_there_during_a_copy_is_not_followed(root: str, base:
         ("{base}/taken", "{base}/c.json", "destination_exists"),
     ],
 )
-def test_backup_refuses_unsafe_places(
-    root: str, base: str, destination: str, catalog: str, reason: str
-) -> None:
+def test_backup_rejects_unsafe_paths(root: str, base: str, destination: str, catalog: str, code: str) -> None:
     os.mkdir(f"{base}/taken")
-    assert refusal(backup, root, destination.format(base=base), catalog.format(base=base), FAST) == reason
+    assert (
+        catch_code(backup, root, destination.format(base=base), catalog.format(base=base), COPY_OPTIONS)
+        == code
+    )
 
 
-def test_backup_refuses_an_owned_store_and_tiny_budgets(root: str, base: str) -> None:
+def test_copy_rejects_locked_store_exceeded_limits_and_missing_catalog(root: str, base: str) -> None:
     with open_journal(root, OPTIONS):
-        assert refusal(backup, root, f"{base}/c", f"{base}/c.json", FAST) == "source_owned"
+        assert catch_code(backup, root, f"{base}/c", f"{base}/c.json", COPY_OPTIONS) == "source_owned"
     small = CopyOptions(durability="write", max_files=3)
-    assert refusal(backup, root, f"{base}/c", f"{base}/c.json", small) == "file_budget"
+    assert catch_code(backup, root, f"{base}/c", f"{base}/c.json", small) == "file_budget"
     small = CopyOptions(durability="write", max_bytes=1000)
-    assert refusal(backup, root, f"{base}/c", f"{base}/c.json", small) == "byte_budget"
-    assert refusal(restore, root, f"{base}/c", f"{base}/c.json", None, FAST) == "restore_catalog_required"
+    assert catch_code(backup, root, f"{base}/c", f"{base}/c.json", small) == "byte_budget"
+    assert (
+        catch_code(restore, root, f"{base}/c", f"{base}/c.json", None, COPY_OPTIONS)
+        == "restore_catalog_required"
+    )
 
 
-def test_inspection_counts_and_changes_nothing(root: str) -> None:
-    before = tree(root)
+def test_inspect_does_not_modify_store(root: str) -> None:
+    before = read_tree(root)
     summary = inspect(root)
     assert summary.records == summary.next_sequence - 1
     assert summary.base_segments > 0
     assert verify(root)["ok"] is True
-    assert tree(root) == before
+    assert read_tree(root) == before
 
 
 @pytest.mark.parametrize("torn", [1, 5, 27, 40])
-def test_torn_tail_is_refused_with_its_place_and_salvaged(root: str, base: str, torn: int) -> None:
-    whole = inspect(root)
+def test_torn_tail_is_located_and_salvaged(root: str, base: str, torn: int) -> None:
+    original = inspect(root)
     file = tail_file(root)
     os.truncate(file, file.stat().st_size - torn)
-    before = tree(root)
+    before = read_tree(root)
     report = verify(root)
     assert report["ok"] is False
     assert report["path"] == str(file)
-    assert report["last_good_sequence"] < whole.records
+    assert report["last_good_sequence"] < original.records
     assert report["offset"] is not None
     saved = salvage(root, f"{base}/saved", durability="write")
     assert saved.summary.records == report["last_good_sequence"] == saved.last_good_sequence
     assert saved.bytes_behind == file.stat().st_size - report["offset"]
-    assert saved.summary.store_id != whole.store_id
-    assert tree(root) == before
+    assert saved.summary.store_id != original.store_id
+    assert read_tree(root) == before
 
 
-def test_salvage_of_a_whole_store_keeps_everything(root: str, base: str) -> None:
+def test_salvage_of_intact_store_keeps_everything(root: str, base: str) -> None:
     report = salvage(root, f"{base}/saved", durability="write")
     assert report.fault is None
-    assert seen(f"{base}/saved") == seen(root)
+    assert read_state(f"{base}/saved") == read_state(root)
 
 
-def test_salvage_stops_at_a_flipped_bit_in_the_middle(root: str, base: str) -> None:
+def test_salvage_stops_at_corrupt_sealed_segment(root: str, base: str) -> None:
     files = sorted(Path(root).glob("epochs/e-*/segments/*.tay"))
     middle = files[-2]
     data = bytearray(middle.read_bytes())
@@ -199,28 +206,29 @@ def test_salvage_stops_at_a_flipped_bit_in_the_middle(root: str, base: str) -> N
     open_journal(f"{base}/saved", OPTIONS).close()
 
 
-def test_salvage_refuses_a_damaged_base(root: str, base: str) -> None:
+def test_salvage_rejects_corrupt_base(root: str, base: str) -> None:
     first = sorted(Path(root).glob("epochs/e-*/segments/*.tay"))[0]
     data = bytearray(first.read_bytes())
     data[100] ^= 1
     first.write_bytes(data)
-    assert refusal(salvage, root, f"{base}/saved", durability="write") == "base_digest"
+    assert catch_code(salvage, root, f"{base}/saved", durability="write") == "base_digest"
     assert not os.path.exists(f"{base}/saved")
 
 
-def test_salvage_refuses_a_base_with_a_gap_before_it_writes(root: str, base: str) -> None:
+def test_salvage_rejects_missing_base_segment_before_writing(root: str, base: str) -> None:
     manifest = decode_manifest(next(Path(root).glob("epochs/e-*/MANIFEST")).read_bytes())
     sorted(Path(root).glob("epochs/e-*/segments/*.tay"))[len(manifest.base_segments) - 1].unlink()
-    assert refusal(salvage, root, f"{base}/saved", durability="write") == "noncontiguous_ids"
+    assert catch_code(salvage, root, f"{base}/saved", durability="write") == "noncontiguous_ids"
     assert not os.path.exists(f"{base}/saved")
 
 
-def test_salvage_writes_the_retention_as_writers_do(root: str, base: str) -> None:
+def test_salvage_rounds_retention_up_to_hours(root: str, base: str) -> None:
     repoint(Path(root), terminal_retention=Retention(unit="minutes", amount=61))
     assert salvage(root, f"{base}/saved", durability="write").summary.retention == "2 hours"
 
 
-def test_salvage_holds_a_few_records_at_a_time(base: str) -> None:
+@pytest.mark.slow
+def test_salvage_uses_bounded_memory(base: str) -> None:
     root = f"{base}/large"
     create_store(root, now_ms=1, retention=INFINITY, durability="write")
     with open_journal(root, OPTIONS) as journal:
@@ -236,27 +244,29 @@ def test_salvage_holds_a_few_records_at_a_time(base: str) -> None:
         tracemalloc.stop()
 
 
-def test_nothing_is_made_inside_a_store(root: str, base: str) -> None:
-    """A directory of its own in there would make it unreadable."""
+def test_output_inside_another_store_is_rejected(root: str, base: str) -> None:
+    """A store that contains an unexpected directory cannot be opened."""
     other = f"{base}/other"
     create_store(other, now_ms=1, retention=INFINITY, durability="write")
     inside = f"{other}/inside"
-    assert refusal(backup, root, inside, f"{base}/c.json", FAST) == "overlapping_paths"
-    assert refusal(backup, root, f"{base}/copy", f"{inside}.json", FAST) == "catalog_must_be_external"
-    assert refusal(salvage, root, inside, durability="write") == "overlapping_paths"
+    assert catch_code(backup, root, inside, f"{base}/c.json", COPY_OPTIONS) == "overlapping_paths"
+    assert (
+        catch_code(backup, root, f"{base}/copy", f"{inside}.json", COPY_OPTIONS) == "catalog_must_be_external"
+    )
+    assert catch_code(salvage, root, inside, durability="write") == "overlapping_paths"
     for path in (inside, f"{other}/epochs/deep/er"):
         options = {"now_ms": 1, "retention": INFINITY, "durability": "write"}
-        assert refusal(create_store, path, **options) == "overlapping_paths"
+        assert catch_code(create_store, path, **options) == "overlapping_paths"
     assert verify(other)["ok"]
 
 
-def test_nothing_is_copied_when_the_catalog_has_no_place(root: str, base: str) -> None:
-    assert refusal(backup, root, f"{base}/copy", f"{base}/none/copy.json", FAST) == "enoent"
+def test_backup_copies_nothing_if_catalog_directory_is_missing(root: str, base: str) -> None:
+    assert catch_code(backup, root, f"{base}/copy", f"{base}/none/copy.json", COPY_OPTIONS) == "enoent"
     assert sorted(os.listdir(base)) == ["store"]
 
 
-def test_salvage_leaves_an_unfinished_frame_out(root: str, base: str) -> None:
-    whole = seen(root)
+def test_salvage_drops_unfinished_frame(root: str, base: str) -> None:
+    original = read_state(root)
     effects = encode_body({"tables": {"rate": {"a": {"n": 1}}}})
     with open_journal(root, OPTIONS) as journal:
         journal.append(
@@ -268,16 +278,16 @@ def test_salvage_leaves_an_unfinished_frame_out(root: str, base: str) -> None:
     report = salvage(root, f"{base}/saved", durability="write")
     assert report.frame_dropped
     assert not report.summary.open_frame
-    assert seen(f"{base}/saved") == whole
+    assert read_state(f"{base}/saved") == original
 
 
-def test_copies_of_the_lock_alone_are_not_a_store(base: str) -> None:
+def test_lock_file_alone_is_not_a_store(base: str) -> None:
     os.mkdir(f"{base}/s")
     Path(f"{base}/s/.tay-owner.lock").touch()
-    assert refusal(backup, f"{base}/s", f"{base}/c", f"{base}/c.json", FAST) == "missing_metadata"
-    assert refusal(inspect, f"{base}/s") == "initialization_required"
+    assert catch_code(backup, f"{base}/s", f"{base}/c", f"{base}/c.json", COPY_OPTIONS) == "missing_metadata"
+    assert catch_code(inspect, f"{base}/s") == "initialization_required"
     shutil.rmtree(f"{base}/s")
-    assert refusal(inspect, f"{base}/s") == "existing_root_or_lock_missing"
+    assert catch_code(inspect, f"{base}/s") == "existing_root_or_lock_missing"
 
 
 @pytest.mark.parametrize(
@@ -292,35 +302,33 @@ def test_copies_of_the_lock_alone_are_not_a_store(base: str) -> None:
     ],
 )
 @pytest.mark.parametrize("segment", [-2, -1], ids=["sealed", "active"])
-def test_salvage_refuses_what_a_newer_version_wrote(
-    root: str, base: str, damage: str, name: str, segment: int
-) -> None:
-    """Behind it lies history that may be whole: leaving it out would be a loss, not a rescue."""
+def test_salvage_rejects_newer_format(root: str, base: str, damage: str, name: str, segment: int) -> None:
+    """The remaining records may be intact, so dropping them would lose data."""
     file = sorted(Path(root).glob("epochs/e-*/segments/*.tay"))[segment]
     data = file.read_bytes()
     newer = {
-        "record version": lambda: data[:44] + rewritten(data[44:], version=2),
-        "record flags": lambda: data[:44] + rewritten(data[44:], flags=1),
-        "type": lambda: data[:44] + rewritten(data[44:], kind=200),
-        "schema": lambda: data[:44] + rewritten(data[44:], schema=9),
+        "record version": lambda: data[:44] + rewrite_first_record(data[44:], version=2),
+        "record flags": lambda: data[:44] + rewrite_first_record(data[44:], flags=1),
+        "type": lambda: data[:44] + rewrite_first_record(data[44:], kind=200),
+        "schema": lambda: data[:44] + rewrite_first_record(data[44:], schema=9),
         "segment version": lambda: data[:4] + b"\x02" + data[5:],
         "segment flags": lambda: with_crc(data[:5] + b"\x01" + data[6:40]) + data[44:],
     }[damage]()
     file.write_bytes(newer)
-    before = tree(root)
+    before = read_tree(root)
     with pytest.raises(UnsupportedFormat) as caught:
         salvage(root, f"{base}/saved", durability="write")
     error = caught.value
     last_good = int.from_bytes(data[16:24], "big") - 1
-    place = 0 if damage.startswith("segment") else 44
-    assert (error.refusal, error.path, error.offset) == (name, str(file), place)
+    offset = 0 if damage.startswith("segment") else 44
+    assert (error.refusal, error.path, error.offset) == (name, str(file), offset)
     assert error.last_good_sequence == last_good
     assert "the version that wrote it" in str(error)
-    assert tree(root) == before
+    assert read_tree(root) == before
     assert not os.path.exists(f"{base}/saved")
 
 
-def rewritten(
+def rewrite_first_record(
     records: bytes,
     *,
     version: int = 1,
@@ -328,32 +336,32 @@ def rewritten(
     flags: int = 0,
     schema: int | None = None,
 ) -> bytes:
-    """The records with the first one's header changed and its checksums right."""
+    """Return the records with the first header modified and its checksums recomputed."""
     size = int.from_bytes(records[16:20], "big")
     head = bytearray(records[:20])
     head[4], head[6] = version, flags
     head[5] = head[5] if kind is None else kind
     head[7] = head[7] if schema is None else schema
     payload = records[24 : 24 + size]
-    whole = with_crc(bytes(head)) + payload + crc(bytes(head) + payload).to_bytes(4, "big")
-    return whole + records[len(whole) :]
+    record = with_crc(bytes(head)) + payload + crc(bytes(head) + payload).to_bytes(4, "big")
+    return record + records[len(record) :]
 
 
 def with_crc(data: bytes) -> bytes:
     return data + crc(data).to_bytes(4, "big")
 
 
-def test_salvage_names_the_file_it_could_not_read(
+def test_salvage_reports_unreadable_source_file(
     root: str, base: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A failing disk is not damage: nothing is left out for it, and the path is the source's."""
+    """An I/O error is not corruption, so salvage must fail instead of dropping records."""
     damaged = tail_file(root)
     original = disk.read_exactly
-    held = os.stat(damaged)
+    damaged_info = os.stat(damaged)
 
     def failing(fd: int, offset: int, size: int) -> bytes:
         info = os.fstat(fd)
-        if (info.st_dev, info.st_ino) == (held.st_dev, held.st_ino):
+        if (info.st_dev, info.st_ino) == (damaged_info.st_dev, damaged_info.st_ino):
             raise OSError(errno.EIO, "injected")
         return original(fd, offset, size)
 

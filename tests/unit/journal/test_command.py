@@ -1,4 +1,4 @@
-"""``belay_journal``: what scripts and operators see."""
+"""Test the output and exit codes of the ``belay_journal`` command."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from django.test import override_settings
 from django_belay.storage.journal.files import failpoints
 from django_belay.storage.journal.format.value import encode_value
 
-from .fixtures import by_name, load
+from .fixtures import build_fixtures, load
 
 
 @pytest.fixture
@@ -47,13 +47,13 @@ def init(base: str, name: str = "store") -> str:
     return path
 
 
-def test_settings_that_do_not_fit_are_a_wrong_call() -> None:
+def test_invalid_settings_are_a_usage_error() -> None:
     with override_settings(BELAY={"QUEUS": {}}), pytest.raises(CommandError, match="Did you mean") as caught:
         run("verify")
     assert caught.value.returncode == 2
 
 
-def test_verify_tells_a_whole_store_from_a_damaged_one(base: str) -> None:
+def test_verify_detects_damage(base: str) -> None:
     path = init(base)
     code, report = run_json("verify", path)
     assert (code, report["ok"], report["records"]) == (0, True, 0)
@@ -68,7 +68,7 @@ def test_verify_tells_a_whole_store_from_a_damaged_one(base: str) -> None:
     assert report["last_good_sequence"] == 0
 
 
-def test_text_output_says_what_to_do(base: str) -> None:
+def test_text_output_and_errors(base: str) -> None:
     path = init(base)
     assert "records: 0" in run("inspect", path)
     with pytest.raises(CommandError) as caught:
@@ -80,7 +80,7 @@ def test_text_output_says_what_to_do(base: str) -> None:
     assert "already_initialized" in str(caught.value)
 
 
-def test_compact_backup_restore_salvage_round(base: str) -> None:
+def test_compact_backup_restore_and_salvage(base: str) -> None:
     path = init(base)
     code, report = run_json("compact", path, "--durability", "write", "--retention", "infinity")
     assert (code, report["reclaimed"]) == (0, True)
@@ -96,7 +96,7 @@ def test_compact_backup_restore_salvage_round(base: str) -> None:
     assert (code, report["fault"], report["store"]["records"]) == (0, None, 0)
 
 
-def test_decode_says_the_value_or_the_refusal() -> None:
+def test_decode_prints_value_or_error_code() -> None:
     hex_bytes = encode_value({"a": [1, "x", None, -2.5, b"\x01"]}).hex()
     code, report = run_json("decode", "value", hex_bytes)
     assert (code, report["value"]) == (0, {"a": [1, "x", None, -2.5, {"hex": "01"}]})
@@ -110,7 +110,7 @@ def test_decode_says_the_value_or_the_refusal() -> None:
     assert (code, report["refusal"], report["details"]) == (1, "incomplete", ["header", "3", "21"])
 
 
-def test_decode_walks_a_segment_as_verify_does() -> None:
+def test_decode_validates_segment() -> None:
     data = load("segment-sealed")
     code, report = run_json("decode", "segment", data.hex())
     assert (code, report["value"]["state"], report["value"]["record_count"]) == (0, "sealed", 2)
@@ -121,7 +121,7 @@ def test_decode_walks_a_segment_as_verify_does() -> None:
     assert (code, report["refusal"], report["details"]) == (1, "corrupt_segment_header", ["checksum"])
 
 
-@pytest.mark.parametrize("name", sorted(by_name()))
+@pytest.mark.parametrize("name", sorted(build_fixtures()))
 def test_decode_reads_every_fixture(name: str) -> None:
     if name.startswith("segment"):
         kind = "segment"
@@ -140,19 +140,17 @@ def test_decode_reads_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run_json("decode", "value", "-")[1]["value"] == {}
 
 
-def test_a_failing_system_call_is_reported_like_any_refusal(
-    monkeypatch: pytest.MonkeyPatch, base: str
-) -> None:
+def test_os_error_is_reported_with_error_code(monkeypatch: pytest.MonkeyPatch, base: str) -> None:
     def fail(*args: object, **options: object) -> None:
         raise PermissionError(errno.EACCES, "Permission denied")
 
-    monkeypatch.setattr("django_belay.management.commands.belay_journal.inspect", failpoints)
+    monkeypatch.setattr("django_belay.management.commands.belay_journal.inspect", fail)
     code, report = run_json("verify", base)
     assert (code, report["refusal"], report["kind"]) == (1, "eacces", "io")
 
 
-class Full:
-    """A disk that is full from one failpoint on."""
+class FullDisk:
+    """A failpoint handler that raises ENOSPC at the given failpoint."""
 
     def __init__(self, point: str) -> None:
         self.point = point
@@ -166,7 +164,7 @@ class Full:
 
 
 @pytest.mark.parametrize(
-    ("words", "point", "path", "left"),
+    ("args", "point", "path", "leftovers"),
     [
         (("salvage", "{b}/store", "{b}/new"), "salvage.tail.create", "{b}/new", ["{b}/new"]),
         (("backup", "{b}/store", "{b}/new", "{b}/c.json"), "copy.rename", "{b}/new", ["{b}/.new.tay-copy-"]),
@@ -179,53 +177,53 @@ class Full:
     ],
     ids=["salvage", "backup", "catalog"],
 )
-def test_a_full_disk_names_what_is_full_and_what_was_left(
-    base: str, words: tuple[str, ...], point: str, path: str, left: list[str]
+def test_full_disk_error_lists_path_and_incomplete_output(
+    base: str, args: tuple[str, ...], point: str, path: str, leftovers: list[str]
 ) -> None:
     init(base)
-    with failpoints.arm(Full(point)):
-        code, report = run_json(*(word.format(b=base) for word in words), "--durability", "write")
+    with failpoints.arm(FullDisk(point)):
+        code, report = run_json(*(arg.format(b=base) for arg in args), "--durability", "write")
     assert (code, report["refusal"], report["path"]) == (1, "enospc", path.format(b=base))
-    assert "free space on that file system" in report["message"]
-    for made in left:
-        assert made.format(b=base) in report["message"].split("remove ")[1]
+    assert "the file system is full; free some space" in report["message"]
+    for leftover in leftovers:
+        assert leftover.format(b=base) in report["message"].split("Remove the incomplete output")[1]
     assert run_json("verify", f"{base}/store")[0] == 0
 
 
-def test_a_refusal_that_made_nothing_asks_nobody_to_remove_anything(base: str) -> None:
+def test_error_without_output_does_not_suggest_removal(base: str) -> None:
     init(base)
-    for words in (
+    for args in (
         ("salvage", f"{base}/none", f"{base}/new"),
         ("salvage", f"{base}/store", f"{base}/store"),
         ("backup", f"{base}/store", f"{base}/store", f"{base}/c"),
     ):
-        assert "remove" not in run_json(*words, "--durability", "write")[1]["message"]
+        assert "remove" not in run_json(*args, "--durability", "write")[1]["message"].lower()
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "message"),
     [
-        (("decode", "value", "zz"), "HEX is not hexadecimal"),
-        (("decode", "value", "000"), "HEX is not hexadecimal"),
+        (("decode", "value", "zz"), "Invalid HEX"),
+        (("decode", "value", "000"), "Invalid HEX"),
         (("decode", "nope", "00"), "usage: belay_journal decode KIND [HEX | -]"),
         (("decode", "event:1", "00"), "one of record, segment, value, current, manifest, marker, event:TYPE"),
-        (("decode", "event:x:1", "00"), "there is no KIND event:x:1"),
-        (("decode", f"event:{'9' * 5000}:1", "00"), "there is no KIND event:999"),
-        (("verify", ""), "PATH is empty"),
-        (("salvage", "", "new"), "SOURCE is empty"),
-        (("backup", "here", "", "catalog"), "DESTINATION is empty"),
-        (("restore", "here", "there", "catalog", "--verify", ""), "--verify is empty"),
+        (("decode", "event:x:1", "00"), "Unknown KIND 'event:x:1'"),
+        (("decode", f"event:{'9' * 5000}:1", "00"), "Unknown KIND 'event:999"),
+        (("verify", ""), "PATH must be a valid, non-empty path"),
+        (("salvage", "", "new"), "SOURCE must be a valid, non-empty path"),
+        (("backup", "here", "", "catalog"), "DESTINATION must be a valid, non-empty path"),
+        (("restore", "here", "there", "catalog", "--verify", ""), "--verify must be a valid, non-empty path"),
     ],
 )
-def test_usage_errors_are_not_refusals(words: tuple[str, ...], said: str) -> None:
-    for more in ((), ("--format", "json")):
+def test_usage_errors_exit_with_status_2(args: tuple[str, ...], message: str) -> None:
+    for format_args in ((), ("--format", "json")):
         with pytest.raises(CommandError) as caught:
-            run(*words, *more)
+            run(*args, *format_args)
         assert caught.value.returncode == 2
-        assert said in str(caught.value)
+        assert message in str(caught.value)
 
 
-def test_raw_bytes_on_standard_input_are_told_how_to_come(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decode_suggests_xxd_for_binary_input(monkeypatch: pytest.MonkeyPatch) -> None:
     raw = io.TextIOWrapper(io.BytesIO(load("segment-sealed")), encoding="utf-8")
     monkeypatch.setattr("sys.stdin", raw)
     with pytest.raises(CommandError) as caught:
@@ -234,27 +232,26 @@ def test_raw_bytes_on_standard_input_are_told_how_to_come(monkeypatch: pytest.Mo
     assert "xxd -p" in str(caught.value)
 
 
-def test_standard_input_without_an_end_is_read_no_further_than_a_segment_goes(
+def test_decode_stops_reading_at_maximum_segment_size(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    class Endless:
-        given = 0
+    class EndlessInput:
+        chars_read = 0
 
         def read(self, size: int) -> str:
-            self.given += size
+            self.chars_read += size
             return "00" * (size // 2)
 
-    endless = Endless()
+    endless = EndlessInput()
     monkeypatch.setattr("sys.stdin", endless)
     monkeypatch.setattr("django_belay.management.commands.belay_journal.MAX_SEALED_BYTES", 4 << 20)
     with pytest.raises(CommandError) as caught:
         run("decode", "value")
-    assert "the largest segment there is" in str(caught.value)
-    assert endless.given < 20 << 20
+    assert "exceeds the maximum segment size" in str(caught.value)
+    assert endless.chars_read < 20 << 20
 
 
-def test_text_comes_out_wherever_it_goes() -> None:
-    """A terminal that knows ASCII alone is no reason for a traceback, nor may bytes steer one."""
+def test_output_escapes_control_and_unencodable_characters() -> None:
     hex_bytes = encode_value({"t": "caf\u00e9 \u009b31m \u202e \x1b[2J"}).hex()
     raw = io.BytesIO()
     out = io.TextIOWrapper(raw, encoding="ascii")
@@ -263,13 +260,13 @@ def test_text_comes_out_wherever_it_goes() -> None:
     assert b'{"t": "caf\\xe9 \\x9b31m \\u202e \\u001b[2J"}' in raw.getvalue()
 
 
-def test_decode_gives_no_advice_on_a_directory() -> None:
+def test_decode_error_omits_directory_advice() -> None:
     _, report = run_json("decode", "value", "0a")
     assert report["message"].startswith("unknown_tag")
     assert "directory" not in report["message"]
 
 
-def test_hexadecimal_may_be_cut_anywhere(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decode_accepts_hex_split_at_any_position(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_belay.management.commands.belay_journal._STDIN_CHUNK", 3)
     monkeypatch.setattr("sys.stdin", io.StringIO("0 9\n00 000 000\n"))
     assert run_json("decode", "value", "-")[1]["value"] == {}

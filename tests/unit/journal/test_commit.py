@@ -1,38 +1,28 @@
-"""Group commit: one write for many, the next batch gathers meanwhile, nobody is forgotten."""
+"""Test group commit, which batches the records submitted during one write into the next write."""
 
 from __future__ import annotations
 
 import ctypes
 import errno
-import os
 import queue
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files import failpoints
-from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.format.event_v1 import Inserted
-from django_belay.storage.journal.format.manifest import INFINITY
 from tests.crash.power_cut import Recorder
 
 from .history import History, definition
 
 
-@pytest.fixture
-def root(tmp_path: Path) -> str:
-    path = os.path.join(os.path.realpath(tmp_path), "store")
-    create_store(path, now_ms=1_000, retention=INFINITY, durability="write")
-    return path
-
-
-def own(path: str, **changes: Any) -> Journal:
+def open_store(path: str, **changes: Any) -> Journal:
     options: dict[str, Any] = {"durability": "write", "writer": "inline", "reserve_bytes": 0}
     return open_journal(path, JournalOptions(**{**options, **changes}))
 
@@ -44,80 +34,82 @@ def insertion(number: int) -> Inserted:
 
 
 class Gate(Recorder):
-    """Stops each write until it is let through."""
+    """A failpoint handler that blocks each write until the test releases a permit."""
 
     def __init__(self) -> None:
         super().__init__()
         self.entered: queue.Queue[str] = queue.Queue()
-        self.let = threading.Semaphore(0)
+        self.permits = threading.Semaphore(0)
         self.fails = False
 
     def before(self, name: str) -> None:
         self.entered.put(name)
-        self.let.acquire()
+        self.permits.acquire()
         if self.fails:
             raise OSError(errno.EIO, "injected")
 
 
 @contextmanager
-def gated() -> Iterator[Gate]:
+def block_writes() -> Iterator[Gate]:
     gate = Gate()
     with failpoints.arm(gate):
         try:
             yield gate
         finally:
-            gate.let.release(1_000)
+            gate.permits.release(1_000)
 
 
-def started(target: Any, *args: Any) -> threading.Thread:
+def start_thread(target: Any, *args: Any) -> threading.Thread:
     thread = threading.Thread(target=target, args=args)
     thread.start()
     return thread
 
 
-def until_waiting(journal: Journal, count: int) -> None:
+def wait_for_waiters(journal: Journal, count: int) -> None:
+    deadline = time.monotonic() + 60
     while len(journal._commit._waiters) < count:
-        continue
+        assert time.monotonic() < deadline, "Timed out waiting for threads to block on the commit."
+        time.sleep(0.001)
 
 
-def test_who_follows_is_told_once_a_batch_without_waiting(root: str) -> None:
-    told: queue.Queue[tuple[int, BaseException | None]] = queue.Queue()
-    with own(root) as journal, gated() as gate:
-        journal.subscribe(lambda through, error: told.put((through, error)))
+def test_subscriber_is_called_once_per_batch(root: str) -> None:
+    commits: queue.Queue[tuple[int, BaseException | None]] = queue.Queue()
+    with open_store(root) as journal, block_writes() as gate:
+        journal.subscribe(lambda durable, error: commits.put((durable, error)))
         journal.submit([insertion(1)])
         gate.entered.get()
         for number in range(2, 6):
             journal.submit([insertion(number)])
-        assert told.empty()
-        gate.let.release()
-        assert told.get() == (1, None)
-        gate.let.release()
-        assert told.get() == (5, None)
-    with own(root) as journal:
+        assert commits.empty()
+        gate.permits.release()
+        assert commits.get() == (1, None)
+        gate.permits.release()
+        assert commits.get() == (5, None)
+    with open_store(root) as journal:
         assert journal.recovered.records == 5
 
 
-def test_what_was_submitted_before_is_written_when_somebody_follows(root: str) -> None:
-    told: queue.Queue[int] = queue.Queue()
-    with own(root) as journal:
+def test_subscribing_writes_pending_records(root: str) -> None:
+    commits: queue.Queue[int] = queue.Queue()
+    with open_store(root) as journal:
         journal.submit([insertion(1)])
-        leave = journal.subscribe(lambda through, error: told.put(through))
-        assert told.get() == 1
-        leave()
+        unsubscribe = journal.subscribe(lambda durable, error: commits.put(durable))
+        assert commits.get() == 1
+        unsubscribe()
         journal.append([insertion(2)])
-        assert told.empty()
+        assert commits.empty()
 
 
-def test_who_follows_learns_why_nothing_more_becomes_durable(root: str) -> None:
-    told: queue.Queue[tuple[int, BaseException | None]] = queue.Queue()
-    journal = own(root)
-    with gated() as gate:
-        journal.subscribe(lambda through, error: told.put((through, error)))
+def test_subscriber_receives_write_error(root: str) -> None:
+    commits: queue.Queue[tuple[int, BaseException | None]] = queue.Queue()
+    journal = open_store(root)
+    with block_writes() as gate:
+        journal.subscribe(lambda durable, error: commits.put((durable, error)))
         sequence = journal.submit([insertion(1)])
         gate.fails = True
-        gate.let.release()
-        through, error = told.get()
-        assert through < sequence
+        gate.permits.release()
+        durable, error = commits.get()
+        assert durable < sequence
         assert isinstance(error, JournalError)
         assert error.refusal == "eio"
         for call in (lambda: journal.submit([insertion(2)]), lambda: journal.wait(sequence)):
@@ -127,81 +119,84 @@ def test_who_follows_learns_why_nothing_more_becomes_durable(root: str) -> None:
     journal.close()
 
 
-def test_a_follower_that_raises_stops_neither_the_writing_nor_the_others(
+def test_failing_subscriber_does_not_affect_writes_or_other_subscribers(
     root: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    told: queue.Queue[int] = queue.Queue()
+    commits: queue.Queue[int] = queue.Queue()
 
-    def broken(through: int, error: BaseException | None) -> None:
-        raise ValueError(through)
+    def broken(durable: int, error: BaseException | None) -> None:
+        raise ValueError(durable)
 
-    with own(root) as journal:
+    with open_store(root) as journal:
         journal.subscribe(broken)
-        journal.subscribe(lambda through, error: told.put(through))
+        journal.subscribe(lambda durable, error: commits.put(durable))
         journal.append([insertion(1)])
         journal.append([insertion(2)])
-        assert (told.get(), told.get()) == (1, 2)
-    assert "may miss what is durable" in caplog.text
+        assert (commits.get(), commits.get()) == (1, 2)
+    assert "A journal commit callback failed" in caplog.text
 
 
-@pytest.mark.parametrize("followed", [False, True])
-def test_who_holds_the_lock_may_wait_while_another_writes(root: str, followed: bool) -> None:
-    with own(root) as journal, gated() as gate:
-        if followed:
-            journal.subscribe(lambda through, error: None)
-        first = started(journal.append, [insertion(1)])
+@pytest.mark.parametrize("has_subscriber", [False, True])
+def test_lock_holder_can_wait_while_another_thread_writes(root: str, has_subscriber: bool) -> None:
+    with open_store(root) as journal, block_writes() as gate:
+        if has_subscriber:
+            journal.subscribe(lambda durable, error: None)
+        first = start_thread(journal.append, [insertion(1)])
         gate.entered.get()
 
         def append_under_lock() -> None:
             with journal.lock:
                 journal.append([insertion(2)])
 
-        second = started(append_under_lock)
-        until_waiting(journal, 2 if followed else 1)
-        gate.let.release(2)
+        second = start_thread(append_under_lock)
+        wait_for_waiters(journal, 2 if has_subscriber else 1)
+        gate.permits.release(2)
         first.join()
         second.join()
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert journal.recovered.records == 2
 
 
-@pytest.mark.parametrize("interrupted", [2, 3], ids=["called to write", "served"])
-def test_a_waiting_thread_that_is_interrupted_leaves_nobody_asleep(root: str, interrupted: int) -> None:
-    ends: list[str] = []
+@pytest.mark.parametrize("interrupted", [2, 3], ids=["next writer", "waiter"])
+def test_interrupted_waiter_does_not_block_other_waiters(root: str, interrupted: int) -> None:
+    outcomes: list[str] = []
 
     def append(number: int) -> None:
         try:
             journal.append([insertion(number)])
-            ends.append(f"{number} done")
+            outcomes.append(f"{number} done")
         except KeyboardInterrupt:
-            ends.append(f"{number} interrupted")
+            outcomes.append(f"{number} interrupted")
 
-    with own(root) as journal, gated() as gate:
-        threads = {1: started(append, 1)}
+    with open_store(root) as journal, block_writes() as gate:
+        threads = {1: start_thread(append, 1)}
         gate.entered.get()
         for number in (2, 3, 4, 5):
-            threads[number] = started(append, number)
-            until_waiting(journal, number - 1)
-        # It arrives when the thread wakes: the second is to write then, the third wakes the fourth.
+            threads[number] = start_thread(append, number)
+            wait_for_waiters(journal, number - 1)
+        # The exception is raised when the thread wakes up. At that point thread 2 must write the next
+        # batch, and thread 3 must wake thread 4.
         ctypes.pythonapi.PyThreadState_SetAsyncExc(
             ctypes.c_ulong(threads[interrupted].ident or 0), ctypes.py_object(KeyboardInterrupt)
         )
-        gate.let.release(2)
+        gate.permits.release(2)
         for thread in threads.values():
             thread.join()
     others = [number for number in threads if number != interrupted]
-    assert sorted(ends) == sorted([f"{interrupted} interrupted", *(f"{number} done" for number in others)])
-    with own(root) as journal:
+    assert sorted(outcomes) == sorted(
+        [f"{interrupted} interrupted", *(f"{number} done" for number in others)]
+    )
+    with open_store(root) as journal:
         assert journal.recovered.records == 5
 
 
-def test_finished_jobs_leave_memory_though_the_lock_is_held_when_they_are_written(root: str) -> None:
+def test_finished_jobs_are_packed_even_if_written_while_locked(root: str) -> None:
     history = History(seed=3)
-    with own(root) as journal:
+    with open_store(root) as journal:
         with journal.lock:
             for _ in range(200):
                 sequence = journal.submit([history.draw(journal.state)])
-            started(journal.wait, sequence).join()
+            start_thread(journal.wait, sequence).join()
             journal.submit([history.draw(journal.state)])
             jobs = list(journal.state.jobs.values())
         assert any(isinstance(job, bytes) for job in jobs)

@@ -1,8 +1,9 @@
-"""Compaction keeps what it must, drops what has expired, and never loses an append beside it."""
+"""Test that compaction drops only expired jobs and preserves concurrent appends."""
 
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import random
 from contextlib import nullcontext
@@ -14,7 +15,6 @@ import pytest
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files import compaction
 from django_belay.storage.journal.files.compaction import compact
-from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.ownership import acquire
 from django_belay.storage.journal.files.recovery import recover
@@ -30,14 +30,7 @@ from .history import History, definition, view
 HOUR = 3_600_000
 
 
-@pytest.fixture
-def root(tmp_path: Path) -> str:
-    path = os.path.join(os.path.realpath(tmp_path), "store")
-    create_store(path, now_ms=1_000, retention=INFINITY, durability="write")
-    return path
-
-
-def own(path: str, **changes: Any) -> Journal:
+def open_store(path: str, **changes: Any) -> Journal:
     options: dict[str, Any] = {
         "durability": "write", "writer": "inline", "rotation_target_bytes": 4096, "reserve_bytes": 0,
     }  # fmt: skip
@@ -47,24 +40,24 @@ def own(path: str, **changes: Any) -> Journal:
 def reread(path: str) -> dict[str, object]:
     with acquire(path) as ownership:
         recovered = recover(ownership)
-        seen = view(recovered.state)
+        state = view(recovered.state)
         recovered.close()
-    return seen
+    return state
 
 
-@pytest.mark.parametrize("at_rest", [True, False])
+@pytest.mark.parametrize("offline", [True, False])
 @pytest.mark.parametrize("writer", ["inline", "scribe"])
-def test_compaction_keeps_everything_under_infinity(root: str, at_rest: bool, writer: str) -> None:
+def test_infinite_retention_keeps_everything(root: str, offline: bool, writer: str) -> None:
     history = History(seed=3)
-    with own(root, writer=writer) as journal:
+    with open_store(root, writer=writer) as journal:
         for _ in range(400):
             journal.append([history.draw(journal.state)])
         before = view(journal.state)
-        report = compact(journal, now_ms=history.now, retention=INFINITY, offline=at_rest)
+        report = compact(journal, now_ms=history.now, retention=INFINITY, offline=offline)
         after = view(journal.state)
         assert report.reclaimed
         assert report.expired_jobs == 0
-        if not at_rest:
+        if not offline:
             assert without_members(after) == without_members(before)
         for _ in range(50):
             journal.append([history.draw(journal.state)])
@@ -73,41 +66,42 @@ def test_compaction_keeps_everything_under_infinity(root: str, at_rest: bool, wr
     assert len(os.listdir(f"{root}/epochs")) == 1
 
 
-def without_members(seen: dict[str, Any]) -> dict[str, Any]:
-    """A base states only the occurrence jobs that are still open."""
+def without_members(state: dict[str, Any]) -> dict[str, Any]:
+    """Omit each schedule's job IDs from a state, because compaction drops the IDs of finished jobs."""
     schedules = {
-        name: (s.revision, s.next_at, s.last_at, s.cancelled_at) for name, s in seen["schedules"].items()
+        name: (s.revision, s.next_at, s.last_at, s.cancelled_at) for name, s in state["schedules"].items()
     }
-    return {**seen, "schedules": schedules}
+    return {**state, "schedules": schedules}
 
 
-def test_appends_beside_a_compaction_are_caught_up(root: str) -> None:
+@pytest.mark.slow
+def test_appends_during_compaction_are_preserved(root: str) -> None:
     history = History(seed=11)
-    with own(root) as journal:
+    with open_store(root) as journal:
         for _ in range(300):
             journal.append([history.draw(journal.state)])
 
-        def pace(done: int) -> None:
+        def throttle(done: int) -> None:
             for _ in range(8):
                 journal.append([history.draw(journal.state)])
 
-        report = compact(journal, now_ms=history.now, retention=INFINITY, throttle=pace)
+        report = compact(journal, now_ms=history.now, retention=INFINITY, throttle=throttle)
         assert report.caught_up_records > 100
         journal.append([history.draw(journal.state)])
-        compact(journal, now_ms=history.now, retention=INFINITY, throttle=pace)
+        compact(journal, now_ms=history.now, retention=INFINITY, throttle=throttle)
         last = view(journal.state)
     assert without_members(reread(root)) == without_members(last)
 
 
-def test_groups_appended_beside_a_compaction_are_caught_up_once(root: str) -> None:
-    """The log of a group and that of the compaction may be equal; only the group's ends with it."""
+def test_groups_appended_during_compaction_are_copied_once(root: str) -> None:
+    """A group and a compaction can have equal change logs. Finishing the group must remove only its log."""
 
     def pair(number: int) -> list[Any]:
         common: dict[str, Any] = {"job_id": number.to_bytes(16), "at": 10}
         first = Inserted(definition=definition(), eligible_at=10, availability_order=number, **common)
         return [first, Started(expected_revision=1, attempt=1, cycle_token=1, **common)]
 
-    with own(root) as journal:
+    with open_store(root) as journal:
         journal.append(pair(1))
         number = iter(range(2, 100))
         compact(
@@ -122,26 +116,26 @@ def test_groups_appended_beside_a_compaction_are_caught_up_once(root: str) -> No
 
 def test_only_finished_jobs_past_their_retention_expire(root: str) -> None:
     history = History(seed=5)
-    with own(root) as journal:
+    with open_store(root) as journal:
         for _ in range(400):
             journal.append([history.draw(journal.state)])
         jobs = {job_id: journal.state.find_job(job_id) for job_id in journal.state.jobs}
-        ended = sorted(job.terminal_at for job in jobs.values() if job and job.terminal_at is not None)
-        cut = ended[len(ended) // 2]
+        finish_times = sorted(job.terminal_at for job in jobs.values() if job and job.terminal_at is not None)
+        cut = finish_times[len(finish_times) // 2]
         compact(journal, now_ms=cut + HOUR, retention=Retention(unit="hours", amount=1))
-        want = {job_id for job_id, job in jobs.items() if not expired(job, cut)}
-        assert set(journal.state.jobs) == want
-        assert set(journal.state.results) <= want
-    assert set(reread(root)["jobs"]) == want  # type: ignore[call-overload]
+        expected = {job_id for job_id, job in jobs.items() if not is_expired(job, cut)}
+        assert set(journal.state.jobs) == expected
+        assert set(journal.state.results) <= expected
+    assert set(reread(root)["jobs"]) == expected  # type: ignore[call-overload]
 
 
-def expired(job: Job | None, cut: int) -> bool:
+def is_expired(job: Job | None, cut: int) -> bool:
     return job is not None and job.state in TERMINAL and (job.terminal_at or 0) <= cut
 
 
 def test_same_state_gives_the_same_base(root: str, tmp_path: Path) -> None:
     history = History(seed=9)
-    with own(root) as journal:
+    with open_store(root) as journal:
         for _ in range(200):
             journal.append([history.draw(journal.state)])
         bases = []
@@ -152,14 +146,14 @@ def test_same_state_gives_the_same_base(root: str, tmp_path: Path) -> None:
     assert bases[0] == bases[1]
 
 
-def test_waking_an_expired_job_gives_the_compaction_up(root: str) -> None:
+def test_retrying_expired_job_aborts_compaction(root: str) -> None:
     job_id = bytes(15) + b"\x01"
     common: dict[str, Any] = {"job_id": job_id, "at": 10}
-    work = definition(max_attempts=1)
-    with own(root) as journal:
+    job_definition = definition(max_attempts=1)
+    with open_store(root) as journal:
         journal.append(
             [
-                Inserted(definition=work, eligible_at=10, availability_order=1, **common),
+                Inserted(definition=job_definition, eligible_at=10, availability_order=1, **common),
                 Started(expected_revision=1, attempt=1, cycle_token=1, **common),
                 Finished(
                     expected_revision=2,
@@ -173,16 +167,16 @@ def test_waking_an_expired_job_gives_the_compaction_up(root: str) -> None:
                 ),
             ]
         )
-        woken = Retried(
+        retry = Retried(
             job_id=job_id, expected_revision=3, at=99, mode=1, new_due_at=99, availability_order=2
         )
 
-        def pace(done: int) -> None:
+        def throttle(done: int) -> None:
             if journal.state.next_order == 2:
-                journal.append([woken])
+                journal.append([retry])
 
         with pytest.raises(JournalError) as caught:
-            compact(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), throttle=pace)
+            compact(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), throttle=throttle)
         assert caught.value.refusal == "candidate_mismatch"
         before = view(journal.state)
         journal.append([Started(job_id=job_id, expected_revision=4, at=100, attempt=1, cycle_token=4)])
@@ -191,27 +185,28 @@ def test_waking_an_expired_job_gives_the_compaction_up(root: str) -> None:
     assert reread(root)["next_order"] == 3
 
 
-def test_no_descriptor_is_left_open_whatever_becomes_of_it(root: str) -> None:
+def test_compaction_does_not_leak_file_descriptors(root: str) -> None:
     history = History(seed=2)
-    with own(root) as journal:
+    with open_store(root) as journal:
         for _ in range(60):
             journal.append([history.draw(journal.state)])
         compact(journal, now_ms=history.now, retention=INFINITY)
 
-        def held() -> int:
+        def count_descriptors() -> int:
             return len(os.listdir("/proc/self/fd")) - len(journal.recovered.reader._files)
 
-        before = held()
+        gc.collect()  # Close any files left over from earlier tests.
+        before = count_descriptors()
         compact(journal, now_ms=history.now, retention=INFINITY)
         for limit in (0, 500):
             with pytest.raises(JournalError):
                 compact(journal, now_ms=history.now, retention=INFINITY, candidate_limit=limit)
-        assert held() == before
+        assert count_descriptors() == before
 
 
-def test_candidate_limit_gives_up_and_leaves_the_old_generation(root: str) -> None:
+def test_exceeding_candidate_limit_keeps_old_generation(root: str) -> None:
     history = History(seed=2)
-    with own(root) as journal:
+    with open_store(root) as journal:
         for _ in range(100):
             journal.append([history.draw(journal.state)])
         epochs = os.listdir(f"{root}/epochs")
@@ -224,15 +219,15 @@ def test_candidate_limit_gives_up_and_leaves_the_old_generation(root: str) -> No
     assert reread(root) == last
 
 
-def test_extended_jobs_and_tables_are_carried_over(root: str) -> None:
+def test_extended_jobs_and_tables_are_preserved(root: str) -> None:
     row = {"id": 1, "state": "ready", "order": 1, "queue": "default"}
     done = {"id": 2, "state": "succeeded", "finished_at": 5, "parent_id": 1}
-    gone = {"id": 3, "state": "succeeded", "finished_at": 5}
+    expired_row = {"id": 3, "state": "succeeded", "finished_at": 5}
     effects = {
-        "jobs": {bytes([number] * 16).hex(): {"revision": 1, "set": item} for number, item in enumerate((row, done, gone), 1)},
+        "jobs": {bytes([number] * 16).hex(): {"revision": 1, "set": item} for number, item in enumerate((row, done, expired_row), 1)},
         "tables": {"steps": {f"1/{number:03}": {"value": "x" * 50} for number in range(40)}},
     }  # fmt: skip
-    with own(root) as journal:
+    with open_store(root) as journal:
         journal.append([Operation(at=1, client="c", effects=encode_body(effects), op="insert", request=1)])
         assert journal.state.next_order == 2
         compact(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), offline=True)
@@ -241,8 +236,8 @@ def test_extended_jobs_and_tables_are_carried_over(root: str) -> None:
     assert reread(root) == last
 
 
-class Rows:
-    """Random legal operations on extended jobs, some of them in frames."""
+class RowHistory:
+    """A generator of random valid operations on extended jobs, some wrapped in frames."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -269,8 +264,8 @@ class Rows:
             if entry is None:
                 continue
             name = self.rng.choice(["ready", "running", "succeeded", "failed"])
-            ended = self.number * HOUR if name in ("succeeded", "failed") else None
-            columns = {"state": name, "finished_at": ended, "note": self.number}
+            finished_at = self.number * HOUR if name in ("succeeded", "failed") else None
+            columns = {"state": name, "finished_at": finished_at, "note": self.number}
             effects["jobs"][job_id.hex()] = {"revision": entry.revision + 1, "set": columns}
         effects["tables"] = {"steps": {f"{self.number % 50}/a": {"n": self.number}}}
         item = Operation(at=1, client="c", effects=encode_body(effects), op="ack", request=self.number)
@@ -281,37 +276,38 @@ class Rows:
         return [Frame(mark="begin", operation="f"), item, Frame(mark=mark, operation="f")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_extended_rows_survive_compactions_beside_operations(root: str, seed: int) -> None:
-    rows = Rows(seed)
-    with own(root) as journal:
+def test_extended_jobs_survive_operations_during_compaction(root: str, seed: int) -> None:
+    rows = RowHistory(seed)
+    with open_store(root) as journal:
         for _ in range(150):
             journal.append(rows.draw(journal.state))
 
-        def pace(done: int) -> None:
+        def throttle(done: int) -> None:
             for _ in range(4):
                 journal.append(rows.draw(journal.state))
 
         for _ in range(2):
-            compact(journal, now_ms=1, retention=INFINITY, throttle=pace)
+            compact(journal, now_ms=1, retention=INFINITY, throttle=throttle)
             for _ in range(20):
                 journal.append(rows.draw(journal.state))
         last = view(journal.state)
         assert any(isinstance(entry, FinishedRow) for entry in journal.state.extended.values())
     assert reread(root) == last
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert view(journal.state) == last
         compact(journal, now_ms=rows.number * HOUR, retention=Retention(unit="hours", amount=20))
-        want = view(journal.state)
-    assert reread(root) == want
-    assert len(want["extended"]) < len(last["extended"])  # type: ignore[arg-type]
+        expected = view(journal.state)
+    assert reread(root) == expected
+    assert len(expected["extended"]) < len(last["extended"])  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("has_gone", [False, True])
-def test_operation_on_an_expired_row_keeps_it_or_gives_the_compaction_up(
-    root: str, monkeypatch: pytest.MonkeyPatch, has_gone: bool
+@pytest.mark.parametrize("is_pruned", [False, True])
+def test_updating_expired_row_keeps_it_or_aborts_compaction(
+    root: str, monkeypatch: pytest.MonkeyPatch, is_pruned: bool
 ) -> None:
-    """What the base has left out cannot be changed by what follows it."""
+    """The tail cannot update a row that has already been omitted from the new base."""
     monkeypatch.setattr(compaction, "STEP_RECORDS", 1)
     expired, kept = (bytes([number] * 16).hex() for number in (7, 8))
 
@@ -319,17 +315,17 @@ def test_operation_on_an_expired_row_keeps_it_or_gives_the_compaction_up(
         effects = {"jobs": {name: {"revision": revision, "set": columns}}}
         return Operation(at=1, client="c", effects=encode_body(effects), op="retry", request=revision)
 
-    with own(root) as journal:
+    with open_store(root) as journal:
         journal.append([change(expired, 1, id=1, state="failed", finished_at=5)])
         journal.append([change(kept, 1, id=2, state="ready", finished_at=None)])
         done: list[object] = []
 
-        def pace(number: int) -> None:
-            if not done and bool(number) is has_gone:
+        def throttle(number: int) -> None:
+            if not done and bool(number) is is_pruned:
                 done.append(journal.append([change(expired, 2, state="ready", finished_at=None)]))
 
-        with pytest.raises(JournalError) if has_gone else nullcontext() as caught:
-            compact(journal, now_ms=9 * HOUR, retention=Retention(unit="hours", amount=1), throttle=pace)
+        with pytest.raises(JournalError) if is_pruned else nullcontext() as caught:
+            compact(journal, now_ms=9 * HOUR, retention=Retention(unit="hours", amount=1), throttle=throttle)
         assert caught is None or caught.value.refusal == "candidate_mismatch"
         last = view(journal.state)
     assert done
@@ -337,39 +333,40 @@ def test_operation_on_an_expired_row_keeps_it_or_gives_the_compaction_up(
     assert reread(root) == last
 
 
-def test_an_aborted_frame_beside_a_compaction_counts_for_nothing(root: str) -> None:
+def test_frame_aborted_during_compaction_has_no_effect(root: str) -> None:
     job_id = bytes(15) + b"\x01"
 
     def start(revision: int) -> Started:
         return Started(job_id=job_id, at=10, expected_revision=revision, attempt=1, cycle_token=1)
 
-    with own(root) as journal:
+    with open_store(root) as journal:
         journal.append(
             [Inserted(definition=definition(), eligible_at=10, availability_order=1, job_id=job_id, at=10)]
         )
         done = []
 
-        def pace(number: int) -> None:
+        def throttle(number: int) -> None:
             if not done:
                 begin, abort = Frame(mark="begin", operation="x"), Frame(mark="abort", operation="x")
                 done.append(journal.append([begin, start(1), abort, start(1)]))
 
-        report = compact(journal, now_ms=10, retention=INFINITY, throttle=pace)
+        report = compact(journal, now_ms=10, retention=INFINITY, throttle=throttle)
         assert report.caught_up_records == 4
         last = view(journal.state)
     assert reread(root) == last
 
 
 @pytest.mark.parametrize("fault", [OSError(errno.EMFILE, "injected"), KeyboardInterrupt()])
-def test_a_failure_after_the_pointer_turned_ends_the_owner(
+def test_failure_after_updating_current_poisons_journal(
     root: str, fault: BaseException, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The disk has the new generation, the owner's memory has neither: it must not write on."""
+    """The owner must stop writing, because its memory does not match the new generation on disk."""
     history = History(seed=4)
-    journal = own(root)
+    journal = open_store(root)
     for _ in range(60):
         journal.append([history.draw(journal.state)])
     last = view(journal.state)
+    gc.collect()  # Close any files left over from earlier tests.
     descriptors = len(os.listdir("/proc/self/fd"))
 
     def fail(*args: object) -> None:
@@ -386,6 +383,6 @@ def test_a_failure_after_the_pointer_turned_ends_the_owner(
     assert caught.value.refusal in ("mutation_not_admitted", "poisoned")
     journal.close()
     assert without_members(reread(root)) == without_members(last)
-    with own(root) as journal:
+    with open_store(root) as journal:
         journal.append([history.draw(journal.state)])
     assert len(os.listdir(f"{root}/epochs")) == 1

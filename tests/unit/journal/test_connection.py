@@ -1,4 +1,4 @@
-"""A process's lines to the owner of a journal."""
+"""Test the pool of connections to the journal owner."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from django_belay.storage.journal.rpc.connection import SessionPool
 from django_belay.storage.journal.rpc.handshake import DEFAULT_WRITE_SETTINGS
 
 
-def test_threads_of_a_forked_child_find_no_line_of_its_parent() -> None:
-    """Two may ask first at once. Who finds the process's own id takes what else is there."""
-    written: list[str] = []
+def test_reset_after_fork_sets_process_id_last() -> None:
+    """Other threads use the pool as soon as the process ID matches, so everything else must be ready."""
+    assigned: list[str] = []
 
-    class Watched(SessionPool):
+    class RecordingPool(SessionPool):
         def __setattr__(self, name: str, value: object) -> None:
             super().__setattr__(name, value)
-            written.append(name)
+            assigned.append(name)
 
-    lines = Watched(
+    pool = RecordingPool(
         lambda _: socket.socket(), max_size=1, timeout_s=1.0, write_settings=DEFAULT_WRITE_SETTINGS
     )
-    lines._reset()
-    assert written[-1] == "_process_id"
+    pool._reset()
+    assert assigned[-1] == "_process_id"

@@ -1,4 +1,4 @@
-"""``belay_journal`` where no store can be taken: it says what lies there, and what to do."""
+"""Test how ``belay_journal`` explains a path that cannot be opened as a store."""
 
 from __future__ import annotations
 
@@ -14,36 +14,40 @@ from typing import Any
 
 import pytest
 
+from tests.prerequisites import ROOT
+
 from .test_command import init, run_json
 
-ROOT = Path(__file__).resolve().parents[3]
 NOBODY = 65534
-# Everything is imported before the rights go: nobody may not read this interpreter everywhere.
+# The first two commands import everything before privileges are dropped, because the user "nobody" may
+# be unable to read the Python installation.
 AS_NOBODY = f"""
 import io, json, os, sys, django
+from django.conf import settings
+settings.configure(INSTALLED_APPS=["django_belay"])
 django.setup()
 from django.core.management import CommandError, call_command
-def ask(*words):
+def run(*args):
     out = io.StringIO()
     try:
-        call_command("belay_journal", *words, "--format", "json", stdout=out)
+        call_command("belay_journal", *args, "--format", "json", stdout=out)
     except SystemExit as error:
         return [error.code, json.loads(out.getvalue())]
     return [0, json.loads(out.getvalue())]
-ask("verify", "/nowhere/at/all"), ask("verify", sys.argv[1])
+run("verify", "/nowhere/at/all"), run("verify", sys.argv[1])
 if os.geteuid() == 0:
     os.setgroups([])
     os.setgid({NOBODY})
     os.setuid({NOBODY})
-print(json.dumps([ask(*words.split("|")) for words in sys.argv[2:]]))
+print(json.dumps([run(*args.split("|")) for args in sys.argv[2:]]))
 """
 
 
 @pytest.fixture
 def base() -> Iterator[str]:
-    """Not pytest's own directory: others may not pass through that."""
+    """A temporary directory that other users can traverse, unlike pytest's tmp_path."""
     path = os.path.realpath(tempfile.mkdtemp(prefix="belay-misplaced-"))
-    os.chmod(path, 0o755)  # for the tests that give up their rights
+    os.chmod(path, 0o755)
     yield path
     for folder, _, _ in os.walk(path):
         os.chmod(folder, 0o755)
@@ -51,31 +55,31 @@ def base() -> Iterator[str]:
 
 
 def as_nobody(store: str, *commands: str) -> list[tuple[int, dict[str, Any]]]:
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", AS_NOBODY, store, *commands],
         cwd=ROOT,
-        env={**os.environ, "DJANGO_SETTINGS_MODULE": "tests.settings", "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    return [(code, report) for code, report in json.loads(done.stdout)]
+    assert process.returncode == 0, process.stderr
+    return [(code, report) for code, report in json.loads(process.stdout)]
 
 
-def make(base: str, what: str) -> str:
-    path = Path(base, "asked")
-    if what == "missing":
-        return f"{base}/asked/store"
-    if what == "file":
+def create_path(base: str, case: str) -> str:
+    path = Path(base, "target")
+    if case == "missing":
+        return f"{base}/target/store"
+    if case == "file":
         path.write_bytes(b"12")
         return str(path)
-    if what in ("above", "inside", "segment"):
-        init(str(base), "asked/store")
+    if case in ("above", "inside", "segment"):
+        init(str(base), "target/store")
         return str(
             path
-            if what == "above"
-            else next(path.glob("store/epochs/e-*/segments" + "/*.tay" * (what == "segment")))
+            if case == "above"
+            else next(path.glob("store/epochs/e-*/segments" + "/*.tay" * (case == "segment")))
         )
     names = {
         "empty": (),
@@ -87,7 +91,7 @@ def make(base: str, what: str) -> str:
         "lock alone": (".tay-owner.lock",),
         "lock and stage": (".tay-owner.lock", f".tay-v2-marker-{'0' * 32}.tmp"),
         "lock among others": (".tay-owner.lock", "README.md"),
-    }[what]
+    }[case]
     path.mkdir()
     for name in names:
         (path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -96,98 +100,100 @@ def make(base: str, what: str) -> str:
 
 
 MISSING = "existing_root_or_lock_missing"
-PLACES = [
-    ("missing", MISSING, "nothing is there; {base} is the last directory of that path", "`belay_journal init`"),
-    ("file", "enotdir", "a file of 2 bytes, not a directory", "name a store's root"),
-    ("empty", MISSING, "an empty directory", "`belay_journal init {base}/asked --use-empty`"),
-    ("git", MISSING, "a git checkout (.git, README.md)", "name a store's root: it holds STORE-V2"),
-    ("postgres", MISSING, "a PostgreSQL data directory (PG_VERSION, base)", "name a store's root"),
-    ("other", MISSING, "a directory of something else (a, b, c, d, …)", "name a store's root"),
-    ("above", MISSING, "the directory above a store", "name {base}/asked/store"),
-    ("inside", MISSING, "a part of the store {base}/asked/store", "name {base}/asked/store"),
-    ("segment", "enotdir", "a file of 44 bytes of the store {base}/asked/store", "name {base}/asked/store"),
-    ("v1 with lock", "store_v1_unsupported", "a Store-v1 root", "migrate it with Tay 1.4.x first"),
-    ("v1 without lock", MISSING, "a Store-v1 root", "migrate it with Tay 1.4.x first"),
-    ("lock alone", "initialization_required", "left by an init that was broken off", "--use-empty"),
-    ("lock and stage", "initialization_required", "left by an init that was broken off", "--use-empty"),
-    ("lock among others", "initialization_required", "(.tay-owner.lock, README.md)", "name a store's root"),
-]  # fmt: skip
+USE_ROOT = "use a directory that contains STORE-V2"
+CASES = [
+    ("missing", MISSING, "no such directory (the nearest existing parent is {base})", "`belay_journal init`"),
+    ("file", "enotdir", "a 2-byte file, not a directory", USE_ROOT),
+    ("empty", MISSING, "an empty directory", "`belay_journal init {base}/target --use-empty`"),
+    ("git", MISSING, "a git checkout (.git, README.md)", USE_ROOT),
+    ("postgres", MISSING, "a PostgreSQL data directory (PG_VERSION, base)", USE_ROOT),
+    ("other", MISSING, "a directory of unrelated files (a, b, c, d, …)", USE_ROOT),
+    ("above", MISSING, "the parent directory of a store", "use {base}/target/store"),
+    ("inside", MISSING, "a subdirectory of a store", "use {base}/target/store"),
+    ("segment", "enotdir", "a 44-byte file inside a store", "use {base}/target/store"),
+    ("v1 with lock", "store_v1_unsupported", "the Store v1 format", "migrate it with Tay 1.4.x first"),
+    ("v1 without lock", MISSING, "the Store v1 format", "migrate it with Tay 1.4.x first"),
+    ("lock alone", "initialization_required", "left by an interrupted `init`", "--use-empty"),
+    ("lock and stage", "initialization_required", "left by an interrupted `init`", "--use-empty"),
+    ("lock among others", "initialization_required", "(.tay-owner.lock, README.md)", USE_ROOT),
+]
 
 
-@pytest.mark.parametrize(("what", "name", "found", "advice"), PLACES, ids=[place[0] for place in PLACES])
-def test_what_lies_where_a_store_was_asked_for_is_said(
-    base: str, what: str, name: str, found: str, advice: str
+@pytest.mark.parametrize(("case", "name", "description", "advice"), CASES, ids=[case[0] for case in CASES])
+def test_error_describes_path_that_is_not_a_store(
+    base: str, case: str, name: str, description: str, advice: str
 ) -> None:
-    path = make(base, what)
+    path = create_path(base, case)
     write = ("--durability", "write")
-    for words in (
+    for args in (
         ("inspect", path),
         ("verify", path),
         ("compact", path, *write),
         ("salvage", path, f"{base}/new", *write),
         ("backup", path, f"{base}/new", f"{base}/new.json", *write),
     ):
-        code, report = run_json(*words)
+        code, report = run_json(*args)
         assert (code, report["ok"]) == (1, False)
-        if words[0] != "backup":  # it looks at less
+        if args[0] != "backup":  # Backup runs fewer checks, so its error codes differ.
             assert report["refusal"] == name
-        assert found.format(base=base) in report["details"][0]
+        assert description.format(base=base) in report["details"][0]
         assert advice.format(base=base) in report["message"]
         assert not os.path.exists(f"{base}/new")
 
 
 @pytest.mark.parametrize(
-    ("what", "name", "found"),
+    ("case", "name", "description"),
     [
-        ("file", "enotdir", "a file of 2 bytes"),
+        ("file", "enotdir", "a 2-byte file"),
         ("empty", "already_initialized", "an empty directory"),
         ("git", "already_initialized", "a git checkout"),
-        ("above", "already_initialized", "the directory above a store"),
-        ("v1 with lock", "already_initialized", "a Store-v1 root"),
-        ("lock alone", "already_initialized", "left by an init that was broken off"),
+        ("above", "already_initialized", "the parent directory of a store"),
+        ("v1 with lock", "already_initialized", "the Store v1 format"),
+        ("lock alone", "already_initialized", "left by an interrupted `init`"),
     ],
 )
-def test_init_says_what_is_in_its_way(base: str, what: str, name: str, found: str) -> None:
-    code, report = run_json("init", make(base, what), "--durability", "write")
+def test_init_describes_existing_path(base: str, case: str, name: str, description: str) -> None:
+    code, report = run_json("init", create_path(base, case), "--durability", "write")
     assert (code, report["refusal"]) == (1, name)
-    assert found in report["details"][0]
+    assert description in report["details"][0]
 
 
-def test_init_on_a_store_says_so(base: str) -> None:
+def test_init_reports_existing_store(base: str) -> None:
     code, report = run_json("init", init(base), "--durability", "write")
     assert (code, report["refusal"], report["details"]) == (1, "already_initialized", ["a store"])
     assert "nothing was changed" in report["message"]
 
 
-def test_a_store_without_its_lock_is_told_from_no_store(base: str) -> None:
+def test_missing_lock_file_is_reported(base: str) -> None:
     path = init(base)
     os.unlink(f"{path}/.tay-owner.lock")
     code, report = run_json("verify", path)
     assert (code, report["refusal"], report["details"]) == (
         1,
         MISSING,
-        ["a store without its .tay-owner.lock"],
+        ["a store without its .tay-owner.lock file"],
     )
 
 
-def test_a_link_on_the_way_is_named(base: str) -> None:
+def test_symlink_in_path_is_reported(base: str) -> None:
     path = init(base)
     os.symlink(base, f"{base}/link")
     code, report = run_json("verify", f"{base}/link/store")
     assert (code, report["kind"]) == (1, "ownership_unavailable")
-    assert f"{base}/link is a symbolic link" in report["message"]
-    assert f"name {path}" in report["message"]
+    assert f"a symbolic link at {base}/link;" in report["message"]
+    assert f"use the real path {path}" in report["message"]
 
 
-def test_names_that_could_steer_a_terminal_are_escaped(base: str) -> None:
+def test_control_characters_in_file_names_are_escaped(base: str) -> None:
     (Path(base) / "\x1b[31mred\udcff").mkdir()
     _, report = run_json("verify", base)
-    report["message"].encode("ascii")
+    assert r"\x1b[31mred\udcff" in report["message"]
+    assert report["message"].isascii()
     assert "\x1b" not in report["message"]
 
 
-def test_what_this_user_may_not_read_is_named(base: str) -> None:
-    """The store, a directory above it, and single files of it; the rights are really given up."""
+@pytest.mark.slow
+def test_permission_error_reports_path_owner_and_mode(base: str) -> None:
     store, hidden = init(base), init(base, "hidden/store")
     os.chmod(f"{base}/hidden", 0o700 if os.geteuid() == 0 else 0)
     os.chmod(store, 0o755)
@@ -201,35 +207,42 @@ def test_what_this_user_may_not_read_is_named(base: str) -> None:
         (denied_init, f"{base}/hidden"),
     ):
         assert (code, report["refusal"]) == (1, "eacces")
-        assert f"may not read {path}, which belongs to user {os.geteuid()} with mode" in report["message"]
+        assert f"cannot read ({path}, owned by user {os.geteuid()} with mode" in report["message"]
         assert "as the user that runs the workers" in report["message"]
 
 
-@pytest.mark.parametrize("name", ["STORE-V2", "CURRENT", "epochs/e-*/MANIFEST", "epochs/e-*/segments/*.tay"])
-def test_a_file_this_user_may_not_read_is_not_taken_for_damage(base: str, name: str) -> None:
-    store = Path(init(base))
-    open_up(store)
-    os.chmod(next(store.glob(name)), 0o600 if os.geteuid() == 0 else 0)
-    for code, report in as_nobody(
-        f"{base}/none", f"verify|{store}", f"salvage|{store}|{base}/saved|--durability|write"
+@pytest.mark.slow
+def test_unreadable_file_is_not_reported_as_corrupt(base: str) -> None:
+    commands, paths = [], []
+    for number, name in enumerate(
+        ["STORE-V2", "CURRENT", "epochs/e-*/MANIFEST", "epochs/e-*/segments/*.tay"]
     ):
-        assert (code, report["refusal"], report["kind"]) == (1, "eacces", "io")
-        assert report["path"] == str(next(store.glob(name)))
-        assert "may not read" in report["message"]
+        store = Path(init(base, f"store{number}"))
+        make_readable(store)
+        path = next(store.glob(name))
+        path.chmod(0o600 if os.geteuid() == 0 else 0)
+        commands += [f"verify|{store}", f"salvage|{store}|{base}/saved{number}|--durability|write"]
+        paths += [path, path]
+    for (code, report), path in zip(as_nobody(f"{base}/none", *commands), paths, strict=True):
+        assert (code, report["refusal"], report["kind"], report["path"]) == (1, "eacces", "io", str(path))
+        assert "cannot read" in report["message"]
 
 
-def test_directories_that_may_only_be_passed_through_are_no_hindrance(base: str) -> None:
-    """A home directory is often one: only the store's own directory and its parent are read."""
-    root = os.geteuid() == 0
+@pytest.mark.slow
+def test_ancestor_directories_need_only_execute_permission(base: str) -> None:
+    """Home directories are often execute-only. Only the store and its parent need to be readable."""
+    is_root = os.geteuid() == 0
     store = Path(init(base, "home/shop/store"))
-    open_up(store)
-    if root:
+    make_readable(store)
+    if is_root:
         os.chown(store.parent, NOBODY, NOBODY)
-    os.chmod(f"{base}/home", 0o711 if root else 0o311)
-    asked = as_nobody(f"{base}/none", f"verify|{store}", f"init|{base}/home/shop/more/new|--durability|write")
-    assert [(code, report["ok"]) for code, report in asked] == [(0, True), (0, True)], asked
+    os.chmod(f"{base}/home", 0o711 if is_root else 0o311)
+    results = as_nobody(
+        f"{base}/none", f"verify|{store}", f"init|{base}/home/shop/more/new|--durability|write"
+    )
+    assert [(code, report["ok"]) for code, report in results] == [(0, True), (0, True)], results
 
 
-def open_up(store: Path) -> None:
+def make_readable(store: Path) -> None:
     for path in (store, *store.rglob("*")):
         path.chmod(0o755 if path.is_dir() else 0o644)

@@ -1,23 +1,25 @@
-"""Every refusal has a test that names it, and every name of the specification has a refusal or a reason.
+"""Check that the journal's error codes are tested and cover the codes that Store v2 defines.
 
-The names are taken from the source: a new refusal fails here until a test asserts it.
+The codes are collected from the source, so a new code fails here until a test mentions it.
 """
 
 from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
 
 from django_belay.storage import journal
 from django_belay.storage.journal.format.errors import journal_error
+from tests.prerequisites import ROOT
 
 PACKAGE = Path(journal.__path__[0])
-TESTS = Path(__file__).resolve().parents[2]
-# The function that builds a refusal, and which of its arguments is the leaf name.
-BUILDERS = {"refuse": 1, "_corrupt": 0}
+TESTS = ROOT / "tests"
+# The functions and methods that build errors, with the position of their error code argument.
+BUILDERS = {journal_error.__name__: 1, "_error": 1, "_incomplete": 0}
 
 KINDS = (
     "argument", "ownership_busy", "ownership_unavailable", "initialization_required", "discovery",
@@ -35,57 +37,72 @@ COMPACTION = (
     "unknown_publication_outcome", "online_delta_too_large", "availability_frontier", "terminal_retention",
     "retention_timestamp_unavailable",
 )  # fmt: skip
-# Names of spec J that nothing here raises, and what stands for them.
+# Store v2 error codes that this implementation never raises, with the reason for each.
 NOT_RAISED = {
-    "callback": "a decoder's internal fault is a bug and stays the exception it is",
-    "already_sealed": "no caller can ask for a seal: rotation is the writer's own",
-    "empty_segment": "an empty segment never rotates",
-    "uncertain": "an uncertain write poisons: poisoned",
-    "unsealed_source": "the tail is sealed before a build begins",
-    "source_frontier_changed": "the frontier is held by the owner alone; a changed pointer is source_current_changed",
-    "source_identity_changed": "recheck says path_or_extent_changed",
-    "online_delta_record": "a record that does not fit is candidate_mismatch",
+    "callback": "An internal decoder error is a bug, and its exception propagates unchanged.",
+    "already_sealed": "Only the writer seals segments, so callers cannot request it.",
+    "empty_segment": "An empty segment is never rotated.",
+    "uncertain": "A write with an unknown outcome is reported as poisoned.",
+    "unsealed_source": "The tail is sealed before a compaction starts.",
+    "source_frontier_changed": "Only the owner moves the frontier. See also source_current_changed.",
+    "source_identity_changed": "This is reported as path_or_extent_changed.",
+    "online_delta_record": "An invalid record is reported as candidate_mismatch.",
 }
 
 
-def raised_names() -> dict[str, str]:
-    """Leaf names in the source, and where."""
-    return {name: path.name for path in PACKAGE.rglob("*.py") for name in _names(ast.parse(path.read_text()))}
+@cache
+def read_sources() -> dict[Path, str]:
+    return {path: path.read_text() for path in PACKAGE.rglob("*.py")}
 
 
-def _names(tree: ast.AST) -> Iterator[str]:
+@cache
+def find_raised_codes() -> dict[str, str]:
+    """Return each error code in the source with the name of a file that raises it."""
+    codes, builders = {}, set()
+    for path, source in read_sources().items():
+        for builder, code in _find_builder_calls(ast.parse(source)):
+            builders.add(builder)
+            codes[code] = path.name
+    assert builders == set(BUILDERS), "Found no error codes for a function in BUILDERS. Was it renamed?"
+    return codes
+
+
+def _find_builder_calls(tree: ast.AST) -> Iterator[tuple[str, str]]:
     for call in ast.walk(tree):
         if not isinstance(call, ast.Call):
             continue
-        at = BUILDERS.get(getattr(call.func, "id", ""))
-        if at is None or len(call.args) <= at:
+        builder = getattr(call.func, "id", None) or getattr(call.func, "attr", "")
+        position = BUILDERS.get(builder)
+        if position is None or len(call.args) <= position:
             continue
-        for part in ast.walk(call.args[at]):
-            if isinstance(part, ast.Constant) and isinstance(part.value, str):
-                yield part.value
+        for node in ast.walk(call.args[position]):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                yield builder, node.value
 
 
-def test_every_refusal_is_named_by_a_test() -> None:
+def test_every_error_code_appears_in_a_test() -> None:
     texts = [path.read_text() for path in TESTS.rglob("test_*.py") if path != Path(__file__)]
     untested = {
-        name: file for name, file in raised_names().items() if not any(f'"{name}"' in text for text in texts)
+        code: file
+        for code, file in find_raised_codes().items()
+        if not any(f'"{code}"' in text for text in texts)
     }
     assert untested == {}
 
 
 @pytest.mark.parametrize("name", [*WRITER, *COMPACTION])
-def test_names_of_the_specification_are_raised(name: str) -> None:
-    """As a constant: some are handed on before they are raised."""
-    assert any(f'"{name}"' in path.read_text() for path in PACKAGE.rglob("*.py"))
+def test_store_v2_code_appears_in_source(name: str) -> None:
+    """Search for the string, because some codes reach journal_error() through a variable."""
+    assert any(f'"{name}"' in source for source in read_sources().values())
 
 
 @pytest.mark.parametrize("name", sorted(NOT_RAISED))
-def test_names_without_a_refusal_have_a_reason_that_still_holds(name: str) -> None:
-    assert name not in raised_names()
+def test_unused_code_is_not_raised(name: str) -> None:
+    assert name not in find_raised_codes()
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_kind_says_what_an_operator_can_do(kind: str) -> None:
+def test_every_error_kind_has_advice(kind: str) -> None:
     message = str(journal_error(kind, "some_name"))
     assert message.startswith("some_name: ")
     assert len(message) > len("some_name: ") + 10

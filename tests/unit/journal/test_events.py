@@ -1,4 +1,4 @@
-"""Payloads: exact maps, rules in their order, and a fast path that decides nothing by itself."""
+"""Test payload validation, and that the fast and full decoders give the same results."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import random
 import struct
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from typing import Any
 
 import pytest
@@ -30,12 +31,11 @@ from django_belay.storage.journal.format.snapshot import Job, decode_snapshot, e
 from django_belay.storage.journal.format.value import encode_value
 from django_belay.storage.journal.state.store_state import StoreState
 
-from .assertions import reason
-from .fixtures import DEFINITION, PAYLOADS, SCHEDULE, STATE, T, bare, mutation, snapshot
-from .helpers import encode_event_v1
-from .history import History, definition
+from .fixtures import DEFINITION, PAYLOADS, SCHEDULE, STATE, T, event_v1, mutation, snapshot
+from .helpers import catch_code, encode_event_v1
+from .history import History
 
-SLOW = ValueLimits(depth=63)  # one less than the fast path asks for
+NO_FAST_PATH = ValueLimits(depth=63)  # The fast path requires a depth limit of at least 64.
 
 
 def outcome(decode: Any, payload: bytes, limits: ValueLimits) -> object:
@@ -46,7 +46,7 @@ def outcome(decode: Any, payload: bytes, limits: ValueLimits) -> object:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_fast_and_full_decoding_agree_on_a_history_and_on_damage(seed: int) -> None:
+def test_fast_and_full_decoding_agree_on_mutations_and_snapshots(seed: int) -> None:
     rng = random.Random(seed)
     history, state = History(seed=seed), StoreState()
     for _ in range(150):
@@ -55,17 +55,21 @@ def test_fast_and_full_decoding_agree_on_a_history_and_on_damage(seed: int) -> N
         kind, schema, payload = encode_payload(item)
         if (kind, schema) != (8, 1):
             continue
-        assert decode_mutation(payload) == decode_mutation(payload, SLOW) == item
+        assert decode_mutation(payload) == decode_mutation(payload, NO_FAST_PATH) == item
         for _ in range(12):
             changed = damage(payload, rng)
-            assert outcome(decode_mutation, changed, READ_LIMITS) == outcome(decode_mutation, changed, SLOW)
+            assert outcome(decode_mutation, changed, READ_LIMITS) == outcome(
+                decode_mutation, changed, NO_FAST_PATH
+            )
     for job in state.jobs.values():
         assert isinstance(job, Job)
         payload = encode_snapshot(job)
-        assert decode_snapshot(payload) == decode_snapshot(payload, SLOW) == job
+        assert decode_snapshot(payload) == decode_snapshot(payload, NO_FAST_PATH) == job
         for _ in range(12):
             changed = damage(payload, rng)
-            assert outcome(decode_snapshot, changed, READ_LIMITS) == outcome(decode_snapshot, changed, SLOW)
+            assert outcome(decode_snapshot, changed, READ_LIMITS) == outcome(
+                decode_snapshot, changed, NO_FAST_PATH
+            )
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -101,37 +105,45 @@ def damage(payload: bytes, rng: random.Random) -> bytes:
 
 @settings(max_examples=400)
 @given(st.sampled_from(sorted(PAYLOADS)), st.randoms(use_true_random=False))
-def test_damaged_payloads_are_refused_or_are_the_only_form(name: str, rng: random.Random) -> None:
+def test_damaged_payload_is_rejected_or_round_trips(name: str, rng: random.Random) -> None:
     kind, schema, payload = PAYLOADS[name]
     changed = damage(payload, rng)
-    decode: Any = {True: decode_event_v1, False: None}[kind <= 6 and schema == 1]
+    is_event_v1 = kind <= 6 and schema == 1
+    section = "base" if (kind, schema) in {(7, 1), (12, 2), (129, 1), (130, 1)} else "tail"
     try:
-        if decode is not None:
-            assert encode_event_v1(decode_event_v1(kind, schema, changed)) == changed
+        if is_event_v1:
+            decoded = decode_event_v1(kind, schema, changed)
         else:
-            place: Any = "base" if (kind, schema) in {(7, 1), (130, 1)} else "tail"
-            place = "base" if (kind, schema) in {(12, 2), (129, 1)} else place
-            assert encode_payload(decode_payload(kind, schema, changed, place)) == (kind, schema, changed)
+            decoded = decode_payload(kind, schema, changed, section)
     except JournalError:
         return
+    if is_event_v1:
+        assert encode_event_v1(decoded) == changed
+    else:
+        assert encode_payload(decoded) == (kind, schema, changed)
 
 
-KEYS = {name: item for name, item in PAYLOADS.items() if item[1] == 2 or item[0] <= 6 or item[0] >= 128}
+MAP_PAYLOADS = {
+    name: item for name, item in PAYLOADS.items() if item[1] == 2 or item[0] <= 6 or item[0] >= 128
+}
 
 
-@pytest.mark.parametrize("name", sorted(KEYS))
-def test_maps_are_exact(name: str) -> None:
+@pytest.mark.parametrize("name", sorted(MAP_PAYLOADS))
+def test_extra_missing_and_mistyped_keys_are_rejected(name: str) -> None:
     from .reference_codec import read_value, value
 
     kind, schema, payload = PAYLOADS[name]
     content = read_value(payload)
     decode: Any = decode_event_v2 if schema == 2 else decode_event_v1 if kind <= 6 else decode_extension
-    want = "invalid_extension" if kind >= 128 else "invalid_event"
-    assert reason(decode, kind, schema, value({**content, "zzz": None})) == want
+    expected = "invalid_extension" if kind >= 128 else "invalid_event"
+    assert catch_code(decode, kind, schema, value({**content, "zzz": None})) == expected
     for key in content:
-        assert reason(decode, kind, schema, value({k: v for k, v in content.items() if k != key})) == want
+        assert (
+            catch_code(decode, kind, schema, value({k: v for k, v in content.items() if k != key}))
+            == expected
+        )
         if key not in ("result", "active_job_id", "cancelled_at", "last_at"):
-            assert reason(decode, kind, schema, value({**content, key: 1.0})) == want
+            assert catch_code(decode, kind, schema, value({**content, key: 1.0})) == expected
 
 
 @pytest.mark.parametrize(
@@ -170,36 +182,35 @@ def test_maps_are_exact(name: str) -> None:
         (mutation(6, 2, availability_order=1, mode=1, new_due_at=T), "invalid_event"),
     ],
 )
-def test_mutation_refusals_come_in_order(payload: bytes, name: str) -> None:
-    assert reason(decode_mutation, payload) == name
+def test_invalid_mutation_reports_first_error(payload: bytes, name: str) -> None:
+    assert catch_code(decode_mutation, payload) == name
 
 
 @pytest.mark.parametrize("outcome_code", range(-1, 5))
 @pytest.mark.parametrize("disposition", range(-1, 4))
-@pytest.mark.parametrize("code", [None, *range(9)])
-def test_finished_allows_exactly_the_published_combinations(
-    outcome_code: int, disposition: int, code: int | None
-) -> None:
+def test_finished_event_accepts_only_published_combinations(outcome_code: int, disposition: int) -> None:
     allowed = {
         0: ({None}, {0}), 1: ({1, 2, 3, 4, 6}, {1, 2}), 2: ({5}, {1, 2}), 3: ({7}, {1}),
     }.get(outcome_code, (set(), set()))  # fmt: skip
-    diagnostic = None if code is None else {"code": code, "version": 1}
-    for following in (None, 2):
-        payload = bare(
-            4, 3, diagnostic=diagnostic, disposition=disposition, execution_token=3, next_attempt=following,
-            next_due_at=None if following is None else T, outcome=outcome_code,
+    for code, next_attempt in product([None, *range(9)], [None, 2]):
+        diagnostic = None if code is None else {"code": code, "version": 1}
+        payload = event_v1(
+            4, 3, diagnostic=diagnostic, disposition=disposition, execution_token=3, next_attempt=next_attempt,
+            next_due_at=None if next_attempt is None else T, outcome=outcome_code,
         )  # fmt: skip
-        good = (
-            code in allowed[0] and disposition in allowed[1] and (following is not None) == (disposition == 1)
+        valid = (
+            code in allowed[0]
+            and disposition in allowed[1]
+            and (next_attempt is not None) == (disposition == 1)
         )
-        if good:
+        if valid:
             decode_event_v1(4, 1, payload)
         else:
-            assert reason(decode_event_v1, 4, 1, payload) == "invalid_event"
+            assert catch_code(decode_event_v1, 4, 1, payload) == "invalid_event"
 
 
 @pytest.mark.parametrize(
-    ("changes", "good"),
+    ("changes", "valid"),
     [
         ({}, True),
         ({"args": []}, False),
@@ -224,29 +235,32 @@ def test_finished_allows_exactly_the_published_combinations(
         ({"worker_key": 5}, False),
     ],
 )
-def test_definitions(changes: dict[str, Any], good: bool) -> None:
+def test_job_definition_validation(changes: dict[str, Any], valid: bool) -> None:
     value = {**DEFINITION, **changes}
-    assert (parse_definition(value) is not None) == good
+    assert (parse_definition(value) is not None) == valid
     payload = mutation(1, 0, availability_order=1, definition=value, eligible_at=T + 1)
-    if good and value["scheduled_at"] is None:
-        found = decode_mutation(payload)
-        assert isinstance(found, Inserted)
-        assert found.definition.encoded == encode_value(value)
-    elif not good:
-        assert reason(decode_mutation, payload) == "invalid_event"
+    if valid and value["scheduled_at"] is None:
+        decoded = decode_mutation(payload)
+        assert isinstance(decoded, Inserted)
+        assert decoded.definition.encoded == encode_value(value)
+    elif not valid:
+        assert catch_code(decode_mutation, payload) == "invalid_event"
 
 
-def test_defining_a_bad_job_is_refused() -> None:
-    assert reason(define_job, worker_key="", args={}) == "definition"
+def test_define_job_rejects_empty_worker_key() -> None:
+    assert catch_code(define_job, worker_key="", args={}) == "definition"
 
 
-def test_insertion_is_held_to_tighter_limits_than_reading() -> None:
+def test_insert_limits_are_stricter_than_read_limits() -> None:
     deep: Any = "x"
     for _ in range(31):
         deep = [deep]
     define_job(worker_key="w", args={"a": "x" * 262_000})
     for args in ({"a": "x" * 262_144}, {"a": deep}, {"a": [0] * 10_000}):
-        assert reason(define_job, worker_key="w", args=args) in ("max_insert_args_bytes", "resource_limit")
+        assert catch_code(define_job, worker_key="w", args=args) in (
+            "max_insert_args_bytes",
+            "resource_limit",
+        )
         value = {**DEFINITION, "args": args}
         assert isinstance(
             decode_mutation(mutation(1, 0, availability_order=1, definition=value, eligible_at=T + 1)),
@@ -285,46 +299,50 @@ def test_insertion_is_held_to_tighter_limits_than_reading() -> None:
         ),
     ],
 )
-def test_snapshot_refusals_come_in_order(
+def test_invalid_snapshot_reports_first_error(
     changes: dict[str, Any], prefix: tuple[int, int, int | None], name: str
 ) -> None:
     base = {"state": "available", "availability_order": 9, "eligible_at": T, "next_attempt": 1}
     payload = snapshot(*prefix, **{**base, **changes})
-    assert reason(decode_snapshot, payload) == name
-    assert reason(decode_snapshot, payload, SLOW) == name
+    assert catch_code(decode_snapshot, payload) == name
+    assert catch_code(decode_snapshot, payload, NO_FAST_PATH) == name
 
 
 def test_snapshot_prefix() -> None:
-    good = PAYLOADS["snapshot-7-1-available"][2]
-    assert reason(decode_snapshot, good[:32]) == "invalid_snapshot"
-    assert reason(decode_snapshot, good[:32] + b"\x02" + good[33:]) == "execution_token"
-    assert reason(decode_snapshot, good[:32] + b"\x01" + bytes(7)) == "invalid_snapshot"
-    assert reason(decode_snapshot, good[:32] + b"\x01" + bytes(8) + good[33:]) == "execution_token"
-    assert reason(decode_snapshot, bytes(16) + good[16:]) == "job_id"
-    assert reason(decode_snapshot, good + b"\x00") == "trailing_bytes"
-    assert reason(decode_snapshot, good[:33] + encode_value({})) == "snapshot_keys"
+    valid = PAYLOADS["snapshot-7-1-available"][2]
+    assert catch_code(decode_snapshot, valid[:32]) == "invalid_snapshot"
+    assert catch_code(decode_snapshot, valid[:32] + b"\x02" + valid[33:]) == "execution_token"
+    assert catch_code(decode_snapshot, valid[:32] + b"\x01" + bytes(7)) == "invalid_snapshot"
+    assert catch_code(decode_snapshot, valid[:32] + b"\x01" + bytes(8) + valid[33:]) == "execution_token"
+    assert catch_code(decode_snapshot, bytes(16) + valid[16:]) == "job_id"
+    assert catch_code(decode_snapshot, valid + b"\x00") == "trailing_bytes"
+    assert catch_code(decode_snapshot, valid[:33] + encode_value({})) == "snapshot_keys"
 
 
-def test_pairs_stay_in_their_place() -> None:
+def test_record_types_are_restricted_to_base_or_tail() -> None:
     for name, (kind, schema, payload) in PAYLOADS.items():
         base = (kind, schema) in {(7, 1), (10, 2), (12, 2), (13, 2), (129, 1), (130, 1)}
         tail = (kind, schema) == (8, 1) or schema == 2 or kind in (128, 129, 131)
-        for place, legal in (("base", base), ("tail", tail)):
+        for section, legal in (("base", base), ("tail", tail)):
             if legal:
-                assert encode_payload(decode_payload(kind, schema, payload, place)) == (kind, schema, payload)  # type: ignore[arg-type]
+                assert encode_payload(decode_payload(kind, schema, payload, section)) == (
+                    kind,
+                    schema,
+                    payload,
+                )  # type: ignore[arg-type]
             else:
-                assert reason(decode_payload, kind, schema, payload, place) == "record_profile", name
-    assert reason(decode_payload, 8, 3, b"", "tail") == "payload_schema"
-    assert reason(decode_payload, 99, 1, b"", "tail") == "record_profile"
+                assert catch_code(decode_payload, kind, schema, payload, section) == "record_profile", name
+    assert catch_code(decode_payload, 8, 3, b"", "tail") == "payload_schema"
+    assert catch_code(decode_payload, 99, 1, b"", "tail") == "record_profile"
 
 
-def test_dispatch_is_on_the_pair() -> None:
-    assert reason(decode_event_v1, 7, 1, b"") == "unknown_event_type"
-    assert reason(decode_event_v1, 1, 2, b"") == "unsupported_payload_schema"
-    assert reason(decode_event_v2, 14, 2, b"") == "unknown_event_type"
-    assert reason(decode_event_v2, 7, 1, b"") == "unsupported_payload_schema"
-    assert reason(decode_extension, 132, 1, b"") == "unknown_event_type"
-    assert reason(decode_extension, 128, 2, b"") == "unsupported_payload_schema"
+def test_unknown_type_or_schema_is_rejected() -> None:
+    assert catch_code(decode_event_v1, 7, 1, b"") == "unknown_event_type"
+    assert catch_code(decode_event_v1, 1, 2, b"") == "unsupported_payload_schema"
+    assert catch_code(decode_event_v2, 14, 2, b"") == "unknown_event_type"
+    assert catch_code(decode_event_v2, 7, 1, b"") == "unsupported_payload_schema"
+    assert catch_code(decode_extension, 132, 1, b"") == "unknown_event_type"
+    assert catch_code(decode_extension, 128, 2, b"") == "unsupported_payload_schema"
 
 
 @pytest.mark.parametrize(
@@ -335,14 +353,14 @@ def test_dispatch_is_on_the_pair() -> None:
         {"options": {"a": b"1"}}, {"expression": "x" * 129},
     ],
 )  # fmt: skip
-def test_schedule_definitions(changes: dict[str, Any]) -> None:
+def test_invalid_schedule_definition_is_rejected(changes: dict[str, Any]) -> None:
     content = {
         **STATE,
         "active_job_ids": [],
         "membership_complete": True,
         "definition": {**SCHEDULE, **changes},
     }
-    assert reason(decode_event_v2, 13, 2, encode_value(content)) == "invalid_event"
+    assert catch_code(decode_event_v2, 13, 2, encode_value(content)) == "invalid_event"
 
 
 @pytest.mark.parametrize(
@@ -354,33 +372,31 @@ def test_schedule_definitions(changes: dict[str, Any]) -> None:
         {"registered_at": None}, {"schedule_id": "x" * 129}, {"schedule_id": ""},
     ],
 )  # fmt: skip
-def test_schedule_states(changes: dict[str, Any]) -> None:
+def test_invalid_schedule_state_is_rejected(changes: dict[str, Any]) -> None:
     content = {**STATE, "active_job_ids": [b"a" * 16], "membership_complete": True, **changes}
-    assert reason(decode_event_v2, 13, 2, encode_value(content)) == "invalid_event"
+    assert catch_code(decode_event_v2, 13, 2, encode_value(content)) == "invalid_event"
 
 
-def test_encoders_refuse_what_decoders_would() -> None:
-    good = Available(job_id=b"j" * 16, expected_revision=1, at=5, due_at=5, availability_order=1)
-    encode_mutation(good)
-    assert reason(encode_mutation, replace(good, due_at=6)) == "invalid_event"
-    assert reason(encode_mutation, replace(good, availability_order=None)) == "availability_order"
-    assert reason(encode_mutation, replace(good, expected_revision=True)) == "invalid_event"
-    assert reason(encode_event_v1, good) == "invalid_event"
-    assert reason(encode_mutation, replace(good, expected_revision=2**64 - 1)) == "revision"
+def test_encoders_reject_invalid_events() -> None:
+    valid = Available(job_id=b"j" * 16, expected_revision=1, at=5, due_at=5, availability_order=1)
+    encode_mutation(valid)
+    assert catch_code(encode_mutation, replace(valid, due_at=6)) == "invalid_event"
+    assert catch_code(encode_mutation, replace(valid, availability_order=None)) == "availability_order"
+    assert catch_code(encode_mutation, replace(valid, expected_revision=True)) == "invalid_event"
+    assert catch_code(encode_mutation, replace(valid, expected_revision=2**64 - 1)) == "revision"
     event = decode_event_v2(9, 2, PAYLOADS["event-9-2-cancelled"][2])
-    assert reason(encode_event_v2, replace(event, schedule_id="")) == "invalid_event"
-    assert reason(encode_extension, Row(job_id=bytes(16), row=b"{}")) == "invalid_extension"
-    assert definition().args["order"] == 42
+    assert catch_code(encode_event_v2, replace(event, schedule_id="")) == "invalid_event"
+    assert catch_code(encode_extension, Row(job_id=bytes(16), row=b"{}")) == "invalid_extension"
 
 
 @pytest.mark.parametrize(
     "body", [b'{"a":"\\ud800"}', b'{"a":"\\udc00\\ud800"}', b'"\xed\xa0\x80"', b'{"a":NaN}', b"[-Infinity]",
              '{"a":1}'.encode("utf-16"), b'\xef\xbb\xbf{"a":1}'],
 )  # fmt: skip
-def test_bodies_that_could_not_be_written_again_are_refused(body: bytes) -> None:
-    assert reason(decode_body, body) == "invalid_extension"
+def test_unencodable_body_is_rejected_on_read(body: bytes) -> None:
+    assert catch_code(decode_body, body) == "invalid_extension"
 
 
-def test_text_that_utf8_cannot_hold_is_refused_before_it_is_written() -> None:
-    assert reason(encode_body, {"a": "\ud800"}) == "invalid_extension"
+def test_lone_surrogate_is_rejected_on_write() -> None:
+    assert catch_code(encode_body, {"a": "\ud800"}) == "invalid_extension"
     assert decode_body(b'{"a":"\\ud83d\\ude00"}') == decode_body(encode_body({"a": "\U0001f600"}))

@@ -1,4 +1,4 @@
-"""The committed fixtures: frozen bytes, what they mean, and that they are written as they are read."""
+"""Test the journal's codecs against the committed fixtures."""
 
 from __future__ import annotations
 
@@ -23,30 +23,30 @@ from django_belay.storage.journal.format.record import DecodedRecord, decode_rec
 from django_belay.storage.journal.format.scan import SegmentScan
 from django_belay.storage.journal.format.snapshot import decode_snapshot, encode_snapshot
 
-from .fixtures import EPOCH, FOLDER, PAYLOADS, STORE, by_name, load
+from .fixtures import EPOCH, FIXTURE_DIR, PAYLOADS, STORE, build_fixtures, load
 from .helpers import encode_event_v1, encode_record
 
 
-@pytest.mark.parametrize("name", sorted(by_name()))
-def test_committed_bytes_are_the_frozen_ones(name: str) -> None:
-    sums = dict(reversed(line.split()) for line in (FOLDER / "SHA256SUMS").read_text().splitlines())
+@pytest.mark.parametrize("name", sorted(build_fixtures()))
+def test_committed_fixture_is_unchanged(name: str) -> None:
+    sums = dict(reversed(line.split()) for line in (FIXTURE_DIR / "SHA256SUMS").read_text().splitlines())
     assert hashlib.sha256(load(name)).hexdigest() == sums[name]
-    assert load(name) == by_name()[name]
+    assert load(name) == build_fixtures()[name]
 
 
-def test_every_pair_and_every_file_has_a_fixture() -> None:
+def test_fixtures_cover_every_record_type_and_file() -> None:
     pairs = {(kind, schema) for kind, schema, _ in PAYLOADS.values()}
     assert pairs == BASE_PAIRS | TAIL_PAIRS | {(kind, 1) for kind in range(1, 7)}
-    assert {path.stem for path in FOLDER.glob("*.hex")} == set(by_name())
+    assert {path.stem for path in FIXTURE_DIR.glob("*.hex")} == set(build_fixtures())
 
 
 @pytest.mark.parametrize("name", sorted(PAYLOADS))
-def test_payload_is_written_as_it_is_read(name: str) -> None:
+def test_payload_round_trip(name: str) -> None:
     kind, schema, _ = PAYLOADS[name]
-    found = decode_record(load(name))
-    assert isinstance(found, DecodedRecord)
-    assert encode_record(found.record) == load(name)
-    payload = found.record.payload
+    decoded = decode_record(load(name))
+    assert isinstance(decoded, DecodedRecord)
+    assert encode_record(decoded.record) == load(name)
+    payload = decoded.record.payload
     if (kind, schema) == (7, 1):
         assert encode_snapshot(decode_snapshot(payload)) == payload
     elif (kind, schema) == (8, 1):
@@ -59,15 +59,15 @@ def test_payload_is_written_as_it_is_read(name: str) -> None:
         assert encode_event_v1(decode_event_v1(kind, schema, payload)) == payload
 
 
-def test_snapshot_and_mutation_mean_what_was_assembled() -> None:
-    found = decode_record(load("snapshot-7-1-discarded"))
-    assert isinstance(found, DecodedRecord)
-    job = decode_snapshot(found.record.payload)
+def test_snapshot_and_mutation_fields() -> None:
+    decoded = decode_record(load("snapshot-7-1-discarded"))
+    assert isinstance(decoded, DecodedRecord)
+    job = decode_snapshot(decoded.record.payload)
     assert (job.state, job.revision, job.attempt, job.diagnostic) == ("discarded", 7, 3, 2)
     assert job.definition.args["lines"] == [1, -2, True, None, "€"]
-    found = decode_record(load("mutation-8-1-finished"))
-    assert isinstance(found, DecodedRecord)
-    event = decode_mutation(found.record.payload)
+    decoded = decode_record(load("mutation-8-1-finished"))
+    assert isinstance(decoded, DecodedRecord)
+    event = decode_mutation(decoded.record.payload)
     assert (event.expected_revision, event.next_attempt, event.outcome) == (3, 2, 1)  # type: ignore[union-attr]
 
 
@@ -85,7 +85,7 @@ def test_segment_scans(name: str, state: str) -> None:
     assert scan.summary.state == state
 
 
-def test_metadata_is_written_as_it_is_read() -> None:
+def test_metadata_round_trip() -> None:
     assert encode_marker(STORE) == load("metadata-marker")
     assert decode_marker(load("metadata-marker")) == STORE
     first = load("metadata-manifest-first")

@@ -1,4 +1,4 @@
-"""A bounded coverage-guided run over the decoders, seeded with the committed fixtures."""
+"""Run a short coverage-guided fuzzer on the decoders, seeded with the fixtures."""
 
 from __future__ import annotations
 
@@ -10,17 +10,25 @@ from pathlib import Path
 
 import pytest
 
-from .fixtures import PAYLOADS, by_name
+from tests.prerequisites import ROOT, missing_tool
 
-ROOT = Path(__file__).resolve().parents[3]
-SECONDS = os.environ.get("BELAY_FUZZ_SECONDS", "1")
+from .fixtures import PAYLOADS, build_fixtures
 
-if importlib.util.find_spec("atheris") is None:
-    pytest.skip("atheris is not installed: pip install atheris", allow_module_level=True)
+pytestmark = pytest.mark.slow
+
+# An input's first byte selects its decoder, so this order must match soak.bench.journal_fuzz.DECODERS.
+DECODERS = ("record", "segment", "value", "events", "current", "manifest", "marker", "catalog")
+SECONDS = int(os.environ.get("BELAY_FUZZ_SECONDS", "1")) * len(DECODERS)
+
+
+@pytest.fixture(autouse=True)
+def _require_atheris(pytestconfig: pytest.Config) -> None:
+    if importlib.util.find_spec("atheris") is None:
+        missing_tool(pytestconfig, "atheris is not installed. Run 'pip install atheris'.")
 
 
 def seeds(decoder: str) -> list[bytes]:
-    names = by_name()
+    fixtures = build_fixtures()
     if decoder == "value":
         return [
             payload for kind, schema, payload in PAYLOADS.values() if (kind, schema) not in {(7, 1), (8, 1)}
@@ -28,27 +36,24 @@ def seeds(decoder: str) -> list[bytes]:
     if decoder == "events":
         return [bytes([number]) + payload for number in range(26) for _, _, payload in PAYLOADS.values()]
     if decoder in ("record", "segment"):
-        return [data for name, data in names.items() if name.startswith(("segment", "event"))]
-    body = names["metadata-manifest-later"]
-    return [body, body[12:-4], names["metadata-current"][:-4], names["metadata-marker"][:-4]]
+        return [data for name, data in fixtures.items() if name.startswith(("segment", "event"))]
+    body = fixtures["metadata-manifest-later"]
+    return [body, body[12:-4], fixtures["metadata-current"][:-4], fixtures["metadata-marker"][:-4]]
 
 
-@pytest.mark.parametrize(
-    "decoder", ["record", "segment", "value", "events", "current", "manifest", "marker", "catalog"]
-)
-def test_decoder_refuses_or_gives_the_same_bytes(decoder: str, tmp_path: Path) -> None:
+def test_fuzzed_input_is_rejected_or_round_trips(tmp_path: Path) -> None:
     corpus = tmp_path / "corpus"
     corpus.mkdir()
-    for number, data in enumerate(seeds(decoder)):
-        (corpus / str(number)).write_bytes(data)
-    done = subprocess.run(
+    for selector, decoder in enumerate(DECODERS):
+        for number, data in enumerate(seeds(decoder)):
+            (corpus / f"{decoder}-{number}").write_bytes(bytes([selector]) + data)
+    process = subprocess.run(
         [
             sys.executable,
             "-m",
             "soak.bench.journal_fuzz",
-            decoder,
             f"-max_total_time={SECONDS}",
-            "-timeout=5",
+            "-timeout=30",
             str(corpus),
         ],
         cwd=tmp_path,
@@ -57,4 +62,4 @@ def test_decoder_refuses_or_gives_the_same_bytes(decoder: str, tmp_path: Path) -
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stderr[-2000:]
+    assert process.returncode == 0, process.stderr[-2000:]

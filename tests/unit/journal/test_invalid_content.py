@@ -1,4 +1,4 @@
-"""Bytes whose checksums are right and whose content is not what any writer means: refused, never a traceback."""
+"""Test that records with valid checksums but invalid content raise only JournalError."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.state.rows import COLUMNS, read_row
 
 from . import reference_codec
-from .assertions import reason
+from .helpers import catch_code
 
 OPTIONS = JournalOptions(durability="write", writer="inline", reserve_bytes=0)
 STORE, EPOCH, JOB = b"S" * 16, b"E" * 16, b"J" * 16
 
 
 def make_store(root: Path, *records: tuple[int, int, bytes]) -> str:
-    """A store by hand whose tail holds these records, well formed as far as checksums go."""
+    """Create a store whose tail contains the given records, with valid checksums."""
     segments = root / "epochs" / f"e-{EPOCH.hex()}" / "segments"
     segments.mkdir(parents=True)
     (root / ".tay-owner.lock").touch()
@@ -59,9 +59,9 @@ def changes(columns: str) -> tuple[int, int, bytes]:
 
 @pytest.mark.parametrize("column", COLUMNS)
 @pytest.mark.parametrize("content", ["[]", "{}", '["succeeded"]'])
-def test_what_decisions_go_by_is_a_number_or_a_text(tmp_path: Path, column: str, content: str) -> None:
+def test_in_memory_columns_reject_lists_and_objects(tmp_path: Path, column: str, content: str) -> None:
     path = make_store(tmp_path / "store", operation(b"{}"), changes(f'"{column}":{content}'))
-    assert reason(inspect, path) == "invalid_extension"
+    assert catch_code(inspect, path) == "invalid_extension"
     report = salvage(path, f"{tmp_path}/saved", durability="write")
     assert (report.last_good_sequence, report.summary.records) == (1, 1)
     row = reference_codec.value(
@@ -70,11 +70,11 @@ def test_what_decisions_go_by_is_a_number_or_a_text(tmp_path: Path, column: str,
             "row": reference_codec.Opaque(b'{"%b":%b,"revision":1}' % (column.encode(), content.encode())),
         }
     )
-    assert reason(read_row, decode_extension(129, 1, row)) == "invalid_extension"
+    assert catch_code(read_row, decode_extension(129, 1, row)) == "invalid_extension"
 
 
 @pytest.mark.parametrize("state", ["null", "1", "true", '"no state"'])
-def test_a_state_that_is_none_is_no_end_of_a_job(tmp_path: Path, state: str) -> None:
+def test_job_with_unknown_state_is_not_pruned(tmp_path: Path, state: str) -> None:
     path = make_store(tmp_path / "store", changes(f'"state":{state}'))
     with open_journal(path, OPTIONS) as journal:
         compact(journal, now_ms=2, retention=Retention(unit="hours", amount=1))
@@ -82,14 +82,14 @@ def test_a_state_that_is_none_is_no_end_of_a_job(tmp_path: Path, state: str) -> 
 
 
 @pytest.mark.parametrize("number", ["1e999", "-1e999", "NaN", "Infinity", "9" * 5000, "1" * 400 + ".5"])
-def test_a_number_that_could_not_be_written_again_is_refused(tmp_path: Path, number: str) -> None:
-    """1e999 is JSON, and infinity in every float: a compaction could not write what it had read."""
+def test_unencodable_number_is_rejected(tmp_path: Path, number: str) -> None:
+    """For example, 1e999 is valid JSON but parses as infinity, which a compaction could not write back."""
     path = make_store(tmp_path / "store", changes(f'"x":{number}'))
-    assert reason(inspect, path) == "invalid_extension"
+    assert catch_code(inspect, path) == "invalid_extension"
 
 
 @pytest.mark.parametrize("depth", [10, 300, 2_000, 500_000])
-def test_depth_ends_in_a_refusal_or_is_kept_by_a_compaction(tmp_path: Path, depth: int) -> None:
+def test_nested_value_is_rejected_or_survives_compaction(tmp_path: Path, depth: int) -> None:
     path = make_store(tmp_path / "store", changes('"x":' + "[" * depth + "]" * depth))
     if (name := outcome(inspect, path)) != "ok":
         assert name == "invalid_extension"
@@ -100,8 +100,8 @@ def test_depth_ends_in_a_refusal_or_is_kept_by_a_compaction(tmp_path: Path, dept
 
 
 @pytest.mark.parametrize("spare", range(-40, 40, 4))
-def test_depth_near_the_stack_of_the_interpreter_is_no_traceback(spare: int) -> None:
-    """What was read at one depth of the stack may have to be written at another."""
+def test_nesting_near_recursion_limit_raises_no_recursion_error(spare: int) -> None:
+    """A value may be encoded deeper in the call stack than it was decoded."""
     depth = sys.getrecursionlimit() - stack_depth() + spare
 
     def write(content: Any, further: int) -> bytes:
@@ -114,7 +114,7 @@ def test_depth_near_the_stack_of_the_interpreter_is_no_traceback(spare: int) -> 
 
 
 def outcome(call: Callable[..., object], *args: object) -> str:
-    """The leaf name of a refusal, or ``ok``."""
+    """Return the error code raised by a call, or "ok" if it succeeds."""
     try:
         call(*args)
     except JournalError as error:

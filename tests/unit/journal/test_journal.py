@@ -1,4 +1,4 @@
-"""An owned store: what was appended is there again, whoever writes it and however it rotates."""
+"""Test appending to a journal, including rotation, concurrency, write failures and forks."""
 
 from __future__ import annotations
 
@@ -6,36 +6,27 @@ import errno
 import os
 import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from django_belay.exceptions import JournalError, JournalFull, JournalLocked
 from django_belay.storage.journal.files import failpoints
-from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.writer import SubprocessWriter
 from django_belay.storage.journal.format.event_v1 import Inserted, Started
 from django_belay.storage.journal.format.extension import Frame, Operation, encode_body
-from django_belay.storage.journal.format.manifest import INFINITY
 from tests.crash.power_cut import Recorder
 
 from .history import History, definition, view
 
-FAST = {"durability": "write", "writer": "inline", "rotation_target_bytes": 4096, "reserve_bytes": 0}
+OPTIONS = {"durability": "write", "writer": "inline", "rotation_target_bytes": 4096, "reserve_bytes": 0}
 
 
-@pytest.fixture
-def root(tmp_path: Path) -> str:
-    path = os.path.join(os.path.realpath(tmp_path), "store")
-    create_store(path, now_ms=1_000, retention=INFINITY, durability="write")
-    return path
-
-
-def own(path: str, **changes: Any) -> Journal:
-    return open_journal(path, JournalOptions(**{**FAST, **changes}))  # type: ignore[arg-type]
+def open_store(path: str, **changes: Any) -> Journal:
+    return open_journal(path, JournalOptions(**{**OPTIONS, **changes}))  # type: ignore[arg-type]
 
 
 def insertion(state_order: int, number: int = 1) -> Inserted:
@@ -51,26 +42,26 @@ def insertion(state_order: int, number: int = 1) -> Inserted:
 @pytest.mark.parametrize("writer", ["inline", "scribe"])
 def test_history_survives_reopening_and_rotation(root: str, writer: str) -> None:
     history = History(seed=7)
-    with own(root, writer=writer) as journal:
+    with open_store(root, writer=writer) as journal:
         for _ in range(300):
             journal.append([history.draw(journal.state)])
         before, sequence = view(journal.state), journal.tail.planned
         assert sequence.segment_id > 3
-    with own(root, writer=writer) as journal:
+    with open_store(root, writer=writer) as journal:
         assert view(journal.state) == before
         assert journal.tail.planned == sequence
         journal.append([history.draw(journal.state)])
 
 
-def test_second_owner_is_refused_at_once(root: str) -> None:
-    with own(root), pytest.raises(JournalLocked) as caught:
-        own(root)
+def test_second_owner_is_rejected(root: str) -> None:
+    with open_store(root), pytest.raises(JournalLocked) as caught:
+        open_store(root)
     assert caught.value.refusal == "store_busy"
-    own(root).close()
+    open_store(root).close()
 
 
-def test_refused_group_changes_nothing_and_writes_nothing(root: str) -> None:
-    with own(root) as journal:
+def test_rejected_group_has_no_effect(root: str) -> None:
+    with open_store(root) as journal:
         journal.append([insertion(1)])
         before, planned = view(journal.state), journal.tail.planned
         wrong = Started(job_id=bytes(15) + b"\x02", expected_revision=1, at=9, attempt=1, cycle_token=1)
@@ -79,12 +70,12 @@ def test_refused_group_changes_nothing_and_writes_nothing(root: str) -> None:
         assert caught.value.refusal == "revision_conflict"
         assert (view(journal.state), journal.tail.planned) == (before, planned)
         journal.append([insertion(2, 3)])
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert len(journal.state.jobs) == 2
 
 
-def test_no_room_refuses_before_anything_changes(root: str) -> None:
-    with own(root, reserve_bytes=1 << 60) as journal:
+def test_full_disk_rejects_append_without_changing_state(root: str) -> None:
+    with open_store(root, reserve_bytes=1 << 60) as journal:
         with pytest.raises(JournalFull) as caught:
             journal.append([insertion(1)])
         assert caught.value.refusal == "insufficient_space"
@@ -93,8 +84,8 @@ def test_no_room_refuses_before_anything_changes(root: str) -> None:
         journal.append([insertion(1)])
 
 
-def test_concurrent_appenders_share_writes_and_lose_nothing(root: str) -> None:
-    with own(root, rotation_target_bytes=1 << 20) as journal:
+def test_concurrent_appends_are_all_written(root: str) -> None:
+    with open_store(root, rotation_target_bytes=1 << 20) as journal:
         barrier = threading.Barrier(8)
 
         def work(number: int) -> None:
@@ -111,13 +102,13 @@ def test_concurrent_appenders_share_writes_and_lose_nothing(root: str) -> None:
         for thread in threads:
             thread.join()
         assert journal.tail.written == journal.tail.planned
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert len(journal.state.jobs) == 400
         assert journal.recovered.records == 400
 
 
-def test_killed_scribe_poisons_the_owner(root: str) -> None:
-    journal = own(root, writer="scribe")
+def test_killed_writer_process_poisons_journal(root: str) -> None:
+    journal = open_store(root, writer="scribe")
     journal.append([insertion(1)])
     assert isinstance(journal.writer, SubprocessWriter)
     os.kill(journal.writer.pid, signal.SIGKILL)
@@ -128,17 +119,17 @@ def test_killed_scribe_poisons_the_owner(root: str) -> None:
         journal.append([insertion(2, 2)])
     assert caught.value.refusal == "poisoned"
     journal.close()
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert len(journal.state.jobs) == 1
 
 
-def test_open_frame_is_aborted_before_anything_else(root: str) -> None:
+def test_unfinished_frame_is_aborted_on_open(root: str) -> None:
     effects = encode_body({"jobs": {}, "tables": {"steps": {"1/a": {"value": 1}}}})
     operation = Operation(at=1, client="c", effects=effects, op="put_step", request=1)
-    with own(root) as journal:
+    with open_store(root) as journal:
         journal.append([Frame(mark="begin", operation="big"), operation])
         assert journal.state.tables == {}
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert journal.state.open_frame is None
         assert journal.recovered.records == 2
         assert journal.tail.written.next_sequence == 4
@@ -146,12 +137,12 @@ def test_open_frame_is_aborted_before_anything_else(root: str) -> None:
             [Frame(mark="begin", operation="big"), operation, Frame(mark="commit", operation="big")]
         )
         assert journal.state.tables == {"steps": {"1/a": {"value": 1}}}
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert journal.state.tables == {"steps": {"1/a": {"value": 1}}}
 
 
-def test_decisions_see_the_state_nobody_else_can_change_meanwhile(root: str) -> None:
-    with own(root) as journal:
+def test_transactions_are_serialized(root: str) -> None:
+    with open_store(root) as journal:
         barrier = threading.Barrier(4)
 
         def work(number: int) -> None:
@@ -165,12 +156,12 @@ def test_decisions_see_the_state_nobody_else_can_change_meanwhile(root: str) -> 
             thread.start()
         for thread in threads:
             thread.join()
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert (journal.recovered.records, journal.state.next_order) == (160, 161)
 
 
-def test_failed_write_refuses_everything_afterwards_and_the_store_opens_again(root: str) -> None:
-    journal = own(root)
+def test_failed_write_poisons_journal_until_reopened(root: str) -> None:
+    journal = open_store(root)
     journal.append([insertion(1)])
     with failpoints.arm(Recorder(OSError(errno.EIO, "injected"), 0)):
         with pytest.raises(JournalError) as caught:
@@ -181,29 +172,29 @@ def test_failed_write_refuses_everything_afterwards_and_the_store_opens_again(ro
             call()
         assert caught.value.refusal == "poisoned"
     journal.close()
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert len(journal.state.jobs) == 1
 
 
-def test_waiting_threads_learn_that_the_write_failed(root: str) -> None:
-    journal = own(root)
-    entered, go = threading.Event(), threading.Event()
+def test_failed_write_raises_in_waiting_threads(root: str) -> None:
+    journal = open_store(root)
+    entered, release = threading.Event(), threading.Event()
 
-    class Hold(Recorder):
+    class BlockThenFail(Recorder):
         def before(self, name: str) -> None:
             entered.set()
-            go.wait()
+            release.wait()
             raise OSError(errno.EIO, "injected")
 
-    seen: list[str] = []
+    codes: list[str] = []
 
     def append(order: int) -> None:
         try:
             journal.append([insertion(order, order)])
         except JournalError as error:
-            seen.append(error.refusal)
+            codes.append(error.refusal)
 
-    with failpoints.arm(Hold()):
+    with failpoints.arm(BlockThenFail()):
         first = threading.Thread(target=append, args=(1,))
         first.start()
         entered.wait()
@@ -212,17 +203,17 @@ def test_waiting_threads_learn_that_the_write_failed(root: str) -> None:
             others.append(threading.Thread(target=append, args=(order,)))
             others[-1].start()
             while len(journal._commit._waiters) < order - 1:
-                continue  # until this thread waits, so that the orders come in turn
-        go.set()
+                time.sleep(0.001)  # The threads must submit their records in order.
+        release.set()
         for thread in (first, *others):
             thread.join()
-    assert sorted(seen) == ["eio", "poisoned", "poisoned"]
+    assert sorted(codes) == ["eio", "poisoned", "poisoned"]
     journal.close()
 
 
-def test_records_of_another_thread_are_kept_out_of_an_open_frame(root: str) -> None:
-    """Taken for the frame's they would be acknowledged, and gone when it is aborted."""
-    with own(root) as journal:
+def test_open_frame_rejects_records_from_other_threads(root: str) -> None:
+    """Otherwise the records would be reported as written, and then lost if the frame was aborted."""
+    with open_store(root) as journal:
         journal.submit([Frame(mark="begin", operation="big")])
         with ThreadPoolExecutor(1) as pool:
             with pytest.raises(JournalError) as caught:
@@ -230,37 +221,37 @@ def test_records_of_another_thread_are_kept_out_of_an_open_frame(root: str) -> N
             assert caught.value.refusal == "mutation_not_admitted"
             journal.append([Frame(mark="abort", operation="big")])
             pool.submit(journal.append, [insertion(1)]).result()
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert len(journal.state.jobs) == 1
 
 
 @pytest.mark.parametrize("writer", ["inline", "scribe"])
-def test_a_forked_child_does_not_hold_the_store(root: str, writer: str) -> None:
-    ours, theirs = os.pipe()
-    is_up, says_so = os.pipe()
-    journal = own(root, writer=writer)
+def test_forked_child_does_not_keep_store_locked(root: str, writer: str) -> None:
+    exit_read, exit_write = os.pipe()
+    ready_read, ready_write = os.pipe()
+    journal = open_store(root, writer=writer)
     child = os.fork()
     if child == 0:
-        os.close(theirs)
-        os.write(says_so, b"1")
-        os.read(ours, 1)  # until the parent is done with it
+        os.close(exit_write)
+        os.write(ready_write, b"1")
+        os.read(exit_read, 1)  # Block until the parent closes the pipe.
         os._exit(0)
     try:
-        os.close(ours)
-        os.read(is_up, 1)
+        os.close(exit_read)
+        os.read(ready_read, 1)
         journal.append([insertion(1)])
-        journal.close()  # a scribe ends once nobody holds the other end of its pipe
-        with own(root) as again:
-            assert len(again.state.jobs) == 1
+        journal.close()  # The writer process exits only when every copy of its pipe is closed.
+        with open_store(root) as reopened:
+            assert len(reopened.state.jobs) == 1
     finally:
-        os.close(theirs)
+        os.close(exit_write)
         os.waitpid(child, 0)
-        os.close(is_up)
-        os.close(says_so)
+        os.close(ready_read)
+        os.close(ready_write)
 
 
-def test_a_child_that_closes_the_journal_takes_nothing_from_its_owner(root: str) -> None:
-    with own(root, writer="scribe") as journal:
+def test_close_in_forked_child_does_not_affect_parent(root: str) -> None:
+    with open_store(root, writer="scribe") as journal:
         child = os.fork()
         if child == 0:
             try:
@@ -270,4 +261,4 @@ def test_a_child_that_closes_the_journal_takes_nothing_from_its_owner(root: str)
         assert os.waitpid(child, 0)[1] == 0
         journal.append([insertion(1)])
         with pytest.raises(JournalError):
-            own(root)
+            open_store(root)

@@ -1,5 +1,7 @@
-"""Long random lives of a store: appends, rotations, compactions, kills, tears and salvage, each step
-compared with the second reader and with a state that never touched a disk."""
+"""Run random sequences of appends, compactions, crashes and salvages on a store.
+
+The store is compared with an in-memory model and with the output of the reference reader.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +24,13 @@ from . import reference_codec
 from .helpers import verify
 from .history import History, view
 
+pytestmark = pytest.mark.slow
+
 STEPS = int(os.environ.get("BELAY_MODEL_STEPS", "60"))
 
 
-class Life:
-    """One store, its model, and what may happen to it."""
+class Simulation:
+    """A store, its in-memory model, and the operations that the test applies to both."""
 
     def __init__(self, base: Path, seed: int) -> None:
         self.base = base
@@ -51,7 +55,7 @@ class Life:
     def append(self) -> None:
         count = self.rng.randrange(1, 6)
         group = []
-        trial = self.journal.state
+        state = self.journal.state
         for _ in range(count):
             item = self.history.draw(self.model)
             self.model.apply(item)
@@ -60,7 +64,7 @@ class Life:
             self.journal.append(group)
         else:
             self.journal.submit(group)
-        assert trial is self.journal.state
+        assert state is self.journal.state
 
     def reopen(self) -> None:
         self.journal.close()
@@ -70,26 +74,26 @@ class Life:
         bounded = self.rng.random() < 0.4
         retention = Retention(unit="hours", amount=1) if bounded else INFINITY
         now = self.history.now + (self.rng.randrange(3_500_000, 3_700_000) if bounded else 0)
-        at_rest = self.rng.random() < 0.5
+        offline = self.rng.random() < 0.5
 
-        def pace(done: int) -> None:
-            # What has expired must stay so: only new jobs are added beside a bounded compaction.
-            if not at_rest and not bounded and self.rng.random() < 0.7:
+        def throttle(done: int) -> None:
+            # Append only under infinite retention, because updating an expired job aborts the compaction.
+            if not offline and not bounded and self.rng.random() < 0.7:
                 self.append()
 
-        compact(self.journal, now_ms=now, retention=retention, offline=at_rest, throttle=pace)
-        self.follow_compaction(now, retention, at_rest=at_rest)
+        compact(self.journal, now_ms=now, retention=retention, offline=offline, throttle=throttle)
+        self.compact_model(now, retention, offline=offline)
 
-    def follow_compaction(self, now: int, retention: Retention, *, at_rest: bool) -> None:
+    def compact_model(self, now: int, retention: Retention, *, offline: bool) -> None:
         duration = retention.milliseconds
         if duration is not None:
             for job_id, job in list(self.model.jobs.items()):
-                ended = None if isinstance(job, bytes) else job.terminal_at
-                if ended is not None and ended <= now - duration:
+                finished_at = None if isinstance(job, bytes) else job.terminal_at
+                if finished_at is not None and finished_at <= now - duration:
                     self.model.drop_entry("jobs", job_id)
                     self.model.drop_entry("results", job_id)
             self.history.ids = [job_id for job_id in self.history.ids if job_id in self.model.jobs]
-        if at_rest:
+        if offline:
             waiting = [
                 job
                 for job in self.model.jobs.values()
@@ -99,7 +103,7 @@ class Life:
             self.model.renumber({job.job_id: number for number, job in enumerate(waiting, 1)})
 
     def kill(self) -> None:
-        """What was written is there, whatever became of the owner."""
+        """Simulate a crash by continuing from a copy of the store taken while it is open."""
         self.journal.flush()
         self.number += 1
         moved = self.base / f"store{self.number}"
@@ -110,7 +114,7 @@ class Life:
         self.journal = self.open()
 
     def tear(self) -> None:
-        """A torn tail is refused, and salvage gives back everything before it."""
+        """Append a partial record, check that verification fails, and continue from the salvaged store."""
         self.journal.close()
         file = sorted(self.root.glob("epochs/e-*/segments/*.tay"))[-1]
         with file.open("ab") as tail:
@@ -126,40 +130,40 @@ class Life:
 
     def check(self) -> None:
         self.journal.flush()
-        want, got = view(self.model), view(self.journal.state)
-        for name in want:
+        expected, actual = view(self.model), view(self.journal.state)
+        for name in expected:
             if name != "schedules":
-                assert got[name] == want[name], name
-        read = reference_codec.read_store(self.root)
-        assert (read["next_sequence"], read["next_order"]) == (
+                assert actual[name] == expected[name], name
+        reference = reference_codec.read_store(self.root)
+        assert (reference["next_sequence"], reference["next_order"]) == (
             self.journal.tail.planned.next_sequence, self.model.next_order,
         )  # fmt: skip
-        assert set(read["results"]) == set(self.model.results)
-        for job_id, fields in read["jobs"].items():
+        assert set(reference["results"]) == set(self.model.results)
+        for job_id, fields in reference["jobs"].items():
             job: Any = self.model.jobs[job_id]
             for name in ("state", "revision", "attempt", "cycle", "terminal_at", "availability_order"):
                 assert fields[name] == getattr(job, name), (job_id.hex(), name)
-        for name, fields in read["schedules"].items():
-            held = self.model.schedules[name]
-            assert (fields["revision"], fields["next_at"]) == (held.revision, held.next_at)
+        for name, fields in reference["schedules"].items():
+            schedule = self.model.schedules[name]
+            assert (fields["revision"], fields["next_at"]) == (schedule.revision, schedule.next_at)
 
 
 @pytest.mark.parametrize("seed", [int(item) for item in os.environ.get("BELAY_MODEL_SEEDS", "1 2 3").split()])
-def test_a_stores_life(seed: int, tmp_path: Path) -> None:
-    life = Life(Path(os.path.realpath(tmp_path)), seed)
+def test_store_matches_model(seed: int, tmp_path: Path) -> None:
+    simulation = Simulation(Path(os.path.realpath(tmp_path)), seed)
     for step in range(STEPS):
-        pick = life.rng.random()
+        pick = simulation.rng.random()
         if pick < 0.6:
-            life.append()
+            simulation.append()
         elif pick < 0.75:
-            life.compact()
+            simulation.compact()
         elif pick < 0.85:
-            life.reopen()
+            simulation.reopen()
         elif pick < 0.93:
-            life.kill()
+            simulation.kill()
         else:
-            life.tear()
+            simulation.tear()
         if step % 4 == 0:
-            life.check()
-    life.check()
-    life.journal.close()
+            simulation.check()
+    simulation.check()
+    simulation.journal.close()

@@ -1,4 +1,4 @@
-"""Refusals that need a forged file, a full counter or a moment's bad luck."""
+"""Test errors that require a forged file, an exhausted counter or a precisely timed failure."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 from crc32c import crc32c
 
-from django_belay.exceptions import JournalError, JournalFull
-from django_belay.storage.journal.files import backup as copy_module
+from django_belay.exceptions import JournalFull
+from django_belay.storage.journal.files import backup as backup_module
 from django_belay.storage.journal.files import base as base_module
 from django_belay.storage.journal.files import catalog as catalog_module
 from django_belay.storage.journal.files import compaction as compaction_module
@@ -54,12 +54,12 @@ from django_belay.storage.journal.state.store_state import StoreState
 from tests.crash.power_cut import Recorder
 
 from . import reference_codec
-from .assertions import reason, refused
 from .fixtures import JOB, STORE, T, _metadata, snapshot
+from .helpers import catch_code, catch_error
 from .history import History, view
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
-FAST = CopyOptions(durability="write")
+COPY_OPTIONS = CopyOptions(durability="write")
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def root(tmp_path: Path) -> Path:
     return path
 
 
-def filled(root: Path, records: int = 30, **options: Any) -> Journal:
+def open_with_records(root: Path, records: int = 30, **options: Any) -> Journal:
     history = History(seed=3)
     journal = open_journal(str(root), OPTIONS)
     for _ in range(records):
@@ -94,16 +94,13 @@ def repoint(root: Path, **changes: Any) -> None:
     )
 
 
-# -- format -------------------------------------------------------------------
-
-
-def test_fixed_blocks_with_more_or_with_no_owner() -> None:
+def test_trailing_footer_bytes_and_zero_store_id() -> None:
     header = reference_codec.header(1, 1, STORE)
     record = reference_codec.record(1, 1, 1, b"")
     footer = reference_codec.footer(1, 1, 1, STORE, header + record)
-    error = refused(scan, header + record + footer + b"x")
+    error = catch_error(scan, header + record + footer + b"x")
     assert (error.refusal, error.details[0]) == ("corrupt_footer", "trailing_footer_bytes")
-    error = refused(scan, reference_codec.header(1, 1, bytes(16)))
+    error = catch_error(scan, reference_codec.header(1, 1, bytes(16)))
     assert (error.refusal, error.details[0]) == ("corrupt_segment_header", "invalid_store_id")
 
 
@@ -115,14 +112,14 @@ def scan(data: bytes) -> None:
         continue
 
 
-def test_sizes_and_counts_beyond_the_format(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_segment_exceeds_format_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     data = reference_codec.header(1, 1, STORE) + pack_record(8, 1, 1, b"a") + pack_record(8, 1, 2, b"b")
     monkeypatch.setattr(scan_module, "MAX_ACTIVE_BYTES", len(data) - 1)
-    assert reason(scan, data) == "active_size_exceeds_format"
+    assert catch_code(scan, data) == "active_size_exceeds_format"
     monkeypatch.setattr(scan_module, "MAX_SEGMENT_RECORDS", 1)
-    assert reason(scan, data) == "record_count_exceeds_format"
+    assert catch_code(scan, data) == "record_count_exceeds_format"
     monkeypatch.setattr(scan_module, "MAX_SEALED_BYTES", len(data) - 1)
-    assert refused(scan, data).details == ("segment_size_exceeds_format",)
+    assert catch_error(scan, data).details == ("segment_size_exceeds_format",)
 
 
 @pytest.mark.parametrize(
@@ -138,7 +135,7 @@ def test_sizes_and_counts_beyond_the_format(monkeypatch: pytest.MonkeyPatch) -> 
 def test_footer_fields_out_of_range(first: int, last: int, count: int, detail: str) -> None:
     data = reference_codec.header(1, 1, STORE) + pack_record(8, 1, 1, b"a")
     body = struct.pack(">4sBBHQQQQ16sI", b"TAYF", 1, 0, 0, 1, first, last, count, STORE, crc32c(data))
-    error = refused(scan, data + body + struct.pack(">I", crc32c(body)))
+    error = catch_error(scan, data + body + struct.pack(">I", crc32c(body)))
     assert (error.refusal, error.details[0]) == ("corrupt_footer", detail)
 
 
@@ -173,8 +170,8 @@ BASE = MANIFEST["base_segments"][0]
         ({"tail_first_sequence": 5}, "base_segments"),
     ],
 )
-def test_manifest_refusals(changes: dict[str, Any], name: str) -> None:
-    assert reason(decode_manifest, reference_codec.manifest({**MANIFEST, **changes})) == name
+def test_invalid_manifest(changes: dict[str, Any], name: str) -> None:
+    assert catch_code(decode_manifest, reference_codec.manifest({**MANIFEST, **changes})) == name
 
 
 @pytest.mark.parametrize(
@@ -187,32 +184,31 @@ def test_manifest_refusals(changes: dict[str, Any], name: str) -> None:
         {"hours": 2_562_047_788_015},
     ],
 )
-def test_every_retention_is_read(retention: Any) -> None:
-    decode_manifest(reference_codec.manifest({**MANIFEST, "terminal_retention": retention}))
+def test_retention_round_trip(retention: Any) -> None:
+    data = reference_codec.manifest({**MANIFEST, "terminal_retention": retention})
+    assert encode_manifest(decode_manifest(data)) == data
 
 
-def test_a_manifest_is_bounded_by_its_size_alone() -> None:
-    """The nodes of 9,100 base segments are more than a payload may have."""
+@pytest.mark.slow
+def test_manifest_is_exempt_from_node_limit() -> None:
+    """A list of 9,100 base segments exceeds the node limit for payloads."""
     bases = tuple(
         BaseSegment(size=100, sha256=bytes(32), first_sequence=n, segment_id=n, last_sequence=n)
         for n in range(1, 9_101)
     )
-    whole = decode_manifest(reference_codec.manifest(MANIFEST))
-    large = replace(whole, base_segments=bases, tail_segment_id=9_101, tail_first_sequence=9_101)
+    manifest = decode_manifest(reference_codec.manifest(MANIFEST))
+    large = replace(manifest, base_segments=bases, tail_segment_id=9_101, tail_first_sequence=9_101)
     assert decode_manifest(encode_manifest(large)) == large
 
 
-def test_payloads_beyond_the_format() -> None:
-    assert reason(decode_mutation, bytes(16_777_217)) == "payload_too_large"
-    assert reason(decode_snapshot, bytes(16_777_217)) == "payload_too_large"
-    assert reason(encode_body, "x" * 8_388_608) == "extension_body_too_large"
-    assert reason(describe, "nonsense", b"") == reason(describe, "event:1:x", b"") == "unknown_kind"
+def test_oversized_payload_and_unknown_kind() -> None:
+    assert catch_code(decode_mutation, bytes(16_777_217)) == "payload_too_large"
+    assert catch_code(decode_snapshot, bytes(16_777_217)) == "payload_too_large"
+    assert catch_code(encode_body, "x" * 8_388_608) == "extension_body_too_large"
+    assert catch_code(describe, "nonsense", b"") == catch_code(describe, "event:1:x", b"") == "unknown_kind"
 
 
-# -- state -------------------------------------------------------------------
-
-
-def test_a_revision_that_cannot_grow() -> None:
+def test_exhausted_revision() -> None:
     state = StoreState()
     state.apply_base(
         decode_snapshot(
@@ -222,151 +218,142 @@ def test_a_revision_that_cannot_grow() -> None:
         )
     )
     event = Cancelled(job_id=JOB, expected_revision=2**64 - 1, at=T, execution_token=None)
-    assert reason(state.apply, event) == "logical_revision_exhausted"
+    assert catch_code(state.apply, event) == "logical_revision_exhausted"
 
 
-def test_a_trail_that_leads_elsewhere() -> None:
+def test_trail_points_to_record_without_the_job() -> None:
     item = Operation(at=1, client="c", effects=encode_body({}), op="x", request=1)
-    assert reason(get_job_columns, read_columns_by_job(item), b"j" * 16) == "trail_mismatch"
-
-
-# -- opening -------------------------------------------------------------------
+    assert catch_code(get_job_columns, read_columns_by_job(item), b"j" * 16) == "trail_mismatch"
 
 
 def test_manifest_of_another_epoch(root: Path) -> None:
     repoint(root, epoch_id=b"x" * 16)
-    assert reason(inspect, str(root)) == "epoch_mismatch"
+    assert catch_code(inspect, str(root)) == "epoch_mismatch"
 
 
-def test_base_that_is_not_what_the_manifest_lists(root: Path) -> None:
-    with filled(root) as journal:
+def test_base_differs_from_manifest(root: Path) -> None:
+    with open_with_records(root) as journal:
         compact(journal, now_ms=1, retention=INFINITY)
         manifest = journal.recovered.manifest
     last = manifest.base_segments[-1]
     longer = (*manifest.base_segments[:-1], replace(last, last_sequence=last.last_sequence + 1))
     repoint(root, base_segments=longer, tail_first_sequence=manifest.tail_first_sequence + 1)
-    assert reason(inspect, str(root)) == "base_inventory"
+    assert catch_code(inspect, str(root)) == "base_inventory"
 
 
-def test_tail_that_begins_elsewhere(root: Path) -> None:
+def test_tail_starts_at_wrong_sequence(root: Path) -> None:
     file = segments(root)[0]
     store = decode_current((root / "CURRENT").read_bytes()).store_id
     file.write_bytes(encode_header(SegmentHeader(segment_id=1, first_sequence=9, store_id=store)))
-    error = refused(inspect, str(root))
+    error = catch_error(inspect, str(root))
     assert (error.refusal, error.details) == ("tail_frontier", (1, 9))
     file.write_bytes(file.read_bytes() + pack_record(8, 1, 9, b""))
-    error = refused(inspect, str(root))
+    error = catch_error(inspect, str(root))
     assert (error.refusal, error.offset) == ("physical_sequence", 44)
 
 
-def test_file_system_without_the_rename_it_needs(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_system_without_rename_noreplace(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer_process, "rename_noreplace", lambda *names: None)
-    assert reason(open_journal, str(root), OPTIONS) == "rename_noreplace_unsupported"
-
-
-# -- writing -------------------------------------------------------------------
+    assert catch_code(open_journal, str(root), OPTIONS) == "rename_noreplace_unsupported"
 
 
 def test_exhausted_counters_and_oversized_records(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     at = Position(2**64 - 1, 4000, 1, 10)
-    assert reason(next_position, at, 500, 4096) == "segment_id_exhausted"
-    with filled(root, 1) as journal:
+    assert catch_code(next_position, at, 500, 4096) == "segment_id_exhausted"
+    with open_with_records(root, 1) as journal:
         planned = journal.tail.planned
         journal.tail.planned = planned._replace(next_sequence=2**64)
-        assert reason(journal.tail.plan, [(8, 1, b"")], []) == "sequence_exhausted"
+        assert catch_code(journal.tail.plan, [(8, 1, b"")], []) == "sequence_exhausted"
         journal.tail.planned = planned
         monkeypatch.setattr(tail_module, "MAX_SEALED_BYTES", 100)
-        assert reason(next_position, Position(1, 44, 1, 1), 500, 4096) == "record_exceeds_segment"
+        assert catch_code(next_position, Position(1, 44, 1, 1), 500, 4096) == "record_exceeds_segment"
         monkeypatch.setattr(base_module, "MAX_SEALED_BYTES", 100)
         epochs = journal.recovered.generation.epochs
         writer = BaseWriter(epochs, STORE, target=4096, space=DiskSpace(epochs, 0))
-        assert reason(writer.add, 7, 1, bytes(100)) == "snapshot_exceeds_segment"
+        assert catch_code(writer.add, 7, 1, bytes(100)) == "snapshot_exceeds_segment"
 
 
 @pytest.mark.parametrize("last", ["active", "sealed"])
-def test_store_whose_sequences_are_used_up_is_read(
+def test_store_with_exhausted_sequence_is_read_only(
     root: Path, monkeypatch: pytest.MonkeyPatch, last: str
 ) -> None:
-    """Nobody can write 2^64 records, so the bound comes down to the store."""
-    with filled(root) as journal:
+    """Lower the maximum sequence instead of writing 2**64 records."""
+    with open_with_records(root) as journal:
         if last == "sealed":
             journal.tail.rotate()
-        held, through = view(journal.state), journal.durable_sequence
+        expected, last_sequence = view(journal.state), journal.durable_sequence
     if last == "sealed":
-        segments(root)[-1].unlink()  # as a crash between footer and successor leaves it
+        segments(root)[-1].unlink()  # Simulate a crash between sealing a segment and creating the next.
     before = {file: file.read_bytes() for file in segments(root)}
-    monkeypatch.setattr(journal_module, "MAX_U64", through)
+    monkeypatch.setattr(journal_module, "MAX_U64", last_sequence)
     with open_journal(str(root), OPTIONS) as journal:
-        assert view(journal.state) == held
-        error = refused(journal.append, [History(seed=50).draw(journal.state)])
+        assert view(journal.state) == expected
+        error = catch_error(journal.append, [History(seed=50).draw(journal.state)])
         assert (error.refusal, error.kind) == ("sequence_exhausted", "resource_limit")
         assert "salvage" in str(error)
-        assert reason(compact, journal, now_ms=1, retention=INFINITY) == "sequence_exhausted"
+        assert catch_code(compact, journal, now_ms=1, retention=INFINITY) == "sequence_exhausted"
     assert {file: file.read_bytes() for file in segments(root)} == before
 
 
-def test_segment_changed_under_its_writer(root: Path) -> None:
-    journal = filled(root, 3)
+def test_segment_modified_externally(root: Path) -> None:
+    journal = open_with_records(root, 3)
     file = segments(root)[-1]
     data = bytearray(file.read_bytes())
     data[60] ^= 1
     file.write_bytes(data)
-    assert reason(journal.tail.rotate) == "writer_state_mismatch"
-    assert reason(journal.tail.rotate) == "poisoned"
+    assert catch_code(journal.tail.rotate) == "writer_state_mismatch"
+    assert catch_code(journal.tail.rotate) == "poisoned"
     journal.close()
 
 
-def test_segment_grown_under_its_writer(root: Path) -> None:
-    journal = filled(root, 3)
+def test_segment_extended_externally(root: Path) -> None:
+    journal = open_with_records(root, 3)
     with segments(root)[-1].open("ab") as file:
         file.write(b"x")
-    assert reason(journal.append, [History(seed=50).draw(journal.state)]) == "write_mismatch"
+    assert catch_code(journal.append, [History(seed=50).draw(journal.state)]) == "write_mismatch"
     journal.close()
 
 
-def test_successor_that_is_there_already(root: Path) -> None:
-    journal = filled(root, 3)
-    following = journal.tail.written.segment_id + 1
-    (segments(root)[0].parent / f"{following:020d}.tay").touch()
-    assert reason(journal.tail.rotate) == "successor_mismatch"
+def test_next_segment_already_exists(root: Path) -> None:
+    journal = open_with_records(root, 3)
+    next_id = journal.tail.written.segment_id + 1
+    (segments(root)[0].parent / f"{next_id:020d}.tay").touch()
+    assert catch_code(journal.tail.rotate) == "successor_mismatch"
     journal.close()
 
 
-def test_closed_journal_admits_nothing(root: Path) -> None:
-    journal = filled(root, 1)
+def test_closed_journal_rejects_writes(root: Path) -> None:
+    journal = open_with_records(root, 1)
     journal.close()
     journal.close()
-    assert reason(journal.submit, []) == "mutation_not_admitted"
-
-
-# -- compaction -------------------------------------------------------------------
+    assert catch_code(journal.submit, []) == "mutation_not_admitted"
 
 
 def test_one_compaction_at_a_time(root: Path) -> None:
-    with filled(root, 5) as journal:
-        seen = []
+    with open_with_records(root, 5) as journal:
+        codes = []
 
-        def pace(done: int) -> None:
-            seen.append(reason(compact, journal, now_ms=1, retention=INFINITY))
+        def throttle(done: int) -> None:
+            codes.append(catch_code(compact, journal, now_ms=1, retention=INFINITY))
 
-        compact(journal, now_ms=1, retention=INFINITY, throttle=pace)
-    assert set(seen) == {"compaction_not_admitted"}
+        compact(journal, now_ms=1, retention=INFINITY, throttle=throttle)
+    assert set(codes) == {"compaction_not_admitted"}
 
 
 @pytest.mark.parametrize(
     ("options", "name"),
     [({"is_cancelled": lambda: True}, "compaction_cancelled"), ({"deadline_s": -1.0}, "compaction_deadline")],
 )
-def test_compaction_may_be_called_off(root: Path, options: dict[str, Any], name: str) -> None:
-    with filled(root, 20) as journal:
-        assert reason(compact, journal, now_ms=1, retention=INFINITY, **options) == name
+def test_compaction_stops_on_cancel_or_deadline(root: Path, options: dict[str, Any], name: str) -> None:
+    with open_with_records(root, 20) as journal:
+        assert catch_code(compact, journal, now_ms=1, retention=INFINITY, **options) == name
         assert len(os.listdir(root / "epochs")) == 1
         journal.append([History(seed=41).draw(journal.state)])
 
 
-def test_no_headroom_gives_up_and_goes_on(root: Path) -> None:
-    with filled(root, 20, reserve_bytes=1 << 60) as journal:
-        assert reason(compact, journal, now_ms=1, retention=INFINITY) == "insufficient_headroom"
+def test_insufficient_disk_space_aborts_compaction(root: Path) -> None:
+    with open_with_records(root, 20, reserve_bytes=1 << 60) as journal:
+        assert catch_code(compact, journal, now_ms=1, retention=INFINITY) == "insufficient_headroom"
         assert len(os.listdir(root / "epochs")) == 1
         with pytest.raises(JournalFull):
             journal.append([History(seed=9).draw(journal.state)])
@@ -375,30 +362,33 @@ def test_no_headroom_gives_up_and_goes_on(root: Path) -> None:
 def test_delta_too_large_for_a_segment(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delta_module, "MAX_ACTIVE_BYTES", 500)
     history = History(seed=21)
-    with filled(root, 20) as journal:
+    with open_with_records(root, 20) as journal:
 
-        def pace(done: int) -> None:
+        def throttle(done: int) -> None:
             journal.append([history.draw(journal.state)])
 
-        assert reason(compact, journal, now_ms=1, retention=INFINITY, pace=pace) == "online_delta_too_large"
+        assert (
+            catch_code(compact, journal, now_ms=1, retention=INFINITY, throttle=throttle)
+            == "online_delta_too_large"
+        )
         journal.append([history.draw(journal.state)])
         assert len(os.listdir(root / "epochs")) == 1
 
 
-def test_finished_row_without_its_time_stops_a_bounded_compaction(root: Path) -> None:
+def test_missing_finish_time_aborts_compaction_with_finite_retention(root: Path) -> None:
     effects = encode_body({"jobs": {"07" * 16: {"revision": 1, "set": {"state": "failed"}}}})
-    with filled(root, 2) as journal:
+    with open_with_records(root, 2) as journal:
         journal.append([Operation(at=1, client="c", effects=effects, op="insert", request=1)])
         hours = Retention(unit="hours", amount=1)
-        assert reason(compact, journal, now_ms=T, retention=hours) == "retention_timestamp_unavailable"
+        assert catch_code(compact, journal, now_ms=T, retention=hours) == "retention_timestamp_unavailable"
         compact(journal, now_ms=T, retention=INFINITY)
 
 
 def test_missing_source_segments(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with filled(root, 20) as journal:
+    with open_with_records(root, 20) as journal:
         with monkeypatch.context() as patch:
             patch.setattr(layout, "list_segments", lambda segments: [])
-            assert reason(compact, journal, now_ms=1, retention=INFINITY) == "source_segments_missing"
+            assert catch_code(compact, journal, now_ms=1, retention=INFINITY) == "source_segments_missing"
         journal.append([History(seed=31).draw(journal.state)])
 
 
@@ -406,7 +396,7 @@ def test_missing_source_segments(root: Path, monkeypatch: pytest.MonkeyPatch) ->
 def test_base_damaged_after_it_was_checked(root: Path, monkeypatch: pytest.MonkeyPatch, damaged: str) -> None:
     real = compaction_module._check_untouched
 
-    def spoil(build: Any, name: str) -> None:
+    def corrupt(build: Any, name: str) -> None:
         if name == damaged:
             file = Path(f"/proc/self/fd/{build.segments.fd}/00000000000000000001.tay")
             data = bytearray(file.read_bytes())
@@ -414,89 +404,88 @@ def test_base_damaged_after_it_was_checked(root: Path, monkeypatch: pytest.Monke
             file.write_bytes(data)
         real(build, name)
 
-    monkeypatch.setattr(compaction_module, "_check_untouched", spoil)
-    journal = filled(root, 20)
-    assert reason(compact, journal, now_ms=1, retention=INFINITY) == damaged
+    monkeypatch.setattr(compaction_module, "_check_untouched", corrupt)
+    journal = open_with_records(root, 20)
+    assert catch_code(compact, journal, now_ms=1, retention=INFINITY) == damaged
     assert journal.tail.poisoned
     journal.close()
 
 
-def test_pointer_changed_by_somebody_else(root: Path) -> None:
-    journal = filled(root, 20)
-    other = root / "CURRENT"
+def test_current_modified_during_compaction(root: Path) -> None:
+    journal = open_with_records(root, 20)
+    data = bytearray((root / "CURRENT").read_bytes())
+    data[30] ^= 1
 
-    def pace(done: int) -> None:
-        data = bytearray(other.read_bytes())
-        data[30] = 7
-        other.write_bytes(data)
+    def throttle(done: int) -> None:
+        (root / "CURRENT").write_bytes(data)
 
-    assert reason(compact, journal, now_ms=1, retention=INFINITY, pace=pace) == "source_current_changed"
+    assert (
+        catch_code(compact, journal, now_ms=1, retention=INFINITY, throttle=throttle)
+        == "source_current_changed"
+    )
     assert journal.tail.poisoned
     journal.close()
 
 
 @pytest.mark.parametrize("point", ["compact.current.rename", "compact.current.fsync_dir"])
-def test_unknown_outcome_is_settled_by_opening_again(root: Path, point: str) -> None:
-    journal = filled(root, 20)
-    want = journal.state.count_states()
-    count = Recorder()
+def test_reopening_resolves_unknown_compaction_outcome(root: Path, point: str) -> None:
+    journal = open_with_records(root, 20)
+    expected = journal.state.count_states()
+    recorder = Recorder()
     shutil.copytree(root, root.with_name("trial"))
-    with open_journal(str(root.with_name("trial")), OPTIONS) as trial, failpoints.arm(count):
+    with open_journal(str(root.with_name("trial")), OPTIONS) as trial, failpoints.arm(recorder):
         compact(trial, now_ms=1, retention=INFINITY)
-    at = count.points.index(point)
+    at = recorder.points.index(point)
     with failpoints.arm(Recorder(OSError(errno.EIO, "injected"), at)):
-        assert reason(compact, journal, now_ms=1, retention=INFINITY) == "unknown_publication_outcome"
-    assert reason(journal.submit, []) in ("mutation_not_admitted", "poisoned")
+        assert catch_code(compact, journal, now_ms=1, retention=INFINITY) == "unknown_publication_outcome"
+    assert catch_code(journal.submit, []) in ("mutation_not_admitted", "poisoned")
     journal.close()
-    with open_journal(str(root), OPTIONS) as again:
-        assert again.state.count_states() == want
-
-
-# -- copies -------------------------------------------------------------------
+    with open_journal(str(root), OPTIONS) as reopened:
+        assert reopened.state.count_states() == expected
 
 
 @pytest.mark.parametrize(
     "data",
     [b"", b"[]", b"{}", b'{"version":2}', b"[" * 100_000, b'{"version":1,"files":[]}'],
 )
-def test_catalogs_that_are_none(data: bytes) -> None:
-    assert reason(decode_catalog, data) == "invalid_catalog"
+def test_invalid_catalog(data: bytes) -> None:
+    assert catch_code(decode_catalog, data) == "invalid_catalog"
 
 
-def test_catalog_beyond_its_budget(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    there = root.parent
-    backup(str(root), f"{there}/copy", f"{there}/c.json", FAST)
+def test_oversized_catalog(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    parent = root.parent
+    backup(str(root), f"{parent}/copy", f"{parent}/c.json", COPY_OPTIONS)
     monkeypatch.setattr(catalog_module, "MAX_BYTES", 10)
-    error = refused(restore, f"{there}/copy", f"{there}/b", f"{there}/b.json", f"{there}/c.json", FAST)
-    assert (error.refusal, error.path) == ("catalog_budget", f"{there}/c.json")
+    error = catch_error(
+        restore, f"{parent}/copy", f"{parent}/b", f"{parent}/b.json", f"{parent}/c.json", COPY_OPTIONS
+    )
+    assert (error.refusal, error.path) == ("catalog_budget", f"{parent}/c.json")
 
 
-def test_sources_that_are_not_whole(root: Path) -> None:
-    there = root.parent
+def test_backup_rejects_unsafe_or_incomplete_source(root: Path) -> None:
+    parent = root.parent
     (root / "a\nb").touch()
-    assert reason(backup, str(root), f"{there}/c", f"{there}/c.json", FAST) == "unsafe_name"
+    assert catch_code(backup, str(root), f"{parent}/c", f"{parent}/c.json", COPY_OPTIONS) == "unsafe_name"
     (root / "a\nb").unlink()
     (root / "link").symlink_to("CURRENT")
-    assert reason(backup, str(root), f"{there}/c", f"{there}/c.json", FAST) == "unsafe_file"
+    assert catch_code(backup, str(root), f"{parent}/c", f"{parent}/c.json", COPY_OPTIONS) == "unsafe_file"
     (root / "link").unlink()
     segments(root)[0].unlink()
-    assert reason(backup, str(root), f"{there}/c", f"{there}/c.json", FAST) == "missing_history"
-    assert not (there / "c").exists()
+    assert catch_code(backup, str(root), f"{parent}/c", f"{parent}/c.json", COPY_OPTIONS) == "missing_history"
+    assert not (parent / "c").exists()
 
 
-def test_source_that_changes_while_it_is_copied(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    there, real = root.parent, copy_module._copy_tree
+def test_source_modified_during_backup(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    parent, real = root.parent, backup_module._copy_tree
 
     def change(*args: Any, **options: Any) -> None:
         real(*args, **options)
         (root / "late").touch()
 
-    monkeypatch.setattr(copy_module, "_copy_tree", change)
-    assert reason(backup, str(root), f"{there}/c", f"{there}/c.json", FAST) == "source_changed"
-    assert not (there / "c.json").exists()
+    monkeypatch.setattr(backup_module, "_copy_tree", change)
+    assert catch_code(backup, str(root), f"{parent}/c", f"{parent}/c.json", COPY_OPTIONS) == "source_changed"
+    assert not (parent / "c.json").exists()
 
 
-def test_refusals_say_what_to_do(root: Path) -> None:
-    with pytest.raises(JournalError) as caught:
-        raise refused(inspect, f"{root}/none")
-    assert "check the path" in str(caught.value)
+def test_missing_store_error_includes_advice(root: Path) -> None:
+    assert "must be a directory containing STORE-V2" in str(catch_error(inspect, f"{root}/none"))

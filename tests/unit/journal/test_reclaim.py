@@ -1,4 +1,4 @@
-"""Reclamation: only the predecessor the manifest names, only while it looks like one, resumable."""
+"""Test removing the previous generation after a compaction."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_by
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    """A compacted store whose predecessor is still there."""
+    """A compacted store whose previous generation has not been removed yet."""
     path = Path(os.path.realpath(tmp_path)) / "store"
     create_store(str(path), now_ms=1, retention=INFINITY, durability="write")
     history = History(seed=2)
@@ -47,15 +47,15 @@ def predecessor(root: Path) -> Path:
 
 def reclaim(root: Path) -> bool:
     directory = open_path(str(root))
-    authority = open_generation(directory)
+    generation = open_generation(directory)
     try:
-        return remove_previous_generation(directory, authority)
+        return remove_previous_generation(directory, generation)
     finally:
-        authority.close()
+        generation.close()
         directory.close()
 
 
-def test_predecessor_goes_and_nothing_else_does(root: Path) -> None:
+def test_only_previous_generation_is_removed(root: Path) -> None:
     (root / "epochs" / "e-other").mkdir()
     assert reclaim(root)
     assert len(list((root / "epochs").iterdir())) == 2
@@ -73,7 +73,7 @@ CASES: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("name", sorted(CASES))
-def test_what_does_not_look_like_a_generation_is_left_alone(root: Path, name: str) -> None:
+def test_generation_with_unexpected_contents_is_kept(root: Path, name: str) -> None:
     epoch = predecessor(root)
     CASES[name](epoch)
     before = sorted(str(path) for path in epoch.rglob("*"))
@@ -81,24 +81,25 @@ def test_what_does_not_look_like_a_generation_is_left_alone(root: Path, name: st
     assert sorted(str(path) for path in epoch.rglob("*")) == before
 
 
-def test_a_pointer_that_changed_defers_it(root: Path) -> None:
+def test_removal_is_skipped_if_current_changed(root: Path) -> None:
     directory = open_path(str(root))
-    authority = open_generation(directory)
+    generation = open_generation(directory)
     data = (root / "CURRENT").read_bytes()
     (root / "CURRENT").write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
-    assert not remove_previous_generation(directory, authority)
+    assert not remove_previous_generation(directory, generation)
     assert predecessor(root).is_dir()
-    authority.close()
+    generation.close()
     directory.close()
 
 
-def test_it_resumes_after_a_failure_at_any_step(root: Path) -> None:
-    count = Recorder()
+def test_removal_resumes_after_failure_at_any_step(root: Path) -> None:
+    recorder = Recorder()
     shutil.copytree(root, root.with_name("trial"))
-    with failpoints.arm(count):
+    with failpoints.arm(recorder):
         assert reclaim(root.with_name("trial"))
+    assert recorder.points
     shutil.copytree(root, root.with_name("fresh"))
-    for at in range(len(count.points)):
+    for at in range(len(recorder.points)):
         shutil.rmtree(root)
         shutil.copytree(root.with_name("fresh"), root)
         with failpoints.arm(Recorder(OSError(5, "injected"), at)):

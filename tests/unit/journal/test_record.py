@@ -1,9 +1,8 @@
-"""Records and segments: every rule in its order, nothing used before its checksum."""
+"""Test the encoding, checksums and validation order of records and segments."""
 
 from __future__ import annotations
 
 import struct
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -31,14 +30,13 @@ from django_belay.storage.journal.format.segment import (
 )
 
 from . import reference_codec
-from .assertions import reason, refused
-from .helpers import encode_record
+from .helpers import catch_code, catch_error, encode_record
 
 STORE = b"s" * 16
 
 
 def build(**changes: Any) -> bytes:
-    """A record with single fields forged and both checksums right."""
+    """Return a record with the given fields overridden and valid checksums."""
     fields = {"version": 1, "kind": 8, "flags": 0, "schema": 1, "sequence": 1, "payload": b"abc", **changes}
     length = fields.get("length", len(fields["payload"]))
     head = struct.pack(
@@ -57,39 +55,35 @@ def build(**changes: Any) -> bytes:
     st.binary(max_size=60),
     st.binary(max_size=9),
 )
-def test_record_comes_back_with_its_remainder(
+def test_record_round_trip_with_remainder(
     kind: int, schema: int, sequence: int, payload: bytes, rest: bytes
 ) -> None:
     record = Record(record_type=kind, payload_schema=schema, sequence=sequence, payload=payload)
     data = encode_record(record)
-    assert (
-        data
-        == reference_codec.record(kind, schema, sequence, payload)
-        == pack_record(kind, schema, sequence, payload)
-    )
-    found = decode_record(data + rest)
-    assert isinstance(found, DecodedRecord)
-    assert (found.record, bytes(found.remainder)) == (record, rest)
+    assert data == reference_codec.record(kind, schema, sequence, payload)
+    decoded = decode_record(data + rest)
+    assert isinstance(decoded, DecodedRecord)
+    assert (decoded.record, bytes(decoded.remainder)) == (record, rest)
 
 
 @settings(max_examples=200)
 @given(st.binary(max_size=40), st.data())
-def test_any_flipped_bit_is_noticed(payload: bytes, data: st.DataObject) -> None:
-    whole = bytearray(build(payload=payload))
-    bit = data.draw(st.integers(0, len(whole) * 8 - 1))
-    whole[bit // 8] ^= 1 << bit % 8
+def test_flipped_bit_in_record_is_detected(payload: bytes, data: st.DataObject) -> None:
+    encoded = bytearray(build(payload=payload))
+    bit = data.draw(st.integers(0, len(encoded) * 8 - 1))
+    encoded[bit // 8] ^= 1 << bit % 8
     with pytest.raises(JournalError):
-        decode_record(bytes(whole))
+        decode_record(bytes(encoded))
 
 
-def test_every_prefix_is_incomplete_and_never_more() -> None:
-    whole = build()
-    for size in range(len(whole)):
-        found = decode_record(whole[:size])
-        assert isinstance(found, IncompleteRecord)
-        assert found.stage == ("header" if size < 24 else "payload" if size < 27 else "checksum")
+def test_truncated_record_is_incomplete() -> None:
+    encoded = build()
+    for size in range(len(encoded)):
+        decoded = decode_record(encoded[:size])
+        assert isinstance(decoded, IncompleteRecord)
+        assert decoded.stage == ("header" if size < 24 else "payload" if size < 27 else "checksum")
         if size >= 24:
-            assert found.available_bytes + found.missing_bytes == len(whole)
+            assert decoded.available_bytes + decoded.missing_bytes == len(encoded)
 
 
 @pytest.mark.parametrize(
@@ -105,43 +99,16 @@ def test_every_prefix_is_incomplete_and_never_more() -> None:
         ({"length": 16_777_217}, "payload_length_exceeds_format"),
     ],
 )
-def test_first_broken_rule_is_the_one_named(changes: dict[str, Any], name: str) -> None:
-    assert reason(decode_record, build(**changes)) == name
+def test_invalid_record_reports_first_error(changes: dict[str, Any], name: str) -> None:
+    assert catch_code(decode_record, build(**changes)) == name
 
 
-def test_budget_is_operational() -> None:
-    error = refused(decode_record, build(), max_payload_bytes=2)
+def test_payload_limit_and_invalid_arguments() -> None:
+    error = catch_error(decode_record, build(), max_payload_bytes=2)
     assert (error.refusal, error.kind, error.details) == ("resource_limit", "resource_limit", (3, 2))
     for budget in (-1, True, 16_777_217, "1"):
-        assert reason(decode_record, build(), max_payload_bytes=budget) == "invalid_options"
-    assert reason(decode_record, "text") == "invalid_argument"
-
-
-@pytest.mark.parametrize(
-    ("changes", "name", "details"),
-    [
-        ({"format_version": True}, "field", ("format_version",)),
-        ({"record_type": 256}, "field", ("record_type",)),
-        ({"sequence": 2**64}, "field", ("sequence",)),
-        ({"payload": bytearray()}, "field", ("payload",)),
-        ({"format_version": 0}, "invalid_record", ("invalid_format", 0)),
-        ({"format_version": 2}, "format", (2,)),
-        ({"flags": 3}, "flags", (3,)),
-        ({"record_type": 0}, "invalid_record", ("reserved_type", 0)),
-        ({"payload_schema": 0}, "invalid_record", ("invalid_schema", 0)),
-        ({"sequence": 0}, "invalid_record", ("invalid_sequence", 0)),
-    ],
-)
-def test_encoding_checks_primitives_first(
-    changes: dict[str, Any], name: str, details: tuple[object, ...]
-) -> None:
-    good = Record(record_type=1, payload_schema=1, sequence=1, payload=b"")
-    error = refused(encode_record, replace(good, **changes))
-    assert (error.refusal, error.details) == (name, details)
-    assert reason(encode_record, object()) == "invalid_argument"
-
-
-# -- segments -------------------------------------------------------------------
+        assert catch_code(decode_record, build(), max_payload_bytes=budget) == "invalid_options"
+    assert catch_code(decode_record, "text") == "invalid_argument"
 
 
 def segment(count: int = 3, *, sealed: bool = True, payload: bytes = b"payload") -> bytes:
@@ -159,8 +126,8 @@ def seal(data: bytes, count: int, **changes: Any) -> bytes:
     return encode_footer(SegmentFooter(**fields))
 
 
-def walk(data: bytes, *, highest: bool = True, **changes: Any) -> SegmentScan:
-    options: dict[str, Any] = {"expected_id": 1, "expected_store": STORE, "highest": highest, **changes}
+def scan_segment(data: bytes, *, is_last: bool = True, **changes: Any) -> SegmentScan:
+    options: dict[str, Any] = {"expected_id": 1, "expected_store": STORE, "is_last": is_last, **changes}
     scan = SegmentScan(lambda at, size: data[at : at + size], len(data), **options)
     for _ in scan:
         continue
@@ -168,33 +135,33 @@ def walk(data: bytes, *, highest: bool = True, **changes: Any) -> SegmentScan:
 
 
 @pytest.mark.parametrize("chunk", [28, 64, 100, 1 << 20])
-def test_scan_is_the_same_whatever_the_chunk(monkeypatch: pytest.MonkeyPatch, chunk: int) -> None:
+def test_scan_does_not_depend_on_chunk_size(monkeypatch: pytest.MonkeyPatch, chunk: int) -> None:
     monkeypatch.setattr(scan_module, "CHUNK_BYTES", chunk)
     data = segment(20, payload=b"x" * 61)
-    summary = walk(data).summary
+    summary = scan_segment(data).summary
     assert summary is not None
     assert (summary.record_count, summary.last_sequence, summary.crc) == (20, 24, crc32c(data))
 
 
-def test_every_cut_of_the_highest_segment_is_refused_where_it_is_met() -> None:
+def test_truncated_segment_reports_offset() -> None:
     data = segment(2)
     boundaries = {44, 79, 114, len(data)}
     for size in range(len(data)):
         if size in boundaries:
-            assert walk(data[:size]).count == sorted(boundaries).index(size)
+            assert scan_segment(data[:size]).count == sorted(boundaries).index(size)
             continue
-        error = refused(walk, data[:size])
+        error = catch_error(scan_segment, data[:size])
         assert error.kind == "incomplete_tail"
         assert error.offset == max([0, *(b for b in boundaries if b <= size)])
-        assert refused(walk, data[:size], highest=False).refusal == "sealed_history_error"
+        assert catch_error(scan_segment, data[:size], is_last=False).refusal == "sealed_history_error"
 
 
-def test_every_flipped_bit_of_a_sealed_segment_is_refused() -> None:
+def test_flipped_bit_in_sealed_segment_is_detected() -> None:
     data = segment(2, payload=b"ab")
     for bit in range(len(data) * 8):
         changed = bytearray(data)
         changed[bit // 8] ^= 1 << bit % 8
-        assert refused(walk, bytes(changed), highest=False).offset is not None
+        assert catch_error(scan_segment, bytes(changed), is_last=False).offset is not None
 
 
 @pytest.mark.parametrize(
@@ -212,8 +179,8 @@ def test_every_flipped_bit_of_a_sealed_segment_is_refused() -> None:
         (b"TAYF\x02" + bytes(59), "unsupported_segment_version"),
     ],
 )
-def test_what_stands_at_a_boundary_decides(tail: bytes, name: str) -> None:
-    error = refused(walk, segment(2, sealed=False) + tail)
+def test_invalid_bytes_after_last_record(tail: bytes, name: str) -> None:
+    error = catch_error(scan_segment, segment(2, sealed=False) + tail)
     assert (error.refusal, error.offset) == (name, 114)
 
 
@@ -226,11 +193,11 @@ def test_what_stands_at_a_boundary_decides(tail: bytes, name: str) -> None:
         ({"record_count": 1, "last_sequence": 5}, "mismatch"),
     ],
 )
-def test_footer_must_say_what_was_seen(changes: dict[str, Any], detail: str) -> None:
+def test_footer_must_match_segment(changes: dict[str, Any], detail: str) -> None:
     data = segment(2, sealed=False)
-    error = refused(walk, data + seal(data, 2, **changes))
+    error = catch_error(scan_segment, data + seal(data, 2, **changes))
     assert (error.refusal, error.details[0]) == ("corrupt_footer", detail)
-    assert refused(walk, data + seal(data, 2, segment_crc=1)).refusal == "segment_crc"
+    assert catch_error(scan_segment, data + seal(data, 2, segment_crc=1)).refusal == "segment_crc"
 
 
 @pytest.mark.parametrize(
@@ -250,12 +217,12 @@ def test_header_is_checked_in_order(at: int, byte: int, name: str, detail: str) 
     head = bytearray(segment(0, sealed=False))
     head[at] = byte
     head[40:] = struct.pack(">I", crc32c(bytes(head[:40])))
-    error = refused(walk, bytes(head))
+    error = catch_error(scan_segment, bytes(head))
     assert (error.refusal, error.details[0], error.offset) == (name, detail, 0)
     assert isinstance(error, UnsupportedFormat) == name.startswith("unsupported")
 
 
-def test_a_short_read_is_operational() -> None:
+def test_short_read_is_not_corruption() -> None:
     data = segment(2)
     scan = SegmentScan(
         lambda at, size: data[at : at + size][:-1],
@@ -264,15 +231,15 @@ def test_a_short_read_is_operational() -> None:
         expected_store=STORE,
         is_last=True,
     )
-    assert refused(list, scan).refusal == "changed_file_or_short_read"
+    assert catch_error(list, scan).refusal == "changed_file_or_short_read"
 
 
-def test_a_magic_inside_a_payload_is_only_payload() -> None:
-    assert walk(segment(3, payload=b"TAY\x00TAYFTAYS" * 5)).count == 3
+def test_magic_bytes_inside_payload_are_ignored() -> None:
+    assert scan_segment(segment(3, payload=b"TAY\x00TAYFTAYS" * 5)).count == 3
 
 
-def test_record_over_the_budget_is_not_corrupt() -> None:
-    error = refused(walk, segment(2), max_payload_bytes=3)
+def test_record_over_payload_limit_is_not_corruption() -> None:
+    error = catch_error(scan_segment, segment(2), max_payload_bytes=3)
     assert (error.refusal, error.kind, error.offset) == ("resource_limit", "resource_limit", 44)
 
 

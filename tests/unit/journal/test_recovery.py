@@ -1,4 +1,4 @@
-"""Opening a store: every refusal by its name, with its place, and never a byte changed."""
+"""Test creating, locking and opening stores. Reading a damaged store must never modify it."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from django_belay.storage.journal.format.limits import ValueLimits
 from django_belay.storage.journal.format.manifest import INFINITY, decode_manifest, encode_manifest
 from django_belay.storage.journal.format.metadata import decode_current, encode_current
 
-from .assertions import reason, refused
+from .helpers import catch_code, catch_error
 from .history import History
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
 
 
 class Store:
-    """A store on disk and the paths into it."""
+    """The paths of a store on disk, with methods for damaging its files."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -52,16 +52,16 @@ class Store:
         file.write_bytes(content)
 
     def flip(self, file: Path, at: int) -> None:
-        """Change a byte, whatever it was: ids are random."""
+        """Invert a byte. Writing a fixed value might change nothing, because IDs are random."""
         self.patch(file, at, bytes([file.read_bytes()[at] ^ 0xFF]))
 
     def reseal(self, file: Path) -> None:
-        """Give a metadata file its checksum again."""
+        """Recompute the checksum of a metadata file."""
         data = file.read_bytes()[:-4]
         file.write_bytes(data + crc32c(data).to_bytes(4))
 
     def repoint(self, **changes: Any) -> None:
-        """Change the manifest and let CURRENT name it."""
+        """Modify the manifest and update its digest in CURRENT."""
         manifest = replace(decode_manifest((self.epoch / "MANIFEST").read_bytes()), **changes)
         data = encode_manifest(manifest)
         (self.epoch / "MANIFEST").write_bytes(data)
@@ -72,7 +72,7 @@ class Store:
 
 @pytest.fixture(scope="module")
 def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A store with two base segments or more, sealed tail segments and an active one."""
+    """A store with several base segments, sealed tail segments and an active segment."""
     path = Path(os.path.realpath(tmp_path_factory.mktemp("template"))) / "store"
     create_store(str(path), now_ms=1_000, retention=INFINITY, durability="write")
     history = History(seed=6)
@@ -172,20 +172,20 @@ def stage(segment_id: int) -> str:
 
 
 @pytest.mark.parametrize("name", sorted(CASES))
-def test_damage_is_refused_by_its_name(store: Store, name: str) -> None:
-    damage, want = CASES[name]
+def test_damage_is_reported_with_code_and_path(store: Store, name: str) -> None:
+    damage, expected = CASES[name]
     damage(store)
     before = fingerprint(store.root)
-    error = refused(read, store)
-    assert error.refusal == want
+    error = catch_error(read, store)
+    assert error.refusal == expected
     assert error.path is not None
     assert str(store.root) in error.path
-    assert want in str(error)
+    assert expected in str(error)
     assert fingerprint(store.root) == before
 
 
 def fingerprint(root: Path) -> list[tuple[str, int, bytes]]:
-    found = []
+    entries = []
     for folder, _, names in os.walk(os.fsencode(root)):
         for name in names:
             path = os.path.join(folder, name)
@@ -195,26 +195,26 @@ def fingerprint(root: Path) -> list[tuple[str, int, bytes]]:
                 if os.path.isfile(path) and not os.path.islink(path)
                 else b""
             )
-            found.append((os.fsdecode(path), info.st_mode, data))
-    return sorted(found)
+            entries.append((os.fsdecode(path), info.st_mode, data))
+    return sorted(entries)
 
 
-def test_corruption_in_the_tail_names_offset_and_last_good_sequence(store: Store) -> None:
-    whole = read(store)
+def test_torn_tail_reports_offset_and_last_good_sequence(store: Store) -> None:
+    original = read(store)
     file = store.files[-1]
     os.truncate(file, file.stat().st_size - 1)
-    error = refused(read, store)
+    error = catch_error(read, store)
     assert isinstance(error, CorruptRecord)
     assert error.kind == "incomplete_tail"
     assert error.path == str(file)
-    assert error.last_good_sequence == whole.next_sequence - 2
+    assert error.last_good_sequence == original.next_sequence - 2
     assert error.offset is not None
     assert file.read_bytes()[error.offset : error.offset + 4] == b"TAY\x00"
     assert f"at byte {error.offset}" in str(error)
     assert "salvage" in str(error)
 
 
-def test_what_is_tolerated_stays_untouched(store: Store) -> None:
+def test_harmless_extra_files_are_left_unchanged(store: Store) -> None:
     (store.segments / stage(99)).write_bytes(bytes(44))
     (store.root / ".tay-current-x.tmp").write_bytes(bytes(500))
     (store.root / "STORE").write_bytes(b"junk")
@@ -226,13 +226,13 @@ def test_what_is_tolerated_stays_untouched(store: Store) -> None:
     assert fingerprint(store.root) == before
 
 
-def test_store_v1_is_recognised_and_refused_with_the_way_on(tmp_path: Path) -> None:
+def test_store_v1_is_rejected_with_migration_advice(tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "old"
     (root / "segments").mkdir(parents=True)
     (root / "STORE").write_bytes(b"TAYI")
     (root / ".tay-owner.lock").touch()
     with acquire(str(root)) as ownership:
-        error = refused(recover, ownership)
+        error = catch_error(recover, ownership)
     assert isinstance(error, UnsupportedFormat)
     assert error.refusal == "store_v1_unsupported"
     assert "Tay 1.4.x" in str(error)
@@ -249,113 +249,107 @@ def test_store_v1_is_recognised_and_refused_with_the_way_on(tmp_path: Path) -> N
         ({"deadline_s": -1.0}, "recovery_deadline"),
     ],
 )
-def test_budgets_refuse_without_calling_the_bytes_bad(
+def test_exceeded_read_budget_is_not_corruption(
     store: Store, budgets: dict[str, Any], detail: object
 ) -> None:
-    error = refused(read, store, **budgets)
+    error = catch_error(read, store, **budgets)
     assert error.kind == "resource_limit"
     assert detail in (error.refusal, *error.details)
     assert not isinstance(error, CorruptRecord)
     read(store)
 
 
-# -- ownership -------------------------------------------------------------------
-
-
-def test_lock_must_be_a_plain_file_of_its_own(store: Store) -> None:
+def test_lock_must_be_regular_file_with_one_link(store: Store) -> None:
     lock = store.root / layout.LOCK
     lock.unlink()
-    assert reason(acquire, str(store.root)) == "existing_root_or_lock_missing"
+    assert catch_code(acquire, str(store.root)) == "existing_root_or_lock_missing"
     assert not lock.exists()
     lock.symlink_to("STORE-V2")
-    assert reason(acquire, str(store.root)) == "eloop"
+    assert catch_code(acquire, str(store.root)) == "eloop"
     lock.unlink()
     lock.mkdir()
-    assert reason(acquire, str(store.root)) == "eisdir"
+    assert catch_code(acquire, str(store.root)) == "eisdir"
     lock.rmdir()
     lock.touch()
     os.link(lock, store.root / "second")
-    assert reason(acquire, str(store.root)) == "hard_link"
+    assert catch_code(acquire, str(store.root)) == "hard_link"
 
 
-def test_no_component_of_the_path_may_be_a_link(store: Store, tmp_path: Path) -> None:
+def test_symlink_in_store_path_is_rejected(store: Store, tmp_path: Path) -> None:
     alias = Path(os.path.realpath(tmp_path)) / "alias"
     alias.symlink_to(store.root)
-    error = refused(acquire, str(alias))
+    error = catch_error(acquire, str(alias))
     assert error.refusal in ("eloop", "enotdir")
-    assert f"its real path is {store.root}" in str(error)
-    assert reason(acquire, str(store.root / "nothing")) == "existing_root_or_lock_missing"
+    assert f"the real path is {store.root}" in str(error)
+    assert catch_code(acquire, str(store.root / "nothing")) == "existing_root_or_lock_missing"
 
 
-def test_busy_store_is_refused_before_anything_is_read(store: Store) -> None:
+def test_locked_store_is_rejected_before_reading(store: Store) -> None:
     with acquire(str(store.root)):
         (store.root / "CURRENT").unlink()
-        error = refused(acquire, str(store.root))
+        error = catch_error(acquire, str(store.root))
     assert isinstance(error, JournalLocked)
     assert (error.refusal, error.kind) == ("store_busy", "ownership_busy")
 
 
-def test_moved_root_and_changed_pointer_are_noticed(store: Store) -> None:
+def test_moved_root_and_modified_current_are_detected(store: Store) -> None:
     with acquire(str(store.root)) as ownership:
         recovered = recover(ownership)
         store.root.rename(store.root.with_name("moved"))
-        assert reason(ownership.recheck) == "path_or_extent_changed"
+        assert catch_code(ownership.recheck) == "path_or_extent_changed"
         store.root.with_name("moved").rename(store.root)
         (store.root / "new-file").touch()
-        assert reason(activate, ownership, recovered, OPTIONS) == "root_changed"
+        assert catch_code(activate, ownership, recovered, OPTIONS) == "root_changed"
         (store.root / "new-file").unlink()
-        data = (store.root / "CURRENT").read_bytes()
-        (store.root / "CURRENT").write_bytes(data[:-1] + b"\x00")
-        assert reason(activate, ownership, recovered, OPTIONS) == "authority_changed"
+        store.flip(store.root / "CURRENT", 75)
+        assert catch_code(activate, ownership, recovered, OPTIONS) == "authority_changed"
         recovered.close()
 
 
-def test_an_owner_notices_that_its_store_was_replaced(store: Store) -> None:
+def test_owner_detects_replaced_segments_directory(store: Store) -> None:
     with open_journal(str(store.root), OPTIONS) as journal:
         journal.recheck()
         store.segments.rename(store.epoch / "moved")
         shutil.copytree(store.epoch / "moved", store.segments)
-        assert reason(journal.recheck) == "path_or_extent_changed"
+        assert catch_code(journal.recheck) == "path_or_extent_changed"
 
 
-def test_bytes_changed_between_reading_and_activation_are_noticed(store: Store) -> None:
+def test_changes_between_recovery_and_activation_are_detected(store: Store) -> None:
     with acquire(str(store.root)) as ownership:
         recovered = recover(ownership)
         for file, at in ((store.files[-1], 50), (store.files[0], -10)):
-            whole = file.read_bytes()
-            store.patch(file, at % len(whole), b"\xff")
-            assert reason(activate, ownership, recovered, OPTIONS) == "v2_frozen_view_changed"
-            file.write_bytes(whole)
+            original = file.read_bytes()
+            store.flip(file, at % len(original))
+            assert catch_code(activate, ownership, recovered, OPTIONS) == "v2_frozen_view_changed"
+            file.write_bytes(original)
         recovered.close()
 
 
-def test_a_directory_that_cannot_be_listed_is_refused_by_errno(
-    store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unlistable_directory_reports_errno(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     def scandir(path: object) -> None:
         raise OSError(errno.EIO, "injected")
 
     monkeypatch.setattr(os, "scandir", scandir)
     for call in (inspect, partial(open_journal, options=OPTIONS)):
-        error = refused(call, str(store.root))
+        error = catch_error(call, str(store.root))
         assert (error.refusal, error.path) == ("eio", str(store.root))
 
 
-def test_activation_is_once_and_in_time(store: Store) -> None:
+def test_late_forked_or_repeated_activation_is_rejected(store: Store) -> None:
     with acquire(str(store.root)) as ownership:
         recovered = recover(ownership)
         late = replace(OPTIONS, activation_window_s=-1.0)
-        assert reason(activate, ownership, recovered, late) == "activation_window_expired"
+        assert catch_code(activate, ownership, recovered, late) == "activation_window_expired"
         recovered.process_id += 1
-        assert reason(activate, ownership, recovered, OPTIONS) == "caller_lost"
+        assert catch_code(activate, ownership, recovered, OPTIONS) == "caller_lost"
         recovered.process_id -= 1
         journal = activate(ownership, recovered, OPTIONS)
-        assert reason(activate, ownership, recovered, OPTIONS) == "already_activated"
+        assert catch_code(activate, ownership, recovered, OPTIONS) == "already_activated"
         journal.tail.close()
         recovered.close()
 
 
-def test_sealed_highest_segment_gets_its_successor_on_activation(store: Store) -> None:
+def test_activation_creates_segment_if_last_is_sealed(store: Store) -> None:
     with open_journal(str(store.root), OPTIONS) as journal:
         journal.tail.rotate()
     store.files[-1].unlink()
@@ -365,43 +359,40 @@ def test_sealed_highest_segment_gets_its_successor_on_activation(store: Store) -
     assert len(store.files) == count + 1
 
 
-# -- initialisation ---------------------------------------------------------------
-
-
-def new(path: Path, **options: Any) -> bytes:
+def create(path: Path, **options: Any) -> bytes:
     return create_store(str(path), now_ms=7, retention=INFINITY, durability="write", **options)
 
 
-def test_initialisation_never_adopts_anything(store: Store, tmp_path: Path) -> None:
+def test_create_store_rejects_existing_content(store: Store, tmp_path: Path) -> None:
     before = fingerprint(store.root)
-    assert reason(new, store.root) == "already_initialized"
-    assert reason(new, store.root, use_empty=True) == "already_initialized"
+    assert catch_code(create, store.root) == "already_initialized"
+    assert catch_code(create, store.root, use_empty=True) == "already_initialized"
     assert fingerprint(store.root) == before
     empty = Path(os.path.realpath(tmp_path)) / "empty"
     empty.mkdir()
-    assert reason(new, empty) == "already_initialized"
+    assert catch_code(create, empty) == "already_initialized"
     (empty / "note").touch()
-    assert reason(new, empty, use_empty=True) == "already_initialized"
+    assert catch_code(create, empty, use_empty=True) == "already_initialized"
     (empty / "note").unlink()
     (empty / ".tay-owner.lock").touch()
     (empty / f".tay-current-{'a' * 32}.tmp").touch()
-    new(empty, use_empty=True)
+    create(empty, use_empty=True)
     with acquire(str(empty)) as ownership:
         recover(ownership).close()
 
 
-def test_initialisation_waits_for_nobody_who_holds_the_lock(tmp_path: Path) -> None:
+def test_create_store_rejects_locked_directory(tmp_path: Path) -> None:
     empty = Path(os.path.realpath(tmp_path)) / "empty"
     empty.mkdir()
     (empty / ".tay-owner.lock").touch()
     with acquire(str(empty)):
-        assert reason(new, empty, use_empty=True) == "store_busy"
+        assert catch_code(create, empty, use_empty=True) == "store_busy"
     assert [path.name for path in empty.iterdir()] == [".tay-owner.lock"]
 
 
 def test_modes_and_layout_of_a_new_store(tmp_path: Path) -> None:
     root = Path(os.path.realpath(tmp_path)) / "deep" / "er" / "store"
-    new(root)
+    create(root)
     for path in [root, *root.rglob("*")]:
         assert path.stat().st_mode & 0o777 == (0o700 if path.is_dir() else 0o600)
     assert sorted(path.name for path in root.iterdir()) == [
@@ -414,38 +405,38 @@ def test_modes_and_layout_of_a_new_store(tmp_path: Path) -> None:
     assert (manifest.captured_at, manifest.source_epoch_id, manifest.availability_frontier) == (7, None, None)
 
 
-def test_sync_is_refused_where_it_means_nothing() -> None:
+def test_sync_durability_is_rejected_on_tmpfs() -> None:
     if not os.path.isdir("/dev/shm"):
-        pytest.skip("no tmpfs at /dev/shm here")
+        pytest.skip("/dev/shm does not exist")
     path = f"/dev/shm/belay-test-{os.getpid()}"
     try:
-        for vouched in (False, True):
-            error = refused(
+        for validated in (False, True):
+            error = catch_error(
                 create_store,
                 path,
                 now_ms=1,
                 retention=INFINITY,
-                validated_filesystem=vouched,
-                use_empty=vouched,
+                validated_filesystem=validated,
+                use_empty=validated,
             )
             assert error.refusal == "filesystem_not_durable"
     finally:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def test_sync_in_a_directory_for_temporary_files_must_be_vouched_for() -> None:
+def test_sync_durability_in_temporary_directory_requires_validation() -> None:
     path = f"/tmp/belay-test-{os.getpid()}"
     try:
-        error = refused(create_store, path, now_ms=1, retention=INFINITY)
+        error = catch_error(create_store, path, now_ms=1, retention=INFINITY)
         assert error.refusal == "filesystem_not_validated"
-        assert "temporary files" in str(error)
+        assert "in a temporary directory" in str(error)
         assert not os.path.exists(path)
     finally:
         shutil.rmtree(path, ignore_errors=True)
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
-def test_read_only_directory_is_refused_by_errno(store: Store) -> None:
+@pytest.mark.skipif(os.geteuid() == 0, reason="root ignores file permissions")
+def test_read_only_directory_reports_errno(store: Store) -> None:
     store.segments.chmod(0o500)
     try:
         with open_journal(str(store.root), OPTIONS) as journal, pytest.raises(JournalError) as caught:
@@ -455,12 +446,12 @@ def test_read_only_directory_is_refused_by_errno(store: Store) -> None:
         store.segments.chmod(0o700)
 
 
-def test_a_socket_in_the_root_is_refused(store: Store) -> None:
-    here = os.getcwd()
+def test_socket_in_store_root_is_rejected(store: Store) -> None:
+    cwd = os.getcwd()
     os.chdir(store.root)
     try:
         with socket.socket(socket.AF_UNIX) as server:
             server.bind("s")
     finally:
-        os.chdir(here)
-    assert reason(read, store) == "unsupported_root_entry"
+        os.chdir(cwd)
+    assert catch_code(read, store) == "unsupported_root_entry"

@@ -1,42 +1,32 @@
-"""A refused change leaves nothing behind: not in the state, not in the writer, not after reopening."""
+"""Test that rejected or interrupted changes leave the journal consistent in memory and on disk."""
 
 from __future__ import annotations
 
 import os
 from dataclasses import replace
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from django_belay.exceptions import JournalError, JournalFull
-from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.tail import PendingWrite
 from django_belay.storage.journal.format.event_v1 import Finished, Inserted, Started
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, encode_body
-from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.format.payloads import encode_payload
 from django_belay.storage.journal.state.store_state import StoreState
 
 from .history import definition
 
-FAST = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
+OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
 FIRST, SECOND = (1).to_bytes(16), (2).to_bytes(16)
 BEGIN, COMMIT, ABORT = (Frame(mark=mark, operation="f") for mark in ("begin", "commit", "abort"))
 
 
-@pytest.fixture
-def root(tmp_path: Path) -> str:
-    path = os.path.join(os.path.realpath(tmp_path), "store")
-    create_store(path, now_ms=1_000, retention=INFINITY, durability="write")
-    return path
-
-
-def own(path: str) -> Journal:
-    return open_journal(path, FAST)
+def open_store(path: str) -> Journal:
+    return open_journal(path, OPTIONS)
 
 
 def insertion(number: int, order: int) -> Inserted:
@@ -50,12 +40,12 @@ def operation(jobs: dict[bytes, Any]) -> Operation:
     return Operation(at=1, client="c", effects=encode_body(effects), op="ack", request=1)
 
 
-def rows_of(state: StoreState) -> dict[bytes, Any]:
+def get_rows(state: StoreState) -> dict[bytes, Any]:
     return {job_id: state.find_row(job_id) for job_id in state.extended}
 
 
-def test_a_refused_commit_leaves_its_frame_open(root: str) -> None:
-    with own(root) as journal:
+def test_rejected_commit_leaves_frame_open(root: str) -> None:
+    with open_store(root) as journal:
         journal.append([BEGIN])
         journal.append([insertion(1, 7)])
         with pytest.raises(JournalError) as caught:
@@ -65,30 +55,28 @@ def test_a_refused_commit_leaves_its_frame_open(root: str) -> None:
         journal.append([ABORT])
         journal.append([insertion(2, 1)])
         assert list(journal.state.jobs) == [SECOND]
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert list(journal.state.jobs) == [SECOND]
 
 
-def test_records_of_a_refused_commit_are_judged_again(root: str) -> None:
-    with own(root) as journal:
+def test_rejected_commit_is_validated_again_on_retry(root: str) -> None:
+    with open_store(root) as journal:
         journal.append([BEGIN, insertion(2, 2)])
         with pytest.raises(JournalError):
             journal.append([COMMIT])
         with pytest.raises(JournalError) as caught:
             journal.append([COMMIT])
         assert caught.value.refusal == "availability_order_conflict"
-        assert journal.recovered.records == 0
+        assert journal.state.jobs == {}
 
 
-def test_an_operation_that_cannot_be_read_back_changes_nothing(
-    root: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with own(root) as journal:
+def test_read_error_during_operation_changes_nothing(root: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with open_store(root) as journal:
         ready, done = {"state": "ready"}, {"state": "succeeded"}
         journal.append(
             [operation({job: {"revision": 1, "set": row}}) for job, row in ((FIRST, ready), (SECOND, done))]
         )
-        before = rows_of(journal.state)
+        before = get_rows(journal.state)
         change = operation(
             {FIRST: {"revision": 2, "set": {"note": 1}}, SECOND: {"revision": 2, "set": {"note": 1}}}
         )
@@ -101,21 +89,21 @@ def test_an_operation_that_cannot_be_read_back_changes_nothing(
             with pytest.raises(JournalError) as caught:
                 journal.append([change])
         assert caught.value.refusal == "eio"
-        assert rows_of(journal.state) == before
+        assert get_rows(journal.state) == before
         journal.append([operation({FIRST: {"revision": 3, "set": {"late": 1}}})])
-        after = rows_of(journal.state)
-    with own(root) as journal:
-        assert rows_of(journal.state) == after
+        after = get_rows(journal.state)
+    with open_store(root) as journal:
+        assert get_rows(journal.state) == after
 
 
-def test_a_job_keeps_its_place_when_its_promotion_is_refused(root: str) -> None:
-    with own(root) as journal:
+def test_rejected_promotion_keeps_job_location(root: str) -> None:
+    with open_store(root) as journal:
         journal.append([insertion(1, 1)])
-        place = journal.state._positions[FIRST]
+        location = journal.state._positions[FIRST]
         row = Row(job_id=FIRST, row=encode_body({"revision": 1, "state": "ready"}))
         with pytest.raises(JournalError):
             journal.append([row, row])
-        assert journal.state._positions[FIRST] == place
+        assert journal.state._positions[FIRST] == location
         journal.append(
             [
                 Started(job_id=FIRST, expected_revision=1, at=6, attempt=1, cycle_token=1),
@@ -128,8 +116,8 @@ def test_a_job_keeps_its_place_when_its_promotion_is_refused(root: str) -> None:
         assert isinstance(journal.state.jobs[FIRST], bytes)
 
 
-def test_a_job_keeps_its_result_when_its_promotion_is_refused(root: str) -> None:
-    with own(root) as journal:
+def test_rejected_promotion_keeps_job_result(root: str) -> None:
+    with open_store(root) as journal:
         common: dict[str, Any] = {"job_id": FIRST, "at": 7}
         journal.append(
             [
@@ -146,14 +134,14 @@ def test_a_job_keeps_its_result_when_its_promotion_is_refused(root: str) -> None
         for _ in range(2):
             with pytest.raises(JournalError):
                 journal.append([row, row])
-            where = journal.state.results[FIRST]
-            assert isinstance(where, int)
-            assert journal.recovered.reader.result(where).result == "kept"
+            location = journal.state.results[FIRST]
+            assert isinstance(location, int)
+            assert journal.recovered.reader.result(location).result == "kept"
 
 
-def test_an_interrupted_change_poisons_the_writer(root: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the state holds is unknown then: nothing that follows from it may be written."""
-    journal = own(root)
+def test_interrupted_state_change_poisons_journal(root: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The in-memory state may be inconsistent, so no records based on it can be written."""
+    journal = open_store(root)
     put = StoreState._put_job
 
     def interrupted(*args: Any) -> None:
@@ -168,15 +156,13 @@ def test_an_interrupted_change_poisons_the_writer(root: str, monkeypatch: pytest
         journal.append([Started(job_id=FIRST, expected_revision=1, at=6, attempt=1, cycle_token=1)])
     assert caught.value.refusal == "poisoned"
     journal.close()
-    own(root).close()
+    open_store(root).close()
 
 
 @pytest.mark.parametrize("moment", ["applied", "about to write", "written"])
-def test_an_interrupted_append_leaves_no_gap_and_nobody_waiting(
-    root: str, moment: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The record may be there or not; whatever follows it must not be written as if it were."""
-    journal = own(root)
+def test_interrupted_append_poisons_journal(root: str, moment: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The record may not have been written, so a later append could leave a gap."""
+    journal = open_store(root)
 
     def interrupted(*args: Any) -> None:
         raise KeyboardInterrupt
@@ -184,7 +170,7 @@ def test_an_interrupted_append_leaves_no_gap_and_nobody_waiting(
     part, name = {
         "applied": (journal._commit, "add"),
         "about to write": (journal._commit, "_lead"),
-        "written": (journal._space, "settle"),
+        "written": (journal._space, "mark_written"),
     }[moment]
     with monkeypatch.context() as patch:
         patch.setattr(part, name, interrupted)
@@ -193,25 +179,25 @@ def test_an_interrupted_append_leaves_no_gap_and_nobody_waiting(
     with pytest.raises(JournalError, match="poisoned"):
         journal.append([insertion(2, 2)])
     journal.close()
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert len(journal.state.jobs) == (moment == "written")
 
 
-def test_records_are_written_only_behind_those_before_them(root: str) -> None:
-    """A plan that lost a record at the end of a segment goes on at the right byte of the next one."""
-    with open_journal(root, replace(FAST, rotation_target_bytes=500)) as journal:
+def test_write_rejects_sequence_gap(root: str) -> None:
+    """Checking offsets is not enough: a record lost at the end of a segment does not shift the next one."""
+    with open_journal(root, replace(OPTIONS, rotation_target_bytes=500)) as journal:
         journal.append([insertion(1, 1)])
-        runs: list[PendingWrite] = []
+        writes: list[PendingWrite] = []
         payloads = [encode_payload(insertion(number, number)) for number in (2, 3)]
-        journal.tail.plan(payloads, runs)
-        runs[-1].sequence += 1
+        journal.tail.plan(payloads, writes)
+        writes[-1].sequence += 1
         with pytest.raises(JournalError, match="writer_state_mismatch"):
-            journal.tail.write(runs)
-    own(root).close()
+            journal.tail.write(writes)
+    open_store(root).close()
 
 
-def test_a_forked_child_is_no_owner(root: str) -> None:
-    with own(root) as journal:
+def test_forked_child_cannot_append(root: str) -> None:
+    with open_store(root) as journal:
         journal.append([insertion(1, 1)])
         child = os.fork()
         if child == 0:
@@ -223,18 +209,18 @@ def test_a_forked_child_is_no_owner(root: str) -> None:
             os._exit(0 if refusal == "caller_lost" else 1)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         journal.append([insertion(3, 2)])
-    with own(root) as journal:
+    with open_store(root) as journal:
         assert len(journal.state.jobs) == 2
 
 
-def test_room_is_not_given_twice_before_it_is_written(root: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    with own(root) as journal:
-        room = SimpleNamespace(f_bavail=1_000, f_frsize=1)
+def test_pending_writes_reserve_disk_space(root: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with open_store(root) as journal:
+        stats = SimpleNamespace(f_bavail=1_000, f_frsize=1)
         with monkeypatch.context() as patch:
-            patch.setattr(os, "fstatvfs", lambda fd: room)
+            patch.setattr(os, "fstatvfs", lambda fd: stats)
             journal.submit([insertion(1, 1)])
             with pytest.raises(JournalFull):
                 journal.submit([insertion(2, 2)])
-            journal.flush()  # the patched file system has as much room as before
+            journal.flush()  # The patched free space does not decrease.
             journal.append([insertion(3, 2)])
         assert journal._space.reserved == 0

@@ -1,4 +1,4 @@
-"""The state machine: legal histories keep every rule, illegal steps change nothing."""
+"""Test how records change a store's in-memory state."""
 
 from __future__ import annotations
 
@@ -36,15 +36,20 @@ from django_belay.storage.journal.state.rows import (
 )
 from django_belay.storage.journal.state.store_state import StoreState
 
-from .assertions import reason
+from .helpers import catch_code
 from .history import History, definition, draw_due, schedule, view
 
 JOB = b"j" * 16
 
 
 def inserted(order: int | None = 1, due: int | None = None, **changes: Any) -> Inserted:
-    work = definition(max_attempts=2, scheduled_at=due)
-    fields: dict[str, Any] = {"job_id": JOB, "at": 100, "definition": work, "eligible_at": due or 100}
+    job_definition = definition(max_attempts=2, scheduled_at=due)
+    fields: dict[str, Any] = {
+        "job_id": JOB,
+        "at": 100,
+        "definition": job_definition,
+        "eligible_at": due or 100,
+    }
     return Inserted(**{**fields, "availability_order": order, **changes})
 
 
@@ -75,27 +80,27 @@ def failed(revision: int = 2, **changes: Any) -> Finished:
     )
 
 
-def after(*items: Any) -> StoreState:
+def build_state(*items: Any) -> StoreState:
     state = StoreState()
     for item in items:
         state.apply(item)
     return state
 
 
-def row_of(state: StoreState) -> dict[str, Any]:
-    found = state.find_row(JOB)
-    assert found is not None
-    return found.row
+def get_row(state: StoreState) -> dict[str, Any]:
+    entry = state.find_row(JOB)
+    assert entry is not None
+    return entry.row
 
 
 def job(state: StoreState) -> Job:
-    found = state.find_job(JOB)
-    assert found is not None
-    return found
+    entry = state.find_job(JOB)
+    assert entry is not None
+    return entry
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_every_state_of_a_legal_history_passes_the_snapshot_rules(seed: int) -> None:
+def test_valid_history_produces_valid_snapshots(seed: int) -> None:
     history, state = History(seed=seed), StoreState()
     seen = set()
     for _ in range(400):
@@ -110,8 +115,8 @@ def test_every_state_of_a_legal_history_passes_the_snapshot_rules(seed: int) -> 
     assert len(seen) == 7
 
 
-class Kept:
-    """A loader over the records of a history, each at the place of its number."""
+class MemoryLoader:
+    """An in-memory record loader that uses record numbers as locations."""
 
     def __init__(self) -> None:
         self.items: dict[int, Any] = {}
@@ -124,20 +129,20 @@ class Kept:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_packed_and_whole_states_are_the_same(seed: int) -> None:
-    kept = Kept()
-    packed, whole, history = StoreState(kept), StoreState(), History(seed=seed)
+def test_packed_and_unpacked_states_are_equal(seed: int) -> None:
+    loader = MemoryLoader()
+    packed, unpacked, history = StoreState(loader), StoreState(), History(seed=seed)
     for number in range(1, 400):
-        kept.items[number] = history.draw(whole)
-        whole.apply(kept.items[number])
-        packed.apply(kept.items[number], number)
-    assert view(packed) == view(whole)
+        loader.items[number] = history.draw(unpacked)
+        unpacked.apply(loader.items[number])
+        packed.apply(loader.items[number], number)
+    assert view(packed) == view(unpacked)
     assert any(isinstance(entry, bytes) for entry in packed.jobs.values())
 
 
-def test_finished_rows_keep_what_decisions_need_and_are_put_together_again() -> None:
-    kept, name = Kept(), JOB.hex()
-    packed, whole = StoreState(kept), StoreState()
+def test_finished_rows_are_packed_and_restored() -> None:
+    loader, name = MemoryLoader(), JOB.hex()
+    packed, unpacked = StoreState(loader), StoreState()
     steps = [
         {
             "revision": 1,
@@ -149,18 +154,18 @@ def test_finished_rows_keep_what_decisions_need_and_are_put_together_again() -> 
         {"revision": 5, "set": {"state": "succeeded", "result": "big", "finished_at": 9}},
     ]
     for number, step in enumerate(steps, 1):
-        kept.items[number] = operation({"jobs": {name: step}})
-        packed.apply(kept.items[number], number)
-        whole.apply(kept.items[number])
+        loader.items[number] = operation({"jobs": {name: step}})
+        packed.apply(loader.items[number], number)
+        unpacked.apply(loader.items[number])
         entry = packed.extended[JOB]
         assert isinstance(entry, FinishedRow) == (number in (3, 5))
         assert [entry.column(key) for key in ("id", "workflow_id")] == [9, "w"]
-        assert packed.find_row(JOB) == whole.find_row(JOB)
+        assert packed.find_row(JOB) == unpacked.find_row(JOB)
     assert packed.extended[JOB].column("finished_at") == 9
 
 
-def test_a_row_without_a_place_for_every_record_stays_whole() -> None:
-    state = StoreState(Kept())
+def test_row_with_unknown_record_location_is_not_packed() -> None:
+    state = StoreState(MemoryLoader())
     state.apply(operation({"jobs": {JOB.hex(): {"revision": 1, "set": {"state": "ready"}}}}), 0)
     state.apply(operation({"jobs": {JOB.hex(): {"revision": 2, "set": {"state": "failed"}}}}), 5)
     assert isinstance(state.extended[JOB], ExtendedJob)
@@ -226,15 +231,15 @@ def test_a_row_without_a_place_for_every_record_stays_whole() -> None:
         ),
     ],
 )
-def test_illegal_steps_are_refused_and_change_nothing(history: list[Any], event: Any, name: str) -> None:
-    state = after(*history)
+def test_invalid_transition_is_rejected_without_effect(history: list[Any], event: Any, name: str) -> None:
+    state = build_state(*history)
     before = view(state)
-    assert reason(state.apply, event) == name
+    assert catch_code(state.apply, event) == name
     assert view(state) == before
 
 
-def test_interruption_costs_no_attempt_even_at_the_last() -> None:
-    state = after(
+def test_interruption_does_not_consume_last_attempt() -> None:
+    state = build_state(
         inserted(), started(), failed(),
         Available(job_id=JOB, expected_revision=3, at=1300, due_at=1300, availability_order=2),
         started(4, attempt=2, at=1300),
@@ -250,7 +255,7 @@ def test_interruption_costs_no_attempt_even_at_the_last() -> None:
 
 def test_last_failure_discards_and_a_manual_retry_opens_a_new_cycle() -> None:
     last = failed(5, execution_token=5, at=1400, disposition=2, next_attempt=None, next_due_at=None)
-    state = after(
+    state = build_state(
         inserted(), started(), failed(),
         Retried(job_id=JOB, expected_revision=3, at=700, mode=0, new_due_at=700, availability_order=2),
         started(4, attempt=2, at=800), last,
@@ -282,15 +287,15 @@ def test_retry_policy_window(attempt: int, first: int, last: int) -> None:
     assert due_window(attempt, 2**63 - 1) == (2**63 - 1, 2**63 - 1)
 
 
-def test_a_result_needs_the_completed_revision_and_comes_once() -> None:
+def test_result_is_accepted_once_for_completed_revision() -> None:
     result = ResultRecorded(at=5, expected_revision=3, job_id=JOB, result={"ok": True})
-    state = after(inserted(), started())
-    assert reason(state.apply, replace(result, expected_revision=2)) == "invalid_transition"
-    assert reason(state.apply, result) == "revision_conflict"
-    assert reason(after().apply, result) == "missing_job"
+    state = build_state(inserted(), started())
+    assert catch_code(state.apply, replace(result, expected_revision=2)) == "invalid_transition"
+    assert catch_code(state.apply, result) == "revision_conflict"
+    assert catch_code(build_state().apply, result) == "missing_job"
     state.apply(finished())
     state.apply(result)
-    assert reason(state.apply, result) == "invalid_transition"
+    assert catch_code(state.apply, result) == "invalid_transition"
     assert job(state).revision == 3
 
 
@@ -300,34 +305,36 @@ def registered(revision: int = 0) -> ScheduleRegistered:
     )
 
 
-def test_schedule_revisions_are_its_compare_and_set() -> None:
+def test_schedule_changes_require_expected_revision() -> None:
     advanced = ScheduleAdvanced(at=60, due_at=60, expected_revision=1, next_at=120, schedule_id="s")
-    assert reason(after().apply, advanced) == "missing_schedule"
-    state = after(registered())
-    assert reason(state.apply, registered()) == "revision_conflict"
-    assert reason(state.apply, replace(advanced, due_at=59)) == "invalid_transition"
+    assert catch_code(build_state().apply, advanced) == "missing_schedule"
+    state = build_state(registered())
+    assert catch_code(state.apply, registered()) == "revision_conflict"
+    assert catch_code(state.apply, replace(advanced, due_at=59)) == "invalid_transition"
     state.apply(advanced)
     assert (state.schedules["s"].revision, state.schedules["s"].membership_complete) == (2, False)
     state.apply(ScheduleCancelled(at=70, expected_revision=2, schedule_id="s"))
     again = replace(advanced, expected_revision=3, due_at=120, at=120, next_at=180)
-    assert reason(state.apply, again) == "invalid_transition"
+    assert catch_code(state.apply, again) == "invalid_transition"
     state.apply(registered(3))
-    held = state.schedules["s"]
-    assert (held.revision, held.cancelled_at, held.last_at) == (4, None, 60)
+    current = state.schedules["s"]
+    assert (current.revision, current.cancelled_at, current.last_at) == (4, None, 60)
     state.apply(
         OccurrenceDelivered(
             active_job_id=JOB, at=60, due_at=60, expected_revision=4, next_at=120, schedule_id="s"
         )
     )
     assert state.schedules["s"].active_job_ids == {JOB}
-    check = ScheduleCheckpoint(
+    checkpoint = ScheduleCheckpoint(
         active_job_id=JOB, at=1, cancelled_at=None, definition=schedule(), expected_revision=4, last_at=60,
         next_at=120, registered_at=1, revision=5, schedule_id="s",
     )  # fmt: skip
     before = view(state)
-    state.apply(check)
+    state.apply(checkpoint)
     assert view(state) == before
-    assert reason(state.apply, replace(check, revision=6, expected_revision=5)) == "revision_conflict"
+    assert (
+        catch_code(state.apply, replace(checkpoint, revision=6, expected_revision=5)) == "revision_conflict"
+    )
 
 
 def operation(effects: object) -> Operation:
@@ -338,18 +345,18 @@ def row(revision: int = 1, **columns: Any) -> Row:
     return Row(job_id=JOB, row=encode_body({"revision": revision, **columns}))
 
 
-def test_promotion_moves_the_job_and_changes_nothing_else() -> None:
-    state = after(inserted())
-    assert reason(state.apply, row(2)) == "revision_conflict"
+def test_promotion_turns_core_job_into_extended_job() -> None:
+    state = build_state(inserted())
+    assert catch_code(state.apply, row(2)) == "revision_conflict"
     state.apply(row(1, state="ready", order=1))
     assert (list(state.jobs), list(state.extended)) == ([], [JOB])
-    assert reason(state.apply, started()) == "missing_job"
-    assert reason(state.apply, inserted(2)) == "duplicate_insert"
-    assert reason(after().apply, row()) == "missing_job"
+    assert catch_code(state.apply, started()) == "missing_job"
+    assert catch_code(state.apply, inserted(2)) == "duplicate_insert"
+    assert catch_code(build_state().apply, row()) == "missing_job"
 
 
 def test_effects_change_rows_and_tables() -> None:
-    state = after(inserted(), row(1, state="ready"))
+    state = build_state(inserted(), row(1, state="ready"))
     name = JOB.hex()
     state.apply(
         operation(
@@ -359,9 +366,12 @@ def test_effects_change_rows_and_tables() -> None:
             }
         )
     )
-    assert row_of(state) == {"state": "running", "order": 7}
+    assert get_row(state) == {"state": "running", "order": 7}
     assert state.next_order == 8
-    assert reason(state.apply, operation({"jobs": {name: {"revision": 2, "set": {}}}})) == "revision_conflict"
+    assert (
+        catch_code(state.apply, operation({"jobs": {name: {"revision": 2, "set": {}}}}))
+        == "revision_conflict"
+    )
     state.apply(operation({"jobs": {name: None}, "tables": {"steps": {"1/a": None}}}))
     assert (state.extended, state.tables) == ({}, {"steps": {}})
 
@@ -374,32 +384,32 @@ def test_effects_change_rows_and_tables() -> None:
         {"jobs": {JOB.hex(): {"revision": 1}}}, {"tables": {"other": {}}}, {"tables": {"steps": {"a": 1}}},
     ],
 )  # fmt: skip
-def test_malformed_effects_are_refused(effects: object) -> None:
-    assert reason(after().apply, operation(effects)) == "invalid_extension"
+def test_malformed_effects_are_rejected(effects: object) -> None:
+    assert catch_code(build_state().apply, operation(effects)) == "invalid_extension"
 
 
-def test_effects_on_a_core_job_are_refused_whole() -> None:
-    state = after(inserted())
+def test_operation_on_core_job_is_rejected_atomically() -> None:
+    state = build_state(inserted())
     fresh = {"revision": 1, "set": {"state": "ready"}}
     effects = {"jobs": {(1).to_bytes(16).hex(): fresh, JOB.hex(): fresh}, "tables": {"steps": {"a": {}}}}
     before = view(state)
-    assert reason(state.apply, operation(effects)) == "invalid_transition"
+    assert catch_code(state.apply, operation(effects)) == "invalid_transition"
     assert view(state) == before
 
 
-def test_frames_take_effect_at_their_commit_or_never() -> None:
-    state = after(Frame(mark="begin", operation="f"), inserted(), started())
+def test_frame_takes_effect_only_on_commit() -> None:
+    state = build_state(Frame(mark="begin", operation="f"), inserted(), started())
     assert state.jobs == {}
     state.apply(Frame(mark="commit", operation="f"))
     assert job(state).state == "executing"
-    state = after(
+    state = build_state(
         Frame(mark="begin", operation="f"), inserted(), Frame(mark="abort", operation="f"), inserted()
     )
     assert job(state).revision == 1
-    assert reason(after().apply, Frame(mark="commit", operation="f")) == "invalid_transition"
-    open_frame = after(Frame(mark="begin", operation="f"))
-    assert reason(open_frame.apply, Frame(mark="begin", operation="g")) == "invalid_transition"
-    assert reason(open_frame.apply, Frame(mark="commit", operation="g")) == "invalid_transition"
+    assert catch_code(build_state().apply, Frame(mark="commit", operation="f")) == "invalid_transition"
+    open_frame = build_state(Frame(mark="begin", operation="f"))
+    assert catch_code(open_frame.apply, Frame(mark="begin", operation="g")) == "invalid_transition"
+    assert catch_code(open_frame.apply, Frame(mark="commit", operation="g")) == "invalid_transition"
 
 
 def base(*items: Any) -> StoreState:
@@ -410,31 +420,31 @@ def base(*items: Any) -> StoreState:
     return state
 
 
-def snap(number: int, order: int | None = None) -> Job:
-    made = job(after(inserted()))
-    return replace(made, job_id=number.to_bytes(16), availability_order=order or number)
+def make_snapshot(number: int, order: int | None = None) -> Job:
+    template = job(build_state(inserted()))
+    return replace(template, job_id=number.to_bytes(16), availability_order=order or number)
 
 
-def test_base_ascends_and_is_unique() -> None:
-    assert base(snap(1), snap(2)).next_order == 3
-    assert reason(base, snap(2), snap(1)) == "snapshot_order"
-    assert reason(base, snap(1), snap(1)) == "duplicate_snapshot"
-    assert reason(base, snap(1), snap(2, 1)) == "duplicate_availability_order"
-    assert reason(base, inserted()) == "record_profile"
+def test_base_records_must_be_sorted_and_unique() -> None:
+    assert base(make_snapshot(1), make_snapshot(2)).next_order == 3
+    assert catch_code(base, make_snapshot(2), make_snapshot(1)) == "snapshot_order"
+    assert catch_code(base, make_snapshot(1), make_snapshot(1)) == "duplicate_snapshot"
+    assert catch_code(base, make_snapshot(1), make_snapshot(2, 1)) == "duplicate_availability_order"
+    assert catch_code(base, inserted()) == "record_profile"
     assert (
-        reason(base, snap(1), Row(job_id=(1).to_bytes(16), row=encode_body({"revision": 1})))
+        catch_code(base, make_snapshot(1), Row(job_id=(1).to_bytes(16), row=encode_body({"revision": 1})))
         == "duplicate_snapshot"
     )
     rows = TableRows(table="steps", rows=encode_body([["a", {}], ["b", {}]]))
     assert base(rows).tables == {"steps": {"a": {}, "b": {}}}
-    assert reason(base, rows, rows) == "snapshot_order"
+    assert catch_code(base, rows, rows) == "snapshot_order"
     unsorted = TableRows(table="steps", rows=encode_body([["b", {}], ["a", {}]]))
-    assert reason(base, unsorted) == "invalid_extension"
+    assert catch_code(base, unsorted) == "invalid_extension"
 
 
-def test_frontier_of_the_manifest_moves_the_next_order() -> None:
+def test_availability_frontier_advances_next_order() -> None:
     state = StoreState()
-    state.apply_base(snap(1))
+    state.apply_base(make_snapshot(1))
     state.finish_base(9)
     assert state.next_order == 10
 
@@ -450,16 +460,16 @@ def test_frontier_of_the_manifest_moves_the_next_order() -> None:
         {"unique_key": "\ud800"},
     ],
 )
-def test_packed_row_says_what_the_whole_one_says(change: dict[str, Any]) -> None:
+def test_packed_row_preserves_columns(change: dict[str, Any]) -> None:
     row = {"id": 1, "state": "succeeded", "finished_at": 10, "input": {"big": "x" * 100}, **change}
     job = ExtendedJob(job_id=JOB, revision=2**60, row=row, trail=(3, 2**63))
     packed = shrink(job)
     assert packed.revision == job.revision
     assert packed.trail == job.trail
-    wanted = {name: row.get(name) for name in COLUMNS if name != "queue" or row["state"] == "failed"}
-    assert {name: packed.column(name) for name in wanted} == wanted
+    expected = {name: row.get(name) for name in COLUMNS if name != "queue" or row["state"] == "failed"}
+    assert {name: packed.column(name) for name in expected} == expected
     if isinstance(packed, FinishedRow):
-        assert {name: packed.columns()[name] for name in wanted} == wanted
+        assert {name: packed.columns()[name] for name in expected} == expected
         moved = packed.with_trail((9, 8, 7))
         assert moved.trail == (9, 8, 7)
         assert moved.columns() == packed.columns()

@@ -1,4 +1,4 @@
-"""The switch to a new generation: what is done while records are refused, and what comes after."""
+"""Test switching to a new generation at the end of a compaction."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from django_belay.storage.journal.files.journal import Journal, JournalOptions, 
 from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.state.store_state import StoreState
 
-from .assertions import reason
+from .helpers import catch_code
 from .history import History, view
-from .test_compaction import Rows, reread, without_members
+from .test_compaction import RowHistory, reread, without_members
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
 
@@ -30,68 +30,69 @@ def journal(tmp_path: Path) -> Journal:
     return open_journal(path, OPTIONS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["core", "extended"])
-def test_work_goes_on_while_the_state_learns_the_new_places(
+def test_writes_continue_during_relocation(
     journal: Journal, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One entry at a time here, and something happens to others between any two."""
+    """Relocate one entry at a time and append a record between entries."""
     monkeypatch.setattr(compaction, "SLICE_S", 0.0)
-    history, rows = History(seed=7), Rows(7)
-    turns = 0
+    history, rows = History(seed=7), RowHistory(7)
+    iterations = 0
 
     def work() -> None:
         journal.append([history.draw(journal.state)] if kind == "core" else rows.draw(journal.state))
 
-    def pace(done: int) -> None:
-        nonlocal turns
+    def throttle(done: int) -> None:
+        nonlocal iterations
         work()
         if journal.recovered.reader.has_old_generations:
-            turns += 1
-            if turns % 20 == 0:
-                view(journal.state)  # reads every job back, from where it is known to be
+            iterations += 1
+            if iterations % 20 == 0:
+                view(journal.state)  # Read every job from its recorded location.
 
     for _ in range(200):
         work()
     for _ in range(3):
-        compact(journal, now_ms=1, retention=INFINITY, throttle=pace)
+        compact(journal, now_ms=1, retention=INFINITY, throttle=throttle)
         assert not journal.recovered.reader.has_old_generations
         assert len(os.listdir(f"{journal.path}/epochs")) == 1
         last = view(journal.state)
-    assert turns > 100
+    assert iterations > 100
     journal.close()
     assert without_members(reread(journal.path)) == without_members(last)
 
 
-def test_nothing_that_grows_with_the_store_is_done_while_records_are_refused(
+def test_writes_are_not_paused_for_hashing_or_relocation(
     journal: Journal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(base, "_TICK_NS", 0)
-    seen: dict[str, list[bool]] = {}
+    accepted_writes: dict[str, list[bool]] = {}
 
     def watch(owner: Any, name: str) -> None:
         real: Callable[..., Any] = getattr(owner, name)
-        seen[name] = []
+        accepted_writes[name] = []
 
-        def watched(*args: Any, **named: Any) -> Any:
-            seen[name].append(journal.accepts_writes)
-            return real(*args, **named)
+        def watched(*args: Any, **kwargs: Any) -> Any:
+            accepted_writes[name].append(journal.accepts_writes)
+            return real(*args, **kwargs)
 
         monkeypatch.setattr(owner, name, watched)
 
     history = History(seed=3)
     for _ in range(200):
         journal.append([history.draw(journal.state)])
-    watch(compaction, "sha256_of")
+    watch(compaction, "compute_sha256")
     watch(StoreState, "move_job")
     watch(StoreState, "move_result")
     compact(journal, now_ms=1, retention=INFINITY)
-    assert {name: (bool(calls), all(calls)) for name, calls in seen.items()} == dict.fromkeys(
-        seen, (True, True)
+    assert {name: (bool(calls), all(calls)) for name, calls in accepted_writes.items()} == dict.fromkeys(
+        accepted_writes, (True, True)
     )
     journal.close()
 
 
-def test_compaction_that_is_cancelled_after_its_switch_leaves_the_rest_to_the_next_opening(
+def test_compaction_cancelled_after_switch_is_finished_on_reopen(
     journal: Journal,
 ) -> None:
     history = History(seed=5)
@@ -102,9 +103,9 @@ def test_compaction_that_is_cancelled_after_its_switch_leaves_the_rest_to_the_ne
     assert not report.reclaimed
     journal.append([history.draw(journal.state)])
     last = view(journal.state)
-    assert reason(compact, journal, now_ms=1, retention=INFINITY) == "compaction_not_admitted"
+    assert catch_code(compact, journal, now_ms=1, retention=INFINITY) == "compaction_not_admitted"
     journal.close()
-    with open_journal(journal.path, OPTIONS) as again:
-        assert without_members(view(again.state)) == without_members(last)
+    with open_journal(journal.path, OPTIONS) as reopened:
+        assert without_members(view(reopened.state)) == without_members(last)
         assert len(os.listdir(f"{journal.path}/epochs")) == 1
-        compact(again, now_ms=1, retention=INFINITY)
+        compact(reopened, now_ms=1, retention=INFINITY)

@@ -1,4 +1,4 @@
-"""Canonical values: one encoding each, bounded before it allocates."""
+"""Test that each value has exactly one encoding and that decoding uses bounded memory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from django_belay.storage.journal.format.limits import ValueLimits
 from django_belay.storage.journal.format.value import decode_value, encode_value
 
 from . import reference_codec
-from .assertions import reason, refused
+from .helpers import catch_code, catch_error
 
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)
 SCALARS = st.one_of(
@@ -31,9 +31,10 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(VALUES)
-def test_every_value_comes_back_and_agrees_with_the_second_encoder(value: Any) -> None:
+def test_value_round_trips_and_matches_reference_encoder(value: Any) -> None:
     encoded = encode_value(value)
     assert encoded == reference_codec.value(value)
     assert encode_value(decode_value(encoded)) == encoded
@@ -48,7 +49,7 @@ def sort(value: Any) -> Any:
 
 @settings(max_examples=500)
 @given(st.binary(max_size=80))
-def test_any_bytes_are_refused_or_are_the_only_form(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_or_round_trip(data: bytes) -> None:
     try:
         value = decode_value(data)
     except JournalError:
@@ -56,9 +57,10 @@ def test_any_bytes_are_refused_or_are_the_only_form(data: bytes) -> None:
     assert encode_value(value) == data
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(VALUES, st.data())
-def test_one_changed_byte_is_refused_or_another_value(value: Any, data: st.DataObject) -> None:
+def test_modified_encoding_is_rejected_or_round_trips(value: Any, data: st.DataObject) -> None:
     encoded = bytearray(encode_value(value))
     at = data.draw(st.integers(0, len(encoded) - 1))
     encoded[at] = data.draw(st.integers(0, 255))
@@ -96,26 +98,26 @@ def test_one_changed_byte_is_refused_or_another_value(value: Any, data: st.DataO
         ("0900000002" + "060000000162" + "00" + "060000000161" + "00", "map_order"),
     ],
 )
-def test_bytes_that_are_no_value(hex_bytes: str, name: str) -> None:
-    assert reason(decode_value, bytes.fromhex(hex_bytes)) == name
+def test_invalid_encoding_is_rejected(hex_bytes: str, name: str) -> None:
+    assert catch_code(decode_value, bytes.fromhex(hex_bytes)) == name
 
 
-def test_prefix_key_sorts_first_whatever_its_length_says() -> None:
+def test_keys_are_sorted_by_content_not_length() -> None:
     assert list(decode_value(encode_value({"b": 1, "aa": 2, "a": 3}))) == ["a", "aa", "b"]  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("value", [2**64, -(2**63) - 1, object(), {1, 2}, 1j, bytearray(b"x")])
-def test_what_has_no_encoding_is_refused(value: object) -> None:
-    assert reason(encode_value, value) == "invalid_value"
+def test_unsupported_value_is_rejected(value: object) -> None:
+    assert catch_code(encode_value, value) == "invalid_value"
 
 
-def test_encoding_refuses_bad_text_keys_and_floats() -> None:
-    assert reason(encode_value, "\ud800") == "utf8"
-    assert reason(encode_value, {1: 2}) == "map_key"
-    assert reason(encode_value, math.nan) == reason(encode_value, -math.inf) == "nonfinite_float"
+def test_encoding_rejects_invalid_text_keys_and_floats() -> None:
+    assert catch_code(encode_value, "\ud800") == "utf8"
+    assert catch_code(encode_value, {1: 2}) == "map_key"
+    assert catch_code(encode_value, math.nan) == catch_code(encode_value, -math.inf) == "nonfinite_float"
 
 
-def test_signs_and_kinds_of_numbers_stay_apart() -> None:
+def test_number_types_and_negative_zero_are_preserved() -> None:
     assert len({encode_value(item) for item in (0, 0.0, -0.0, False, 1, 1.0, True)}) == 7
     assert math.copysign(1, decode_value(encode_value(-0.0))) == -1  # type: ignore[arg-type]
 
@@ -130,14 +132,14 @@ def test_signs_and_kinds_of_numbers_stay_apart() -> None:
         (ValueLimits(encoded_bytes=9), [1], "encoded_bytes"),
     ],
 )
-def test_budgets_bind_both_ways(limits: ValueLimits, value: Any, budget: str) -> None:
+def test_limits_apply_to_encoding_and_decoding(limits: ValueLimits, value: Any, budget: str) -> None:
     for call, item in ((decode_value, encode_value(value)), (encode_value, value)):
-        error = refused(call, item, limits)
+        error = catch_error(call, item, limits)
         assert (error.refusal, error.kind, error.details) == ("resource_limit", "resource_limit", (budget,))
 
 
-def test_input_beyond_the_format_is_refused_unread() -> None:
-    assert reason(decode_value, bytes(16_777_217)) == "payload_hard_limit"
+def test_oversized_input_is_rejected() -> None:
+    assert catch_code(decode_value, bytes(16_777_217)) == "payload_hard_limit"
 
 
 @pytest.mark.parametrize(
@@ -150,7 +152,7 @@ def test_input_beyond_the_format_is_refused_unread() -> None:
     ],
     ids=["many", "deep", "count", "length"],
 )
-def test_hostile_sizes_cost_no_more_than_the_input_is_worth(data: bytes) -> None:
+def test_memory_use_is_proportional_to_input_size(data: bytes) -> None:
     tracemalloc.start()
     with contextlib.suppress(JournalError):
         decode_value(data)
@@ -159,7 +161,7 @@ def test_hostile_sizes_cost_no_more_than_the_input_is_worth(data: bytes) -> None
     assert peak < 200_000 + 12 * len(data)
 
 
-def test_a_value_that_holds_itself_ends_at_the_depth_budget() -> None:
+def test_circular_value_exceeds_depth_limit() -> None:
     loop: list[Any] = []
     loop.append(loop)
-    assert reason(encode_value, loop) == "resource_limit"
+    assert catch_code(encode_value, loop) == "resource_limit"

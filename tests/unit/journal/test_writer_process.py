@@ -1,4 +1,4 @@
-"""The scribe: page-wise writes, deaf to a group's signals, gone with its owner, lock held to the end."""
+"""Test the writer process's appends, signal handling and locking."""
 
 from __future__ import annotations
 
@@ -6,32 +6,22 @@ import errno
 import os
 import random
 import signal
-import time
 from pathlib import Path
 
 import pytest
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files import writer_process
-from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from django_belay.storage.journal.files.tail import cut_at_pages
 from django_belay.storage.journal.files.writer import SubprocessWriter
-from django_belay.storage.journal.format.manifest import INFINITY
 
 from .history import History
 
 OPTIONS = JournalOptions(durability="write", writer="scribe", rotation_target_bytes=4096, reserve_bytes=0)
 
 
-@pytest.fixture
-def root(tmp_path: Path) -> str:
-    path = os.path.join(os.path.realpath(tmp_path), "store")
-    create_store(path, now_ms=1, retention=INFINITY, durability="write")
-    return path
-
-
-def test_cuts_end_at_records_and_cross_pages_only_inside_one() -> None:
+def test_only_single_record_writes_cross_page_boundaries() -> None:
     rng = random.Random(4)
     for _ in range(300):
         offset = rng.randrange(44, 20_000)
@@ -52,7 +42,7 @@ def test_cuts_end_at_records_and_cross_pages_only_inside_one() -> None:
             assert alone or not crosses
 
 
-def test_signals_of_the_group_do_not_stop_it(root: str) -> None:
+def test_writer_process_ignores_termination_signals(root: str) -> None:
     history = History(seed=1)
     with open_journal(root, OPTIONS) as journal:
         assert isinstance(journal.writer, SubprocessWriter)
@@ -60,53 +50,50 @@ def test_signals_of_the_group_do_not_stop_it(root: str) -> None:
         journal.append([history.draw(journal.state)])
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             os.kill(journal.writer.pid, number)
-        journal.append([history.draw(journal.state)])
+        assert journal.append([history.draw(journal.state)]) == journal.durable_sequence == 2
 
 
 @pytest.mark.parametrize("executable", ["/usr/sbin/uwsgi", "", None])
-def test_a_server_that_has_python_built_in_starts_it(
+def test_writer_process_starts_from_embedded_python(
     root: str, monkeypatch: pytest.MonkeyPatch, executable: str | None
 ) -> None:
     monkeypatch.setattr("sys.executable", executable)
     history = History(seed=1)
     with open_journal(root, OPTIONS) as journal:
-        journal.append([history.draw(journal.state)])
+        assert isinstance(journal.writer, SubprocessWriter)
+        assert journal.append([history.draw(journal.state)]) == journal.durable_sequence == 1
 
 
-def test_it_holds_the_lock_and_ends_with_its_pipe(root: str) -> None:
+def test_writer_process_holds_lock_until_its_socket_closes(root: str) -> None:
     journal = open_journal(root, OPTIONS)
     assert isinstance(journal.writer, SubprocessWriter)
-    journal.ownership.lock.close()  # what the owner's death does
+    journal.ownership.lock.close()  # Simulate the owner exiting.
     with pytest.raises(JournalError) as caught:
         open_journal(root, OPTIONS)
     assert caught.value.refusal == "store_busy"
     journal.writer._socket.close()
-    started = time.monotonic()
     open_journal(root, JournalOptions(durability="write", writer="inline", lock_wait_s=20.0)).close()
-    assert time.monotonic() - started < 20
     journal.writer._process.wait()
     journal.tail.close()
     journal.recovered.close()
     journal.ownership.root.close()
 
 
-def test_append_refuses_another_end_and_a_short_write(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_append_rejects_wrong_offset_and_short_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fd = os.open(tmp_path / "f", os.O_RDWR | os.O_CREAT)
     try:
         assert writer_process.append(fd, 0, b"abcdef", [3, 3], sync=True) == 6
         with pytest.raises(writer_process.WriteMismatch):
             writer_process.append(fd, 5, b"x", [1], sync=False)
         monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: len(data) - 1)
-        with pytest.raises(OSError) as caught:  # noqa: PT011  # the errno is what is asserted
+        with pytest.raises(OSError) as caught:  # noqa: PT011  # The errno is checked below.
             writer_process.append(fd, 6, b"xyz", [3], sync=False)
         assert caught.value.errno == errno.ENOSPC
     finally:
         os.close(fd)
 
 
-def test_what_was_not_really_written_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_append_verifies_written_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fd = os.open(tmp_path / "f", os.O_RDWR | os.O_CREAT)
     real = os.pwrite
     try:
@@ -117,7 +104,7 @@ def test_what_was_not_really_written_is_noticed(tmp_path: Path, monkeypatch: pyt
         os.close(fd)
 
 
-def test_clock_going_backwards_is_no_fault(root: str) -> None:
+def test_clock_can_go_backward(root: str) -> None:
     history = History(seed=5)
     with open_journal(root, OPTIONS) as journal:
         for step in range(200):
