@@ -88,7 +88,7 @@ def main() -> None:
         with connection.execute_wrapper(forbid_indexing):
             check(browser)
     finally:
-        for journal_owner in journal_connection.started:
+        for journal_owner in journal_connection.started_owners:
             journal_owner.terminate()
             journal_owner.wait(TIMEOUT_S)
     sys.stdout.write(

@@ -1,1 +1,1 @@
-"""A Django app with the jobs and models of the tests."""
+"""A Django app that defines the jobs and tasks used in tests."""

@@ -1,4 +1,4 @@
-"""Jobs in processes of their own, on the event loop and in chunks, for real workers."""
+"""Isolated, async and chunk jobs for tests with real workers."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ MIB = 1024 * 1024
 
 
 @job(queue="work", isolation="process", backoff=[0.1])
-def alone(ctx, name: str) -> dict[str, int]:
-    """A step and an event from a process of its own."""
+def runs_isolated(ctx, name: str) -> dict[str, int]:
+    """Record a step, emit an event and use the ORM."""
     parent = ctx.step("parent", os.getppid)
     ctx.emit({"from": os.getpid()})
     note(name, f"{os.getpid()}:{threading.active_count()}")
@@ -29,8 +29,8 @@ def alone(ctx, name: str) -> dict[str, int]:
 
 
 @job(queue="work", isolation="process", backoff=[0.1], max_attempts=2)
-def dies_alone(ctx, name: str, how: str) -> str:
-    """Ends its process on the first attempt."""
+def crashes_isolated(ctx, name: str, how: str) -> str:
+    """Kill or exit the process on the first attempt."""
     note(name, str(os.getpid()))
     if ctx.attempt == 1:
         if how == "kill":
@@ -40,8 +40,8 @@ def dies_alone(ctx, name: str, how: str) -> str:
 
 
 @job(queue="work", isolation="process", timeout=0.5, max_attempts=1)
-def overruns_alone(ctx, name: str, stubborn: bool) -> None:
-    """Takes longer than it may; stubbornly, without listening."""
+def times_out_isolated(ctx, name: str, stubborn: bool) -> None:
+    """Exceed the timeout. If ``stubborn`` is true, also ignore interrupts."""
     note(f"{name}.started", str(os.getpid()))
     while True:
         try:
@@ -53,22 +53,21 @@ def overruns_alone(ctx, name: str, stubborn: bool) -> None:
 
 
 @job(queue="work", isolation=Isolation(memory=64 * MIB), max_attempts=1)
-def hungry(ctx, mib: int) -> int:
-    """Allocates so much."""
+def allocates(ctx, mib: int) -> int:
     return len(bytearray(mib * MIB)) // MIB
 
 
 @job(queue="work", isolation="process", backoff=[0.1])
-def holds_alone(ctx, name: str) -> str:
-    """Runs until a test lets it go."""
+def holds_isolated(ctx, name: str) -> str:
+    """Run until the test calls ``site.release(name)``."""
     note(f"{name}.started", str(os.getpid()))
     await_file(f"{name}.go")
     return name
 
 
 @job(queue="work", isolation="process", timeout=1.5, max_attempts=1)
-def has_helper(ctx, name: str) -> None:
-    """Starts a process, and does not listen."""
+def starts_subprocess(ctx, name: str) -> None:
+    """Start a subprocess, then run forever and ignore interrupts."""
     helper = subprocess.Popen(["sleep", "600"])
     note(f"{name}.started", str(helper.pid))
     while True:
@@ -78,17 +77,16 @@ def has_helper(ctx, name: str) -> None:
 
 @job(queue="work", isolation="process", max_attempts=1)
 def uses_tokens(ctx, tokens: int) -> bool:
-    """Debits what it used."""
     return ctx.debit(tokens)
 
 
 @job(queue="work", backoff=[0.1])
-async def awaits(ctx, name: str) -> list[int]:
-    """ORM calls of an async job, and the thread they run in."""
+async def uses_async_orm(ctx, name: str) -> list[int]:
+    """Use the ORM, and check that all of the job's synchronous calls share a thread."""
     await Group.objects.acreate(name=f"{name}-{ctx.id}")
-    mine = await sync_to_async(threading.get_ident)()
+    thread_id = await sync_to_async(threading.get_ident)()
     await asyncio.sleep(0.05)
-    assert await sync_to_async(threading.get_ident)() == mine
+    assert await sync_to_async(threading.get_ident)() == thread_id
     return [await Group.objects.acount(), os.getpid()]
 
 
@@ -99,6 +97,6 @@ class Page:
 
 @job(queue="chunks", chunk=Chunk(size=10, gather=0.2))
 def indexes(ctx, items: list[Page]) -> list[int]:
-    """Numbers of a chunk, doubled."""
+    """Write down the chunk's size and double each number."""
     note("chunks", str(len(items)))
     return [item.number * 2 for item in items]

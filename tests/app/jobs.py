@@ -1,4 +1,4 @@
-"""Jobs of the tests."""
+"""General-purpose jobs for tests."""
 
 from __future__ import annotations
 
@@ -12,49 +12,47 @@ from tests.app import isolated_jobs, misbehaving_jobs, poison_jobs, timeline_job
 
 @job
 def echo(ctx, value):
-    """Any value and back."""
+    """Return the argument."""
     return value
 
 
 @job(queue="mail", max_attempts=5, priority=3)
 def send_receipt(ctx, order_id: int, copy: bool = False) -> None:
-    """A job with options of its own."""
+    """Do nothing, with non-default options."""
 
 
 @job
 def plain(number: int) -> int:
-    """A job without its context."""
+    """Add one, without a ``ctx`` parameter."""
     return number + 1
 
 
 @job(unique=Unique(lambda order_id, **_: f"receipt:{order_id}"))
 def once(ctx, order_id: int, note: str = "") -> None:
-    """One job an order."""
+    """Do nothing. The job is unique per order."""
 
 
 @job
 def typed(ctx, at: datetime, amount: Decimal, reference: UUID, every: timedelta) -> list[str]:
-    """Arguments that JSON does not know."""
+    """Return the type names of arguments that have no JSON equivalent."""
     return [type(value).__name__ for value in (at, amount, reference, every)]
 
 
 @job(encrypted=True)
 def secret(ctx, token: str) -> int:
-    """An input that is encrypted at rest."""
     return len(token)
 
 
 @job(queue="ai", budget=Budget(usd="0.50", tokens=1000), meta={"team": "search"})
 def costly(ctx, url: str) -> None:
-    """A job with a budget."""
+    """Do nothing, with a budget and metadata."""
 
 
 @job
 async def asynchronous(ctx, value: int) -> int:
-    """An ``async def`` job."""
     return value
 
 
 @job
 def summarise(batch_id: str) -> None:
-    """The job on completion of a batch."""
+    """Serve as a batch's ``on_complete`` job."""

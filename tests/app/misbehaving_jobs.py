@@ -1,4 +1,4 @@
-"""Jobs that leave their thread and process in a worse state than they found them."""
+"""Jobs that leak or damage the state of their thread or process."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from unittest import mock
 
 from django.db import connection, transaction
 
@@ -19,7 +20,6 @@ from tests.app.worker_jobs import await_file, note
 
 @job(queue="work", max_attempts=1)
 def leaves_a_transaction_open(ctx) -> None:
-    """Enters ``atomic()`` and never leaves it."""
     transaction.atomic().__enter__()
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1")
@@ -32,15 +32,15 @@ def leaves_autocommit_off(ctx) -> None:
 
 @job(queue="work", max_attempts=1)
 def breaks_its_connection(ctx) -> None:
-    """Closes the socket beneath Django's connection."""
+    """Close the socket underneath Django's connection."""
     connection.ensure_connection()
     os.close(connection.connection.fileno())
     connection.connection.pgconn.finish()
 
 
 @job(queue="work", max_attempts=1)
-def asks_the_database(ctx, name: str) -> int:
-    """Works only on a connection in order."""
+def queries_database(ctx, name: str) -> int:
+    """Run a query that requires a working connection with no open transaction."""
     note(f"{name}.threads", threading.current_thread().name)
     with transaction.atomic(durable=True), connection.cursor() as cursor:
         cursor.execute("SELECT 1")
@@ -48,28 +48,29 @@ def asks_the_database(ctx, name: str) -> int:
 
 
 @job(queue="work", max_attempts=1)
-def ends_the_loops_of_its_process(ctx) -> None:
-    """Breaks what they survive everything else by."""
-    Loop._note_recovery = None  # type: ignore[assignment]
+def breaks_worker_loops(ctx) -> None:
+    """Break a method that every ``Loop`` calls outside its exception handler."""
+    mock.patch.object(Loop, "_log_recovery", None).start()
 
 
 @job(queue="work", max_attempts=1)
 def leaves_a_thread(ctx, name: str) -> None:
-    """Starts a thread that an interpreter waits for at its end, and that never ends."""
-    note(f"{name}.started", str(os.getpid()))
+    """Start a non-daemon thread that blocks the interpreter's exit."""
+    mock.patch("__main__.EXIT_S", 0.2).start()  # Shorten the worker process's wait for such threads.
     threading.Thread(target=await_file, args=(f"{name}.never", 600.0), daemon=False).start()
+    note(f"{name}.started", str(os.getpid()))
 
 
 @job(queue="work", max_attempts=1)
 def closes_its_streams(ctx, name: str) -> None:
-    note(f"{name}.started", str(os.getpid()))
     sys.stdout.close()
     sys.stderr.close()
+    note(f"{name}.started", str(os.getpid()))
 
 
 @job(queue="work", max_attempts=1)
 def forks_and_both_return(ctx, name: str) -> None:
-    """Forgets that the process it forked must not come back."""
+    """Fork, and return from the job in both processes."""
     pid = os.fork()
     if pid:
         note(f"{name}.forked", str(pid))
@@ -78,8 +79,8 @@ def forks_and_both_return(ctx, name: str) -> None:
 
 
 @job(queue="work", max_attempts=1)
-def tells_its_connection(ctx, name: str) -> None:
-    """Its thread, the server's process behind its connection, and how many queries were logged before."""
+def records_connection(ctx, name: str) -> None:
+    """Write down the thread's name, the PostgreSQL backend's pid and the length of the query log."""
     connection.force_debug_cursor = True
     logged = len(connection.queries_log)
     with connection.cursor() as cursor:
@@ -88,30 +89,34 @@ def tells_its_connection(ctx, name: str) -> None:
     note(name, f"{threading.current_thread().name}:{pid}:{logged}")
 
 
-def _ends_what_it_starts() -> None:
-    forked = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600.0,))
+def _start_and_terminate_subprocesses() -> None:
+    def sleep() -> None:
+        note("fork.started", "")
+        time.sleep(600)
+
+    forked = multiprocessing.get_context("fork").Process(target=sleep)
     forked.start()
     program = subprocess.Popen(["/bin/sleep", "600"])
-    time.sleep(0.5)  # until the forked one sleeps
-    for started in (forked, program):
-        started.terminate()
+    await_file("fork.started")
+    for process in (forked, program):
+        process.terminate()
     forked.join()
     program.wait()
 
 
-@job(queue="work", max_attempts=1, timeout=10)
-def ends_what_it_starts(ctx) -> None:
-    _ends_what_it_starts()
+@job(queue="work", max_attempts=1, timeout=30)
+def terminates_subprocesses(ctx) -> None:
+    _start_and_terminate_subprocesses()
 
 
-@job(queue="work", max_attempts=1, timeout=10, isolation="process")
-def ends_what_it_starts_apart(ctx) -> None:
-    _ends_what_it_starts()
+@job(queue="work", max_attempts=1, timeout=30, isolation="process")
+def terminates_subprocesses_isolated(ctx) -> None:
+    _start_and_terminate_subprocesses()
 
 
 @job(queue="work", max_attempts=1, isolation="process")
-def dies_beside_its_fork(ctx, name: str) -> None:
-    """What it forked holds all that it had open."""
+def forks_and_crashes(ctx, name: str) -> None:
+    """Kill the job's process while a fork still holds its file descriptors."""
     forked = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600.0,))
     forked.start()
     note(f"{name}.started", str(forked.pid))

@@ -1,10 +1,10 @@
-"""Nobody imports this module: whoever finds it among the imported ones has let a row name code."""
+"""A module that must never be imported. Tests store its path in rows and then check ``sys.modules``."""
 
 
 class Reached(Exception):
-    """Named in a row as what a job died of."""
+    """An exception whose path tests store as a job's error type."""
 
 
 def run(*args: object, **kwargs: object) -> None:
-    """Named in rows as a kind."""
+    """Raise an error. Tests store this function's path as a job's kind."""
     raise Reached

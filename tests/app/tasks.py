@@ -1,4 +1,4 @@
-"""Tasks of the tests, found by autodiscovery."""
+"""Django tasks for tests. Workers find them through autodiscovery."""
 
 from __future__ import annotations
 
@@ -18,42 +18,38 @@ from tests.app.worker_jobs import note
 
 @task
 def noop(*args: Any, **kwargs: Any) -> None:
-    """Does nothing."""
+    """Do nothing."""
 
 
 @task
 def echo(value: Any, twice: bool = False) -> Any:
-    """Its argument."""
     return [value, value] if twice else value
 
 
 @task
 def complex_value() -> Any:
-    """A value that JSON cannot carry."""
+    """Return a value that is not JSON serializable."""
     return object()
 
 
 @task
 async def echo_async(value: Any) -> Any:
-    """Its argument, from a coroutine."""
     return value
 
 
 @task
 def fails(message: str) -> None:
-    """Raises."""
     raise ValueError(message)
 
 
 @task
 async def fails_async(message: str) -> None:
-    """Raises, from a coroutine."""
     raise KeyError(message)
 
 
 @task(takes_context=True)
 def attempt(context: Any, fail_until: int = 0) -> int:
-    """The number of its attempt."""
+    """Fail the first ``fail_until`` attempts, then return the attempt number."""
     if context.attempt <= fail_until:
         raise ValueError(f"attempt {context.attempt}")
     return context.attempt
@@ -61,29 +57,27 @@ def attempt(context: Any, fail_until: int = 0) -> int:
 
 @task(takes_context=True)
 def result_id(context: Any, *, prefix: str = "") -> str:
-    """The id of its own result."""
     return prefix + context.task_result.id
 
 
 @task(takes_context=True)
 def durable(context: Any, value: int) -> int:
-    """A step of the job beneath."""
+    """Emit an event and record a step through the underlying job's context."""
     context.job.emit({"at": value})
     return context.job.step("double", lambda: value * 2, cost=Cost(usd="0.01"))
 
 
 @task(takes_context=True)
 async def gives_up(context: Any) -> None:
-    """Ends its job from a coroutine."""
     context.job.fail("no use")
 
 
 @task(priority=7, queue_name="mail")
 def prioritised() -> None:
-    """A task with options of its own."""
+    """Do nothing, with a non-default priority and queue."""
 
 
 @task(queue_name="work")
 def marks(name: str) -> str:
-    """Leaves a line in the tests' directory; for real workers."""
+    """Write a line that the test can read with ``site.lines(name)``."""
     return note(name, "ran")

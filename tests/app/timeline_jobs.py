@@ -1,4 +1,4 @@
-"""A job that does everything once, for the pages that tell of it."""
+"""A job that produces every type of entry in the admin's timeline."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from django_belay import Budget, Cost, job
 
 @job(backoff=[5], max_attempts=4, budget=Budget(usd="1.00"))
 def story(ctx, title: str) -> dict[str, str]:
-    """A step that costs, an event, a failure, children, a sleep, a signal, a result."""
     ctx.step("write", str.upper, title, cost=Cost(usd="0.25", tokens=1200))
     ctx.emit({"progress": 0.5})
     if ctx.attempt == 1:
@@ -22,5 +21,4 @@ def story(ctx, title: str) -> dict[str, str]:
 
 @job
 def chapter(ctx, number: int) -> int:
-    """A child of the story."""
     return number

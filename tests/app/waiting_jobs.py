@@ -8,14 +8,13 @@ from tests.app.worker_jobs import note
 
 @job(queue="work", backoff=[0.1])
 def doubles(ctx, name: str, n: int) -> int:
-    """A child."""
     note(f"{name}.children", f"{ctx.id}:{n}")
     return 2 * n
 
 
 @job(queue="work", backoff=[0.1])
 def fans_out(ctx, name: str, count: int) -> list[int]:
-    """A parent with two spawns, one after the other, and a step between them."""
+    """Spawn two rounds of child jobs, with a step in between."""
     first = ctx.map_children("first", doubles, [{"name": name, "n": n} for n in range(count)])
     total = ctx.step("total", sum, first)
     note(f"{name}.totals", f"{ctx.id}:{total}")
@@ -23,8 +22,8 @@ def fans_out(ctx, name: str, count: int) -> list[int]:
 
 
 @job(queue="work", backoff=[0.1])
-def converses(ctx, name: str, rounds: int) -> list:
-    """Asks again and again: each answer is cleared before the next one is waited for."""
+def waits_for_signals(ctx, name: str, rounds: int) -> list:
+    """Wait for the "answer" signal in each round, and clear it before the next."""
     answers = []
     for number in range(rounds):
         ctx.step(f"ask-{number}", note, f"{name}.asked", f"{ctx.id}:{number}")

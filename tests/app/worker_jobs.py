@@ -1,7 +1,6 @@
-"""Jobs that run in real worker processes; they talk to the tests through files.
+"""Jobs for tests with real workers.
 
-``BELAY_TEST_SITE`` names a directory. ``note`` appends a line to a file there; ``await_file``
-waits until a test has put a file there.
+They communicate with the test through files in the ``BELAY_TEST_SITE`` directory.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ def await_file(name: str, timeout_s: float = 60.0) -> None:
     while not (site() / name).exists():
         if time.monotonic() > deadline:
             raise TimeoutError(name)
-        time.sleep(0.01)  # polls a file: there is nothing to be woken by
+        time.sleep(0.01)
 
 
 class LeapingClock(SystemClock):
-    """Ahead of the real one by as many seconds as a test has written down."""
+    """A clock that runs ahead by the number of seconds in the file ``leap``."""
 
     def now(self) -> datetime:
         leap = site() / "leap"
@@ -45,52 +44,51 @@ class LeapingClock(SystemClock):
 
 @job(queue="work", backoff=[0.1])
 def marks(ctx, name: str) -> str:
-    """Leaves a line with the attempt."""
+    """Write down the job ID, attempt and process ID."""
     note(name, f"{ctx.id}:{ctx.attempt}:{os.getpid()}")
     return name
 
 
 @job(queue="work", backoff=[0.1])
 def holds(ctx, name: str) -> str:
-    """Runs until a test lets it go."""
+    """Run until the test calls ``site.release(name)``."""
     note(f"{name}.started", f"{ctx.id}:{ctx.attempt}:{os.getpid()}")
     await_file(f"{name}.go")
     return name
 
 
 @job(queue="work", backoff=[0.1])
-def walks(ctx, name: str, count: int, hold_at: int = -1) -> int:
-    """Steps that leave a line each; waits before one of them."""
+def runs_steps(ctx, name: str, count: int, hold_at: int = -1) -> int:
+    """Run ``count`` steps that each write a line. Wait for the test before step ``hold_at``."""
     total = 0
     for number in range(count):
         if number == hold_at:
             note(f"{name}.started", f"{ctx.id}:{ctx.attempt}:{os.getpid()}")
             await_file(f"{name}.go")
-        total += ctx.step(f"s{number}", walk, name, number, cost=Cost(usd="0.01"))
+        total += ctx.step(f"s{number}", record_effect, name, number, cost=Cost(usd="0.01"))
     return total
 
 
-def walk(name: str, number: int) -> int:
+def record_effect(name: str, number: int) -> int:
     note(f"{name}.effects", str(number))
     return number
 
 
 @job(queue="work", backoff=[0.1], budget=Budget(usd="0.50"))
-def pays(ctx, name: str) -> None:
-    """Spends more than its budget."""
+def exceeds_budget(ctx, name: str) -> None:
     for number in range(5):
-        ctx.step(f"b{number}", walk, name, number, cost=Cost(usd="0.20"))
+        ctx.step(f"b{number}", record_effect, name, number, cost=Cost(usd="0.20"))
 
 
 @job(queue="work", backoff=[0.1])
-def occupies(ctx, seconds: int) -> None:
-    """Holds the interpreter in one call that never lets go: ``PyDLL`` keeps its lock."""
+def holds_gil(ctx, seconds: int) -> None:
+    """Sleep while holding the GIL, which ``PyDLL`` calls do not release."""
     ctypes.PyDLL(None).sleep(seconds)
 
 
 @job(queue="work", backoff=[0.1], max_attempts=3)
-def dies(ctx, name: str, times: int) -> int:
-    """Kills its process on its first attempts."""
+def crashes(ctx, name: str, times: int) -> int:
+    """Kill the process on the first ``times`` attempts."""
     note(name, str(ctx.attempt))
     if ctx.attempt <= times:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -98,15 +96,14 @@ def dies(ctx, name: str, times: int) -> int:
 
 
 @job(queue="work", backoff=[0.05], max_attempts=2, timeout=0.3)
-def overruns(ctx, name: str) -> None:
-    """Takes longer than it may."""
+def times_out(ctx, name: str) -> None:
     note(name, str(ctx.attempt))
     await_file(f"{name}.never")
 
 
 @job(queue="work", max_attempts=1, timeout=0.2)
-def resists(ctx, name: str) -> None:
-    """Does not stop when it is told to."""
+def ignores_interrupts(ctx, name: str) -> None:
+    """Ignore interrupts until the test calls ``site.release(name)``."""
     note(f"{name}.started", str(os.getpid()))
     while not (site() / f"{name}.go").exists():
         try:
@@ -117,7 +114,7 @@ def resists(ctx, name: str) -> None:
 
 @job(queue="work", backoff=[0.1])
 def totals(ctx, name: str, batch_id: str) -> dict[str, int]:
-    """The job on completion of a batch: leaves a line a run, returns the batch's numbers."""
+    """Write a line and return the batch's counts, as its ``on_complete`` job."""
     note(name, f"{ctx.id}:{ctx.attempt}")
     progress = batches.get(batch_id).progress()
     return {"total": progress.total, "succeeded": progress.succeeded, "failed": progress.failed}
@@ -125,21 +122,19 @@ def totals(ctx, name: str, batch_id: str) -> dict[str, int]:
 
 @job(queue="work", max_attempts=1)
 def breaks(ctx) -> None:
-    """Fails."""
     raise ValueError("broken on purpose")
 
 
 @job(queue="work")
-def tells(ctx, count: int) -> int:
-    """Emits numbers."""
+def emits_numbers(ctx, count: int) -> int:
     for number in range(count):
         ctx.emit(number)
     return count
 
 
 @job(queue="work", max_attempts=1)
-def tells_settings(ctx) -> None:
-    """Dies with all that its process knows in its words, as a careless library would."""
+def leaks_settings(ctx) -> None:
+    """Raise an error that includes the settings, as a careless library might."""
     from django.conf import settings
 
     from django_belay import conf

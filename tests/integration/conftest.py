@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,3 +26,11 @@ def site(site_and_start: tuple[Site, StartWorker]) -> Site:
 @pytest.fixture
 def start_worker(site_and_start: tuple[Site, StartWorker]) -> StartWorker:
     return site_and_start[1]
+
+
+@pytest.fixture
+def closed_port() -> Iterator[int]:
+    """A local port that is reserved for the test and refuses connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield reserved.getsockname()[1]

@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
 from django.conf import settings
 from django.db import connections
 from django.test import override_settings
@@ -32,6 +33,8 @@ FAST = {
     "SYNC_INTERVAL": 0.2,
     "SHUTDOWN_GRACE": 5,
 }
+#: Overrides for intervals that have no setting, by path within ``django_belay``. The test app applies them.
+FAST_CONSTANTS = {"engine.supervisor.main.CHECK_S": 0.2, "engine.supervisor.main.TICK_S": 0.1}
 
 
 def eventually(condition: Callable[[], Any], *, timeout_s: float = 60.0, what: object = "") -> Any:
@@ -47,6 +50,14 @@ def eventually(condition: Callable[[], Any], *, timeout_s: float = 60.0, what: o
             description = what() if callable(what) else what
             raise AssertionError(f"Timed out after {timeout_s:g} s waiting for {description or condition}")
         time.sleep(0.02)
+
+
+def is_running(pid: int) -> bool:
+    """Return whether a process is alive. Zombies do not count, because an orphan may never be reaped."""
+    try:
+        return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return False
 
 
 class Site:
@@ -114,8 +125,6 @@ class Worker:
 
     def children(self) -> list[int]:
         """Return the IDs of the supervisor's child processes."""
-        import psutil
-
         return [child.pid for child in psutil.Process(self.process.pid).children()]
 
     def terminate(self) -> None:
@@ -174,10 +183,13 @@ def worker_site(path: Path) -> Iterator[tuple[Site, StartWorker]]:
             *arguments: str,
             database: Mapping[str, Any] | None = None,
             code: str | None = None,
+            constants: Mapping[str, float] | None = None,
             **options: Any,
         ) -> Worker:
             command = ["-m", "django", "belay_worker", *arguments] if code is None else ["-c", code]
-            worker = Worker(path, command, reach_tests({**storage, **options}, database))
+            environment = reach_tests({**storage, **options}, database)
+            environment["BELAY_TEST_CONSTANTS"] = json.dumps({**FAST_CONSTANTS, **(constants or {})})
+            worker = Worker(path, command, environment)
             workers.append(worker)
             return worker
 

@@ -10,7 +10,8 @@ from textwrap import dedent
 
 import psycopg
 
-from tests.integration.workers import ROOT, end_owner, eventually
+from tests.integration.workers import end_owner, eventually
+from tests.prerequisites import ROOT
 
 SETTINGS = """\
 from pathlib import Path

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.integration.workers import ROOT
+from tests.prerequisites import ROOT
 
 pytestmark = pytest.mark.postgres
 

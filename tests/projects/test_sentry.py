@@ -195,5 +195,5 @@ def test_failures_and_crashes_are_reported_with_the_default_integrations(project
     failure, crash, reclaim = events(project)
     assert failure["exception"]["values"][-1]["value"] == "declined"
     assert failure["exception"]["values"][-1]["mechanism"]["handled"] is False
-    assert "exit code" in crash["logentry"]["message"]
+    assert "stopped unexpectedly" in crash["logentry"]["message"]
     assert reclaim["tags"]["belay.kind"] == "shop.crashes"

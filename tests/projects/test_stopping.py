@@ -75,7 +75,7 @@ def test_blocked_jobs_time_out_and_release_their_slots_and_locks(project):
     create(project, body, {"timeout": 2, "max_attempts": 2}, SHUTDOWN_GRACE=0.5, QUEUES=queues)
     project.python("bystander.enqueue(); enqueue_all('recv')")
     worker = project.start_worker("--until-empty", "-v2")
-    project.until(lambda: project.log().count("succeeded after") == 4)
+    project.until(lambda: project.log().count("(outcome: succeeded)") == 4)
     project.write("go")
     assert worker.wait(60) == 0
     bystander, *jobs = project.jobs()
@@ -119,7 +119,7 @@ def test_ctrl_c_in_a_terminal_lets_the_programs_of_jobs_finish(project):
         worker = project.start_worker()
         project.until(project.notes)
         keys.write(b"\x03")
-        project.until(lambda: "stopping" in project.log())
+        project.until(lambda: "Stopping." in project.log())
         project.write("go")
         assert worker.wait(60) == 0
     assert project.notes() == ["started", str(3 << 8)]

@@ -1,4 +1,4 @@
-"""django-tenants, set up as in docs/how-to/failures-and-middleware.md."""
+"""django-tenants, set up as in docs/how-to/jobs.md."""
 
 import pytest
 

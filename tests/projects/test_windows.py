@@ -23,7 +23,7 @@ USE = """
     from django_belay import bulk, streams
     from django_belay.contrib import health, sse
     from django_belay.exceptions import ResultTimeout
-    from django_belay.management.processes.replay import replay_apart
+    from django_belay.management.processes.replay import replay_in_subprocess
     from django_belay.testing import BelayTestMixin, drain, plugin
 
     call_command("check", databases=["default"])
@@ -44,7 +44,7 @@ USE = """
     browser.force_login(User.objects.create_superuser("admin"))
     pages = ("overview", "job", f"job/{handle.id}/change", "queue", "cron")
     note({browser.get(f"/admin/belay/{page}/").status_code for page in pages})
-    note(replay_apart(handle.id))
+    note(replay_in_subprocess(handle.id))
 """
 
 

@@ -32,9 +32,9 @@ def test_output_under_default_logging(project, debug, verbosity, lines):
     project.create(JOBS, f"DEBUG = {debug}")
     project.python(ENQUEUE)
     log = project.work(f"-v{verbosity}")
-    assert "default (10 at a time)" in log
+    assert "default (concurrency 10)" in log
     assert "shop.awaited, shop.greet, shop.isolated, shop.slow" in log
-    assert (log.count("greeting sent"), log.count("succeeded after")) == (lines, lines)
+    assert (log.count("greeting sent"), log.count("(outcome: succeeded)")) == (lines, lines)
 
 
 @pytest.mark.parametrize("storage", ["journal"])  # Its server is one more process that loads the settings.

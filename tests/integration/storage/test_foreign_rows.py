@@ -1,4 +1,4 @@
-"""Rows shaped as the Elixir SDK writes them: read, shown, finished (§§2-3, rules 3, 4)."""
+"""Rows written by the Elixir SDK can be read, displayed and finished (§2, §3)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.integration.manual_worker import claim, end, storage
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
 
-# External terms, by hand: version 131, then a tag and its parts.
+# Erlang external terms: the version byte 131, then a tag and its data.
 OK = b"\x83w\x02ok"  # the atom ok
 TEXT = b"\x83m\x00\x00\x00\x05hello"  # a binary
 MAP = (
@@ -30,27 +30,26 @@ MAP = (
     + b"F?\xf8\x00\x00\x00\x00\x00\x00"
 )
 LIST = b"\x83l\x00\x00\x00\x02a\x01b\xff\xff\xff\xfe" + b"j"  # [1, -2]
-PID = b"\x83Xw\x0dnonode@nohost" + b"\x00\x00\x00\x58" + b"\x00" * 8  # a process id: no JSON view
+PID = b"\x83Xw\x0dnonode@nohost" + b"\x00\x00\x00\x58" + b"\x00" * 8  # a pid, which JSON cannot represent
 BROKEN = b"\x83t\xff\xff\xff\xff"
 
 
 def insert(**columns: Any) -> int:
-    """A row of belay_jobs."""
-    given = {
+    """Insert a job of an Elixir kind, and return its ID."""
+    values = {
         "kind": "MyApp.Mailer", "queue": "default", "state": "ready", "input": '{"to": "x"}',
         "inserted_at": timezone.now(), **columns,
     }  # fmt: skip
-    names = ", ".join(given)
+    names = ", ".join(values)
     with connection.cursor() as cursor:
         cursor.execute(
-            f"INSERT INTO belay_jobs ({names}) VALUES ({', '.join(['%s'] * len(given))}) RETURNING id",
-            list(given.values()),
+            f"INSERT INTO belay_jobs ({names}) VALUES ({', '.join(['%s'] * len(values))}) RETURNING id",
+            list(values.values()),
         )
         return int(cursor.fetchone()[0])
 
 
 def add_step(job_id: int, seq: int, name: str, value: bytes | None) -> None:
-    """A row of belay_steps."""
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO belay_steps (job_id, seq, name, value, inserted_at) VALUES (%s, %s, %s, %s, %s)",
@@ -60,7 +59,7 @@ def add_step(job_id: int, seq: int, name: str, value: bytes | None) -> None:
 
 @pytest.fixture
 def finished() -> int:
-    """A finished job of the Elixir SDK with its journal."""
+    """The ID of a finished Elixir job with recorded steps."""
     job_id = insert(
         state="succeeded", result=MAP, attempt=2, finished_at=timezone.now(), workflow_id="wf-1", wf_name="b",
         wf_deps=["a"], wf_ignore=["failed"], leased_by=None,
@@ -84,7 +83,7 @@ def test_results_and_steps_are_decoded(finished: int) -> None:
     assert odd.value.data == PID
 
 
-def test_models_show_them(finished: int) -> None:
+def test_models_decode_results_and_steps(finished: int) -> None:
     row = Job.objects.in_workflow("wf-1").get()
     assert (row.pk, row.decoded_result, row.wf_deps, row.wf_ignore) == (
         finished, {"total": 42, "rate": 1.5}, ["a"], ["failed"],
@@ -94,11 +93,11 @@ def test_models_show_them(finished: int) -> None:
     assert isinstance(steps["bad"], Opaque)
 
 
-def test_commands_show_them(finished: int) -> None:
-    shown = json.loads(command("show", str(finished), "--format", "json"))
-    assert shown["job"]["result"] == {"total": 42, "rate": 1.5}
-    assert [step["name"] for step in shown["steps"]] == ["fetch", "$sleep:nap", "odd", "bad", "none"]
-    assert shown["steps"][2]["value"]["$opaque"]["bytes"] == len(PID)
+def test_commands_show_results_and_steps(finished: int) -> None:
+    output = json.loads(command("show", str(finished), "--format", "json"))
+    assert output["job"]["result"] == {"total": 42, "rate": 1.5}
+    assert [step["name"] for step in output["steps"]] == ["fetch", "$sleep:nap", "odd", "bad", "none"]
+    assert output["steps"][2]["value"]["$opaque"]["bytes"] == len(PID)
     text = command("show", str(finished))
     assert "hello" in text
     assert "MyApp.Mailer" in text
@@ -107,21 +106,21 @@ def test_commands_show_them(finished: int) -> None:
     )
 
 
-def test_an_opaque_result_is_given_as_it_is() -> None:
+def test_opaque_result_is_returned_undecoded() -> None:
     job_id = insert(state="succeeded", result=PID, finished_at=timezone.now())
     assert client.await_result(job_id, timeout=0).data == PID
     assert client.await_result(insert(state="succeeded", result=OK), timeout=0) == "ok"
 
 
-def test_a_foreign_job_is_claimed_and_finished() -> None:
+def test_foreign_job_is_claimed_and_finished() -> None:
     job_id = insert(max_attempts=3, meta='{"trace": "1"}')
     (job,) = claim()
     end(job, Succeeded(b"1"))
-    found = client.get(job_id)
-    assert (found.state, found.job.result, found.job.kind) == ("succeeded", b"1", "MyApp.Mailer")
+    handle = client.get(job_id)
+    assert (handle.state, handle.job.result, handle.job.kind) == ("succeeded", b"1", "MyApp.Mailer")
 
 
-def test_a_foreign_job_is_cancelled_and_retried() -> None:
+def test_foreign_job_is_retried_and_cancelled() -> None:
     job = client.get(insert(state="failed", attempt=3, max_attempts=3, finished_at=timezone.now()))
     job.retry()
     assert (job.refresh().state, job.job.max_attempts) == ("ready", 4)
@@ -129,7 +128,7 @@ def test_a_foreign_job_is_cancelled_and_retried() -> None:
     assert job.refresh().state == "cancelled"
 
 
-def test_rows_with_odd_values_stop_no_listing() -> None:
+def test_invalid_values_do_not_break_listings() -> None:
     insert(ready_at="infinity")
     insert(errors='{"not": "a list"}', state="failed")
     insert(input="[1, 2]", kind="\x1b[31mred")
@@ -139,7 +138,7 @@ def test_rows_with_odd_values_stop_no_listing() -> None:
     assert "\x1b" not in command("list")
     assert len(json.loads(command("list", "--format", "json"))["jobs"]) == 4
     for job in client.list_jobs(states=["failed"]):
-        with pytest.raises(Exception, match="failed at attempt"):
+        with pytest.raises(Exception, match="failed on attempt"):
             job.result(timeout=0)
 
 
@@ -160,7 +159,7 @@ def test_queue_and_cron_rows_are_read() -> None:
 
 
 def command(*args: str) -> str:
-    """What belay_jobs prints."""
+    """Run ``belay_jobs`` and return its output."""
     out = StringIO()
     call_command("belay_jobs", *args, stdout=out)
     return out.getvalue()

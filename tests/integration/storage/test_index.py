@@ -1,4 +1,4 @@
-"""The models read alike on both storages: on the journal from its inspection index."""
+"""The models return the same data from PostgreSQL and from the journal's inspection index."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ from tests.integration.manual_worker import claim, run, storage
 
 pytestmark = pytest.mark.django_db
 
-on_the_journal = pytest.mark.skipif(
-    os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="of the journal alone"
+journal_only = pytest.mark.skipif(
+    os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="requires the journal backend"
 )
 
 DOCUMENTS: list[Any] = [
@@ -45,7 +45,7 @@ DOCUMENTS: list[Any] = [
     7,
     None,
 ]
-ASKED: list[dict[str, Any]] = [
+LOOKUPS: list[dict[str, Any]] = [
     {"input__contains": {"value": {"tenant": "a"}}},
     {"input__contains": {"value": {"deep": {"a": {"b": [2]}}}}},
     {"input__contains": {"value": {"deep": {"a": {"b": [{"c": None}]}}}}},
@@ -84,23 +84,25 @@ ASKED: list[dict[str, Any]] = [
     {"input__value__deep__a__b__0": 1},
     {"input__value__2": 3},
 ]
-FOUND: list[list[int]] = [
+EXPECTED_MATCHES: list[list[int]] = [
     [0], [0], [0], [0, 1, 2], [1], [2], [0, 1, 2, 3, 4, 5, 6], [1], [3], [3], [4], [5], [0], [0],
     [4], [1], [5], [0, 1, 2, 3, 4, 5, 6], [1, 2], [1, 2], [0, 1, 2], [0], [4, 5], [0], [4], [6], [2],
     [3, 4, 5, 6], [1], [0, 1], [2], [2], [0], [1], [0, 1], [0], [3],
 ]  # fmt: skip
 
 
-def test_json_is_looked_up_alike_on_both_storages() -> None:
+def test_json_lookups() -> None:
     ids = [jobs.echo.enqueue(document).id for document in DOCUMENTS]
-    found = [
-        sorted(ids.index(pk) for pk in Job.objects.filter(**asked).values_list("pk", flat=True))
-        for asked in ASKED
+    matches = [
+        sorted(ids.index(pk) for pk in Job.objects.filter(**lookup).values_list("pk", flat=True))
+        for lookup in LOOKUPS
     ]
-    assert dict(zip(map(repr, ASKED), found, strict=True)) == dict(zip(map(repr, ASKED), FOUND, strict=True))
+    assert dict(zip(map(repr, LOOKUPS), matches, strict=True)) == dict(
+        zip(map(repr, LOOKUPS), EXPECTED_MATCHES, strict=True)
+    )
 
 
-def test_every_kind_of_column_comes_as_its_own_type() -> None:
+def test_columns_have_python_types() -> None:
     job = jobs.echo.using(run_after=timedelta(hours=1)).enqueue({"n": 2**63, "s": "ü\u2028"})
     row = Job.objects.get()
     stored = job.refresh().job
@@ -112,7 +114,7 @@ def test_every_kind_of_column_comes_as_its_own_type() -> None:
     assert Job.objects.filter(wf_deps=[], inserted_at=stored.inserted_at).count() == 1
 
 
-def test_results_errors_steps_events_and_signals_are_read() -> None:
+def test_steps_events_and_signals_are_readable() -> None:
     job = jobs.echo.enqueue(1)
     now = timezone.now()
     (claimed,) = claim(take=1)
@@ -122,17 +124,17 @@ def test_results_errors_steps_events_and_signals_are_read() -> None:
     storage().append_event(job.id, None, now=now)
     job.signal("go", {"to": "you"})
     row = Job.objects.get(pk=job.id)
-    assert [(one.seq, one.name, bytes(one.value), one.tokens) for one in row.steps.all()] == [
+    assert [(entry.seq, entry.name, bytes(entry.value), entry.tokens) for entry in row.steps.all()] == [
         (1, "fetch", b"\x83raw\xff", 4)
     ]
-    assert [(one.seq, one.payload) for one in row.events.all()] == [(1, {"at": 1}), (2, None)]
+    assert [(entry.seq, entry.payload) for entry in row.events.all()] == [(1, {"at": 1}), (2, None)]
     assert models.Signal.objects.get(name="go").payload == {"to": "you"}
     assert (row.spent_usd_micros, row.spent_tokens) == (3, 4)
     storage().clear_signal(f"job:{job.id}", "go")
     assert not models.Signal.objects.filter(name="go").exists()
 
 
-def test_queues_and_crons_come_and_go() -> None:
+def test_queue_rows_are_added_and_removed() -> None:
     now = timezone.now()
     storage().put_queue("ai", {"limit": 3}, now=now)
     storage().pause_queue("mail", now=now)
@@ -141,7 +143,7 @@ def test_queues_and_crons_come_and_go() -> None:
     assert not models.Queue.objects.exists()
 
 
-def test_instants_are_compared_ordered_and_truncated() -> None:
+def test_timestamps_are_compared_ordered_and_truncated() -> None:
     ids = [
         jobs.echo.using(run_after=datetime(2030, 1, day, 23, 30, 0, micros, tzinfo=UTC)).enqueue(day).id
         for day, micros in ((1, 0), (2, 1000), (3, 999000))
@@ -149,12 +151,12 @@ def test_instants_are_compared_ordered_and_truncated() -> None:
     after = Job.objects.filter(ready_at__gt=datetime(2030, 1, 2, 23, 30, tzinfo=UTC))
     assert sorted(after.values_list("pk", flat=True)) == ids[1:]
     assert list(Job.objects.order_by("ready_at").values_list("pk", flat=True)) == ids
-    # Europe/Berlin: half past eleven in UTC is the day after.
+    # 23:30 UTC is on the next day in Europe/Berlin.
     assert [day.day for day in Job.objects.dates("ready_at", "day")] == [2, 3, 4]
     assert Job.objects.filter(ready_at__date="2030-01-02").count() == 1
 
 
-def test_a_transaction_of_the_index_sees_what_was_done_since() -> None:
+def test_open_transaction_sees_later_changes() -> None:
     with transaction.atomic(using=Job.objects.db):
         assert not Job.objects.exists()
         job = jobs.echo.enqueue(1)
@@ -163,38 +165,38 @@ def test_a_transaction_of_the_index_sees_what_was_done_since() -> None:
         assert Job.objects.get(pk=job.id).state == "succeeded"
 
 
-def test_what_was_done_is_waited_for() -> None:
+def test_wait_for_index_succeeds_when_up_to_date() -> None:
     jobs.echo.enqueue(1)
     run(Failed(error={"error": "x"}))
     assert wait_for_index(0.0)
 
 
-@on_the_journal
-def test_the_index_cannot_be_written() -> None:
+@journal_only
+def test_index_is_read_only() -> None:
     jobs.echo.enqueue(1)
     with connections["belay"].cursor() as cursor, pytest.raises(OperationalError, match="readonly"):
         cursor.execute("DELETE FROM belay_jobs")
     assert Job.objects.count() == 1
 
 
-@on_the_journal
-def test_migrate_names_who_makes_the_index() -> None:
+@journal_only
+def test_migrate_rejects_the_index_database() -> None:
     with pytest.raises(DatabaseError, match="inspection index"):
         call_command("migrate", database="belay", verbosity=0)
 
 
-class AdminOfAProject(BelayTestMixin, TestCase):
-    """As a project writes it: with nothing about the database of the models."""
+class ProjectTests(BelayTestMixin, TestCase):
+    """A project's test case, which does not have to list the index in ``databases``."""
 
-    def test_a_job_is_listed_once_it_ran(self) -> None:
+    def test_model_reflects_a_drained_job(self) -> None:
         jobs.echo.enqueue(1)
         assert Job.objects.get().state == "ready"
         self.drain()
         assert Job.objects.get().state == "succeeded"
 
 
-@on_the_journal
-def test_local_times_are_those_of_the_time_zone_without_use_tz() -> None:
+@journal_only
+def test_naive_datetimes_are_local_without_use_tz() -> None:
     jobs.echo.using(run_after=datetime(2030, 1, 1, 12, 0, tzinfo=UTC)).enqueue(1)
     with override_settings(USE_TZ=False):
         local = datetime(2030, 1, 1, 13, 0)
@@ -203,8 +205,8 @@ def test_local_times_are_those_of_the_time_zone_without_use_tz() -> None:
         assert Job.objects.filter(ready_at=datetime(2030, 1, 1, 12, 0, tzinfo=UTC)).count() == 1
 
 
-@on_the_journal
-def test_days_and_hours_are_those_of_the_time_zone_without_use_tz() -> None:
+@journal_only
+def test_date_lookups_are_local_without_use_tz() -> None:
     jobs.echo.using(run_after=datetime(2030, 1, 1, 23, 30, tzinfo=UTC)).enqueue(1)
     with override_settings(USE_TZ=False):
         assert Job.objects.filter(ready_at__date=date(2030, 1, 2), ready_at__hour=0).count() == 1
@@ -212,14 +214,14 @@ def test_days_and_hours_are_those_of_the_time_zone_without_use_tz() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_transactional_test_reads_the_index_too() -> None:
+def test_transactional_test_reads_the_index() -> None:
     jobs.echo.enqueue(1)
     assert Job.objects.count() == 1
 
 
 @pytest.fixture
 def index_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Where the models look for an index that is not the test's own."""
+    """Point the models at an index file that does not exist yet, instead of the temporary journal's."""
     path = tmp_path / "index.sqlite3"
     database = connections["belay"]
     monkeypatch.setitem(database.settings_dict, "NAME", str(path))
@@ -228,43 +230,43 @@ def index_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
     temporary_journal.set_enabled(True)
 
 
-@on_the_journal
-def test_an_index_is_read_once_it_is_there_and_again_once_it_is_another(index_path: Path) -> None:
-    assert list(Job.objects.all()) == []  # before the first owner
+@journal_only
+def test_index_is_reopened_when_created_or_replaced(index_path: Path) -> None:
+    assert list(Job.objects.all()) == []  # No journal owner has started yet.
     index_path.touch()
-    assert not Job.objects.exists()  # while the first owner makes it
+    assert not Job.objects.exists()  # The owner has not created the tables yet.
     for kinds in (["a"], ["b", "c"]):
         fresh = index_path.with_name("fresh")
         remove(fresh)
         file = IndexFile(fresh)
         with file.transaction():
             file.recreate_tables()
-            file.write(Changes({number: row_of_kind(number, kind) for number, kind in enumerate(kinds)}, {}))
+            file.write(Changes({number: make_row(number, kind) for number, kind in enumerate(kinds)}, {}))
         assert file.checkpoint()
         file.close()
         fresh.replace(index_path)
         assert list(Job.objects.order_by("pk").values_list("kind", flat=True)) == kinds
 
 
-def test_what_no_column_holds_is_shown_as_far_as_it_goes(tmp_path: Path) -> None:
-    """One such job, of another program's store, kept the index from being written ever again."""
+def test_out_of_range_values_do_not_block_indexing(tmp_path: Path) -> None:
+    """A journal written by another program can contain values that the index cannot store."""
     deep: Any = 1
     for _ in range(500):
         deep = [deep]
-    odd = {**row_of_kind(1, "a"), "spent_tokens": 2**70, "input": {"value": deep}}
+    extreme = {**make_row(1, "a"), "spent_tokens": 2**70, "input": {"value": deep}}
     file = IndexFile(tmp_path / "index")
     with file.transaction():
         file.recreate_tables()
-        file.write(Changes({1: odd, 2: row_of_kind(2, "b")}, {}))
+        file.write(Changes({1: extreme, 2: make_row(2, "b")}, {}))
     file.close()
     with closing(sqlite3.connect(tmp_path / "index")) as reader:
-        found = reader.execute("SELECT kind, spent_tokens, input FROM belay_jobs ORDER BY id").fetchall()
-    assert found[0][:2] == ("a", 2**63 - 1)
-    assert "$unreadable" in found[0][2]
-    assert found[1][:2] == ("b", 0)
+        rows = reader.execute("SELECT kind, spent_tokens, input FROM belay_jobs ORDER BY id").fetchall()
+    assert rows[0][:2] == ("a", 2**63 - 1)
+    assert "$unreadable" in rows[0][2]
+    assert rows[1][:2] == ("b", 0)
 
 
-def row_of_kind(number: int, kind: str) -> Any:
+def make_row(number: int, kind: str) -> Any:
     empty: dict[str, Any] = dict.fromkeys(COLUMNS)
     counts = dict.fromkeys(("priority", "attempt", "max_attempts", "spent_usd_micros", "spent_tokens"), 0)
     return {
@@ -279,8 +281,8 @@ def row_of_kind(number: int, kind: str) -> Any:
     }
 
 
-@on_the_journal
-def test_a_damaged_index_is_an_error_of_the_database(index_path: Path) -> None:
+@journal_only
+def test_damaged_index_raises_database_error(index_path: Path) -> None:
     index_path.write_bytes(b"no database at all" * 500)
     with pytest.raises(DatabaseError, match="not a database"):
         Job.objects.count()
@@ -292,11 +294,11 @@ def test_a_damaged_index_is_an_error_of_the_database(index_path: Path) -> None:
         ([("g", 7)], True),
         ([("g", 8)], False),
         ([("f", 900)], False),
-        ([("f", 900), ("g", 3)], True),  # a compaction came between
+        ([("f", 900), ("g", 3)], True),  # A compaction started a new generation.
     ],
 )
-@on_the_journal
-def test_the_index_is_waited_for_as_long_as_it_takes_and_no_longer(
+@journal_only
+def test_wait_for_index_compares_generation_and_sequence(
     index_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     positions: list[tuple[str, int]],
@@ -306,8 +308,8 @@ def test_the_index_is_waited_for_as_long_as_it_takes_and_no_longer(
     with file.transaction():
         file.recreate_tables()
         file.write_watermark(store="s", generation="g", through=7)
-    answers = iter([*positions, *positions[-1:] * 1000])
-    owner = SimpleNamespace(durable_sequence=lambda: next(answers))
+    responses = iter([*positions, *positions[-1:] * 1000])
+    owner = SimpleNamespace(durable_sequence=lambda: next(responses))
     monkeypatch.setattr(waiting, "storage_for_client", lambda: SimpleNamespace(storage=owner))
-    assert wait_for_index(0.05) is is_reached
+    assert wait_for_index(30 if is_reached else 0.05) is is_reached
     file.close()

@@ -1,4 +1,4 @@
-"""A journal among real processes: served on demand, by workers, and by the one that follows a killed owner."""
+"""Journal ownership across real processes: automatic startup, workers as owners, and takeover."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from django.conf import settings
 from django.core.management import call_command
 from django.db import transaction
 
@@ -23,11 +24,14 @@ from django_belay.exceptions import JobNotFound
 from django_belay.storage.journal.rpc import connector
 from tests.app import worker_jobs as jobs
 from tests.integration.lookups import count, get_row
-from tests.integration.workers import ROOT, Site, StartWorker, eventually, owner_pid
+from tests.integration.workers import Site, StartWorker, eventually, owner_pid, reach_tests
+from tests.prerequisites import ROOT
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
-    pytest.mark.skipif(os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="of the journal alone"),
+    pytest.mark.skipif(
+        os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="requires the journal backend"
+    ),
 ]
 
 
@@ -36,9 +40,7 @@ def directory(site: Site) -> Path:
     return site.path / "belay"
 
 
-def test_a_process_that_enqueues_needs_no_worker(
-    site: Site, start_worker: StartWorker, directory: Path
-) -> None:
+def test_enqueue_starts_an_owner(site: Site, start_worker: StartWorker, directory: Path) -> None:
     assert owner_pid(directory) is None
     job = jobs.marks.enqueue(name="m")
     assert owner_pid(directory) not in (None, os.getpid())
@@ -47,15 +49,13 @@ def test_a_process_that_enqueues_needs_no_worker(
     assert len(site.lines("m")) == 1
 
 
-def test_a_run_outlives_the_owner_of_the_journal(
-    site: Site, start_worker: StartWorker, directory: Path
-) -> None:
+def test_running_job_survives_a_killed_owner(site: Site, start_worker: StartWorker, directory: Path) -> None:
     job = jobs.holds.enqueue(name="h")
     worker = start_worker(LEASE_TTL=10)
     site.started("h")
     killed = owner_pid(directory)
     assert killed is not None
-    assert killed != worker.process.pid  # who was started for the first enqueue
+    assert killed != worker.process.pid  # The enqueue started a separate owner.
     os.kill(killed, signal.SIGKILL)
     eventually(lambda: owner_pid(directory) not in (None, killed), what="another owner")
     site.release("h")
@@ -65,12 +65,13 @@ def test_a_run_outlives_the_owner_of_the_journal(
     assert len(site.lines("h.started")) == 1
 
 
-def test_a_worker_takes_over_from_a_killed_worker_that_owned_the_journal(
+def test_worker_takes_over_from_a_killed_worker(
     site: Site, start_worker: StartWorker, directory: Path
 ) -> None:
     first = start_worker()
     eventually(lambda: owner_pid(directory) == first.process.pid, what=lambda: first.log)
     second = start_worker()
+    second.await_log("is ready")
     ids = [jobs.marks.enqueue(name="m").id for _ in range(50)]
     held = jobs.holds.enqueue(name="h")
     site.started("h")
@@ -82,20 +83,20 @@ def test_a_worker_takes_over_from_a_killed_worker_that_owned_the_journal(
     assert owner_pid(directory) == second.process.pid
 
 
-def test_a_supervisor_takes_over_as_soon_as_the_scribe_of_a_killed_owner_lets_go(
+def test_supervisor_takes_over_once_the_old_writer_process_exits(
     site: Site, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connector, "RESTART_S", 60.0)  # no second try
+    monkeypatch.setattr(connector, "RESTART_S", 60.0)  # The first try must succeed.
     jobs.marks.enqueue(name="m")
     killed = owner_pid(directory)
     assert killed is not None
     journal = conf.get().journal
     assert journal is not None
-    supervised = SupervisedStore(journal)  # it is served: nothing to own yet
-    [scribe] = psutil.Process(killed).children()
-    scribe.suspend()
+    supervised = SupervisedStore(journal)  # This connects to the existing owner.
+    [writer] = psutil.Process(killed).children()
+    writer.suspend()
     os.kill(killed, signal.SIGKILL)
-    threading.Timer(0.3, scribe.resume).start()
+    threading.Timer(0.3, writer.resume).start()
     try:
         assert [row.ready for row in supervised.queue_stats(now=datetime.now(UTC))] == [1]
         assert owner_pid(directory) == os.getpid()
@@ -104,9 +105,7 @@ def test_a_supervisor_takes_over_as_soon_as_the_scribe_of_a_killed_owner_lets_go
 
 
 @pytest.mark.usefixtures("site")
-def test_a_worker_ends_with_the_refusal_of_a_damaged_journal(
-    start_worker: StartWorker, directory: Path
-) -> None:
+def test_worker_reports_a_damaged_journal_and_exits(start_worker: StartWorker, directory: Path) -> None:
     directory.mkdir(mode=0o700, exist_ok=True)
     call_command(
         "belay_journal", "init", str(directory / "store"), "--durability", "write", stdout=StringIO()
@@ -119,7 +118,7 @@ def test_a_worker_ends_with_the_refusal_of_a_damaged_journal(
     assert "Traceback" not in worker.log
 
 
-def test_what_is_enqueued_in_a_transaction_follows_its_commit() -> None:
+def test_enqueue_in_a_transaction_waits_for_the_commit() -> None:
     with transaction.atomic():
         job = jobs.marks.enqueue(name="m")
         with pytest.raises(JobNotFound):
@@ -142,10 +141,14 @@ def serve(directory: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 def _serve(directory: Path) -> subprocess.Popen[str]:
+    """Run ``belay_journal serve`` with an argument that overrides the configured directory."""
+    storage = settings.BELAY["STORAGE"]
+    options = {**storage["OPTIONS"], "directory": str(directory.with_name("unused"))}
+    environment = reach_tests({"STORAGE": {**storage, "OPTIONS": options}})
     return subprocess.Popen(
         [sys.executable, "-m", "django", "belay_journal", "serve", str(directory)],
         cwd=ROOT,
-        env={**os.environ, "DJANGO_SETTINGS_MODULE": "tests.settings", "PYTHONPATH": str(ROOT)},
+        env={**os.environ, **environment, "PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -153,18 +156,18 @@ def _serve(directory: Path) -> subprocess.Popen[str]:
     )
 
 
-def test_serve_ends_well_when_it_is_asked_to(serve: subprocess.Popen[str], directory: Path) -> None:
+def test_serve_exits_cleanly_on_sigterm(serve: subprocess.Popen[str], directory: Path) -> None:
     job = jobs.marks.enqueue(name="m")
     serve.terminate()
-    said = serve.communicate(timeout=30)[0]
-    assert serve.returncode == 0, said
-    assert f"process {serve.pid} serves the journal {directory}" in said
-    assert get_row(job.id).state == "ready"  # by an owner that was started to answer
+    output = serve.communicate(timeout=30)[0]
+    assert serve.returncode == 0, output
+    assert f"Process {serve.pid} is serving the journal {directory}" in output
+    assert get_row(job.id).state == "ready"  # This read starts a new owner.
 
 
-def test_a_second_serve_says_that_it_is_served(serve: subprocess.Popen[str], directory: Path) -> None:
+def test_second_serve_reports_the_existing_owner(serve: subprocess.Popen[str], directory: Path) -> None:
     second = _serve(directory)
-    said = second.communicate(timeout=30)[0]
+    output = second.communicate(timeout=30)[0]
     assert second.returncode == 0
-    assert "is served already" in said
+    assert "Another process is already serving the journal" in output
     assert owner_pid(directory) == serve.pid

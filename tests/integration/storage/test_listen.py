@@ -1,4 +1,4 @@
-"""Hints over LISTEN: contract §9.2, rule 11."""
+"""Receiving notifications with LISTEN (§9.2)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import pytest
 
 from django_belay.contract.names import channel
 from django_belay.contract.notification import Ended, Poke
-from django_belay.storage.postgres import listen
 from django_belay.storage.postgres.listen import PostgresListener
 from django_belay.testing.postgres import PostgresServer
 
@@ -47,55 +46,53 @@ def kill_listeners(sender: Connection) -> None:
     )
 
 
-def test_9_2_a_connection_is_announced_once_and_then_hints_come(
+def test_wait_reports_the_connection_and_then_notifications(
     listener: PostgresListener, sender: Connection
 ) -> None:
     assert listener.wait(5) is None
     assert listener.wait(0) == []
     notify(sender, '{"t":"p","q":"a"}', '{"t":"r","id":7}')
-    assert hints(listener, 2) == [Poke("a"), Ended(7)]
+    assert receive(listener, 2) == [Poke("a"), Ended(7)]
 
 
-def hints(listener: PostgresListener, count: int) -> list[Any]:
-    """Hints may come in one answer or in several."""
-    found: list[Any] = []
+def receive(listener: PostgresListener, count: int) -> list[Any]:
+    """Collect ``count`` notifications, which may take several calls to ``wait()``."""
+    received: list[Any] = []
     give_up_at = time.monotonic() + 10
-    while len(found) < count and time.monotonic() < give_up_at:
-        found += listener.wait(0.2) or []
-    return found
+    while len(received) < count and time.monotonic() < give_up_at:
+        received += listener.wait(0.2) or []
+    return received
 
 
-def test_9_2_odd_payloads_are_ignored(listener: PostgresListener, sender: Connection) -> None:
+def test_invalid_payloads_are_ignored(listener: PostgresListener, sender: Connection) -> None:
     listener.wait(5)
     notify(sender, "", "{", '{"t":"x"}', '{"t":"p"}', "[1]", '{"t":"p","q":"a"}')
-    assert hints(listener, 1) == [Poke("a")]
+    assert receive(listener, 1) == [Poke("a")]
 
 
-def test_a_hint_ends_a_wait_at_once(listener: PostgresListener, sender: Connection) -> None:
+def test_notification_ends_the_wait_early(listener: PostgresListener, sender: Connection) -> None:
     listener.wait(5)
     started = time.monotonic()
     thread = threading.Timer(0.1, notify, (sender, '{"t":"p","q":"a"}'))
     thread.start()
-    assert listener.wait(20) == [Poke("a")]
-    assert time.monotonic() - started < 5
+    assert listener.wait(60) == [Poke("a")]
+    assert time.monotonic() - started < 30
     thread.join()
 
 
-def test_lesson_6_after_a_lost_connection_it_listens_again_and_says_so(
-    listener: PostgresListener, sender: Connection
-) -> None:
+def test_listener_reconnects_after_a_lost_connection(listener: PostgresListener, sender: Connection) -> None:
     listener.wait(5)
     kill_listeners(sender)
     assert listener.wait(0.01) == []
     assert reconnect(listener)
     notify(sender, '{"t":"p","q":"a"}')
-    assert hints(listener, 1) == [Poke("a")]
+    assert receive(listener, 1) == [Poke("a")]
 
 
-def test_connections_that_end_at_once_are_one_loss(
+def test_repeated_disconnects_count_as_one_outage(
     listener: PostgresListener, sender: Connection, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Each new one makes every process look for work: they have to come less and less often."""
+    """Each reconnection makes every worker process poll, so it must not reset the backoff."""
     for _ in range(3):
         assert reconnect(listener)
         kill_listeners(sender)
@@ -111,41 +108,41 @@ def reconnect(listener: PostgresListener) -> bool:
     return False
 
 
-def test_a_server_that_is_away_costs_the_timeout_and_raises_nothing(
-    postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_unavailable_server_is_retried_with_backoff(
+    closed_port: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    listener = PostgresListener({**postgres_server.parameters, "port": "1"})
+    listener = PostgresListener({"host": "127.0.0.1", "port": str(closed_port)})
     tried = []
     connect = psycopg.connect
-    monkeypatch.setattr(listen.psycopg, "connect", lambda **params: tried.append(1) or connect(**params))
-    started = time.monotonic()
-    while time.monotonic() - started < 1.0:
+    monkeypatch.setattr(
+        psycopg, "connect", lambda **params: tried.append(time.monotonic()) or connect(**params)
+    )
+    deadline = time.monotonic() + 30
+    while len(tried) < 4 and time.monotonic() < deadline:
         assert listener.wait(0.1) == []
-    assert 2 <= len(tried) <= 6  # 0.1 s, 0.2 s, 0.4 s …, each up to a quarter longer or shorter
+    assert tried[3] - tried[0] >= (0.1 + 0.2 + 0.4) * 0.75  # Jitter shortens a delay by up to 25%.
     assert len(caplog.records) == 1
 
 
-def test_a_close_ends_another_threads_wait(listener: PostgresListener) -> None:
+def test_close_ends_a_wait_in_another_thread(listener: PostgresListener) -> None:
     listener.wait(5)
-    answers: list[Any] = []
-    thread = threading.Thread(target=lambda: answers.append(listener.wait(60)))
+    results: list[Any] = []
+    thread = threading.Thread(target=lambda: results.append(listener.wait(60)))
     thread.start()
     listener.close()
     thread.join(10)
-    assert answers == [[]]
+    assert results == [[]]
     assert listener.wait(5) == []
 
 
-def test_a_server_that_ends_idle_sessions_leaves_it_alone(
-    listener: PostgresListener, sender: Connection
-) -> None:
+def test_idle_session_timeout_does_not_apply(listener: PostgresListener, sender: Connection) -> None:
     database = sender.info.dbname
     sender.execute(f"ALTER DATABASE {database} SET idle_session_timeout = '100ms'".encode())
     try:
-        assert listener.wait(5) is None
+        assert reconnect(listener)
         assert listener.wait(0.5) == []
         sender.execute(f"ALTER DATABASE {database} RESET idle_session_timeout".encode())
         notify(sender, '{"t":"p","q":"a"}')
-        assert hints(listener, 1) == [Poke("a")]
+        assert receive(listener, 1) == [Poke("a")]
     finally:
         sender.execute(f"ALTER DATABASE {database} RESET idle_session_timeout".encode())

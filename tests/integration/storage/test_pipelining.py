@@ -1,4 +1,4 @@
-"""A transaction in one round trip (§8.1; rules 10, 19)."""
+"""Sending a signal's whole transaction in one round trip (§8.1)."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ committed = pytest.mark.django_db(transaction=True)
 
 
 @committed
-def test_a_signal_is_one_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signal_takes_one_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
     client.signal("orders", "go", 1)
     sent: list[bool] = []
     execute = psycopg.Cursor.execute
 
-    def note(*args: Any) -> Any:
+    def record(*args: Any) -> Any:
         sent.append(connection.connection.info.pipeline_status == psycopg.pq.PipelineStatus.ON)
         return execute(*args)
 
     with monkeypatch.context() as patched:
-        patched.setattr(psycopg.Cursor, "execute", note)
+        patched.setattr(psycopg.Cursor, "execute", record)
         client.signal("orders", "go", 2)
     assert sent == [True] * 4  # BEGIN, the lock, the signal, COMMIT
     assert [signal.payload for signal in client.signals("orders")] == [2]
 
 
 @committed
-def test_a_signal_to_a_job_that_is_gone_writes_nothing() -> None:
+def test_signal_to_a_missing_job_writes_nothing() -> None:
     with pytest.raises(JobNotFound):
         client.signal(2**40, "go", 1)
     with transaction.atomic(), pytest.raises(JobNotFound):
@@ -46,7 +46,7 @@ def test_a_signal_to_a_job_that_is_gone_writes_nothing() -> None:
 
 
 @committed
-def test_it_wakes_and_says_whom() -> None:
+def test_signal_returns_the_woken_jobs() -> None:
     job = jobs.echo.enqueue(1)
     park("go")
     assert job.signal("go", "50 %s; % -- '") == [job.id]
@@ -55,7 +55,7 @@ def test_it_wakes_and_says_whom() -> None:
 
 
 @committed
-def test_a_failure_leaves_no_transaction_open() -> None:
+def test_failure_leaves_no_transaction_open() -> None:
     session = storage_for_client().session
     params: dict[str, Any] = {"lock": "x", "scope": "orders", "name": "go", "payload": "{", "now": None,
                               "job_id": None, "workflow_id": None, "to_job": False}  # fmt: skip
@@ -67,7 +67,7 @@ def test_a_failure_leaves_no_transaction_open() -> None:
 
 
 @committed
-def test_inside_a_transaction_it_is_a_part_of_it() -> None:
+def test_joined_signal_rolls_back_with_the_transaction() -> None:
     with transaction.atomic():
         client.signal("orders", "go", 1, join=True)
         transaction.set_rollback(True)
@@ -75,8 +75,8 @@ def test_inside_a_transaction_it_is_a_part_of_it() -> None:
 
 
 @committed
-def test_a_driver_that_binds_at_the_server_sends_one_after_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(storage_for_client().session.__class__, "_prepares", lambda self: False)
+def test_signal_works_without_pipelining(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(storage_for_client().session.__class__, "_can_prepare", lambda self: False)
     job = jobs.echo.enqueue(1)
     park("go")
     assert job.signal("go", 1) == [job.id]

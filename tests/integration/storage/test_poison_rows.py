@@ -1,4 +1,4 @@
-"""One poison row stops nothing: not its queue, a sweep, the admin, a command, a handle (§§3-8, rule 4)."""
+"""An invalid row does not break its queue, the sweeper, the admin, commands or job handles."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import json
 import logging
 import re
 import zlib
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from html import unescape
 from io import StringIO
@@ -23,13 +23,14 @@ from django.urls import reverse
 from django.utils import timezone
 
 from django_belay import batches, client, conf, queues, schedules, workflows
+from django_belay.contract.envelope import Opaque
 from django_belay.contrib.health import health
 from django_belay.contrib.prometheus import metrics
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import SystemClock
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.sweeper import Sweeper
-from django_belay.exceptions import BelayError
+from django_belay.exceptions import BelayError, StorageError
 from django_belay.models import Cron, Event, Job, Queue, RateWindow, Signal, Step
 from django_belay.registry import registry
 from django_belay.testing import drain
@@ -54,18 +55,16 @@ each_poison = pytest.mark.parametrize("poison", list(POISONS), indirect=True)
 
 @pytest.fixture
 def all_poisons() -> list[int]:
-    """One of each, all in the same tables; the ids of all jobs."""
+    """Insert all poison rows together, and return the job IDs except 0, which the client rejects."""
     for plant in POISONS.values():
-        with suppress(IntegrityError), transaction.atomic():  # two may want one key or name
+        with suppress(IntegrityError), transaction.atomic():  # Some rows have the same key.
             plant()
-    return list(Job.objects.values_list("pk", flat=True))
+    return list(Job.objects.exclude(pk=0).values_list("pk", flat=True))
 
 
-# -- queues -----------------------------------------------------------------------------
-
-
+@pytest.mark.slow
 @each_poison
-def test_the_other_jobs_of_its_queue_are_finished(poison: Plant) -> None:
+def test_other_jobs_in_the_queue_finish(poison: Plant) -> None:
     before = jobs.echo.enqueue("before")
     poison()
     after = [jobs.echo.enqueue("after"), jobs.send_receipt.enqueue(1)]
@@ -74,11 +73,8 @@ def test_the_other_jobs_of_its_queue_are_finished(poison: Plant) -> None:
     assert [handle.refresh().state for handle in after] == ["succeeded", "succeeded"]
 
 
-# -- sweeps -----------------------------------------------------------------------------
-
-
 def plant_work_for_every_sweep() -> dict[int, str]:
-    """Rows that a pass of the sweeper changes; ids and the states they come to."""
+    """Insert jobs that the sweeper must change, and return their expected states by ID."""
     expired = plant_job(state="running", attempt=1, lease_until=LONG_AGO, leased_by="n:1:1", workflow_id="s")
     parent = plant_job(state="awaiting", await_scope="", await_name="$children")
     plant_job(state="succeeded", parent_id=parent, finished_at=timezone.now())
@@ -100,30 +96,30 @@ def sweeper() -> Sweeper:
     )
 
 
+@pytest.mark.slow
 @each_poison
-def test_every_sweep_does_its_work_beside_it(poison: Plant, caplog: pytest.LogCaptureFixture) -> None:
+def test_sweeper_completes_every_task(poison: Plant, caplog: pytest.LogCaptureFixture) -> None:
     poison()
     expected = plant_work_for_every_sweep()
     prunable = plant_job(state="succeeded", finished_at=LONG_AGO, attempt=1)
     execute("INSERT INTO belay_signals VALUES ('old', 'old', '1', %s)", LONG_AGO)
-    execute(
-        "INSERT INTO belay_rate VALUES ('old', 0, 1), ('old', 60, 1), ('old', 120, 1)"
-    )  # two may count for now
+    # A bucket's two newest windows are kept, because they may still count.
+    execute("INSERT INTO belay_rate VALUES ('old', 0, 1), ('old', 60, 1), ('old', 120, 1)")
     execute("INSERT INTO belay_x_nodes VALUES ('old', 'old', %s, %s, %s)", LONG_AGO, LONG_AGO, LONG_AGO)
     with caplog.at_level(logging.ERROR):
         sweeper().run_once()
         sweeper().run_once()
-    assert [message for message in caplog.messages if not message.endswith("the job is failed")] == []
-    found = dict(Job.objects.filter(pk__in=expected).values_list("pk", "state"))
-    assert found == expected
+    assert [message for message in caplog.messages if not message.endswith("its state is now failed.")] == []
+    states = dict(Job.objects.filter(pk__in=expected).values_list("pk", "state"))
+    assert states == expected
     assert not Job.objects.filter(pk=prunable).exists()
     assert not Signal.objects.filter(scope="old").exists()
     assert not RateWindow.objects.filter(bucket="old", window_start=0).exists()
     assert [node.node for node in storage_for_client().storage.list_nodes() if node.node == "old"] == []
 
 
-def test_a_row_that_runs_under_no_lease_is_taken_back() -> None:
-    """It is held by nobody: a live lease has an instant, and what ends a run clears lease and state together."""
+def test_running_job_without_a_lease_is_reclaimed() -> None:
+    """No worker can hold such a job, because a claim always sets ``lease_until``."""
     handle = client.get(plant_job(state="running", attempt=1, lease_until=None, leased_by=None))
     last = client.get(plant_job(state="running", attempt=20, lease_until=None, leased_by="n:1:1"))
     sweeper().run_once()
@@ -132,11 +128,9 @@ def test_a_row_that_runs_under_no_lease_is_taken_back() -> None:
     assert last.refresh().state == "failed"
 
 
-# -- schedules and queues at run time -----------------------------------------------------
-
-
+@pytest.mark.slow
 @each_poison
-def test_queues_and_schedules_are_listed_and_fired_beside_it(poison: Plant, belay_clock: SimClock) -> None:
+def test_other_queues_and_schedules_work(poison: Plant, belay_clock: SimClock) -> None:
     poison()
     queues.put("good", limit=3)
     schedules.put("good", "* * * * *", jobs.summarise, input={"batch_id": "x"})
@@ -149,35 +143,32 @@ def test_queues_and_schedules_are_listed_and_fired_beside_it(poison: Plant, bela
     assert Job.objects.filter(cron_name="good").exists()
 
 
-# -- reading: models, admin, commands -------------------------------------------------------
-
-
-def test_models_read_them_all(all_poisons: list[int]) -> None:
+def test_models_read_every_row(all_poisons: list[int]) -> None:
     for model in (Job, Step, Event, Signal, RateWindow, Queue, Cron):
         rows = list(model.objects.all())
         assert rows
         assert [str(row) for row in rows]
         assert len(list(model.objects.values())) == len(rows)
     for row in Job.objects.all():
-        assert row.decoded_result is not NotImplemented
         assert row.spent_usd >= 0
         assert row.handle.id == row.pk
-    for step in Step.objects.all():
-        assert step.decoded_value is not NotImplemented
+    assert {type(row.decoded_result) for row in Job.objects.all()} >= {Opaque, int}
+    assert {type(step.decoded_value) for step in Step.objects.all()} >= {Opaque, int}
     for field in ("ready_at", "inserted_at", "finished_at", "lease_until"):
         assert Job.objects.aggregate(first=Min(field), last=Max(field))["last"]
         assert list(Job.objects.dates(field, "year"))
         assert list(Job.objects.datetimes(field, "day"))
-    for narrowed in (Job.objects.ready(), Job.objects.scheduled(), Job.objects.incomplete()):  # type: ignore[attr-defined]
-        assert list(narrowed)
+    for queryset in (Job.objects.ready(), Job.objects.scheduled(), Job.objects.incomplete()):  # type: ignore[attr-defined]
+        assert list(queryset)
 
 
-def test_the_admin_shows_them_all(all_poisons: list[int], admin_client: Client) -> None:
+@pytest.mark.slow
+def test_admin_shows_every_row(all_poisons: list[int], admin_client: Client) -> None:
     assert b"Storage" in admin_client.get(reverse("admin:belay_overview")).content
     listing = reverse("admin:belay_job_changelist")
     for query in ("", "?p=2", "?o=1", "?state__exact=running", "?q=belay_testapp.echo", "?all="):
         assert admin_client.get(listing + query).status_code == 200, query
-    for job_id in all_poisons:
+    for job_id in (0, *all_poisons):
         for page in ("change", "tree"):
             assert admin_client.get(reverse(f"admin:belay_job_{page}", args=[job_id])).status_code == 200
     for workflow_id in Job.objects.exclude(workflow_id="").values_list("workflow_id", flat=True).distinct():
@@ -191,34 +182,33 @@ def test_the_admin_shows_them_all(all_poisons: list[int], admin_client: Client) 
             assert admin_client.get(page).status_code == 200
 
 
-def test_an_action_on_all_jobs_gets_past_them(all_poisons: list[int], admin_client: Client) -> None:
-    beside = client.get(plant_job())
+def test_admin_action_on_all_jobs_reaches_a_valid_job(all_poisons: list[int], admin_client: Client) -> None:
+    valid = client.get(plant_job())
     confirm(admin_client, "cancel", act(admin_client, "cancel", query=""))
-    assert beside.refresh().state == "cancelled"
+    assert valid.refresh().state == "cancelled"
 
 
-@pytest.mark.parametrize("poison", ["step beyond all cost", "step below all cost"], indirect=True)
-def test_the_overview_adds_up_whatever_steps_cost(poison: Plant, admin_client: Client) -> None:
+@pytest.mark.parametrize("poison", ["step costs overflow", "step costs underflow"], indirect=True)
+def test_overview_sums_costs_beyond_bigint(poison: Plant, admin_client: Client) -> None:
     poison()
     page = admin_client.get(reverse("admin:belay_overview")).content.decode()
     assert "Last hour" in page
     assert "9,223,372,036,854.78" in page
 
 
-def test_the_admin_shows_a_part_of_what_has_no_end(admin_client: Client) -> None:
-    """With as many errors, or names that a job waits for, as a row can hold, a page took minutes."""
+def test_admin_truncates_long_error_and_dependency_lists(admin_client: Client) -> None:
     errors = json.dumps([{"error": f"boom-{number}.", "attempt": number} for number in range(1_000)])
     failed = plant_job(state="failed", errors=errors, finished_at=timezone.now())
     page = admin_client.get(reverse("admin:belay_job_change", args=[failed])).content.decode()
     assert [f"boom-{number}." in page for number in (0, 1, 951, 952, 999)] == [True, False, False, True, True]
-    assert "Errors left out here: 951" in page
+    assert "Errors omitted: 951" in page
     plant_job(state="held", workflow_id="w", wf_name="a", wf_deps=[f"gone-{n}." for n in range(2_000)])
     page = admin_client.get(reverse("admin:belay_job_workflow"), {"id": "w"}).content.decode()
     assert ("gone-999." in page, "gone-1000." in page) == (True, False)
 
 
-def test_a_text_without_end_is_shown_in_part(admin_client: Client) -> None:
-    """A browser hung at the page of a job whose error another SDK had stored whole."""
+def test_admin_truncates_long_strings(admin_client: Client) -> None:
+    """Another SDK may store an error of any length, which could hang the browser."""
     text = "x" * 500_000
     errors = json.dumps([{"error": f"{text}\n{text}", "type": text, "traceback": text, "attempt": 1}])
     failed = plant_job(state="failed", errors=errors, finished_at=timezone.now())
@@ -232,32 +222,32 @@ def test_a_text_without_end_is_shown_in_part(admin_client: Client) -> None:
 
 
 @pytest.mark.parametrize("name", ["fetch", "$odd:note"])
-def test_a_page_unpacks_no_step_that_is_small_by_compression_alone(admin_client: Client, name: str) -> None:
-    """A hundred steps of five kilobytes held a hundred million terms: the page took minutes."""
+def test_job_page_does_not_expand_highly_compressed_steps(admin_client: Client, name: str) -> None:
+    """A few kilobytes can expand to a million terms, which would make the page very slow."""
     term = b"l" + (99_999).to_bytes(4, "big") + b"j" * 100_000
     packed = b"\x83P" + len(term).to_bytes(4, "big") + zlib.compress(term)
     page = reverse("admin:belay_job_change", args=[plant_step(name, packed)])
-    shown = admin_client.get(page).content.decode()
-    assert "[[], []" not in shown
-    [whole] = re.findall(r'href="([^"]*of=step[^"]*)"', shown)
-    assert admin_client.get(unescape(whole)).content.decode().count("[]") == 99_999
+    html = admin_client.get(page).content.decode()
+    assert "[[], []" not in html
+    [full_value_url] = re.findall(r'href="([^"]*of=step[^"]*)"', html)
+    assert admin_client.get(unescape(full_value_url)).content.decode().count("[]") == 99_999
 
 
 @pytest.mark.parametrize("view", [metrics, health])
-def test_monitors_have_an_answer(all_poisons: list[int], view: Callable[..., HttpResponse]) -> None:
+def test_monitoring_views_respond(all_poisons: list[int], view: Callable[..., HttpResponse]) -> None:
     request = RequestFactory().get("/", headers={"Authorization": "Bearer s3cret"})
     assert b"working" in view(request, token="s3cret").content
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("format_", ["text", "json", "jsonl"])
-def test_reporting_commands_show_them_all(all_poisons: list[int], format_: str) -> None:
+def test_reporting_commands_show_every_row(all_poisons: list[int], format_: str) -> None:
     reports = [
         ["belay_jobs", "list", "--limit", "1000"],
         ["belay_jobs", "list", "--state", "running"],
         ["belay_stats"],
         ["belay_queue", "list"],
         ["belay_cron", "list"],
-        ["belay_cron", "next", "odd-own"],
         ["belay_signal", "list", "odd"],
         ["belay_signal", "list", "job:99999999999999999999"],
         *(["belay_jobs", "show", str(job_id)] for job_id in all_poisons),
@@ -265,61 +255,93 @@ def test_reporting_commands_show_them_all(all_poisons: list[int], format_: str) 
     for arguments in reports:
         printed = command(*arguments, "--format", format_)
         assert "\x1b" not in printed
-        if format_ == "json" and "{" in printed:
+        if format_ == "json":
             json.loads(printed)
+    with pytest.raises(CommandError, match="Mars/Olympus"):
+        command("belay_cron", "next", "odd-own", "--format", format_)
 
 
+#: Each belay_jobs action, a state that it applies to, and lookups that match a job that it has changed.
 CHANGES = [
-    ["belay_jobs", "freeze"],
-    ["belay_jobs", "unfreeze"],
-    ["belay_jobs", "reschedule", "--at", "+1h"],
-    ["belay_jobs", "move", "--to-priority", "3"],
-    ["belay_jobs", "retry"],
-    ["belay_jobs", "cancel", "--tree"],
-    ["belay_jobs", "erase"],
+    (["freeze"], "ready", {"state": "paused"}),
+    (["unfreeze"], "paused", {"state": "ready"}),
+    (["reschedule", "--at", "2100-06-01"], "ready", {"ready_at__year": 2100}),
+    (["move", "--to-priority", "3"], "ready", {"priority": 3}),
+    (["retry"], "failed", {"state": "ready"}),
+    (["cancel", "--tree"], "ready", {"state": "cancelled"}),
+    (["erase"], "failed", {"input__value__isnull": True}),
 ]
+each_change = pytest.mark.parametrize(
+    ("action", "state", "changed"), CHANGES, ids=[change[0][0] for change in CHANGES]
+)
 
 
-@pytest.mark.parametrize("change", CHANGES, ids=lambda change: change[1])
-def test_changing_commands_answer_for_each(all_poisons: list[int], change: list[str]) -> None:
-    """By id, each has an answer of its own, and the good job beside them is changed with them."""
-    for job_id in all_poisons:
-        command(*change[:2], str(job_id), *change[2:], "--format", "json")
+@pytest.mark.slow
+@each_change
+def test_change_by_id_reports_every_job(
+    all_poisons: list[int], action: list[str], state: str, changed: dict[str, Any]
+) -> None:
+    valid = plant_job(state=state)
+    assert not Job.objects.filter(pk=valid, **changed).exists()
+    ids = [*all_poisons, valid]
+    results = json.loads(command("belay_jobs", *action, *map(str, ids), "--format", "json"))["jobs"]
+    assert [result["id"] for result in results] == ids
+    for result in results:
+        assert (result["what"] == "skipped") == bool(result["reason"]), result
+    assert results[-1]["what"] == "done"
+    assert Job.objects.filter(pk=valid, **changed).exists()
 
 
-@pytest.mark.parametrize("change", CHANGES, ids=lambda change: change[1])
-def test_changing_commands_by_filter_get_past_them(all_poisons: list[int], change: list[str]) -> None:
-    answers = json.loads(command(*change, "--since", "2000-01-01", "--format", "json"))["jobs"]
-    assert len(answers) >= 3
-    assert any(answer["what"] != "skipped" for answer in answers)
+@each_change
+def test_change_by_filter_reaches_a_valid_job(
+    all_poisons: list[int], action: list[str], state: str, changed: dict[str, Any]
+) -> None:
+    valid = plant_job(state=state)
+    results = json.loads(command("belay_jobs", *action, "--since", "2000-01-01", "--format", "json"))["jobs"]
+    assert len(results) > 3
+    assert Job.objects.filter(pk=valid, **changed).exists()
 
 
-def test_other_commands_answer_for_each(all_poisons: list[int]) -> None:
+@pytest.mark.slow
+def test_other_commands_handle_every_row(all_poisons: list[int]) -> None:
     for job_id in all_poisons:
         for arguments in (["belay_replay", str(job_id)], ["belay_steer", str(job_id), '"on"'],
                           ["belay_signal", "send", str(job_id), "go", "1"]):  # fmt: skip
-            command(*arguments)
+            with allow_rejection():
+                command(*arguments)
+    assert {signal.name for signal in client.signals(max(all_poisons))} == {"$steer", "go"}
     for name in Queue.objects.values_list("pk", flat=True):
         for action in ("pause", "resume", "delete"):
-            command("belay_queue", action, name)
+            with allow_rejection():
+                command("belay_queue", action, name)
+    assert not Queue.objects.exclude(pk="").exists()
     for name in Cron.objects.values_list("pk", flat=True):
         for action in ("next", "pause", "resume", "run", "delete"):
-            command("belay_cron", action, name)
+            with allow_rejection():
+                command("belay_cron", action, name)
+    assert not Cron.objects.exclude(pk="").exists()
     command("belay_sweeper")
 
 
 def command(*arguments: str) -> str:
-    """What a command prints; only ``CommandError`` or an exit code of its own may leave it."""
+    """Run a management command and return its output."""
     out = StringIO()
-    with suppress(CommandError, SystemExit):
-        call_command(*arguments, stdout=out)
+    call_command(*arguments, stdout=out)
     return out.getvalue()
 
 
-# -- handles -----------------------------------------------------------------------------------
+@contextmanager
+def allow_rejection() -> Iterator[None]:
+    """Ignore the errors with which a call or command rejects a row, but not a failed query."""
+    try:
+        yield
+    except (BelayError, CommandError, SystemExit) as error:
+        if isinstance(error, StorageError) or isinstance(error.__cause__, StorageError):
+            raise
 
 
-def test_handles_answer_for_each(all_poisons: list[int]) -> None:
+@pytest.mark.slow
+def test_handle_methods_handle_every_row(all_poisons: list[int]) -> None:
     calls: list[Callable[[Any], Any]] = [
         repr,
         lambda job: job.refresh(),
@@ -342,17 +364,17 @@ def test_handles_answer_for_each(all_poisons: list[int]) -> None:
         lambda job: job.retry(),
         lambda job: job.erase_payload(),
     ]
-    for job_id in all_poisons:
+    valid = plant_job()
+    for job_id in (0, *all_poisons, valid):
         for call in calls:
-            with suppress(BelayError):
+            with allow_rejection():
                 call(client.get(job_id))
+    assert Job.objects.values_list("state", "priority").get(pk=valid) == ("ready", 1)
 
 
-# -- real workers ----------------------------------------------------------------------------------
-
-
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
-def test_a_worker_works_through_all_of_them(
+def test_worker_finishes_valid_jobs_among_poison_rows(
     start_worker: StartWorker, request: pytest.FixtureRequest
 ) -> None:
     before = [jobs.echo.enqueue(number) for number in range(5)]
@@ -367,7 +389,6 @@ def test_a_worker_works_through_all_of_them(
         lambda: not Job.objects.filter(pk__in=[*good, *expected]).exclude(state="succeeded").exists(),
         what=lambda: worker.log[-3000:],
     )
-    assert "other parts go on" not in worker.log
-    # What is left over is parked, scheduled, or of a kind that nobody knows.
+    assert "The sweeper could not" not in worker.log
     worker.terminate()
     assert worker.wait() == 0, worker.log[-3000:]

@@ -1,4 +1,4 @@
-"""A row names a kind, and nothing else: whatever it says, only registered code runs and nothing is imported."""
+"""Stored data can only select a registered kind. It never causes an import or runs other code."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NAMES = [
     "__class__",
     "__init__.__globals__",
     "django_belay.registry.registry",
-    "tests.app.jobs.echo",  # the path of a job whose kind is another
+    "tests.app.jobs.echo",  # a registered job's import path, which is not its kind
     "belay_testapp.echo.function",
     "belay_testapp.echo\0",
     " belay_testapp.echo",
@@ -50,39 +50,40 @@ def _nothing_is_imported() -> Iterator[None]:
     assert MODULE not in sys.modules
 
 
-def in_rows(names: list[str]) -> list[str]:
-    return [name for name in names if "\0" not in name]  # PostgreSQL takes no such text
+def storable(names: list[str]) -> list[str]:
+    return [name for name in names if "\0" not in name]  # PostgreSQL text cannot contain NUL.
 
 
 @pytest.fixture
-def strangers() -> list[int]:
-    """A job of each name, alone, as a child, as a member of a workflow, with a call in everything else it may say."""
+def unregistered() -> list[int]:
+    """Jobs of each name, also as child jobs and workflow members, with code paths in their input and meta."""
     parent = plant_job(state="awaiting", await_scope="", await_name="$children")
     call = '{"value": 1, "__class__": "os.system", "py/object": "os.system", "on_failure": "os.system"}'
     return [
         plant_job(kind=name, input=call, meta=call, **columns)
-        for name in in_rows(NAMES)
+        for name in storable(NAMES)
         for columns in ({}, {"parent_id": parent}, {"workflow_id": "w", "wf_name": name}, {"max_attempts": 1})
     ]
 
 
-def test_a_job_of_no_registered_kind_never_runs(strangers: list[int]) -> None:
+@pytest.mark.usefixtures("belay_clock")  # In real time, snoozed jobs could become due again during drain().
+def test_unregistered_kind_never_runs(unregistered: list[int]) -> None:
     good = jobs.echo.enqueue("good")
     drain()
     assert good.result(timeout=0) == "good"
-    assert set(Job.objects.filter(pk__in=strangers).values_list("state", "attempt", "result")) == {
+    assert set(Job.objects.filter(pk__in=unregistered).values_list("state", "attempt", "result")) == {
         ("ready", 0, None)
     }
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_no_call_takes_a_name_for_code(name: str) -> None:
+def test_enqueue_rejects_unregistered_kinds(name: str) -> None:
     with pytest.raises(BelayError):
         client.enqueue_job(name, {}, foreign=False)
 
 
-def test_a_schedule_runs_no_other_code(belay_clock: SimClock) -> None:
-    for number, name in enumerate(in_rows(NAMES)):
+def test_schedule_of_an_unregistered_kind_runs_nothing(belay_clock: SimClock) -> None:
+    for number, name in enumerate(storable(NAMES)):
         execute(
             "INSERT INTO belay_crons (name, expression, worker, input, opts) VALUES (%s, '* * * * *', %s, '{}', %s)",
             f"c{number}", name, '{"on_failure": "os.system", "backoff": "os.system", "meta": {"x": 1}}',
@@ -95,8 +96,8 @@ def test_a_schedule_runs_no_other_code(belay_clock: SimClock) -> None:
     assert not Job.objects.exclude(attempt=0).exists()
 
 
-def test_a_journaled_step_makes_no_object() -> None:
-    """What pickles, YAML tags and Erlang's terms of functions and processes would be."""
+def test_recorded_step_is_not_deserialized_into_an_object() -> None:
+    """Covers pickles, YAML tags, and Erlang function and process terms."""
     import pickle
 
     class Evil:
@@ -116,12 +117,12 @@ def test_a_journaled_step_makes_no_object() -> None:
         assert row.decoded_result in (None, {"py/reduce": ["os.system"]})
 
 
-def test_the_error_of_a_task_imports_nothing() -> None:
-    """``exception_class`` is a name in the row's errors."""
+def test_task_error_class_is_not_imported() -> None:
+    """``exception_class`` resolves a path that comes from the job's stored errors."""
     from django_belay.tasks_backend._result import build_task_error
 
     for path in (f"{MODULE}.Reached", MODULE, "os.system", "sys.modules", "", ".", "no.such.Thing"):
-        with pytest.raises(ValueError, match="no exception"):
+        with pytest.raises(ValueError, match="is not an exception class in an imported module"):
             _ = build_task_error(path, "").exception_class
     assert build_task_error("ValueError", "").exception_class is ValueError
     assert build_task_error("django_belay.exceptions.UnknownKind", "").exception_class is UnknownKind

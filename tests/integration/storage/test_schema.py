@@ -1,4 +1,4 @@
-"""The belay_* tables: contract §1, §3; rules 1, 2."""
+"""Creating, upgrading and checking the belay_* tables (§1, §3)."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.pool import PoolSession
 from django_belay.testing.postgres import PostgresServer
 from soak.database import fresh_database
+from tests.integration.workers import eventually
 
 pytestmark = pytest.mark.postgres
 
@@ -23,7 +24,7 @@ Connection = psycopg.Connection[Any]
 
 @pytest.fixture
 def params(postgres_server: PostgresServer) -> Iterator[dict[str, str]]:
-    """An empty database."""
+    """The connection parameters of an empty database."""
     with fresh_database(postgres_server, "belay_schema") as database:
         yield database.parameters
 
@@ -41,8 +42,8 @@ def session(params: dict[str, str]) -> Iterator[PoolSession]:
     session.close()
 
 
-def make_wire(connection: Connection, version: int) -> None:
-    """The wire tables as an SDK of that migration leaves them, with a job in them."""
+def create_wire_tables(connection: Connection, version: int) -> None:
+    """Create only the wire contract's tables at ``version``, as another SDK would, and insert jobs."""
     scripts = files("django_belay.storage.postgres").joinpath("schema", "wire")
     for script in sorted(scripts.iterdir(), key=lambda entry: entry.name):
         if int(script.name[:4]) <= version:
@@ -53,8 +54,8 @@ def make_wire(connection: Connection, version: int) -> None:
     )
 
 
-def rows_of(connection: Connection) -> list[Any]:
-    """Every row with its physical place and writer: equal only if no row was touched."""
+def row_versions(connection: Connection) -> list[Any]:
+    """Return each job with its ``ctid`` and ``xmin``, which change whenever the row is written."""
     return connection.execute("SELECT j.ctid, j.xmin, j.* FROM belay_jobs AS j ORDER BY j.id").fetchall()
 
 
@@ -72,12 +73,7 @@ def catalog(connection: Connection) -> list[Any]:
     )
 
 
-# -- making
-
-
-def test_3_an_empty_database_gets_everything_and_a_second_run_does_nothing(
-    connection: Connection, session: PoolSession
-) -> None:
+def test_migrate_creates_the_schema_and_is_idempotent(connection: Connection, session: PoolSession) -> None:
     planned = schema.migrate(connection, plan=True)
     assert connection.execute("SELECT to_regclass('belay_meta')").fetchone() == (None,)
     assert schema.migrate(connection) == planned
@@ -90,9 +86,9 @@ def test_3_an_empty_database_gets_everything_and_a_second_run_does_nothing(
     ]
 
 
-def test_3_the_wire_indexes_have_their_normative_names_and_definitions(connection: Connection) -> None:
+def test_indexes_match_the_wire_contract(connection: Connection) -> None:
     schema.migrate(connection)
-    found = dict(
+    definitions = dict(
         connection.execute(
             "SELECT indexname, indexdef FROM pg_indexes WHERE tablename = 'belay_jobs'"
         ).fetchall()
@@ -109,19 +105,19 @@ def test_3_the_wire_indexes_have_their_normative_names_and_definitions(connectio
         ("belay_jobs_unique_incomplete_idx", "(unique_key) WHERE ((unique_key IS NOT NULL) AND (unique_mode = 'incomplete'::text) AND", True),
         ("belay_jobs_unique_window_idx", "(unique_key) WHERE ((unique_key IS NOT NULL) AND (unique_mode = ANY (ARRAY['window'::text, 'always'::text])))", True),
     ):  # fmt: skip
-        assert columns in found[name], found[name]
-        assert ("UNIQUE" in found[name]) == unique
+        assert columns in definitions[name], definitions[name]
+        assert ("UNIQUE" in definitions[name]) == unique
 
 
 @pytest.mark.parametrize("version", [1, 2, 3])
-def test_rule_2_a_database_of_the_elixir_sdk_is_adopted_without_touching_a_row(
+def test_elixir_database_is_adopted_without_rewriting_rows(
     connection: Connection, session: PoolSession, params: dict[str, str], version: int
 ) -> None:
-    make_wire(connection, version)
-    before = rows_of(connection)
-    done = schema.migrate(connection)
-    assert rows_of(connection) == before
-    assert sum(title.startswith("wire migration") for title in done) == 3 - version
+    create_wire_tables(connection, version)
+    before = row_versions(connection)
+    titles = schema.migrate(connection)
+    assert row_versions(connection) == before
+    assert sum(title.startswith("wire migration") for title in titles) == 3 - version
     schema.check(session)
     adopted = catalog(connection)
     connection.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
@@ -129,8 +125,8 @@ def test_rule_2_a_database_of_the_elixir_sdk_is_adopted_without_touching_a_row(
     assert catalog(connection) == adopted
 
 
-def test_rule_2_wire_tables_have_no_column_of_ours(connection: Connection) -> None:
-    make_wire(connection, 3)
+def test_migrate_adds_no_columns_to_wire_tables(connection: Connection) -> None:
+    create_wire_tables(connection, 3)
     columns = "SELECT table_name, column_name FROM information_schema.columns WHERE table_schema = 'public'"
     before = set(connection.execute(columns.encode()).fetchall())
     schema.migrate(connection)
@@ -139,62 +135,54 @@ def test_rule_2_wire_tables_have_no_column_of_ours(connection: Connection) -> No
     assert all(table.startswith("belay_x_") for table, _ in added)
 
 
-# -- versions
-
-
 @pytest.mark.parametrize("version", [4, 99])
-def test_rule_1_a_newer_migration_of_a_known_major_is_tolerated(
+def test_newer_schema_of_the_same_contract_is_accepted(
     connection: Connection, session: PoolSession, version: int
 ) -> None:
-    make_wire(connection, 3)
+    create_wire_tables(connection, 3)
     connection.execute("INSERT INTO belay_meta VALUES (%s, 1)", (version,))
-    connection.execute("ALTER TABLE belay_jobs ADD COLUMN of_tomorrow text")
+    connection.execute("ALTER TABLE belay_jobs ADD COLUMN future_column text")
     assert all(title.startswith(("own ", "storage ")) for title in schema.migrate(connection))
     schema.check(session)
 
 
-def test_rule_1_a_higher_major_is_refused_and_nothing_is_changed(
-    connection: Connection, session: PoolSession
-) -> None:
-    make_wire(connection, 3)
+def test_newer_contract_is_rejected_without_changes(connection: Connection, session: PoolSession) -> None:
+    create_wire_tables(connection, 3)
     connection.execute("INSERT INTO belay_meta VALUES (4, 2)")
     before = catalog(connection)
-    for refuse in (lambda: schema.migrate(connection), lambda: schema.check(session)):
-        with pytest.raises(ContractTooNew, match=r"speaks wire contract 2.* knows 1; upgrade django-belay"):
-            refuse()
+    for call in (lambda: schema.migrate(connection), lambda: schema.check(session)):
+        with pytest.raises(
+            ContractTooNew, match=r"contract version 2, .* only version 1\. Upgrade django-belay"
+        ):
+            call()
     assert catalog(connection) == before
 
 
-def test_1_a_database_without_tables_is_refused_with_what_to_do(session: PoolSession) -> None:
+def test_check_rejects_an_empty_database(session: PoolSession) -> None:
     with pytest.raises(
-        SchemaMissing, match=r"'belay_schema' has no belay_\* tables; run 'manage.py belay_migrate'"
+        SchemaMissing, match=r"'belay_schema' has no belay_\* tables\. Run 'manage.py belay_migrate'"
     ):
         schema.check(session)
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_1_an_older_migration_is_refused_with_found_and_needed(
-    connection: Connection, session: PoolSession, version: int
-) -> None:
-    make_wire(connection, version)
-    with pytest.raises(SchemaTooOld, match=rf"has schema migration {version}, at least 3 is needed; run"):
+def test_check_rejects_an_older_schema(connection: Connection, session: PoolSession, version: int) -> None:
+    create_wire_tables(connection, version)
+    with pytest.raises(
+        SchemaTooOld, match=rf"schema version {version}, but version 3 or later is required\. Run"
+    ):
         schema.check(session)
 
 
-def test_1_missing_tables_of_our_own_are_refused(connection: Connection, session: PoolSession) -> None:
-    make_wire(connection, 3)
-    with pytest.raises(SchemaTooOld, match=r"lacks this SDK's own tables or indexes"):
+def test_check_rejects_missing_extension_tables(connection: Connection, session: PoolSession) -> None:
+    create_wire_tables(connection, 3)
+    with pytest.raises(SchemaTooOld, match=r"is missing belay_x_\* tables or indexes"):
         schema.check(session)
 
 
-# -- indexes beside writers
-
-
-def test_rule_2_an_index_on_rows_is_built_beside_an_open_writer(
-    connection: Connection, params: dict[str, str]
-) -> None:
-    """A plain build would wait for the writer, and every later writer for the build."""
-    make_wire(connection, 3)
+def test_index_build_does_not_block_writes(connection: Connection, params: dict[str, str]) -> None:
+    """Without CONCURRENTLY, the build would wait for the open transaction and block later writes."""
+    create_wire_tables(connection, 3)
     failures: list[Exception] = []
     with psycopg.connect(**params) as writer, psycopg.connect(**params, autocommit=True) as later:
         writer.execute("INSERT INTO belay_jobs (kind, queue, inserted_at) VALUES ('k', 'q', '2030-01-01Z')")
@@ -210,15 +198,12 @@ def test_rule_2_an_index_on_rows_is_built_beside_an_open_writer(
 
 
 def wait_for_build(connection: Connection) -> None:
-    for _ in range(5000):
-        row = connection.execute(
-            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() "
-            "AND query LIKE '%CREATE INDEX%' AND state = 'active' AND wait_event_type = 'Lock' "
-            "AND pid <> pg_backend_pid()"
-        ).fetchone()
-        if row and row[0]:
-            return
-    raise AssertionError("no build waits for the writer")
+    query = (
+        "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() "
+        "AND query LIKE '%CREATE INDEX%' AND state = 'active' AND wait_event_type = 'Lock' "
+        "AND pid <> pg_backend_pid()"
+    )
+    eventually(lambda: connection.execute(query).fetchone(), what="a blocked index build")
 
 
 def migrate_into(params: dict[str, str], failures: list[Exception]) -> None:
@@ -229,19 +214,20 @@ def migrate_into(params: dict[str, str], failures: list[Exception]) -> None:
         failures.append(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pooled", [False, True], ids=["direct", "pooled"])
 @pytest.mark.parametrize("version", [0, 3], ids=["empty", "with rows"])
-def test_rule_2_migrations_at_the_same_time_do_not_disturb_each_other(
+def test_concurrent_migrations_succeed(
     connection: Connection,
     params: dict[str, str],
     version: int,
     pooled: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    if pooled:  # the lock is held beside each migration's own connection then
+    if pooled:  # Behind a pooler, a second connection holds the migration lock.
         monkeypatch.setattr(schema, "is_pooled", lambda connection: True)
     if version:
-        make_wire(connection, version)
+        create_wire_tables(connection, version)
     failures: list[Exception] = []
     threads = [threading.Thread(target=migrate_into, args=(params, failures)) for _ in range(4)]
     for thread in threads:
@@ -254,9 +240,7 @@ def test_rule_2_migrations_at_the_same_time_do_not_disturb_each_other(
 
 
 @pytest.mark.parametrize("rows", [True, False])
-def test_rule_2_an_invalid_index_is_dropped_and_built_again(
-    connection: Connection, session: PoolSession, rows: bool
-) -> None:
+def test_invalid_index_is_rebuilt(connection: Connection, session: PoolSession, rows: bool) -> None:
     schema.migrate(connection)
     if rows:
         connection.execute(
@@ -269,7 +253,7 @@ def test_rule_2_an_invalid_index_is_dropped_and_built_again(
     assert schema.migrate(connection) == []
 
 
-def test_rule_2_inside_a_transaction_an_empty_table_is_indexed_and_one_with_rows_refused(
+def test_only_empty_tables_are_indexed_inside_a_transaction(
     connection: Connection,
 ) -> None:
     with connection.transaction():
@@ -277,12 +261,15 @@ def test_rule_2_inside_a_transaction_an_empty_table_is_indexed_and_one_with_rows
     assert schema.migrate(connection) == []
     connection.execute("INSERT INTO belay_jobs (kind, queue, inserted_at) VALUES ('k', 'q', '2030-01-01Z')")
     connection.execute("DROP INDEX belay_x_jobs_ready_idx")
-    with pytest.raises(SchemaError, match="only be built outside a transaction"), connection.transaction():
+    with (
+        pytest.raises(SchemaError, match=r"Cannot build index .* inside a transaction"),
+        connection.transaction(),
+    ):
         schema.migrate(connection)
     assert schema.migrate(connection) == ["own index belay_x_jobs_ready_idx"]
 
 
-def test_the_migrations_lock_is_released(connection: Connection) -> None:
+def test_migration_lock_is_released(connection: Connection) -> None:
     schema.migrate(connection)
     assert count_locks(connection) == 0
 
@@ -293,27 +280,27 @@ def count_locks(connection: Connection) -> int:
     return int(row[0])
 
 
-def test_lesson_13_behind_a_pooler_no_lock_stays_with_a_session(
+def test_no_session_lock_is_taken_behind_a_pooler(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may be somebody else's by the next statement."""
+    """A pooler may give the session to another client between statements."""
     monkeypatch.setattr(schema, "is_pooled", lambda connection: True)
     taken: list[Any] = []
 
-    def applied(migrating: Connection, step: schema.Step) -> None:
+    def record_locks(migrating: Connection, step: schema.Step) -> None:
         taken.extend(
             migrating.execute(
                 "SELECT pid = pg_backend_pid() FROM pg_locks WHERE locktype = 'advisory' AND granted"
             )
         )
 
-    monkeypatch.setattr(schema, "_apply", applied)
+    monkeypatch.setattr(schema, "_apply", record_locks)
     schema.migrate(connection)
     assert set(taken) == {(False,)}
     assert count_locks(connection) == 0
 
 
-def test_vacuum_comes_often_enough(connection: Connection) -> None:
+def test_autovacuum_is_tuned_for_the_jobs_table(connection: Connection) -> None:
     schema.migrate(connection)
     row = connection.execute("SELECT reloptions FROM pg_class WHERE oid = 'belay_jobs'::regclass").fetchone()
     assert row is not None

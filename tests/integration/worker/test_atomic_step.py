@@ -1,4 +1,4 @@
-"""``ctx.step(…, atomic=True)``: the body's ORM work and the step commit together (rule 31)."""
+"""``ctx.step(..., atomic=True)`` commits the function's ORM writes together with the step."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ def create(name: str) -> str:
     return name
 
 
-def test_work_and_step_commit_together(bench: Workbench) -> None:
+def test_writes_and_step_commit_together(bench: Workbench) -> None:
     row = bench.run_once(lambda ctx: ctx.step("a", create, "x", atomic=True, cost=Cost(tokens=3)))
     assert (row.state, row.spent_tokens, groups()) == ("succeeded", 3, ["x"])
     assert [step.name for step in bench.storage.get_steps(row.id)] == ["a"]
 
 
-def test_an_error_of_the_body_rolls_both_back(bench: Workbench) -> None:
+def test_exception_rolls_back_writes_and_step(bench: Workbench) -> None:
     def body() -> None:
         create("x")
         raise ValueError("after the insert")
@@ -52,7 +52,7 @@ def test_an_error_of_the_body_rolls_both_back(bench: Workbench) -> None:
     assert (row.state, groups(), bench.storage.get_steps(row.id)) == ("ready", [], [])
 
 
-def test_a_step_that_another_run_journaled_rolls_the_body_back(bench: Workbench) -> None:
+def test_writes_roll_back_if_another_attempt_recorded_the_step(bench: Workbench) -> None:
     def body(ctx: JobContext) -> str:
         create("ours")
         step = NewStep(name="a", value=b'"theirs"')
@@ -63,7 +63,7 @@ def test_a_step_that_another_run_journaled_rolls_the_body_back(bench: Workbench)
     assert (row.state, row.result, groups()) == ("succeeded", b'"theirs"', [])
 
 
-def test_a_value_that_does_not_fit_rolls_the_body_back(bench: Workbench) -> None:
+def test_unserializable_value_rolls_back_writes(bench: Workbench) -> None:
     def body() -> Any:
         create("x")
         return object()
@@ -72,7 +72,7 @@ def test_a_value_that_does_not_fit_rolls_the_body_back(bench: Workbench) -> None
     assert groups() == []
 
 
-def test_inside_an_open_transaction_it_is_an_error(bench: Workbench) -> None:
+def test_atomic_step_is_rejected_inside_a_transaction(bench: Workbench) -> None:
     def job(ctx: JobContext) -> None:
         with transaction.atomic():
             ctx.step("a", create, "x", atomic=True)
@@ -82,7 +82,7 @@ def test_inside_an_open_transaction_it_is_an_error(bench: Workbench) -> None:
     assert "transaction" in row.errors[0]["error"]
 
 
-def test_the_lease_can_be_renewed_while_the_body_runs(bench: Workbench) -> None:
+def test_lease_can_be_renewed_during_the_step(bench: Workbench) -> None:
     """The job's row is locked only between the step's insert and the commit."""
     renewed: list[bool] = []
 
@@ -96,7 +96,7 @@ def test_the_lease_can_be_renewed_while_the_body_runs(bench: Workbench) -> None:
     assert renewed == [True]
 
 
-def test_a_cancel_during_the_body_stops_after_the_commit(bench: Workbench) -> None:
+def test_cancel_during_the_step_takes_effect_after_the_commit(bench: Workbench) -> None:
     def body(ctx: JobContext) -> None:
         create("x")
         bench.storage.request_cancel(ctx.id, reason="operator", now=bench.clock.now())
@@ -105,10 +105,10 @@ def test_a_cancel_during_the_body_stops_after_the_commit(bench: Workbench) -> No
     assert (row.state, groups()) == ("cancelled", ["x"])
 
 
-def test_an_ordinary_step_inside_a_transaction_is_warned_of_once(
+def test_non_atomic_step_inside_a_transaction_warns_once(
     bench: Workbench, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Its writes can be rolled back, and it stays journaled."""
+    """A rollback would undo the step's writes but leave the step recorded."""
 
     def job(ctx: JobContext) -> None:
         ctx.step("outside", create, "x")
@@ -118,5 +118,5 @@ def test_an_ordinary_step_inside_a_transaction_is_warned_of_once(
 
     bench.hook(find_transaction=signal_hooks().find_transaction)
     assert bench.run_once(job).state == "succeeded"
-    [said] = [record.getMessage() for record in caplog.records if "atomic() block" in record.getMessage()]
-    assert "the step 'a' inside its own atomic() block on the database 'default'" in said
+    [warning] = [record.getMessage() for record in caplog.records if "atomic() block" in record.getMessage()]
+    assert "step 'a' inside an atomic() block on database 'default'" in warning

@@ -1,4 +1,4 @@
-"""A real worker whose every slot is taken: what is due beside the jobs is done all the same."""
+"""A worker with no free slots still reclaims jobs and fires schedules."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from tests.integration.workers import Site, StartWorker, eventually
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_a_full_worker_takes_back_the_jobs_of_dead_ones(site: Site, start_worker: StartWorker) -> None:
-    """Were it a job that does so, it could wait behind those that it is to free."""
+def test_full_worker_reclaims_expired_leases(site: Site, start_worker: StartWorker) -> None:
     start_worker("--concurrency", "1")
     jobs.holds.enqueue(name="h")
     site.started("h")
@@ -30,12 +29,15 @@ def test_a_full_worker_takes_back_the_jobs_of_dead_ones(site: Site, start_worker
     assert site.lines("m") == []
 
 
-def test_a_full_worker_fires_its_schedules(site: Site, start_worker: StartWorker) -> None:
+def test_full_worker_fires_schedules(site: Site, start_worker: StartWorker) -> None:
     schedules.put("each minute", "* * * * *", jobs.marks, {"name": "m"})
-    start_worker("--concurrency", "1", CLOCK="tests.app.worker_jobs.LeapingClock", CRON_INTERVAL=0.1)
     jobs.holds.enqueue(name="h")
+    # The lease must outlast the clock's jump, or the slot would be freed.
+    start_worker(
+        "--concurrency", "1", CLOCK="tests.app.worker_jobs.LeapingClock", CRON_INTERVAL=0.1, LEASE_TTL=600
+    )
     site.started("h")
-    before = count(kind=jobs.marks.kind)  # a real minute may have begun meanwhile
+    before = count(kind=jobs.marks.kind)  # The schedule may already have fired in real time.
     (site.path / "leap").write_text("60")
     eventually(lambda: count(kind=jobs.marks.kind) > before)
     assert site.lines("m") == []

@@ -1,10 +1,10 @@
-"""Passwords and keys of a worker: what other users of the machine, the log and the reports see of them."""
+"""A worker keeps passwords and keys out of its command lines, its log and command output."""
 
 from __future__ import annotations
 
 import base64
+from contextlib import suppress
 from io import StringIO
-from pathlib import Path
 
 import psutil
 import pytest
@@ -18,33 +18,37 @@ from tests.integration.workers import Site, StartWorker, eventually
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
 
 PASSWORD = "hunter2-of-the-database"
-LISTENING = "hunter2-of-the-listener"
+LISTEN_PASSWORD = "hunter2-of-the-listener"
 
 
-def test_no_secret_leaves_a_worker(site: Site, start_worker: StartWorker) -> None:
-    """At DEBUG, with a database that refuses the listener, an isolated job and one that fails."""
+def test_worker_does_not_leak_secrets(site: Site, start_worker: StartWorker, closed_port: int) -> None:
+    """Covers DEBUG logging, a failed LISTEN connection, an isolated job and a failed job."""
     database = {**connections["default"].settings_dict, "PASSWORD": PASSWORD}
-    dsn = f"postgresql://shop:{LISTENING}@127.0.0.1:1/shop"
-    isolated = isolated_jobs.alone.enqueue(name="a")
-    failing = worker_jobs.tells_settings.enqueue()
+    dsn = f"postgresql://shop:{LISTEN_PASSWORD}@127.0.0.1:{closed_port}/shop"
+    isolated = isolated_jobs.runs_isolated.enqueue(name="a")
+    failing = worker_jobs.leaks_settings.enqueue()
     held = worker_jobs.holds.enqueue(name="h")
     worker = start_worker(database=database, STORAGE={"OPTIONS": {"listen_dsn": dsn}})
     site.started("h")
     eventually(lambda: get_row(isolated.id).state == "succeeded", what=lambda: worker.log)
     eventually(lambda: get_row(failing.id).state == "failed", what=lambda: worker.log)
-    worker.await_log("LISTEN connection lost or refused")
+    worker.await_log("The LISTEN connection is unavailable")
 
-    family = [
+    processes = [
         psutil.Process(worker.process.pid),
         *psutil.Process(worker.process.pid).children(recursive=True),
     ]
-    assert len(family) >= 3  # the worker, its child, the server of isolated jobs
-    seen = "".join(Path(f"/proc/{one.pid}/cmdline").read_text() for one in family)
+    assert len(processes) >= 3  # the supervisor, a worker process and the fork server
+    command_lines = ""
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):  # The isolated job's process may be exiting.
+            command_lines += " ".join(process.cmdline())
+    assert "belay_worker" in command_lines
     out = StringIO()
     for report in (["belay_stats"], ["belay_jobs", "show", str(failing.id)]):
         call_command(*report, "--format", "json", stdout=out)
-    told = {"command lines": seen, "log": worker.log, "reports": out.getvalue()}
-    for secret in (PASSWORD, LISTENING, str(bytes(32)), base64.b64encode(bytes(32)).decode()):
-        assert [place for place, text in told.items() if secret in text] == []
+    outputs = {"command lines": command_lines, "log": worker.log, "reports": out.getvalue()}
+    for secret in (PASSWORD, LISTEN_PASSWORD, str(bytes(32)), base64.b64encode(bytes(32)).decode()):
+        assert [source for source, text in outputs.items() if secret in text] == []
     site.release("h")
     eventually(lambda: get_row(held.id).state == "succeeded")

@@ -1,7 +1,7 @@
-"""No wake-up is lost (§7, §8.1, §11; rules 10, 19, 23): jobs that park and park again beside their senders.
+"""No wake-up is lost when signals race with jobs that are parking (§7, §8.1, §11).
 
-Senders are clients on Django connections of their own, some in REPEATABLE READ transactions whose
-snapshots are older than the parks. The sweeper is off: what is stuck at the end stays stuck.
+Each sender has its own Django connection. Some use REPEATABLE READ, so their snapshots can predate a park.
+No sweeper runs, so a job that misses its wake-up stays parked.
 """
 
 from __future__ import annotations
@@ -30,62 +30,65 @@ from django_belay.exceptions import Contended
 from django_belay.models import Job
 from django_belay.registry import JobDefinition, Registry
 from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand, Storage
+from tests.integration.workers import eventually
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
 
 JOBS = 90
-WAITS = 4  # of each job and in each kind of scope: a thousand sends against parks and parks again
+WAITS = 4  # per job
 WORKERS = 4
 CALLERS = ("autocommit", "read committed", "repeatable read", "repeatable read")
-LIMIT_S = 120.0
+TIMEOUT_S = 120.0
 
 
 def gathers(ctx: JobContext, scope: str | None) -> list[Any]:
-    """Waits for its signals one after the other; each may be there already, or come while it parks."""
+    """Wait for each signal in turn. A signal may arrive before, while or after the job parks."""
     return [ctx.wait_signal(f"go{number}", scope=scope) for number in range(WAITS)]
 
 
 class Workers:
-    """Claim loops with acks in groups and no sweeper."""
+    """Minimal claim loops that ack in groups and do not sweep."""
 
     def __init__(self, storage: Storage) -> None:
         codec = InputCodec.for_function(gathers)
         registry = Registry()
         registry.register(JobDefinition(kind="gathers", function=gathers, codec=codec))
         self.services = Services(storage=storage, clock=SystemClock(), registry=registry)
-        self.is_over = threading.Event()
+        self.stop = threading.Event()
         self._rounds = itertools.count(1)
 
     def work(self, seed: int) -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         runner = Runner(self.services)
         storage, clock = self.services.storage, self.services.clock
-        while not self.is_over.is_set():
+        while not self.stop.is_set():
             now = clock.now()
             round_ = ClaimRound(
                 leased_by=f"w{seed}:1:{next(self._rounds)}", lease_until=now + self.services.options.lease_ttl
             )
-            demand = Demand(queue="default", take=chance.randint(1, 12))
+            demand = Demand(queue="default", take=rng.randint(1, 12))
             claimed = storage.claim(round_, demands=[demand], now=now).jobs
             prepared = [runner.prepare(job, claimed_at=now) for job in claimed]
-            acks = [runner.execute(one) if isinstance(one, Run) else one for one in prepared]
+            acks = [runner.execute(item) if isinstance(item, Run) else item for item in prepared]
             self._send([ack for ack in acks if ack is not None])
 
     def _send(self, acks: list[Ack]) -> None:
-        """Send ends until all are written, as a worker does: a row may be locked for a moment."""
+        """Send acks, retrying those whose rows are locked, as a worker does."""
         while acks:
             try:
                 self.services.storage.ack_group(acks, now=self.services.clock.now())
                 return
             except AckGroupError as error:
-                others = [one for one in error.failures.values() if not isinstance(one, Contended)]
+                others = [
+                    failure for failure in error.failures.values() if not isinstance(failure, Contended)
+                ]
                 if others:
                     raise others[0] from error
                 acks = [acks[index] for index in error.failures]
 
 
-class Crew:
-    """Threads that start together; the first error of one is the test's."""
+class ThreadGroup:
+    """Starts threads and collects their exceptions."""
 
     def __init__(self) -> None:
         self.errors: list[BaseException] = []
@@ -113,13 +116,13 @@ def workers() -> Iterator[Workers]:
     storage.close()
 
 
-def add_jobs(storage: Storage, kind_of_scope: str) -> list[tuple[int, str]]:
-    """Jobs and the scope each is signalled in."""
-    workflow = kind_of_scope == "workflow"
+def add_jobs(storage: Storage, scope_type: str) -> list[tuple[int, str]]:
+    """Insert the jobs, and return each job's ID and signal scope."""
+    workflow = scope_type == "workflow"
     new = [
         NewJob(
             kind="gathers",
-            input={"scope": f"orders:{number}" if kind_of_scope == "custom" else None},
+            input={"scope": f"orders:{number}" if scope_type == "custom" else None},
             workflow_id=f"w{number}" if workflow else None,
             wf_name="only" if workflow else None,
         )
@@ -128,7 +131,7 @@ def add_jobs(storage: Storage, kind_of_scope: str) -> list[tuple[int, str]]:
     ids = [inserted.job_id for inserted in storage.insert_jobs(new, now=SystemClock().now())]
     scopes = {"job": "job:{id}", "workflow": "wf:w{number}", "custom": "orders:{number}"}
     return [
-        (job_id, scopes[kind_of_scope].format(id=job_id, number=number)) for number, job_id in enumerate(ids)
+        (job_id, scopes[scope_type].format(id=job_id, number=number)) for number, job_id in enumerate(ids)
     ]
 
 
@@ -141,65 +144,62 @@ def send(plan: list[tuple[str, str]], caller: str) -> None:
             if caller == "repeatable read":
                 with connection.cursor() as cursor:
                     cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-            Job.objects.exists()  # the snapshot is taken: parks that come now are not in it
+            Job.objects.exists()  # Take the snapshot, which will not include later parks.
             client.signal(scope, name, name)
 
 
-@pytest.mark.parametrize("kind_of_scope", ["job", "workflow", "custom"])
-def test_7_no_job_sleeps_on_through_a_thousand_interleavings(workers: Workers, kind_of_scope: str) -> None:
-    seed = 20_260 + len(kind_of_scope)
+@pytest.mark.parametrize("scope_type", ["job", "workflow", "custom"])
+def test_concurrent_signals_wake_every_job(workers: Workers, scope_type: str) -> None:
+    seed = 20_260 + len(scope_type)
     print(f"seed {seed}")
-    chance = random.Random(seed)
-    jobs = add_jobs(workers.services.storage, kind_of_scope)
+    rng = random.Random(seed)
+    jobs = add_jobs(workers.services.storage, scope_type)
     plan = [(scope, f"go{number}") for number in range(WAITS) for _, scope in jobs]
-    # Mostly in the order of the waits, so that sends meet parks, but not quite.
-    plan.sort(key=lambda one: int(one[1][2:]) * JOBS + chance.randint(-2 * JOBS, 2 * JOBS))
+    # Send in roughly the order of the waits, so that signals race with parks.
+    plan.sort(key=lambda item: int(item[1][2:]) * JOBS + rng.randint(-2 * JOBS, 2 * JOBS))
 
-    crew = Crew()
+    group = ThreadGroup()
     for number in range(WORKERS):
-        crew.start(workers.work, number)
+        group.start(workers.work, number)
     senders = [
-        crew.start(send, plan[number :: len(CALLERS)], caller) for number, caller in enumerate(CALLERS)
+        group.start(send, plan[number :: len(CALLERS)], caller) for number, caller in enumerate(CALLERS)
     ]
     for sender in senders:
-        sender.join(LIMIT_S)
-    await_quiet(crew)
-    workers.is_over.set()
-    for thread in crew.threads:
+        sender.join(TIMEOUT_S)
+    wait_until_idle(group)
+    workers.stop.set()
+    for thread in group.threads:
         thread.join(30)
 
-    assert crew.errors == []
+    assert group.errors == []
     stuck = Job.objects.exclude(state="succeeded").values_list("id", "state", "await_name", "errors")
     assert list(stuck) == []
     assert Job.objects.filter(attempt=1).count() == JOBS
 
 
-def await_quiet(crew: Crew) -> None:
-    """Until every job has ended, or nothing has moved for long enough."""
-    deadline = time.monotonic() + LIMIT_S
-    while time.monotonic() < deadline and not crew.errors:
-        if not Job.objects.exclude(state__in=("succeeded", "failed")).exists():
-            return
+def wait_until_idle(group: ThreadGroup) -> None:
+    """Wait until no job is ready or running, or a thread has failed."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline and not group.errors:
         if not Job.objects.filter(state__in=("ready", "running")).exists():
-            return  # only parked ones are left, and every signal was sent: they are stuck
-        time.sleep(0.05)  # polls the workers' rows: there is nothing to be woken by
+            return
+        time.sleep(0.05)
 
 
-def test_the_sweeper_is_what_these_tests_do_without(workers: Workers) -> None:
-    """A wake that a sender owes is seen as stuck here: the tests above could fail."""
+def test_lost_wakeup_leaves_the_job_parked(workers: Workers) -> None:
+    """Nothing in this setup repairs a lost wake-up, so the test above would detect one."""
     [(_, scope)] = add_jobs(workers.services.storage, "job")[:1]
-    crew = Crew()
-    crew.start(workers.work, 1)
+    group = ThreadGroup()
+    group.start(workers.work, 1)
     with psycopg.connect(**connection.get_connection_params()) as other:
-        # A foreign writer's signal without its wake, for jobs that have parked.
-        while Job.objects.exclude(state="awaiting").exists():
-            time.sleep(0.02)  # polls the workers' rows: there is nothing to be woken by
+        eventually(lambda: not Job.objects.exclude(state="awaiting").exists())
+        # Store a signal without waking its job.
         other.execute(
             "INSERT INTO belay_signals (scope, name, payload, inserted_at) VALUES (%s, 'go0', '1', now())",
             [scope],
         )
-    await_quiet(crew)
-    workers.is_over.set()
-    crew.threads[0].join(30)
-    assert crew.errors == []
+    wait_until_idle(group)
+    workers.stop.set()
+    group.threads[0].join(30)
+    assert group.errors == []
     assert Job.objects.filter(state="awaiting").count() == JOBS
