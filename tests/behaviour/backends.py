@@ -21,7 +21,7 @@ from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.comparison import Side, World
+from tests.behaviour.comparison import Backend, World
 from tests.behaviour.recovering import RecoveringStore
 
 #: Larger than any number in a payload, so that job IDs can be recognized inside strings.
@@ -76,15 +76,18 @@ class Worlds:
         self._reset_database()
         postgres: Storage = PostgresStore(self._session, poke=PokePolicy(mode="off"))
         journal = self._create_and_open_journal(clock)
-        sides = [Side("postgres", postgres, lambda: postgres), Side("journal", journal, lambda: journal)]
+        backends = [
+            Backend("postgres", postgres, lambda: postgres),
+            Backend("journal", journal, lambda: journal),
+        ]
         if self._recovering:
             path = self._create_journal()
             recovering = RecoveringStore(lambda: self._open(path, clock))
             self._stores.append(recovering)
-            sides.append(Side("recovering", recovering, lambda: recovering.owner))
-        return World(sides, clock)
+            backends.append(Backend("recovering", recovering, lambda: recovering.owner))
+        return World(backends, clock)
 
-    def end(self, world: World) -> None:
+    def end(self, comparison: World) -> None:
         """Close the journals and delete their files."""
         while self._stores:
             self._stores.pop().close()

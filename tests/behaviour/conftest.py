@@ -23,7 +23,7 @@ from django_belay.storage.journal.files.journal import JournalOptions, open_jour
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.store.store import JournalStore
-from django_belay.storage.postgres import schema
+from django_belay.storage.postgres import claims, grouping, schema
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
@@ -144,6 +144,8 @@ def behaviour_params(postgres_server: PostgresServer) -> Iterator[dict[str, str]
     with fresh_database(postgres_server, "belay_behaviour") as database:
         with psycopg.connect(database.dsn, autocommit=True) as connection:
             schema.migrate(connection)
+            # Tests use smaller numbers as the IDs of jobs that do not exist.
+            connection.execute("ALTER SEQUENCE belay_jobs_id_seq RESTART 10000000")
         yield database.parameters
 
 
@@ -202,3 +204,43 @@ def make_postgres_store(
 @pytest.fixture
 def postgres_store(make_postgres_store: Callable[..., PostgresStore]) -> PostgresStore:
     return make_postgres_store()
+
+
+@pytest.fixture
+def short_lock_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Speed up tests that wait for a lock timeout."""
+    monkeypatch.setattr(grouping, "MAX_WAIT_MS", 50)
+    monkeypatch.setattr(claims, "MAX_WAIT_MS", 50)
+
+
+@pytest.fixture
+def long_lock_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Prevent lock timeouts caused by a slow machine."""
+    monkeypatch.setattr(grouping, "MAX_WAIT_MS", 20_000)
+    monkeypatch.setattr(claims, "MAX_WAIT_MS", 20_000)
+
+
+@pytest.fixture
+def retry_delays(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """A list with one entry for each transaction that was retried, for example after a deadlock."""
+    delays: list[float] = []
+    monkeypatch.setattr(PoolSession, "pause", lambda _, seconds: delays.append(seconds))
+    return delays
+
+
+@pytest.fixture
+def read_notifications(connection: psycopg.Connection[Any]) -> Callable[[], list[str]]:
+    """A function that returns the payloads of the notifications sent since its previous call."""
+    payloads: list[str] = []
+    connection.add_notify_handler(lambda notification: payloads.append(notification.payload))
+    connection.execute("LISTEN belay_belay_behaviour")
+
+    def read() -> list[str]:
+        # Notifications arrive in commit order, so this marker arrives after all earlier ones.
+        connection.execute("NOTIFY belay_belay_behaviour, 'marker'")
+        *received, marker = payloads
+        assert marker == "marker"
+        payloads.clear()
+        return received
+
+    return read

@@ -1,6 +1,7 @@
-"""Operations on PostgreSQL side by side, stopped before each statement and let go in every order.
+"""Run PostgreSQL operations concurrently while controlling the order of their statements.
 
-Nothing sleeps: an operation stands before a statement, has ended, or waits for a lock, which the server tells.
+The order does not depend on timing. The next statement starts only when every thread is paused, finished, or
+waiting for a lock according to ``pg_locks``.
 """
 
 from __future__ import annotations
@@ -18,43 +19,43 @@ from django_belay.storage.postgres.session import Params, Rows, Session, Transac
 from django_belay.storage.postgres.store import PostgresStore
 
 Operation: TypeAlias = Callable[[Storage], object]
-Choose: TypeAlias = Callable[[int], int]  # of so many, which
+Choose: TypeAlias = Callable[[int], int]  # Takes the number of options and returns an index.
 
 T = TypeVar("T")
 
-BLOCKED = "SELECT count(DISTINCT pid) FROM pg_locks WHERE NOT granted"
-LOOK_S = 0.001  # between two looks at the server's locks, while an operation may still arrive
+COUNT_BLOCKED_SQL = "SELECT count(DISTINCT pid) FROM pg_locks WHERE NOT granted"
+POLL_INTERVAL_S = 0.001
 
-# In a scene they read or write what nobody else does, or rows that are locked already: others may as well
-# come before the next statement.
-PASSED = frozenset(
+# Threads do not pause before these statements. In the scenarios, they touch only unshared or already locked
+# rows, so their order cannot affect the result.
+NO_PAUSE = frozenset(
     {
-        "apply_changes", "deliver_signals", "send_notifications", "find_current_leases", "find_leaseless", "find_wait_records",
-        "get_steps", "get_run_status", "find_step", "put_step", "child_outcomes",
+        "apply_changes", "deliver_signals", "send_notifications", "find_current_leases", "find_leaseless",
+        "find_wait_records", "get_steps", "get_run_status", "find_step", "put_step", "child_outcomes",
     }
 )  # fmt: skip
-COMMIT, AGAIN = "commit", "another try"
-DEADLOCK = "all wait for each other"
+COMMIT, RETRY = "commit", "retry"
+DEADLOCK = "deadlock"
 
 
 class Actor:
-    """Operations, one after the other, in a thread of their own."""
+    """A thread that runs a sequence of operations and pauses before each statement."""
 
     def __init__(
         self,
         name: str,
         operations: Sequence[Operation],
-        moved: threading.Condition,
-        passed: Collection[str] = PASSED,
+        condition: threading.Condition,
+        no_pause: Collection[str] = NO_PAUSE,
     ) -> None:
         self.name = name
-        self.before: str | None = None  # the statement that it stands before
-        self.is_over = False
+        self.next_statement: str | None = None  # Set only while the actor is paused.
+        self.is_finished = False
         self.error: BaseException | None = None
         self._operations = operations
-        self._moved = moved
-        self._passed = passed
-        self._is_free = False
+        self._condition = condition
+        self._no_pause = no_pause
+        self._pausing_disabled = False
 
     def start(self, store: Storage) -> threading.Thread:
         def act() -> None:
@@ -63,62 +64,62 @@ class Actor:
                     operation(store)
             except BaseException as error:
                 self.error = error
-            with self._moved:
-                self.is_over = True
-                self._moved.notify_all()
+            with self._condition:
+                self.is_finished = True
+                self._condition.notify_all()
 
         thread = threading.Thread(target=act, name=self.name)
         thread.start()
         return thread
 
-    def stop_before(self, statement: str) -> None:
-        if statement in self._passed or self._is_free:
+    def pause_before(self, statement: str) -> None:
+        if statement in self._no_pause or self._pausing_disabled:
             return
-        with self._moved:
-            self.before = statement
-            self._moved.notify_all()
-            self._moved.wait_for(lambda: self.before is None)
+        with self._condition:
+            self.next_statement = statement
+            self._condition.notify_all()
+            self._condition.wait_for(lambda: self.next_statement is None)
 
-    def go(self) -> None:
-        with self._moved:
-            self.before = None
-            self._moved.notify_all()
+    def resume(self) -> None:
+        with self._condition:
+            self.next_statement = None
+            self._condition.notify_all()
 
-    def free(self) -> None:
-        """Stop it no more: it ends, and gives back what it holds."""
-        self._is_free = True
-        self.go()
+    def stop_pausing(self) -> None:
+        """Let the actor run to completion, so that it releases its locks."""
+        self._pausing_disabled = True
+        self.resume()
 
     @property
-    def is_moving(self) -> bool:
-        return self.before is None and not self.is_over
+    def is_active(self) -> bool:
+        return self.next_statement is None and not self.is_finished
 
 
 @dataclass(frozen=True, slots=True)
 class SteppedTransaction:
-    """A transaction that stops before each statement; those in ``without`` are left out."""
+    """A transaction that pauses before each statement and omits the statements in ``skip``."""
 
     transaction: Transaction
     actor: Actor
-    without: Collection[str]
+    skip: Collection[str]
 
     def run(self, name: str, params: Params | None = None) -> Rows:
-        if name in self.without:
+        if name in self.skip:
             return []
-        self.actor.stop_before(name)
+        self.actor.pause_before(name)
         return self.transaction.run(name, params)
 
 
 @dataclass(frozen=True, slots=True)
 class SteppedSession:
-    """What an actor's storage runs on."""
+    """A session that pauses its actor before each statement, commit and retry."""
 
     session: Session
     actor: Actor
-    without: Collection[str]
+    skip: Collection[str]
 
     def run(self, name: str, params: Params | None = None) -> Rows:
-        self.actor.stop_before(name)
+        self.actor.pause_before(name)
         return self.session.run(name, params)
 
     def run_together(self, names: Sequence[str], params: Params) -> list[Rows]:
@@ -127,89 +128,92 @@ class SteppedSession:
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
         with self.session.transaction() as transaction:
-            yield SteppedTransaction(transaction, self.actor, self.without)
-            self.actor.stop_before(COMMIT)
+            yield SteppedTransaction(transaction, self.actor, self.skip)
+            self.actor.pause_before(COMMIT)
 
     def is_joined(self) -> bool:
         return False
 
     def pause(self, seconds: float) -> None:
-        self.actor.stop_before(AGAIN)
+        self.actor.pause_before(RETRY)
 
     def close(self) -> None:
         pass
 
 
 @dataclass(slots=True)
-class Stage:
-    """Where operations are played on one store, in an order that somebody chooses.
+class Interleaver:
+    """A scheduler that runs concurrent operations one statement at a time.
 
-    Statements in ``without`` are left out, before those in ``passed`` nobody stops.
+    Attributes:
+        skip: Statements to omit, in order to simulate a bug.
+        no_pause: Statements that run without a pause.
+        trace: The statement order of the latest run.
     """
 
     store: PostgresStore
     connection: psycopg.Connection[Any]
-    without: Collection[str] = ()
-    passed: Collection[str] = PASSED
-    lines: list[str] = field(default_factory=list)
+    skip: Collection[str] = ()
+    no_pause: Collection[str] = NO_PAUSE
+    trace: list[str] = field(default_factory=list)
 
-    def play(self, cast: Mapping[str, Sequence[Operation]], choose: Choose) -> None:
-        """Let the operations go, a statement at a time; ``lines`` says in which order."""
-        self.lines = []
-        moved = threading.Condition()
-        actors = [Actor(name, operations, moved, self.passed) for name, operations in cast.items()]
+    def run(self, scripts: Mapping[str, Sequence[Operation]], choose: Choose) -> None:
+        """Run each actor's operations, calling ``choose`` to select the actor that continues next."""
+        self.trace = []
+        condition = threading.Condition()
+        actors = [Actor(name, operations, condition, self.no_pause) for name, operations in scripts.items()]
         threads = [
-            actor.start(PostgresStore(SteppedSession(self.store.session, actor, self.without)))
+            actor.start(PostgresStore(SteppedSession(self.store.session, actor, self.skip)))
             for actor in actors
         ]
         try:
-            self._direct(actors, moved, choose)
+            self._schedule(actors, condition, choose)
         finally:
             for actor in actors:
-                actor.free()
+                actor.stop_pausing()
             for thread in threads:
                 thread.join()
         for actor in actors:
             if actor.error is not None:
                 raise actor.error
 
-    def _direct(self, actors: Sequence[Actor], moved: threading.Condition, choose: Choose) -> None:
+    def _schedule(self, actors: Sequence[Actor], condition: threading.Condition, choose: Choose) -> None:
         last: Actor | None = None
-        while ready := self._await_rest(actors, moved):
-            # Who tries again does so after another has moved, or for ever.
-            ready = [one for one in ready if one is not last or one.before != AGAIN] or ready
+        while ready := self._wait_for_actors(actors, condition):
+            # Let another actor continue before a retry, or the retry would hit the same conflict.
+            ready = [actor for actor in ready if actor is not last or actor.next_statement != RETRY] or ready
             last = ready[choose(len(ready))]
-            self.lines.append(f"{last.name}: {last.before}")
-            last.go()
+            self.trace.append(f"{last.name}: {last.next_statement}")
+            last.resume()
 
-    def _await_rest(self, actors: Sequence[Actor], moved: threading.Condition) -> list[Actor]:
-        """Who can go on, once nobody moves any more."""
+    def _wait_for_actors(self, actors: Sequence[Actor], condition: threading.Condition) -> list[Actor]:
+        """Wait until every actor is paused, finished or blocked, and return the paused actors."""
         while True:
-            with moved:
-                moved.wait_for(lambda: not any(actor.is_moving for actor in actors), LOOK_S)
-                moving = [actor for actor in actors if actor.is_moving]
-            if not moving or self.connection.execute(BLOCKED).fetchone() == (len(moving),):
-                ready = [actor for actor in actors if actor.before is not None]
-                if ready or not moving:
+            with condition:
+                condition.wait_for(lambda: not any(actor.is_active for actor in actors), POLL_INTERVAL_S)
+                active = [actor for actor in actors if actor.is_active]
+            if not active or self.connection.execute(COUNT_BLOCKED_SQL).fetchone() == (len(active),):
+                ready = [actor for actor in actors if actor.next_statement is not None]
+                if ready or not active:
                     return ready
-                if self.lines[-1:] != [DEADLOCK]:  # the server ends it after a second
-                    self.lines.append(DEADLOCK)
+                if self.trace[-1:] != [DEADLOCK]:  # PostgreSQL aborts one transaction after a second.
+                    self.trace.append(DEADLOCK)
 
 
-def every_order(play: Callable[[Choose], T]) -> Iterator[T]:
-    """Play again and again, each time with other choices, until there are no others; what comes of each."""
+def every_order(run: Callable[[Choose], T]) -> Iterator[T]:
+    """Call ``run`` once for every possible sequence of choices and yield its results."""
     path: list[int] = []
     while True:
-        taken: list[tuple[int, int]] = []
+        choices: list[tuple[int, int]] = []
 
-        def choose(options: int, path: list[int] = path, taken: list[tuple[int, int]] = taken) -> int:
-            choice = path[len(taken)] if len(taken) < len(path) else 0
-            taken.append((choice, options))
+        def choose(options: int, path: list[int] = path, choices: list[tuple[int, int]] = choices) -> int:
+            choice = path[len(choices)] if len(choices) < len(path) else 0
+            choices.append((choice, options))
             return choice
 
-        yield play(choose)
-        while taken and taken[-1][0] + 1 == taken[-1][1]:
-            taken.pop()
-        if not taken:
+        yield run(choose)
+        while choices and choices[-1][0] + 1 == choices[-1][1]:
+            choices.pop()
+        if not choices:
             return
-        path = [*(choice for choice, _ in taken[:-1]), taken[-1][0] + 1]
+        path = [*(choice for choice, _ in choices[:-1]), choices[-1][0] + 1]

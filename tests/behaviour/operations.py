@@ -1,4 +1,4 @@
-"""Short forms for tests that drive jobs through a storage."""
+"""Shortcuts for inserting, claiming and acking jobs in storage tests."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _rounds = itertools.count(1)
 
 
 def add(store: Storage, clock: SimClock, count: int = 1, **fields: Any) -> list[int]:
-    """Insert equal jobs; their ids."""
+    """Insert ``count`` identical jobs and return their IDs."""
     jobs = [NewJob(**{"kind": "k", **fields}) for _ in range(count)]
     return [inserted.job_id for inserted in store.insert_jobs(jobs, now=clock.now())]
 
 
 def claim(store: Storage, clock: SimClock, count: int = 100, *, queue: str = "default") -> list[Job]:
-    """Claim up to ``count`` jobs in a round of its own, by id."""
+    """Claim up to ``count`` jobs in a new claim round and return them sorted by ID."""
     now = clock.now()
     round_ = ClaimRound(leased_by=f"node:1:{next(_rounds)}", lease_until=now + LEASE_TTL)
     claimed = store.claim(round_, demands=[Demand(queue=queue, take=count)], now=now)
@@ -37,7 +37,7 @@ def claim_one(store: Storage, clock: SimClock, *, queue: str = "default") -> Job
 
 
 def running(store: Storage, clock: SimClock, count: int = 1, **fields: Any) -> list[Job]:
-    """Insert equal jobs and claim them."""
+    """Insert and claim ``count`` identical jobs."""
     ids = add(store, clock, count, **{"queue": "running", **fields})
     jobs = claim(store, clock, count, queue=fields.get("queue", "running"))
     assert [job.id for job in jobs] == ids
@@ -60,7 +60,7 @@ def wait(
     deadline: datetime | None = None,
     newer_than: datetime | None = None,
 ) -> Awaiting:
-    """The park of a job on a signal, reading every scope that it has."""
+    """Return an outcome that parks the job until the signal arrives in any of the job's scopes."""
     return Awaiting(
         scope=job_scope(job.id) if scope is None else scope,
         name=name,

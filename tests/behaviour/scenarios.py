@@ -1,4 +1,4 @@
-"""Operations that meet at the same jobs: what the protocols are there for (§6-§8)."""
+"""Scenarios in which concurrent operations affect the same jobs (§6-§8)."""
 
 from __future__ import annotations
 
@@ -22,76 +22,77 @@ _numbers = itertools.count(1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Scene:
-    """Who does what to which jobs.
+class Scenario:
+    """A set of jobs and the operations that run on them concurrently.
 
     Attributes:
-        then: What a worker does that polls once all is over: a round passes over rows that are locked.
-        answers: What they were told.
+        scripts: The operations of each actor, by actor name.
+        final_poll: An operation to run after all actors finish, because claims skip locked rows.
+        results: Return values that the actors recorded.
     """
 
     jobs: Sequence[int]
-    cast: Mapping[str, Sequence[Operation]]
-    then: Operation = lambda store: None
-    answers: dict[str, str] = field(default_factory=dict)
+    scripts: Mapping[str, Sequence[Operation]]
+    final_poll: Operation = lambda store: None
+    results: dict[str, str] = field(default_factory=dict)
 
-    def end(self, store: Storage) -> tuple[object, ...]:
-        """How the jobs stand in the end, and the answers."""
-        self.then(store)
+    def get_result(self, store: Storage) -> tuple[object, ...]:
+        """Run the final poll, then return the job states and the recorded results."""
+        self.final_poll(store)
         jobs = map(store.get_job, self.jobs)
-        return (*((job.state, job.attempt, job.await_name) for job in jobs), *sorted(self.answers.items()))
+        return (*((job.state, job.attempt, job.await_name) for job in jobs), *sorted(self.results.items()))
 
 
-MakeScene: TypeAlias = Callable[[Storage, SimClock], Scene]
+MakeScenario: TypeAlias = Callable[[Storage, SimClock], Scenario]
 
 
-def late_end(store: Storage, clock: SimClock, **fields: Any) -> Scene:
-    """A run ends after its lease ran out, while the job is taken back and given to the next."""
+def late_ack(store: Storage, clock: SimClock, **fields: Any) -> Scenario:
+    """An ack arrives after its lease expired, while the job is being reclaimed and run again."""
     queue = f"queue {next(_numbers)}"
     [job] = running(store, clock, queue=queue, **fields)
     clock.advance(LEASE_TTL)
 
-    def arrive(store: Storage) -> None:
-        scene.answers["the late end"] = type(end(store, clock, job, Succeeded())).__name__
+    def send_late_ack(store: Storage) -> None:
+        scenario.results["late ack"] = type(end(store, clock, job, Succeeded())).__name__
 
-    def take_back(store: Storage) -> None:
+    def reclaim(store: Storage) -> None:
         store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))
 
     def run_again(store: Storage) -> None:
-        for again in claim(store, clock, queue=queue):
-            scene.answers["the next end"] = type(end(store, clock, again, Failed(error={}))).__name__
+        for claimed in claim(store, clock, queue=queue):
+            scenario.results["next ack"] = type(end(store, clock, claimed, Failed(error={}))).__name__
 
-    cast = {"the late end": [arrive], "the sweeper": [take_back, run_again]}
-    scene = Scene(jobs=[job.id], cast=cast, then=run_again)
-    return scene
-
-
-def late_end_of_a_child(store: Storage, clock: SimClock) -> Scene:
-    """Its end takes another way than that of a job alone."""
-    return late_end(store, clock, parent_id=777)
+    scripts = {"late ack": [send_late_ack], "the sweeper": [reclaim, run_again]}
+    scenario = Scenario(jobs=[job.id], scripts=scripts, final_poll=run_again)
+    return scenario
 
 
-def signal_elsewhere(store: Storage, clock: SimClock) -> Scene:
-    """A member that waits in a room gets its signal elsewhere."""
+def late_child_ack(store: Storage, clock: SimClock) -> Scenario:
+    """The same as ``late_ack``, but for a child job, whose ack does not use the single-statement path."""
+    return late_ack(store, clock, parent_id=777)
+
+
+def signal_to_other_scope(store: Storage, clock: SimClock) -> Scenario:
+    """A job parks on a custom scope while a signal is sent to its job scope."""
     queue = f"queue {next(_numbers)}"
     [job] = running(store, clock, queue=queue, workflow_id=queue, wf_name="a")
-    return Scene(
+    return Scenario(
         jobs=[job.id],
-        cast={
+        scripts={
             "the job": [lambda store: end(store, clock, job, wait(job, scope="room"))],
             "the sender": [lambda store: store.put_signal(job_scope(job.id), "go", 1, now=clock.now())],
         },
     )
 
 
-def signal_of_a_transaction(store: Storage, clock: SimClock) -> Scene:
-    """Its row is there before its wake begins (rule 10)."""
+def transactional_signal(store: Storage, clock: SimClock) -> Scenario:
+    """A job parks while a signal is written and then delivered, as when it is sent inside a transaction."""
     workflow_id = f"workflow {next(_numbers)}"
     [job] = running(store, clock, queue=workflow_id, workflow_id=workflow_id, wf_name="a")
     scope = workflow_scope(workflow_id)
-    return Scene(
+    return Scenario(
         jobs=[job.id],
-        cast={
+        scripts={
             "the job": [lambda store: end(store, clock, job, wait(job, scope="room"))],
             "the sender": [
                 lambda store: store.write_signal(scope, "go", 1, now=clock.now()),
@@ -101,13 +102,13 @@ def signal_of_a_transaction(store: Storage, clock: SimClock) -> Scene:
     )
 
 
-def signal_to_a_frozen_job(store: Storage, clock: SimClock) -> Scene:
-    """It comes while an operator freezes the job that waits for it, and thaws it (rule 5)."""
+def signal_to_frozen_job(store: Storage, clock: SimClock) -> Scenario:
+    """A signal arrives while the waiting job is being frozen and unfrozen."""
     [job] = running(store, clock, queue=f"queue {next(_numbers)}")
     end(store, clock, job, wait(job))
-    return Scene(
+    return Scenario(
         jobs=[job.id],
-        cast={
+        scripts={
             "the operator": [
                 lambda store: store.freeze(job.id, now=clock.now()),
                 lambda store: store.unfreeze(job.id, now=clock.now()),
@@ -117,11 +118,11 @@ def signal_to_a_frozen_job(store: Storage, clock: SimClock) -> Scene:
     )
 
 
-def last_deps(store: Storage, clock: SimClock) -> Scene:
-    """Two members end for whom others wait together."""
+def last_deps(store: Storage, clock: SimClock) -> Scenario:
+    """Two workflow members with shared dependents finish concurrently."""
     workflow_id = f"workflow {next(_numbers)}"
     held = {"state": "held", "workflow_id": workflow_id}
-    ended = [
+    dependencies = [
         running(store, clock, queue=f"{workflow_id} {name}", workflow_id=workflow_id, wf_name=name)[0]
         for name in "ab"
     ]
@@ -131,17 +132,17 @@ def last_deps(store: Storage, clock: SimClock) -> Scene:
         *add(store, clock, wf_name="e", wf_deps=("c",), **held),
     ]
     outcomes: list[Outcome] = [Succeeded(), Failed(error={})]
-    return Scene(
-        jobs=[*(job.id for job in ended), *waiting],
-        cast={
+    return Scenario(
+        jobs=[*(job.id for job in dependencies), *waiting],
+        scripts={
             f"member {job.wf_name}": [partial(end, clock=clock, job=job, outcome=outcome)]
-            for job, outcome in zip(ended, outcomes, strict=True)
+            for job, outcome in zip(dependencies, outcomes, strict=True)
         },
     )
 
 
-def last_child(store: Storage, clock: SimClock) -> Scene:
-    """It ends while its parent, woken by another, looks whether one is left (§8.4, rule 32)."""
+def last_child(store: Storage, clock: SimClock) -> Scenario:
+    """The last child job finishes while its parent is checking for unfinished children (§8.4)."""
 
     def bench(store: Storage) -> Workbench:
         bench = Workbench(store, clock)
@@ -149,7 +150,7 @@ def last_child(store: Storage, clock: SimClock) -> Scene:
         bench.define(lambda: None, "child")
         return bench
 
-    def run_to_its_end(store: Storage) -> None:
+    def finish_parent(store: Storage) -> None:
         while store.get_job(parent).state == "ready":
             bench(store).run()
 
@@ -157,33 +158,33 @@ def last_child(store: Storage, clock: SimClock) -> Scene:
     bench(store).run()
     first, last = claim(store, clock)
     end(store, clock, first)
-    return Scene(
+    return Scenario(
         jobs=[parent],
-        cast={
+        scripts={
             "the parent": [lambda store: bench(store).run()],
             "the child": [lambda store: end(store, clock, last)],
         },
-        then=run_to_its_end,
+        final_poll=finish_parent,
     )
 
 
-def cancel_of_a_parking_job(store: Storage, clock: SimClock) -> Scene:
-    """An operator means to stop a run that is about to wait (rule 22)."""
+def cancel_while_parking(store: Storage, clock: SimClock) -> Scenario:
+    """A job is cancelled while it is parking."""
     [job] = running(store, clock, queue=f"queue {next(_numbers)}")
-    return Scene(
+    return Scenario(
         jobs=[job.id],
-        cast={
+        scripts={
             "the job": [lambda store: end(store, clock, job, wait(job))],
             "the operator": [lambda store: store.request_cancel(job.id, reason="enough", now=clock.now())],
         },
     )
 
 
-def last_slot(store: Storage, clock: SimClock) -> Scene:
-    """Two workers claim from a queue that has room for two jobs (§6)."""
+def last_slot(store: Storage, clock: SimClock) -> Scenario:
+    """Two workers claim from a queue with a global concurrency of two (§6)."""
     queue = f"queue {next(_numbers)}"
 
-    def take(store: Storage) -> None:
+    def claim_two(store: Storage) -> None:
         now = clock.now()
         store.claim_limited(
             ClaimRound(leased_by=f"node:1:{next(_numbers)}", lease_until=now + LEASE_TTL),
@@ -193,10 +194,12 @@ def last_slot(store: Storage, clock: SimClock) -> Scene:
             now=now,
         )
 
-    return Scene(jobs=add(store, clock, 3, queue=queue), cast={"a worker": [take], "another": [take]})
+    return Scenario(
+        jobs=add(store, clock, 3, queue=queue), scripts={"worker 1": [claim_two], "worker 2": [claim_two]}
+    )
 
 
-SCENES: Final[tuple[MakeScene, ...]] = (
-    late_end, late_end_of_a_child, signal_elsewhere, signal_of_a_transaction, signal_to_a_frozen_job,
-    last_deps, last_child, cancel_of_a_parking_job, last_slot,
+SCENARIOS: Final[tuple[MakeScenario, ...]] = (
+    late_ack, late_child_ack, signal_to_other_scope, transactional_signal, signal_to_frozen_job,
+    last_deps, last_child, cancel_while_parking, last_slot,
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Partitioned claims with the index by key: exact, and blind to what full keys hold (rule 14)."""
+"""Partitioned claims that use the optional index on the partition key."""
 
 from __future__ import annotations
 
@@ -24,10 +24,6 @@ QUEUE = 'it\'s "q"'
 PARTITION = Partition(column="input", key="ten'ant")
 
 
-class RolledBack(Exception):
-    pass
-
-
 @pytest.fixture
 def key_index(connection: psycopg.Connection[Any], empty_tables: None) -> Iterator[None]:
     assert schema.migrate(connection, partitions={QUEUE: PARTITION}) == [
@@ -38,34 +34,34 @@ def key_index(connection: psycopg.Connection[Any], empty_tables: None) -> Iterat
     connection.execute(f"DROP INDEX IF EXISTS {index_name(QUEUE, PARTITION)}".encode())
 
 
-def put(store: PostgresStore, clock: SimClock, keys: str, **columns: Any) -> list[int]:
+def insert(store: PostgresStore, clock: SimClock, keys: str, **columns: Any) -> list[int]:
     jobs = [NewJob(kind="k", queue=QUEUE, input={"ten'ant": key}, **columns) for key in keys]
     return [inserted.job_id for inserted in store.insert_jobs(jobs, now=clock.now())]
 
 
 def claim(store: PostgresStore, clock: SimClock, *, limit: int, take: int) -> list[int]:
-    found = store.claim_limited(
+    jobs = store.claim_limited(
         ClaimRound(leased_by="n:1:1", lease_until=clock.now() + timedelta(seconds=30)),
         demand=Demand(queue=QUEUE, take=take),
         limits=Limits(global_limit=limit, partition=PARTITION),
         local_limit=1,
         now=clock.now(),
     )
-    return [job.id for job in found]
+    return [job.id for job in jobs]
 
 
-def test_rule_14_rows_behind_a_full_key_are_found_in_order(
+def test_jobs_behind_full_partition_are_claimed_in_order(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock, key_index: None
 ) -> None:
     store = make_postgres_store()
-    rows = put(store, clock, "a" * 600 + "bcb")
+    rows = insert(store, clock, "a" * 600 + "bcb")
     assert claim(store, clock, limit=1, take=9) == [rows[0], rows[600], rows[601]]
     assert claim(store, clock, limit=1, take=9) == []
     assert claim(store, clock, limit=2, take=2) == [rows[1], rows[602]]
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_rule_14_with_and_without_the_index_the_same_rows_are_claimed(
+def test_index_does_not_change_which_jobs_are_claimed(
     make_postgres_store: Callable[..., PostgresStore],
     clock: SimClock,
     key_index: None,
@@ -76,7 +72,7 @@ def test_rule_14_with_and_without_the_index_the_same_rows_are_claimed(
     rng = random.Random(seed)
     store = make_postgres_store()
     for _ in range(40):
-        put(
+        insert(
             store,
             clock,
             rng.choice(["a", "a", "b", "", "cd"]),
@@ -91,24 +87,23 @@ def test_rule_14_with_and_without_the_index_the_same_rows_are_claimed(
     monkeypatch.setattr(claims, "MIN_PREFIX", 1)
     monkeypatch.setattr(claims, "PREFIX_FACTOR", 1)
 
-    def claimed_and_undone() -> list[int]:
+    def claim_and_undo() -> list[int]:
         before = connection.execute("SELECT id, state, ready_at FROM belay_jobs").fetchall()
-        got = claim(store, clock, limit=limit, take=take)
+        claimed_ids = claim(store, clock, limit=limit, take=take)
         for job_id, state, ready_at in before:
-            if job_id in got:
+            if job_id in claimed_ids:
                 connection.execute(
                     "UPDATE belay_jobs SET state = %s, ready_at = %s, attempt = 0, started_at = NULL WHERE id = %s",
                     (state, ready_at, job_id),
                 )
-        return got
+        return claimed_ids
 
-    by_key = claimed_and_undone()
+    by_key = claim_and_undo()
     monkeypatch.setattr(claims, "_has_key_index", lambda *_: False)
-    assert claimed_and_undone() == by_key
+    assert claim_and_undo() == by_key
 
 
-def test_rule_14_the_rows_of_full_keys_are_not_read(
-    make_postgres_store: Callable[..., PostgresStore],
+def test_rows_of_full_partition_are_not_read(
     clock: SimClock,
     key_index: None,
     connection: psycopg.Connection[Any],
@@ -136,10 +131,10 @@ def test_rule_14_the_rows_of_full_keys_are_not_read(
     assert len(connection.execute(statement("rank_by_key").encode(), params).fetchall()) == 5
 
 
-def test_2_a_key_longer_than_an_index_entry_is_inserted_and_claimed(
+def test_key_longer_than_index_entry_limit(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock, key_index: None
 ) -> None:
-    """An index of ours must refuse no row, whichever SDK inserts it (rule 2)."""
+    """The table is shared with other SDKs, so an extra index must never cause an insert to fail."""
     store = make_postgres_store()
     rng = random.Random(1)
     key = "".join(chr(rng.randrange(0x4E00, 0x9FFF)) for _ in range(2_000))

@@ -1,4 +1,4 @@
-"""Instants that Python cannot hold come as its first or last, whatever the session's time zone (rule 4)."""
+"""Timestamps outside Python's range are clamped to that range in every session time zone."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from django_belay.storage.postgres.rows import EARLIEST, LATEST, register_loader
         ("infinity", LATEST),
     ],
 )
-def test_4_instants_beyond_python_are_its_bounds(
+def test_out_of_range_timestamp_is_clamped(
     connection: psycopg.Connection[Any], zone: str, written: str, read: datetime
 ) -> None:
     register_loaders(connection)

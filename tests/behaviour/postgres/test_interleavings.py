@@ -1,7 +1,7 @@
-"""The protocols of ``tests/model`` on PostgreSQL, in every order of their statements (§7, §8; rules 15, 19, 23).
+"""Run concurrent operations on PostgreSQL in every possible statement order (§7, §8).
 
-What comes of any order must be what comes of whole operations one after the other. The journal says what
-that is: its owner knows no other way.
+Each result must match some serial order of the operations. The journal backend, which always runs operations
+serially, provides the expected results. ``tests/model`` checks the same protocols on an abstract model.
 """
 
 from __future__ import annotations
@@ -18,98 +18,98 @@ from django_belay.storage.postgres import acks, reclaim
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour import scenarios
-from tests.behaviour.interleaving import DEADLOCK, Choose, Stage, every_order
-from tests.behaviour.scenarios import SCENES, MakeScene
+from tests.behaviour.interleaving import DEADLOCK, Choose, Interleaver, every_order
+from tests.behaviour.scenarios import SCENARIOS, MakeScenario
+
+pytestmark = pytest.mark.usefixtures("long_lock_timeouts")
 
 LOCKS = ("lock_advisory", "lock_scope", "lock_queue")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rehearsal:
-    """Plays scenes on PostgreSQL, and asks the journal what may come of them."""
+class ScenarioRunner:
+    """Runs scenarios interleaved on PostgreSQL and serially on the journal."""
 
     store: PostgresStore
     journal: JournalStore
     connection: psycopg.Connection[Any]
     clock: SimClock
 
-    def ends(self, make: MakeScene, *, without: Collection[str] = ()) -> Iterator[tuple[object, list[str]]]:
-        """What comes of each order of the statements, and that order."""
-        stage = Stage(self.store, self.connection, without)
+    def run_interleaved(
+        self, make: MakeScenario, *, skip: Collection[str] = ()
+    ) -> Iterator[tuple[object, list[str]]]:
+        """Return a (result, trace) pair for every statement order."""
+        interleaver = Interleaver(self.store, self.connection, skip)
 
-        def play(choose: Choose) -> tuple[object, list[str]]:
-            scene = make(self.store, self.clock)
-            stage.play(scene.cast, choose)
-            return scene.end(self.store), stage.lines
+        def run(choose: Choose) -> tuple[object, list[str]]:
+            scenario = make(self.store, self.clock)
+            interleaver.run(scenario.scripts, choose)
+            return scenario.get_result(self.store), interleaver.trace
 
-        return every_order(play)
+        return every_order(run)
 
-    def allowed(self, make: MakeScene) -> set[object]:
-        """What comes of the operations one after the other, in any order."""
+    def run_serially(self, make: MakeScenario) -> set[object]:
+        """Return the results of all serial orders of the operations."""
 
-        def play(choose: Choose) -> object:
-            scene = make(self.journal, self.clock)
-            left = [list(operations) for operations in scene.cast.values()]
-            while left := [operations for operations in left if operations]:
-                left[choose(len(left))].pop(0)(self.journal)
-            return scene.end(self.journal)
+        def run(choose: Choose) -> object:
+            scenario = make(self.journal, self.clock)
+            pending = [list(operations) for operations in scenario.scripts.values()]
+            while pending := [operations for operations in pending if operations]:
+                pending[choose(len(pending))].pop(0)(self.journal)
+            return scenario.get_result(self.journal)
 
-        return set(every_order(play))
+        return set(every_order(run))
 
 
 @pytest.fixture
-def rehearsal(
+def runner(
     postgres_store: PostgresStore,
     journal_store: JournalStore,
     connection: psycopg.Connection[Any],
     clock: SimClock,
-) -> Rehearsal:
-    return Rehearsal(store=postgres_store, journal=journal_store, connection=connection, clock=clock)
+) -> ScenarioRunner:
+    return ScenarioRunner(store=postgres_store, journal=journal_store, connection=connection, clock=clock)
 
 
-@pytest.mark.parametrize("make", SCENES, ids=lambda make: make.__name__)
-def test_whatever_the_order_of_statements_it_is_one_of_operations(
-    rehearsal: Rehearsal, make: MakeScene
-) -> None:
-    allowed = rehearsal.allowed(make)
+@pytest.mark.parametrize("make", SCENARIOS, ids=lambda make: make.__name__)
+@pytest.mark.slow
+def test_every_interleaving_is_serializable(runner: ScenarioRunner, make: MakeScenario) -> None:
+    allowed = runner.run_serially(make)
     orders = 0
-    for found, order in rehearsal.ends(make):
-        assert found in allowed, "\n".join(order)
+    for result, order in runner.run_interleaved(make):
+        assert result in allowed, "\n".join(order)
         assert DEADLOCK not in order, "\n".join(order)
         orders += 1
-    print(f"{orders} orders, {len(allowed)} ends")
     assert orders > 5
 
 
 @pytest.mark.parametrize(
     "make",
     [
-        scenarios.signal_elsewhere,
-        scenarios.signal_to_a_frozen_job,
+        scenarios.signal_to_other_scope,
+        scenarios.signal_to_frozen_job,
         scenarios.last_deps,
         scenarios.last_child,
         scenarios.last_slot,
     ],
     ids=lambda make: make.__name__,
 )
-def test_without_the_locks_an_order_shows_it(rehearsal: Rehearsal, make: MakeScene) -> None:
-    assert odd_order(rehearsal, make, without=LOCKS)
+def test_missing_lock_is_detected(runner: ScenarioRunner, make: MakeScenario) -> None:
+    assert find_anomaly(runner, make, skip=LOCKS)
 
 
 @pytest.mark.parametrize(
-    ("module", "check"), [(acks, "holds_lease"), (reclaim, "_is_still_expired")], ids=["fence", "second look"]
+    ("module", "check"), [(acks, "holds_lease"), (reclaim, "_is_still_expired")], ids=["ack", "reclaim"]
 )
-def test_without_a_check_under_the_lock_an_order_shows_it(
-    rehearsal: Rehearsal, monkeypatch: pytest.MonkeyPatch, module: Any, check: str
+def test_missing_lease_check_is_detected(
+    runner: ScenarioRunner, monkeypatch: pytest.MonkeyPatch, module: Any, check: str
 ) -> None:
     monkeypatch.setattr(module, check, lambda *_: True)
-    assert odd_order(rehearsal, scenarios.late_end_of_a_child)
+    assert find_anomaly(runner, scenarios.late_child_ack)
 
 
-def odd_order(rehearsal: Rehearsal, make: MakeScene, *, without: Collection[str] = ()) -> list[str]:
-    """The first order of statements of which comes what must not; empty when there is none."""
-    allowed = rehearsal.allowed(make)
-    odd = (order for found, order in rehearsal.ends(make, without=without) if found not in allowed)
-    order = next(odd, [])
-    print(*order, sep="\n")
-    return order
+def find_anomaly(runner: ScenarioRunner, make: MakeScenario, *, skip: Collection[str] = ()) -> list[str]:
+    """Return the first statement order whose result is not serializable, or an empty list."""
+    allowed = runner.run_serially(make)
+    results = runner.run_interleaved(make, skip=skip)
+    return next((order for result, order in results if result not in allowed), [])

@@ -1,4 +1,4 @@
-"""A database whose default level is REPEATABLE READ: operations of one statement go through (rule 10)."""
+"""Single-statement operations on a database whose default isolation level is REPEATABLE READ."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from django_belay.storage.base import NewStep, Storage
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
+from tests.behaviour.concurrency import wait_until_blocked
 from tests.behaviour.operations import add, running
 
 Connection = psycopg.Connection[Any]
 
 
 @pytest.fixture
-def strict_store(behaviour_params: dict[str, str], empty_tables: None) -> Iterator[PostgresStore]:
-    """A storage on a database whose administrator chose another level."""
+def repeatable_read_store(behaviour_params: dict[str, str], empty_tables: None) -> Iterator[PostgresStore]:
     level = r"-c default_transaction_isolation=repeatable\ read"
     session = PoolSession({**behaviour_params, "options": level}, PoolOptions(size=2))
     yield PostgresStore(session)
@@ -28,35 +28,32 @@ def strict_store(behaviour_params: dict[str, str], empty_tables: None) -> Iterat
 
 
 @pytest.mark.parametrize("operation", ["move", "freeze", "step", "insert"])
-def test_10_a_row_that_changes_while_a_statement_waits_for_it_fails_nothing(
-    strict_store: PostgresStore,
+def test_operation_succeeds_if_row_changes_during_lock_wait(
+    repeatable_read_store: PostgresStore,
     clock: SimClock,
     connection: Connection,
-    behaviour_params: dict[str, str],
     operation: str,
 ) -> None:
-    change, act = _operation(strict_store, clock, operation)
-    answers: list[object] = []
+    change, run_operation = _prepare_conflict(repeatable_read_store, clock, operation)
+    results: list[object] = []
 
     def body() -> None:
         try:
-            answers.append(act())
+            results.append(run_operation())
         except Exception as error:
-            answers.append(error)
+            results.append(error)
 
     thread = threading.Thread(target=body)
-    with psycopg.connect(**behaviour_params, autocommit=True) as other:
-        with connection.transaction():
-            connection.execute(change)
-            thread.start()
-            while other.execute("SELECT count(*) FROM pg_locks WHERE NOT granted").fetchone() == (0,):
-                assert thread.is_alive(), f"it did not wait: {answers}"
-        thread.join()
-    assert not isinstance(answers[0], Exception), answers
+    with connection.transaction():
+        connection.execute(change)
+        thread.start()
+        wait_until_blocked(connection, thread)
+    thread.join()
+    assert not isinstance(results[0], Exception), results
 
 
-def _operation(store: Storage, clock: SimClock, name: str) -> tuple[str, Callable[[], object]]:
-    """What somebody else does to the row first, and the operation that waits for that."""
+def _prepare_conflict(store: Storage, clock: SimClock, name: str) -> tuple[str, Callable[[], object]]:
+    """Return SQL for a concurrent transaction, and a storage operation that the SQL blocks."""
     now = clock.now()
     if name == "step":
         [job] = running(store, clock)

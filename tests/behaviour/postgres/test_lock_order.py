@@ -1,17 +1,19 @@
-"""One lock order everywhere: rule 19. Real threads, and no deadlock at all.
+"""Concurrent operations take their locks in the same order and never deadlock.
 
-A deadlock would be retried and go unseen, so what is asserted is that nobody had to try
-again, and that the server counted none.
+The storage backend retries after a deadlock, which would hide it. The ``race`` fixture therefore asserts that
+no transaction was retried and that the server's deadlock counter did not change.
 """
 
-# ruff: noqa: B008 - each work shuffles once, when it is made
+# ruff: noqa: B008 - default arguments are shuffled once, before the threads start
 from __future__ import annotations
 
+import operator
 import random
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import psycopg
 import pytest
@@ -24,60 +26,44 @@ from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand, Ne
 from django_belay.storage.postgres import locks
 from django_belay.storage.postgres.limits import lock_queue
 from django_belay.storage.postgres.locks import timeout_params
-from django_belay.storage.postgres.pool import PoolSession
 from django_belay.storage.postgres.session import Transaction, atomically
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
+from tests.behaviour.concurrency import map_concurrently, wait_until_blocked
 from tests.behaviour.operations import LEASE_TTL, ack_of, add, claim, claim_one, end, running, states, wait
+from tests.behaviour.supervised import eventually
 
-Work = Callable[[Storage], object]
+pytestmark = pytest.mark.usefixtures("long_lock_timeouts")
+
+Operation = Callable[[Storage], object]
 Race = Callable[..., None]
 
 ROUNDS = 12
-# Ends of runs as they come: most of them settle something.
-MIXED: Sequence[Outcome] = (Succeeded(), Failed(error={}), Succeeded(), Snoozed(until=SimClock().now()))
+# Mostly terminal outcomes, because those also lock workflows and parents.
+OUTCOMES: Sequence[Outcome] = (Succeeded(), Failed(error={}), Succeeded(), Snoozed(until=SimClock().now()))
 
 
 @pytest.fixture
 def race(
     make_postgres_store: Callable[..., PostgresStore],
     connection: psycopg.Connection[Any],
-    monkeypatch: pytest.MonkeyPatch,
+    retry_delays: list[float],
 ) -> Iterator[Race]:
-    """Runs works at the same time, each with a storage of its own."""
+    """A function that runs operations concurrently, each on its own store."""
     stores = [make_postgres_store(size=1) for _ in range(4)]
-    errors: list[BaseException] = []
-    tried_again: list[float] = []
-    monkeypatch.setattr(PoolSession, "pause", lambda _, seconds: tried_again.append(seconds))
-    before = deadlocks(connection)
+    before = count_deadlocks(connection)
 
-    def run(*works: Work) -> None:
-        barrier = threading.Barrier(len(works))
-
-        def body(work: Work, store: Storage) -> None:
-            try:
-                barrier.wait()
-                work(store)
-            except BaseException as error:
-                errors.append(error)
-
-        threads = [
-            threading.Thread(target=body, args=pair) for pair in zip(works, stores[: len(works)], strict=True)
-        ]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
+    def run(*operations: Operation) -> None:
+        map_concurrently(operator.call, operations, stores[: len(operations)])
+        assert retry_delays == []
 
     yield run
     for store in stores:
-        store.close()  # a backend reports its counts when it ends at the latest
-    assert errors == []
-    assert tried_again == []
-    assert deadlocks(connection) == before
+        store.close()  # A PostgreSQL session flushes its statistics when it exits.
+    assert count_deadlocks(connection) == before
 
 
-def deadlocks(connection: psycopg.Connection[Any]) -> int:
+def count_deadlocks(connection: psycopg.Connection[Any]) -> int:
     row = connection.execute(
         "SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()"
     ).fetchone()
@@ -87,11 +73,11 @@ def deadlocks(connection: psycopg.Connection[Any]) -> int:
 
 @pytest.fixture
 def shuffle() -> Callable[[Sequence[Any]], list[Any]]:
-    chance = random.Random(19)
-    return lambda items: chance.sample(list(items), len(items))
+    rng = random.Random(19)
+    return lambda items: rng.sample(list(items), len(items))
 
 
-def in_groups(
+def ack_in_groups(
     store: Storage, clock: SimClock, jobs: Sequence[Job], outcome: Callable[[Job], Outcome]
 ) -> None:
     for start in range(0, len(jobs), 7):
@@ -99,7 +85,7 @@ def in_groups(
 
 
 def send_all(store: Storage, clock: SimClock, acks: Sequence[Ack]) -> None:
-    """As the acknowledger does: ends whose rows somebody holds are sent again."""
+    """Write the acks, resending those whose rows are locked, as a worker does."""
     while acks:
         failures: Mapping[int, Exception] = {}
         try:
@@ -110,15 +96,18 @@ def send_all(store: Storage, clock: SimClock, acks: Sequence[Ack]) -> None:
         acks = [acks[index] for index in failures]
 
 
-def mixed(job: Job) -> Outcome:
-    return MIXED[job.id % len(MIXED)]
+def mixed_outcome(job: Job) -> Outcome:
+    return OUTCOMES[job.id % len(OUTCOMES)]
 
 
-def test_19_cancel_against_settlement(race: Race, store: Storage, clock: SimClock, shuffle: Any) -> None:
-    """Members of crossing families: a doomed one's parent waits in another workflow."""
+@pytest.mark.slow
+def test_cancel_and_settlement_do_not_deadlock(
+    race: Race, store: Storage, clock: SimClock, shuffle: Any
+) -> None:
+    """Both workflows contain children of both parents, so their locks overlap."""
     for number in range(ROUNDS):
         add(store, clock, 2, queue="parents")
-        parents = [end_in_wait(store, clock, job) for job in claim(store, clock, queue="parents")]
+        parents = [park_parent(store, clock, job) for job in claim(store, clock, queue="parents")]
         names = [f"a{n}" for n in range(6)]
         new = [
             NewJob(kind="k", workflow_id=f"{number}-{w}", wf_name=name, parent_id=parents[n % 2])
@@ -133,19 +122,19 @@ def test_19_cancel_against_settlement(race: Race, store: Storage, clock: SimCloc
             for w in range(2)
             for n in range(4)
         ]  # fmt: skip
-        inserted = [one.job_id for one in store.insert_jobs([*held, *new], now=clock.now())]
+        inserted = [result.job_id for result in store.insert_jobs([*held, *new], now=clock.now())]
         jobs = shuffle(claim(store, clock))
         targets = shuffle(inserted)
         race(
-            lambda mine, jobs=jobs: in_groups(mine, clock, jobs[:6], mixed),
-            lambda mine, jobs=jobs: in_groups(mine, clock, jobs[6:], mixed),
-            lambda mine, targets=targets: cancel_all(mine, clock, targets[:8]),
-            lambda mine, targets=targets: cancel_all(mine, clock, targets[8:]),
+            lambda store, jobs=jobs: ack_in_groups(store, clock, jobs[:6], mixed_outcome),
+            lambda store, jobs=jobs: ack_in_groups(store, clock, jobs[6:], mixed_outcome),
+            lambda store, targets=targets: cancel_all(store, clock, targets[:8]),
+            lambda store, targets=targets: cancel_all(store, clock, targets[8:]),
         )
-        tidy(store, clock)
+        drain_queues(store, clock)
 
 
-def end_in_wait(store: Storage, clock: SimClock, job: Job) -> int:
+def park_parent(store: Storage, clock: SimClock, job: Job) -> int:
     end(store, clock, job, wait(job, "$children"))
     return job.id
 
@@ -155,57 +144,62 @@ def cancel_all(store: Storage, clock: SimClock, ids: Sequence[int], *, tree: boo
         store.request_cancel(job_id, reason="enough", tree=tree, now=clock.now())
 
 
-def tidy(store: Storage, clock: SimClock) -> None:
-    """End what is left, so that the next round claims its own jobs only."""
+def drain_queues(store: Storage, clock: SimClock) -> None:
+    """Finish all ready jobs, so that the next round claims only its own."""
     for queue in ("default", "parents", "running"):
         while jobs := claim(store, clock, queue=queue):
             store.ack_group([ack_of(job) for job in jobs], now=clock.now())
 
 
-def test_19_renewal_against_grouped_acks(race: Race, store: Storage, clock: SimClock, shuffle: Any) -> None:
+@pytest.mark.slow
+def test_renewal_and_acks_do_not_deadlock(race: Race, store: Storage, clock: SimClock, shuffle: Any) -> None:
     for _ in range(ROUNDS):
         jobs = running(store, clock, 80)
         leases = shuffle([Lease.from_job(job) for job in jobs])
 
-        def renew(mine: Storage, leases: Any = leases) -> None:
+        def renew(store: Storage, leases: Any = leases) -> None:
             for _ in range(10):
-                mine.renew_leases(leases, until=clock.now() + LEASE_TTL)
+                store.renew_leases(leases, until=clock.now() + LEASE_TTL)
 
         race(
             renew,
-            lambda mine, jobs=shuffle(jobs): in_groups(mine, clock, jobs[:50], lambda _: Succeeded()),
-            lambda mine, jobs=shuffle(jobs): in_groups(mine, clock, jobs[:50], mixed),
-            lambda mine, jobs=shuffle(jobs): in_groups(mine, clock, jobs, wait),
+            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs[:50], lambda _: Succeeded()),
+            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs[:50], mixed_outcome),
+            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs, wait),
         )
-        tidy(store, clock)
+        drain_queues(store, clock)
 
 
-def test_19_tree_cancel_against_a_childs_ack(
+@pytest.mark.slow
+def test_tree_cancel_and_child_acks_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, shuffle: Any
 ) -> None:
     for _ in range(ROUNDS):
-        root = end_in_wait(store, clock, running(store, clock)[0])
+        root = park_parent(store, clock, running(store, clock)[0])
         children = running(store, clock, 10, parent_id=root)
         grandchildren = [running(store, clock, parent_id=child.id)[0] for child in children]
         for child in children[:5]:
-            end_in_wait(store, clock, child)
+            park_parent(store, clock, child)
         jobs = shuffle([*children[5:], *grandchildren])
         race(
-            lambda mine, root=root: cancel_all(mine, clock, [root], tree=True),
-            lambda mine, ids=shuffle([child.id for child in children]): cancel_all(
-                mine, clock, ids, tree=True
+            lambda store, root=root: cancel_all(store, clock, [root], tree=True),
+            lambda store, ids=shuffle([child.id for child in children]): cancel_all(
+                store, clock, ids, tree=True
             ),
-            lambda mine, jobs=jobs: in_groups(mine, clock, jobs[:8], mixed),
-            lambda mine, jobs=jobs: in_groups(mine, clock, jobs[8:], mixed),
+            lambda store, jobs=jobs: ack_in_groups(store, clock, jobs[:8], mixed_outcome),
+            lambda store, jobs=jobs: ack_in_groups(store, clock, jobs[8:], mixed_outcome),
         )
         clock.advance(LEASE_TTL)
         store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))
-        tidy(store, clock)
+        drain_queues(store, clock)
 
 
-def test_19_reclaim_against_late_acks(race: Race, store: Storage, clock: SimClock, shuffle: Any) -> None:
+@pytest.mark.slow
+def test_reclaim_and_late_acks_do_not_deadlock(
+    race: Race, store: Storage, clock: SimClock, shuffle: Any
+) -> None:
     for number in range(ROUNDS):
-        parent = end_in_wait(store, clock, running(store, clock)[0])
+        parent = park_parent(store, clock, running(store, clock)[0])
         jobs = [
             *running(store, clock, 20),
             *running(store, clock, 10, parent_id=parent, max_attempts=1),
@@ -214,46 +208,48 @@ def test_19_reclaim_against_late_acks(race: Race, store: Storage, clock: SimCloc
         add(store, clock, 3, state="held", workflow_id=f"w{number}", wf_name="b", wf_deps=("a",))
         clock.advance(LEASE_TTL)
 
-        def reclaim(mine: Storage) -> None:
+        def reclaim(store: Storage) -> None:
             for _ in range(4):
-                mine.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0), limit=15)
+                store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0), limit=15)
 
         race(
             reclaim,
             reclaim,
-            lambda mine, jobs=shuffle(jobs): in_groups(mine, clock, jobs, mixed),
-            lambda mine, jobs=shuffle(jobs): in_groups(mine, clock, jobs, wait),
+            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs, mixed_outcome),
+            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs, wait),
         )
-        tidy(store, clock)
+        drain_queues(store, clock)
 
 
-def test_19_bulk_signals_against_parks(race: Race, store: Storage, clock: SimClock, shuffle: Any) -> None:
+@pytest.mark.slow
+def test_signals_and_parks_do_not_deadlock(race: Race, store: Storage, clock: SimClock, shuffle: Any) -> None:
     for number in range(ROUNDS):
         jobs = running(store, clock, 40, workflow_id=f"w{number}", wf_name="a")
 
-        def signal(mine: Storage, jobs: Sequence[Job], workflow: str = f"wf:w{number}") -> None:
+        def signal(store: Storage, jobs: Sequence[Job], workflow: str = f"wf:w{number}") -> None:
             for job in jobs:
-                mine.put_signal(f"job:{job.id}", "go", 1, now=clock.now())
+                store.put_signal(f"job:{job.id}", "go", 1, now=clock.now())
                 if job.id % 9 == 0:
-                    mine.put_signal(workflow, "go", 1, now=clock.now())
-                    mine.wake_awaiting(workflow, "go", now=clock.now())
+                    store.put_signal(workflow, "go", 1, now=clock.now())
+                    store.wake_awaiting(workflow, "go", now=clock.now())
 
-        def reconcile(mine: Storage) -> None:
+        def reconcile(store: Storage) -> None:
             for _ in range(3):
-                mine.resettle_signals(now=clock.now())
-                mine.resettle_workflows(now=clock.now())
-                mine.resettle_parents(now=clock.now())
+                store.resettle_signals(now=clock.now())
+                store.resettle_workflows(now=clock.now())
+                store.resettle_parents(now=clock.now())
 
         race(
-            lambda mine, jobs=shuffle(jobs): in_groups(mine, clock, jobs, wait),
-            lambda mine, jobs=shuffle(jobs): signal(mine, jobs),
-            lambda mine, jobs=jobs[::-1]: signal(mine, jobs),
+            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs, wait),
+            lambda store, jobs=shuffle(jobs): signal(store, jobs),
+            lambda store, jobs=jobs[::-1]: signal(store, jobs),
             reconcile,
         )
-        tidy(store, clock)
+        drain_queues(store, clock)
 
 
-def test_19_retry_against_settlement_and_cancel(
+@pytest.mark.slow
+def test_retry_settlement_and_cancel_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, shuffle: Any
 ) -> None:
     for number in range(ROUNDS):
@@ -268,20 +264,21 @@ def test_19_retry_against_settlement_and_cancel(
         jobs = claim(store, clock)
         end(store, clock, jobs[0], Failed(error={}))
 
-        def retry(mine: Storage, ids: Sequence[int]) -> None:
+        def retry(store: Storage, ids: Sequence[int]) -> None:
             for job_id in ids:
-                mine.retry(job_id, now=clock.now())
+                store.retry(job_id, now=clock.now())
 
         race(
-            lambda mine, ids=shuffle(ids): retry(mine, ids),
-            lambda mine, ids=shuffle(ids): retry(mine, ids),
-            lambda mine, jobs=jobs[1:]: in_groups(mine, clock, jobs, mixed),
-            lambda mine, ids=shuffle(ids): cancel_all(mine, clock, ids, tree=True),
+            lambda store, ids=shuffle(ids): retry(store, ids),
+            lambda store, ids=shuffle(ids): retry(store, ids),
+            lambda store, jobs=jobs[1:]: ack_in_groups(store, clock, jobs, mixed_outcome),
+            lambda store, ids=shuffle(ids): cancel_all(store, clock, ids, tree=True),
         )
-        tidy(store, clock)
+        drain_queues(store, clock)
 
 
-def test_19_pruning_and_erasing_against_retries_and_late_steps(
+@pytest.mark.slow
+def test_prune_erase_retry_and_steps_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     for _ in range(ROUNDS):
@@ -289,75 +286,76 @@ def test_19_pruning_and_erasing_against_retries_and_late_steps(
         store.ack_group([ack_of(job, Failed(error={})) for job in jobs], now=clock.now())
         clock.advance(10)
 
-        def each(operation: Callable[[int], object], jobs: Sequence[Job]) -> None:
+        def for_each_job(operation: Callable[[int], object], jobs: Sequence[Job]) -> None:
             for job in jobs:
                 try:
                     operation(job.id)
                 except JobNotFound:
                     continue
 
-        def prune(mine: Storage) -> None:
+        def prune(store: Storage) -> None:
             for _ in range(3):
-                mine.prune_jobs({"failed": timedelta(0)}, now=clock.now(), limit=20)
+                store.prune_jobs({"failed": timedelta(0)}, now=clock.now(), limit=20)
 
         race(
             prune,
-            lambda mine, jobs=jobs: each(lambda job_id: mine.retry(job_id, now=clock.now()), jobs[::2]),
-            lambda mine, jobs=jobs[::-1]: each(
-                lambda job_id: mine.put_step(
+            lambda store, jobs=jobs: for_each_job(
+                lambda job_id: store.retry(job_id, now=clock.now()), jobs[::2]
+            ),
+            lambda store, jobs=jobs[::-1]: for_each_job(
+                lambda job_id: store.put_step(
                     job_id, NewStep(name="s", value=b"1", tokens=1), now=clock.now()
                 ),
                 jobs,
             ),
-            lambda mine, jobs=jobs: each(lambda job_id: mine.erase_payload(job_id, now=clock.now()), jobs),
+            lambda store, jobs=jobs: for_each_job(
+                lambda job_id: store.erase_payload(job_id, now=clock.now()), jobs
+            ),
         )
-        tidy(store, clock)
+        drain_queues(store, clock)
     orphans = connection.execute(
         "SELECT count(*) FROM belay_steps WHERE job_id NOT IN (SELECT id FROM belay_jobs)"
     ).fetchone()
     assert orphans == (0,)
 
 
-def test_19_a_deadlock_would_be_noticed(
+def test_deadlock_counter_detects_deadlock(
     make_postgres_store: Callable[..., PostgresStore], connection: psycopg.Connection[Any], clock: SimClock
 ) -> None:
-    """What the fixture counts does count: two connections lock two rows in opposite orders."""
+    """Check the counter that ``race`` relies on, by locking two rows in opposite orders."""
     store = make_postgres_store()
     first, second = add(store, clock, 2)
-    before = deadlocks(connection)
+    before = count_deadlocks(connection)
     barrier = threading.Barrier(2)
     failed: list[BaseException] = []
 
     def lock(ids: Sequence[int]) -> None:
-        with psycopg.connect(**connection.info.get_parameters(), password=connection.info.password) as mine:
+        with psycopg.connect(**connection.info.get_parameters(), password=connection.info.password) as other:
+            other.execute("SET deadlock_timeout = '50ms'")
             try:
                 for job_id in ids:
-                    mine.execute("SELECT 1 FROM belay_jobs WHERE id = %s FOR UPDATE", (job_id,))
+                    other.execute("SELECT 1 FROM belay_jobs WHERE id = %s FOR UPDATE", (job_id,))
                     if not failed and job_id == ids[0]:
                         barrier.wait()
             except psycopg.errors.DeadlockDetected as error:
                 failed.append(error)
 
-    threads = [threading.Thread(target=lock, args=(ids,)) for ids in ([first, second], [second, first])]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    map_concurrently(lock, [[first, second], [second, first]])
     assert len(failed) == 1
-    assert deadlocks(connection) == before + 1
+    eventually(lambda: count_deadlocks(connection) == before + 1)  # Statistics are updated asynchronously.
     assert claim_one(store, clock).id == first
 
 
-def test_19_a_deadlock_that_somebody_else_brings_about_is_tried_again(
+@pytest.mark.slow
+def test_deadlock_with_external_transaction_is_retried(
     make_postgres_store: Callable[..., PostgresStore],
     behaviour_params: dict[str, str],
     connection: psycopg.Connection[Any],
     clock: SimClock,
-    monkeypatch: pytest.MonkeyPatch,
+    retry_delays: list[float],
 ) -> None:
     """Another program's transaction may lock rows in any order."""
-    tried_again: list[float] = []
-    monkeypatch.setattr(PoolSession, "pause", lambda _, seconds: tried_again.append(seconds))
+    before = count_deadlocks(connection)
     session = make_postgres_store().session
     first, second = ids = add(make_postgres_store(), clock, 2)
     locked: list[Any] = []
@@ -367,34 +365,33 @@ def test_19_a_deadlock_that_somebody_else_brings_about_is_tried_again(
         locked.extend(atomically(session, lambda transaction: transaction.run("lock_rows", rows)))
 
     with psycopg.connect(**behaviour_params) as other:
-        other.execute("SET deadlock_timeout = '1min'")  # so that it is not the one to fail
+        other.execute("SET deadlock_timeout = '1min'")  # Make the store's transaction the victim.
         other.execute("SELECT 1 FROM belay_jobs WHERE id = %s FOR UPDATE", (second,))
         thread = threading.Thread(target=lock_both)
         thread.start()
-        while connection.execute("SELECT count(*) FROM pg_locks WHERE NOT granted").fetchone() == (0,):
-            assert thread.is_alive()
+        wait_until_blocked(connection, thread)
         other.execute("SELECT 1 FROM belay_jobs WHERE id = %s FOR UPDATE", (first,))
         other.commit()
     thread.join(20)
-    assert tried_again
+    assert retry_delays
     assert len(locked) == 2
-
-
-# -- who hangs -----------------------------------------------------------------------
+    # Wait for the counter, so that a later test is not blamed for this deadlock.
+    session.close()
+    eventually(lambda: count_deadlocks(connection) > before)
 
 
 def hang(hung: PostgresStore, lock: Callable[[Transaction], None], meanwhile: Callable[[], object]) -> None:
-    """Lock, and say nothing more within the transaction until others have got on."""
+    """Take a lock with a short idle timeout, then leave the transaction idle while ``meanwhile`` runs."""
     with hung.session.transaction() as transaction:
-        lock(transaction)
+        with mock.patch.object(locks, "MAX_IDLE_MS", 100):
+            lock(transaction)
         assert meanwhile()
 
 
-def test_a_worker_that_hangs_within_a_transaction_loses_its_locks(
-    make_postgres_store: Callable[..., PostgresStore], clock: SimClock, monkeypatch: pytest.MonkeyPatch
+def test_stalled_transaction_loses_its_locks(
+    make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
-    """One that was suspended at the wrong moment kept a workflow from going on, or a queue from being claimed."""
-    monkeypatch.setattr(locks, "MAX_IDLE_MS", 100)
+    """A suspended worker must not block a workflow or a queue indefinitely."""
     hung, store = make_postgres_store(), make_postgres_store()
     [member] = running(store, clock, workflow_id="w", wf_name="a")
     add(store, clock)

@@ -1,7 +1,6 @@
-"""Which locks an operation takes, and that they come before any row: contract §7, §8.1, rules 19, 23.
+"""Operations take the contract's advisory locks before they lock any job row (§7, §8.1).
 
-The contract's other writers take the same advisory locks. While a test holds one, the
-operation has to wait for it, and must not hold a job's row yet.
+Other SDKs take the same locks. Each test holds a lock and checks that the operation waits for it.
 """
 
 from __future__ import annotations
@@ -18,68 +17,72 @@ from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Failed, Snoozed
 from django_belay.storage.base import Storage
 from django_belay.testing.clock import SimClock
+from tests.behaviour.concurrency import wait_until_blocked
 from tests.behaviour.operations import LEASE_TTL, ack_of, add, claim_one, end, running, states, wait
 
-Held = Callable[..., None]
+LockCheck = Callable[..., None]
 Connection = psycopg.Connection[Any]
 
-WAITING = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
+pytestmark = pytest.mark.usefixtures("long_lock_timeouts")
 
 
 @pytest.fixture
-def held(connection: Connection, behaviour_params: dict[str, str]) -> Iterator[Held]:
-    """Run an operation while a lock is held; let go once it waits and no row is locked."""
+def assert_waits_for(connection: Connection, behaviour_params: dict[str, str]) -> Iterator[LockCheck]:
+    """A function that asserts that an operation waits for an advisory lock without holding any job row.
+
+    The SQL in ``holder_sql`` runs in the transaction that holds the lock. ``while_blocked`` is called just
+    before the lock is released.
+    """
     with psycopg.connect(**behaviour_params, autocommit=True) as other:
 
         def hold(
             lock: str,
             operation: Callable[[], object],
             *,
-            meanwhile: str | None = None,
-            then: Callable[[], object] | None = None,
+            holder_sql: str | None = None,
+            while_blocked: Callable[[], object] | None = None,
         ) -> None:
-            failed: list[BaseException] = []
+            errors: list[BaseException] = []
 
             def body() -> None:
                 try:
                     operation()
                 except BaseException as error:
-                    failed.append(error)
+                    errors.append(error)
 
             thread = threading.Thread(target=body)
             with connection.transaction():
                 connection.execute("SELECT pg_advisory_xact_lock(hashtext(%s))", (lock,))
-                if meanwhile is not None:
-                    connection.execute(meanwhile)
+                if holder_sql is not None:
+                    connection.execute(holder_sql)
                 thread.start()
-                while other.execute(WAITING).fetchone() == (0,):
-                    assert thread.is_alive(), f"the operation ended without waiting for {lock}: {failed}"
+                wait_until_blocked(other, thread)
                 other.execute("SELECT 1 FROM belay_jobs ORDER BY id FOR UPDATE NOWAIT")
-                if then is not None:
-                    then()
+                if while_blocked is not None:
+                    while_blocked()
             thread.join()
-            assert failed == []
+            assert errors == []
 
         yield hold
 
 
 @pytest.mark.parametrize("scope", ["custom", "job", "workflow"])
-def test_23_a_park_waits_for_every_scope_that_it_reads_and_finds_what_was_delivered(
-    store: Storage, clock: SimClock, held: Held, scope: str
+def test_park_locks_every_read_scope_and_sees_new_signal(
+    store: Storage, clock: SimClock, assert_waits_for: LockCheck, scope: str
 ) -> None:
     [job] = running(store, clock, workflow_id="w", wf_name="a")
     name = {"custom": "custom", "job": f"job:{job.id}", "workflow": "wf:w"}[scope]
-    held(
+    assert_waits_for(
         f"belay_sig:{name}",
         lambda: end(store, clock, job, wait(job, scope="custom")),
-        meanwhile=f"INSERT INTO belay_signals (scope, name) VALUES ('{name}', 'go')",
+        holder_sql=f"INSERT INTO belay_signals (scope, name) VALUES ('{name}', 'go')",
     )
     assert states(store, [job.id]) == ["ready"]
 
 
 @pytest.mark.parametrize("operation", ["put_signal", "wake_awaiting", "resettle_signals", "unfreeze"])
-def test_8_1_a_delivery_waits_for_its_scope(
-    store: Storage, clock: SimClock, held: Held, operation: str
+def test_signal_delivery_locks_scope(
+    store: Storage, clock: SimClock, assert_waits_for: LockCheck, operation: str
 ) -> None:
     [job] = running(store, clock)
     end(store, clock, job, wait(job))
@@ -94,131 +97,126 @@ def test_8_1_a_delivery_waits_for_its_scope(
         "resettle_signals": lambda: store.resettle_signals(now=clock.now()),
         "unfreeze": lambda: store.unfreeze(job.id, now=clock.now()),
     }
-    held(f"belay_sig:{scope}", calls[operation])
+    assert_waits_for(f"belay_sig:{scope}", calls[operation])
     assert states(store, [job.id]) == ["ready"]
 
 
-def test_8_4_resettling_a_parent_waits_for_its_scope(
-    store: Storage, clock: SimClock, held: Held, connection: Connection
+def test_resettle_parents_locks_parent_scope(
+    store: Storage, clock: SimClock, assert_waits_for: LockCheck, connection: Connection
 ) -> None:
     [parent] = running(store, clock)
     end(store, clock, parent, wait(parent, "$children"))
     add(store, clock, parent_id=parent.id)
     connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE parent_id = %s", (parent.id,))
-    held(f"belay_sig:job:{parent.id}", lambda: store.resettle_parents(now=clock.now()))
+    assert_waits_for(f"belay_sig:job:{parent.id}", lambda: store.resettle_parents(now=clock.now()))
     assert states(store, [parent.id]) == ["ready"]
 
 
-ENDS: list[str] = ["ack", "retried", "cancel", "tree", "reclaim"]
-
-
 @pytest.mark.parametrize("lock", ["belay_wf:w", "belay_sig:job:{parent}", "belay_sig:job:777"])
-@pytest.mark.parametrize("how", ENDS)
-def test_19_whatever_ends_a_member_locks_workflow_parent_and_the_parents_of_the_doomed(
-    store: Storage, clock: SimClock, held: Held, how: str, lock: str
+@pytest.mark.parametrize("operation", ["ack", "retried", "cancel", "tree", "reclaim"])
+def test_finishing_member_locks_workflow_and_affected_parents(
+    store: Storage, clock: SimClock, assert_waits_for: LockCheck, operation: str, lock: str
 ) -> None:
-    """Job 777 is the parent of the member that is doomed with it."""
+    """Job 777 is the parent of a dependent member that is cancelled as a result."""
     [parent] = running(store, clock, queue="parents")
     end(store, clock, parent, wait(parent, "$children"))
     fields: dict[str, Any] = {"workflow_id": "w", "wf_name": "a", "parent_id": parent.id, "max_attempts": 1}
     [job_id] = add(store, clock, **fields)
     [doomed] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",), parent_id=777)
-    job = None if how in ("cancel", "tree") else claim_one(store, clock)
-    if how == "retried":  # a job that goes on, but for the request to cancel it (rule 22)
+    job = None if operation in ("cancel", "tree") else claim_one(store, clock)
+    if operation == "retried":  # The cancel request makes a non-terminal outcome finish the job.
         store.request_cancel(job_id, reason="enough", now=clock.now())
-    if how == "reclaim":
+    if operation == "reclaim":
         clock.advance(LEASE_TTL)
 
     def finish() -> None:
-        if how == "reclaim":
+        if operation == "reclaim":
             store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))
-        elif how == "cancel":
+        elif operation == "cancel":
             store.request_cancel(job_id, reason="enough", now=clock.now())
-        elif how == "tree":
+        elif operation == "tree":
             store.request_cancel(4711, reason="enough", tree=True, now=clock.now())
             store.request_cancel(parent.id, reason="enough", tree=True, now=clock.now())
         else:
             assert job is not None
-            end(store, clock, job, Failed(error={}) if how == "ack" else Snoozed(until=clock.now()))
+            end(store, clock, job, Failed(error={}) if operation == "ack" else Snoozed(until=clock.now()))
 
-    held(lock.format(parent=parent.id), finish)
+    assert_waits_for(lock.format(parent=parent.id), finish)
 
     assert states(store, [job_id, doomed]) == [
-        "failed" if how in ("ack", "reclaim") else "cancelled",
+        "failed" if operation in ("ack", "reclaim") else "cancelled",
         "cancelled",
     ]
-    assert store.get_job(parent.id).state == ("cancelled" if how == "tree" else "ready")
+    assert store.get_job(parent.id).state == ("cancelled" if operation == "tree" else "ready")
     assert store.find_signal(["job:777"], "$children") is not None
 
 
-def test_19_reclaim_looks_again_once_it_has_its_locks(store: Storage, clock: SimClock, held: Held) -> None:
-    """The lease was renewed between the look and the locks."""
+def test_reclaim_rechecks_lease_after_locking(
+    store: Storage, clock: SimClock, assert_waits_for: LockCheck
+) -> None:
     [job] = running(store, clock, parent_id=777)
     clock.advance(LEASE_TTL)
-    held(
+    assert_waits_for(
         "belay_sig:job:777",
         lambda: store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0)),
-        then=lambda: store.renew_leases([Lease.from_job(job)], until=clock.now() + LEASE_TTL),
+        while_blocked=lambda: store.renew_leases([Lease.from_job(job)], until=clock.now() + LEASE_TTL),
     )
     assert store.get_run_status(job.id).is_held_by(Lease.from_job(job))
 
 
-def test_8_6_a_retry_waits_for_its_workflow(store: Storage, clock: SimClock, held: Held) -> None:
+def test_retry_locks_workflow(store: Storage, clock: SimClock, assert_waits_for: LockCheck) -> None:
     [job] = running(store, clock, workflow_id="w", wf_name="a")
     end(store, clock, job, Failed(error={}))
-    held("belay_wf:w", lambda: store.retry(job.id, now=clock.now()))
+    assert_waits_for("belay_wf:w", lambda: store.retry(job.id, now=clock.now()))
     assert states(store, [job.id]) == ["ready"]
 
 
-def test_8_3_resettling_a_workflow_waits_for_it(
-    store: Storage, clock: SimClock, held: Held, connection: Connection
+def test_resettle_workflows_locks_workflow(
+    store: Storage, clock: SimClock, assert_waits_for: LockCheck, connection: Connection
 ) -> None:
     [first] = add(store, clock, workflow_id="w", wf_name="a")
     [second] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
     connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE id = %s", (first,))
-    held("belay_wf:w", lambda: store.resettle_workflows(now=clock.now()))
+    assert_waits_for("belay_wf:w", lambda: store.resettle_workflows(now=clock.now()))
     assert states(store, [second]) == ["ready"]
-
-
-# -- rows, by id
 
 
 @pytest.mark.parametrize(
     "operation", ["snoozed", "children", "put_signal", "wake_awaiting", "member", "tree"]
 )
-def test_19_rows_are_locked_by_id_whatever_they_are_locked_for(
+def test_rows_are_locked_in_id_order(
     store: Storage,
     clock: SimClock,
     connection: Connection,
     behaviour_params: dict[str, str],
     operation: str,
 ) -> None:
-    """While somebody has the lowest row, an operation waits for it and holds none above it."""
-    first, act = _on_rows(store, clock, operation)
-    thread = threading.Thread(target=act)
+    """While the row with the lowest ID is locked, the operation must not lock any other row."""
+    first, run_operation = _prepare_operation(store, clock, operation)
+    thread = threading.Thread(target=run_operation)
     with psycopg.connect(**behaviour_params, autocommit=True) as other:
         with connection.transaction():
             connection.execute("SELECT 1 FROM belay_jobs WHERE id = %s FOR UPDATE", (first,))
             thread.start()
-            while other.execute("SELECT count(*) FROM pg_locks WHERE NOT granted").fetchone() == (0,):
-                assert thread.is_alive(), "the operation ended without waiting for the row"
+            wait_until_blocked(other, thread)
+            # NOWAIT raises an error if any of these rows is locked.
             other.execute("SELECT 1 FROM belay_jobs WHERE id > %s FOR UPDATE NOWAIT", (first,))
         thread.join()
 
 
-def _on_rows(store: Storage, clock: SimClock, operation: str) -> tuple[int, Callable[[], object]]:
-    """Jobs, and what to do with them: the lowest id, and the operation on the highest first."""
+def _prepare_operation(store: Storage, clock: SimClock, operation: str) -> tuple[int, Callable[[], object]]:
+    """Create jobs, and return the lowest affected ID and an operation that starts from a higher ID."""
     now = clock.now()
     if operation == "snoozed":
         jobs = running(store, clock, 30)
         acks = [ack_of(job, Snoozed(until=now)) for job in reversed(jobs)]
         return jobs[0].id, lambda: store.ack_group(acks, now=now)
-    if operation == "children":  # the parent that wakes is the lowest
+    if operation == "children":  # The parent to wake has the lowest ID.
         [parent] = running(store, clock)
         end(store, clock, parent, wait(parent, "$children"))
         children = running(store, clock, 3, parent_id=parent.id)
         return parent.id, lambda: store.ack_group([ack_of(child) for child in reversed(children)], now=now)
-    if operation == "member":  # the member that is doomed is the lowest
+    if operation == "member":  # The dependent to cancel has the lowest ID.
         [held] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
         [job] = running(store, clock, workflow_id="w", wf_name="a")
         return held, lambda: end(store, clock, job, Failed(error={}))
@@ -238,20 +236,19 @@ def _on_rows(store: Storage, clock: SimClock, operation: str) -> tuple[int, Call
     return jobs[0].id, lambda: store.wake_awaiting("s", "go", now=now)
 
 
-def test_19_settlement_decides_again_by_the_rows_that_it_locked(
+def test_settlement_rechecks_rows_after_locking(
     store: Storage, clock: SimClock, connection: Connection, behaviour_params: dict[str, str]
 ) -> None:
-    """A foreign writer took one of the group's jobs over between the look and the lock."""
+    """Another worker takes over one job after the ack has read its row but before it is locked."""
     first, second = running(store, clock, 2, workflow_id="w", wf_name="a")
     connection.execute("UPDATE belay_jobs SET wf_name = 'b' WHERE id = %s", (second.id,))
-    [held_back] = add(store, clock, state="held", workflow_id="w", wf_name="c", wf_deps=("a", "b"))
+    [dependent] = add(store, clock, state="held", workflow_id="w", wf_name="c", wf_deps=("a", "b"))
     acks = [ack_of(first), ack_of(second)]
     thread = threading.Thread(target=lambda: store.ack_group(acks, now=clock.now()))
     with psycopg.connect(**behaviour_params, autocommit=True) as other:
         with connection.transaction():
             connection.execute("UPDATE belay_jobs SET leased_by = 'other' WHERE id = %s", (second.id,))
             thread.start()
-            while other.execute("SELECT count(*) FROM pg_locks WHERE NOT granted").fetchone() == (0,):
-                assert thread.is_alive(), "the group ended without waiting for the row"
+            wait_until_blocked(other, thread)
         thread.join()
-    assert states(store, [first.id, second.id, held_back]) == ["succeeded", "running", "held"]
+    assert states(store, [first.id, second.id, dependent]) == ["succeeded", "running", "held"]

@@ -1,4 +1,4 @@
-"""Connections that are lost beneath a worker: it goes on by itself, and no job is run twice for it."""
+"""A worker recovers from lost connections without running any job twice."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Kill = Callable[[], None]
 
 @pytest.fixture
 def kill_connections(connection: psycopg.Connection[Any]) -> Kill:
-    """Ends the connections of workers, as an administrator or a failover does."""
+    """A function that terminates the worker's connections, as a failover would."""
 
     def kill() -> None:
         connection.execute(
@@ -40,145 +40,143 @@ def kill_connections(connection: psycopg.Connection[Any]) -> Kill:
 
 
 @pytest.fixture
-def unheard(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Connections end in the very moment in which they are taken: nobody could have known."""
+def skip_socket_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate connections that are lost just after the pool has checked them."""
     monkeypatch.setattr(pool, "_check_socket", lambda connection: None)
 
 
 @pytest.fixture
 def client(make_postgres_store: Callable[..., PostgresStore]) -> PostgresStore:
-    """Somebody whose connections live on."""
+    """A store that ``kill_connections`` does not affect."""
     return make_postgres_store(application_name="a client")
 
 
-def test_an_outage_of_any_length_ends_no_worker(
-    make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.slow
+def test_worker_survives_long_outage(make_child: MakeChild, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_belay.engine.worker.producer.ExponentialBackoff.next_s", lambda _: 0.0005)
-    child = make_child(lambda: 1)
-    job_id = child.add()
-    asked, claim = 0, child.bench.storage.claim
+    worker = make_child(lambda: 1)
+    job_id = worker.add()
+    calls, claim = 0, worker.bench.storage.claim
 
-    def away(*args: Any, **kwargs: Any) -> Any:
-        nonlocal asked
-        asked += 1
-        if asked <= 1000:
-            raise Unavailable("nobody answers")
+    def failing_claim(*args: Any, **kwargs: Any) -> Any:
+        nonlocal calls
+        calls += 1
+        if calls <= 1000:
+            raise Unavailable("Simulated outage.")
         return claim(*args, **kwargs)
 
-    monkeypatch.setattr(child.bench.storage, "claim", away)
-    child.start()
-    eventually(lambda: child.state(job_id) == "succeeded")
-    assert asked > 1000
+    monkeypatch.setattr(worker.bench.storage, "claim", failing_claim)
+    worker.start()
+    eventually(lambda: worker.state(job_id) == "succeeded")
+    assert calls > 1000
 
 
-def test_a_claim_whose_answer_was_lost_costs_its_jobs_nothing(
+def test_lost_claim_response_does_not_consume_attempt(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They would run under leases that nobody knows, and fail with them where they have one attempt."""
-    child = make_child(lambda: 1)
-    lost = [child.add(max_attempts=1) for _ in range(3)]
-    claim, answers = child.bench.storage.claim, 0
+    """Otherwise the leases would expire, and jobs with one attempt would fail without ever running."""
+    worker = make_child(lambda: 1)
+    lost = [worker.add(max_attempts=1) for _ in range(3)]
+    claim, calls = worker.bench.storage.claim, 0
 
-    def cut_once(*args: Any, **kwargs: Any) -> Any:
-        nonlocal answers
-        answer = claim(*args, **kwargs)
-        answers += 1
-        if answers == 1:
-            raise Unavailable("the connection ended after the commit")
-        return answer
+    def lose_first_response(*args: Any, **kwargs: Any) -> Any:
+        nonlocal calls
+        result = claim(*args, **kwargs)
+        calls += 1
+        if calls == 1:
+            raise Unavailable("The connection was lost after the commit.")
+        return result
 
-    monkeypatch.setattr(child.bench.storage, "claim", cut_once)
-    child.start()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in lost))
-    rows = [child.bench.storage.get_job(job_id) for job_id in lost]
+    monkeypatch.setattr(worker.bench.storage, "claim", lose_first_response)
+    worker.start()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in lost))
+    rows = [worker.bench.storage.get_job(job_id) for job_id in lost]
     assert [(row.attempt, row.errors) for row in rows] == [(1, [])] * 3
 
 
-def test_connections_that_end_while_a_worker_sleeps_keep_no_job_waiting(
-    make_child: MakeChild, client: PostgresStore, kill_connections: Kill
-) -> None:
-    child = make_child(lambda: 1)
-    child.start()
+def test_idle_worker_reconnects(make_child: MakeChild, client: PostgresStore, kill_connections: Kill) -> None:
+    worker = make_child(lambda: 1)
+    worker.start()
     for _ in range(3):
-        eventually(lambda: child.child.producer.is_idle)
+        eventually(lambda: worker.child.producer.is_idle)
         kill_connections()
-        [inserted] = client.insert_jobs([NewJob(kind="k")], now=child.bench.clock.now())
+        [inserted] = client.insert_jobs([NewJob(kind="k")], now=worker.bench.clock.now())
         eventually(lambda job_id=inserted.job_id: client.get_job(job_id).state == "succeeded")
 
 
-def test_an_end_that_meets_a_dead_connection_is_written_by_the_next(
+def test_ack_is_written_after_connection_loss(
     make_child: MakeChild, client: PostgresStore, kill_connections: Kill
 ) -> None:
-    begun, may_end = threading.Event(), threading.Event()
+    started, may_finish = threading.Event(), threading.Event()
 
     def job() -> int:
-        begun.set()
-        assert may_end.wait(DEADLINE_S)
+        started.set()
+        assert may_finish.wait(DEADLINE_S)
         return 1
 
-    child = make_child(job, busy_poll_s=600.0, idle_poll_s=600.0)  # only the end asks the storage
-    [inserted] = client.insert_jobs([NewJob(kind="k")], now=child.bench.clock.now())
-    child.start()
-    assert begun.wait(DEADLINE_S)
+    worker = make_child(job, busy_poll_s=600.0, idle_poll_s=600.0)  # Only the ack uses a connection.
+    [inserted] = client.insert_jobs([NewJob(kind="k")], now=worker.bench.clock.now())
+    worker.start()
+    assert started.wait(DEADLINE_S)
     kill_connections()
-    may_end.set()
+    may_finish.set()
     eventually(lambda: client.get_job(inserted.job_id).state == "succeeded")
     row = client.get_job(inserted.job_id)
     assert (row.attempt, row.errors) == (1, [])
 
 
-Turn = Callable[[], object]
+Iteration = Callable[[], object]
 
 
-def _renews(store: Storage, clock: SimClock) -> Turn:
+def _make_renewer(store: Storage, clock: SimClock) -> Iteration:
     held = HeldLeases()
     [job] = running(store, clock)
     held.add(1, job.leased_by or "", [(job.id, job.attempt, None)])
     return Renewer(store, clock, held, ttl=timedelta(0), on_lost=lambda *_: None).run_once
 
 
-def _sweeps(store: Storage, clock: SimClock) -> Turn:
+def _make_sweeper(store: Storage, clock: SimClock) -> Iteration:
     return Sweeper(Workbench(store, clock).services).reconcile
 
 
-def _fires_schedules(store: Storage, clock: SimClock) -> Turn:
-    entry = CronRow(name="each", expression="* * * * *", kind="k", input={}, opts={})
+def _make_scheduler(store: Storage, clock: SimClock) -> Iteration:
+    schedule = CronRow(name="each", expression="* * * * *", kind="k", input={}, opts={})
     scheduler = Scheduler(
-        storage=store, clock=clock, build=lambda row, _: NewJob(kind=row.kind), settings={"each": entry}
+        storage=store, clock=clock, build=lambda row, _: NewJob(kind=row.kind), settings={"each": schedule}
     )
     return scheduler.tick
 
 
-def _beats(store: Storage, clock: SimClock) -> Turn:
+def _make_heartbeat(store: Storage, clock: SimClock) -> Iteration:
     now = clock.now()
     row = NodeRow(incarnation="n:1", node="n", started_at=now, beat_at=now, claimed_at=now, facts={})
     return lambda: store.heartbeat(row)
 
 
-@pytest.mark.usefixtures("unheard")
-@pytest.mark.parametrize("loop", [_renews, _sweeps, _fires_schedules, _beats])
-def test_every_loop_of_a_worker_takes_a_lost_connection_for_an_outage_and_connects_again(
+@pytest.mark.usefixtures("skip_socket_check")
+@pytest.mark.parametrize("loop", [_make_renewer, _make_sweeper, _make_scheduler, _make_heartbeat])
+@pytest.mark.slow
+def test_supervisor_loops_raise_unavailable_and_reconnect(
     store: Storage,
     clock: SimClock,
     kill_connections: Kill,
-    loop: Callable[[Storage, SimClock], Turn],
+    loop: Callable[[Storage, SimClock], Iteration],
 ) -> None:
-    """A loop waits ``Unavailable`` out; whatever else came would be said to be a fault of ours."""
-    turn = loop(store, clock)
-    turn()
+    """A loop treats ``Unavailable`` as an outage and any other exception as a bug."""
+    run_once = loop(store, clock)
+    run_once()
     for _ in range(3):
         kill_connections()
         with pytest.raises(Unavailable):
-            turn()
-        turn()
+            run_once()
+        run_once()
 
 
-@pytest.mark.usefixtures("unheard")
-def test_a_slot_that_falls_into_an_outage_is_fired_after_it(
+@pytest.mark.usefixtures("skip_socket_check")
+def test_slot_missed_during_outage_fires_afterward(
     store: Storage, clock: SimClock, kill_connections: Kill
 ) -> None:
-    tick = _fires_schedules(store, clock)
+    tick = _make_scheduler(store, clock)
     tick()
     kill_connections()
     clock.advance(60)
@@ -190,29 +188,30 @@ def test_a_slot_that_falls_into_an_outage_is_fired_after_it(
 
 @pytest.fixture
 def idle_in_transaction(connection: psycopg.Connection[Any]) -> Callable[[], list[Any]]:
-    """The connections that hold a transaction open and do nothing in it."""
+    """A function that lists open, idle transactions by process ID and start time."""
     query = (
-        "SELECT application_name, query FROM pg_stat_activity WHERE datname = current_database()"
-        " AND state LIKE 'idle in transaction%' AND now() - state_change > '100 ms'"
+        "SELECT pid, xact_start FROM pg_stat_activity WHERE datname = current_database()"
+        " AND state LIKE 'idle in transaction%'"
     )
     return lambda: connection.execute(query).fetchall()
 
 
-def test_no_connection_idles_in_a_transaction_while_jobs_run(
+def test_no_transaction_stays_open_while_job_runs(
     make_child: MakeChild, behaviour_params: dict[str, str], idle_in_transaction: Callable[[], list[Any]]
 ) -> None:
-    """Servers end such connections, and vacuum waits for them."""
+    """Servers may terminate idle transactions, and such transactions hold back vacuum."""
     with psycopg.connect(**behaviour_params) as idle:
         idle.execute("SELECT 1")
-        eventually(idle_in_transaction)  # it would be seen
-    seen: list[Any] = []
+        eventually(idle_in_transaction)  # Check that the query detects an unfinished transaction.
+
+    def wait_for_transactions_to_end() -> None:
+        eventually(lambda: not idle_in_transaction())
 
     def job(ctx: Any) -> None:
-        ctx.step("first", lambda: threading.Event().wait(0.3))  # as long as the server must see it idle
-        seen.append(idle_in_transaction())
+        ctx.step("first", wait_for_transactions_to_end)
+        wait_for_transactions_to_end()
 
-    child = make_child(job)
-    job_id = child.add()
-    child.start()
-    eventually(lambda: child.state(job_id) == "succeeded")
-    assert seen == [[]]
+    worker = make_child(job)
+    job_id = worker.add(max_attempts=1)
+    worker.start()
+    eventually(lambda: worker.state(job_id) == "succeeded")

@@ -1,6 +1,6 @@
-"""Orders of statements drawn by lot, where there are too many to play them all (§7, §8; rules 15, 19, 29).
+"""Random statement orders for scenarios that are too large to test exhaustively (§7, §8).
 
-``BELAY_STORM_PLAYS`` sets how many; a play that fails says its seed and its order.
+``BELAY_INTERLEAVINGS`` sets the number of orders per scenario. A failure shows its seed and statement order.
 """
 
 from __future__ import annotations
@@ -25,27 +25,26 @@ from django_belay.engine.run import Run
 from django_belay.storage.base import Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.interleaving import DEADLOCK, Operation, Stage
+from tests.behaviour.interleaving import DEADLOCK, Interleaver, Operation
 from tests.behaviour.operations import LEASE_TTL, ack_of, add, claim, end, wait
 from tests.behaviour.workbench import Workbench
 
-PLAYS = int(os.environ.get("BELAY_STORM_PLAYS", "8"))
+pytestmark = pytest.mark.usefixtures("long_lock_timeouts")
+
+INTERLEAVINGS = int(os.environ.get("BELAY_INTERLEAVINGS", "8"))
 
 
-def told(seed: str, stage: Stage) -> str:
-    return "\n".join([f"seed {seed!r}", *stage.lines])
-
-
-# -- one job, run by two at once ---------------------------------------------------
+def format_trace(seed: str, interleaver: Interleaver) -> str:
+    return "\n".join([f"seed {seed!r}", *interleaver.trace])
 
 
 def long_job(ctx: JobContext) -> Any:
-    drawn = ctx.step("draw", random.random)
-    answer = ctx.wait_signal("go")
-    return [drawn, answer, ctx.map_children("fan", "child", [{"n": drawn}, {"n": 2}])]
+    value = ctx.step("draw", random.random)
+    payload = ctx.wait_signal("go")
+    return [value, payload, ctx.map_children("fan", "child", [{"n": value}, {"n": 2}])]
 
 
-def bench_on(store: Storage, clock: SimClock) -> Workbench:
+def make_bench(store: Storage, clock: SimClock) -> Workbench:
     bench = Workbench(store, clock)
     bench.define(long_job, "parent")
     bench.define(lambda n: n, "child")
@@ -60,56 +59,53 @@ def execute(bench: Workbench, job: Job) -> None:
 
 
 def work(store: Storage, clock: SimClock) -> None:
-    """A worker that polls three times."""
+    """Simulate a worker that polls three times."""
     for _ in range(3):
         for job in claim(store, clock, 1):
-            execute(bench_on(store, clock), job)
+            execute(make_bench(store, clock), job)
 
 
-def take_back(store: Storage, clock: SimClock) -> None:
+def reclaim(store: Storage, clock: SimClock) -> None:
     store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))
 
 
-@pytest.mark.parametrize("play", range(PLAYS))
-def test_29_a_job_that_two_run_at_once_has_one_history(
-    postgres_store: PostgresStore, connection: psycopg.Connection[Any], clock: SimClock, play: int
+@pytest.mark.parametrize("index", range(INTERLEAVINGS))
+def test_overlapping_attempts_share_one_step_history(
+    postgres_store: PostgresStore, connection: psycopg.Connection[Any], clock: SimClock, index: int
 ) -> None:
-    seed, store = f"twice {play}", postgres_store
-    chance = random.Random(seed)
-    parent = bench_on(store, clock).add("parent")
+    seed, store = f"twice {index}", postgres_store
+    rng = random.Random(seed)
+    parent = make_bench(store, clock).add("parent")
     [job] = claim(store, clock)
     clock.advance(LEASE_TTL)
-    stage = Stage(store, connection, passed=())
-    cast: dict[str, list[Operation]] = {
-        "the first run": [lambda store: execute(bench_on(store, clock), job)],
-        "the sweeper": [lambda store: take_back(store, clock)],
-        "a worker": [lambda store: work(store, clock)],
-        "another": [lambda store: work(store, clock)],
+    interleaver = Interleaver(store, connection, no_pause=())
+    scripts: dict[str, list[Operation]] = {
+        "the first run": [lambda store: execute(make_bench(store, clock), job)],
+        "the sweeper": [lambda store: reclaim(store, clock)],
+        "worker 1": [lambda store: work(store, clock)],
+        "worker 2": [lambda store: work(store, clock)],
         "the sender": [lambda store: store.put_signal(job_scope(parent), "go", 1, now=clock.now())],
     }
-    stage.play(cast, chance.randrange)
-    for _ in range(4):  # what is left
+    interleaver.run(scripts, rng.randrange)
+    for _ in range(4):  # Finish the remaining jobs.
         clock.advance(LEASE_TTL)
-        take_back(store, clock)
+        reclaim(store, clock)
         work(store, clock)
 
     row = store.get_job(parent)
-    assert row.state == "succeeded", told(seed, stage)
-    [drawn] = [envelope.decode(step.value) for step in store.get_steps(parent) if step.name == "draw"]
-    assert envelope.decode(row.result) == [drawn, 1, [drawn, 2]], told(seed, stage)
-    assert len(store.children(parent)) == 2, told(seed, stage)
-
-
-# -- two workflows, with workers and operators at them ----------------------------------
+    assert row.state == "succeeded", format_trace(seed, interleaver)
+    [value] = [envelope.decode(step.value) for step in store.get_steps(parent) if step.name == "draw"]
+    assert envelope.decode(row.result) == [value, 1, [value, 2]], format_trace(seed, interleaver)
+    assert len(store.children(parent)) == 2, format_trace(seed, interleaver)
 
 
 def add_workflow(
-    store: Storage, clock: SimClock, name: str, parents: Sequence[int], chance: random.Random
+    store: Storage, clock: SimClock, name: str, parents: Sequence[int], rng: random.Random
 ) -> list[int]:
-    """Five members, each a child of one of ``parents`` or of nobody."""
+    """Insert five members, each with a random parent from ``parents`` or no parent."""
 
     def member(wf_name: str, deps: str = "", **fields: Any) -> int:
-        parent_id = chance.choice([None, *parents])
+        parent_id = rng.choice([None, *parents])
         fields |= {"state": "held" if deps else "ready", "wf_deps": tuple(deps), "parent_id": parent_id}
         return add(store, clock, queue="members", workflow_id=name, wf_name=wf_name, **fields)[0]
 
@@ -119,72 +115,74 @@ def add_workflow(
     ]  # fmt: skip
 
 
-def some_end(job: Job, clock: SimClock, chance: random.Random) -> Outcome:
+def random_outcome(job: Job, clock: SimClock, rng: random.Random) -> Outcome:
     now = clock.now()
     outcomes: list[Outcome] = [
         Succeeded(), Succeeded(), Failed(error={}), Retried(ready_at=now, error={}), Snoozed(until=now),
         wait(job), wait(job, scope="room"),
     ]  # fmt: skip
-    return chance.choice(outcomes)
+    return rng.choice(outcomes)
 
 
-def run_members(store: Storage, clock: SimClock, chance: random.Random) -> None:
+def run_members(store: Storage, clock: SimClock, rng: random.Random) -> None:
     for _ in range(2):
-        jobs = claim(store, clock, chance.randint(1, 4), queue="members")
-        chance.shuffle(jobs)
-        store.ack_group([ack_of(job, some_end(job, clock, chance)) for job in jobs], now=clock.now())
+        jobs = claim(store, clock, rng.randint(1, 4), queue="members")
+        rng.shuffle(jobs)
+        store.ack_group([ack_of(job, random_outcome(job, clock, rng)) for job in jobs], now=clock.now())
 
 
-def operate(store: Storage, clock: SimClock, ids: Sequence[int], chance: random.Random) -> None:
+def operate(store: Storage, clock: SimClock, ids: Sequence[int], rng: random.Random) -> None:
     now = clock.now()
-    moves: list[Callable[[int], object]] = [
+    actions: list[Callable[[int], object]] = [
         lambda job_id: store.retry(job_id, now=now),
         lambda job_id: store.request_cancel(job_id, reason="enough", tree=True, now=now),
         lambda job_id: (store.freeze(job_id, now=now), store.unfreeze(job_id, now=now)),
         lambda job_id: store.put_signal(job_scope(job_id), "go", 1, now=now),
-        lambda _: store.put_signal(chance.choice([workflow_scope("one"), "room"]), "go", 1, now=now),
-        lambda _: store.retry_many(chance.sample(ids, 4), now=now),
+        lambda _: store.put_signal(rng.choice([workflow_scope("one"), "room"]), "go", 1, now=now),
+        lambda _: store.retry_many(rng.sample(ids, 4), now=now),
     ]
     for _ in range(3):
-        chance.choice(moves)(chance.choice(ids))
+        rng.choice(actions)(rng.choice(ids))
 
 
-@pytest.mark.parametrize("play", range(PLAYS))
-def test_19_workers_and_operators_leave_nothing_to_settle(
-    postgres_store: PostgresStore, connection: psycopg.Connection[Any], clock: SimClock, play: int
+@pytest.mark.parametrize("index", range(INTERLEAVINGS))
+def test_concurrent_workers_and_operators_leave_no_job_stuck(
+    postgres_store: PostgresStore, connection: psycopg.Connection[Any], clock: SimClock, index: int
 ) -> None:
-    seed, store = f"workflows {play}", postgres_store
-    chance = random.Random(seed)
+    seed, store = f"workflows {index}", postgres_store
+    rng = random.Random(seed)
     add(store, clock, 2, queue="parents")
     parents = claim(store, clock, queue="parents")
     for parent in parents:
         end(store, clock, parent, wait(parent, "$children"))
     ids = [parent.id for parent in parents]
-    ids += [job_id for name in ("one", "two") for job_id in add_workflow(store, clock, name, ids[:2], chance)]
+    ids += [job_id for name in ("one", "two") for job_id in add_workflow(store, clock, name, ids[:2], rng)]
 
-    def lots(of: int) -> random.Random:
-        return random.Random(f"{seed} {of}")
+    def make_rng(actor: int) -> random.Random:
+        return random.Random(f"{seed} {actor}")
 
-    cast: dict[str, list[Operation]] = {
-        "a worker": [lambda store: run_members(store, clock, lots(1))],
-        "another": [lambda store: run_members(store, clock, lots(2))],
-        "an operator": [lambda store: operate(store, clock, ids, lots(3))],
-        "a second": [lambda store: operate(store, clock, ids, lots(4))],
+    scripts: dict[str, list[Operation]] = {
+        "worker 1": [lambda store: run_members(store, clock, make_rng(1))],
+        "worker 2": [lambda store: run_members(store, clock, make_rng(2))],
+        "operator 1": [lambda store: operate(store, clock, ids, make_rng(3))],
+        "operator 2": [lambda store: operate(store, clock, ids, make_rng(4))],
     }
-    stage = Stage(store, connection)
-    stage.play(cast, chance.randrange)
+    interleaver = Interleaver(store, connection)
+    interleaver.run(scripts, rng.randrange)
 
-    assert DEADLOCK not in stage.lines, told(seed, stage)
+    assert DEADLOCK not in interleaver.trace, format_trace(seed, interleaver)
     for name in ("one", "two"):
-        assert settle(map(member_of, store.workflow_jobs(name))) == Settlement(), told(seed, stage)
+        assert settle(map(to_member, store.workflow_jobs(name))) == Settlement(), format_trace(
+            seed, interleaver
+        )
     for parent in parents:
         states = [child.state for child in store.children(parent.id)]
         is_stuck = store.get_job(parent.id).state == "awaiting" and states and all(map(is_terminal, states))
-        assert not is_stuck, told(seed, stage)
-    assert store.resettle_signals(now=clock.now()) == 0, told(seed, stage)
+        assert not is_stuck, format_trace(seed, interleaver)
+    assert store.resettle_signals(now=clock.now()) == 0, format_trace(seed, interleaver)
 
 
-def member_of(job: Job) -> Member:
+def to_member(job: Job) -> Member:
     return Member(
         job_id=job.id,
         name=job.wf_name,

@@ -1,4 +1,4 @@
-"""PostgreSQL and the journal through the same random histories; ``python -m soak.compare`` runs thousands."""
+"""Run the same random operations on every backend. ``python -m soak.compare`` runs many more."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from soak.database import fresh_database
 from tests.behaviour.backends import Worlds, worlds
 from tests.behaviour.histories import machine_of
 
-# About 20 seconds; each history runs on three storages.
-HISTORIES = settings(
+SETTINGS = settings(
     max_examples=40,
     stateful_step_count=25,
     database=None,
@@ -25,14 +24,15 @@ HISTORIES = settings(
 
 
 @pytest.fixture
-def made(postgres_server: PostgresServer, tmp_path: Path) -> Iterator[Worlds]:
+def factory(postgres_server: PostgresServer, tmp_path: Path) -> Iterator[Worlds]:
     with (
         fresh_database(postgres_server, "belay_same_outcomes") as database,
-        worlds(database.parameters, tmp_path / "journals") as made,
+        worlds(database.parameters, tmp_path / "journals") as factory,
     ):
-        yield made
+        yield factory
 
 
-def test_every_storage_comes_to_the_same(made: Worlds) -> None:
-    run_state_machine_as_test(machine_of(made.make, made.end), settings=HISTORIES)  # type: ignore[no-untyped-call]
-    assert made.made >= HISTORIES.max_examples
+@pytest.mark.slow
+def test_backends_produce_identical_results(factory: Worlds) -> None:
+    run_state_machine_as_test(machine_of(factory.make, factory.end), settings=SETTINGS)  # type: ignore[no-untyped-call]
+    assert factory.made >= SETTINGS.max_examples

@@ -1,8 +1,7 @@
-"""Claiming: contract §6, rules 12-14, 17, 19."""
+"""Claiming jobs, with and without limits (§6)."""
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 from typing import Any
@@ -16,11 +15,12 @@ from django_belay.exceptions import Contended
 from django_belay.storage.base import Claimed, ClaimRound, Demand, JobFilter, NewStep, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
+from tests.behaviour.concurrency import map_concurrently
 
 TTL = timedelta(seconds=30)
 
 
-def round_at(now: datetime, name: str = "node:1:1") -> ClaimRound:
+def make_round(now: datetime, name: str = "node:1:1") -> ClaimRound:
     return ClaimRound(leased_by=name, lease_until=now + TTL)
 
 
@@ -32,7 +32,7 @@ def claim(
     name: str = "node:1:1",
 ) -> Claimed:
     return store.claim(
-        round_at(clock.now(), name),
+        make_round(clock.now(), name),
         demands=[Demand(queue=queue, take=take) for queue, take in demands],
         limited=limited,
         now=clock.now(),
@@ -49,7 +49,7 @@ def claim_limited(
     queue: str = "q",
 ) -> list[Job]:
     return store.claim_limited(
-        round_at(clock.now()),
+        make_round(clock.now()),
         demand=Demand(queue=queue, take=take),
         limits=limits,
         local_limit=local_limit,
@@ -57,13 +57,13 @@ def claim_limited(
     )
 
 
-def put(store: Storage, clock: SimClock, count: int = 1, **columns: Any) -> list[int]:
+def insert(store: Storage, clock: SimClock, count: int = 1, **columns: Any) -> list[int]:
     jobs = [NewJob(**{"kind": "k", "queue": "q", **columns}) for _ in range(count)]
     return [inserted.job_id for inserted in store.insert_jobs(jobs, now=clock.now())]
 
 
-def put_keys(store: Storage, clock: SimClock, keys: str, column: str = "input") -> list[int]:
-    """One job for each letter, with the letter as its tenant."""
+def insert_for_tenants(store: Storage, clock: SimClock, keys: str, column: str = "input") -> list[int]:
+    """Insert one job per character of ``keys``, using the character as the job's tenant."""
     jobs = [NewJob(kind="k", queue="q", **{column: {"tenant": key}}) for key in keys]
     return [inserted.job_id for inserted in store.insert_jobs(jobs, now=clock.now())]
 
@@ -72,11 +72,8 @@ def ids(jobs: Sequence[Job]) -> list[int]:
     return [job.id for job in jobs]
 
 
-# -- §6, plain
-
-
-def test_6_a_claimed_row_has_the_contracts_values(store: Storage, clock: SimClock) -> None:
-    [job_id] = put(store, clock)
+def test_claim_sets_state_attempt_and_lease(store: Storage, clock: SimClock) -> None:
+    [job_id] = insert(store, clock)
     clock.advance(1)
     [job] = claim(store, clock, ("q", 5), name="node:inc:7").jobs
     assert (job.id, job.state, job.attempt, job.leased_by) == (job_id, "running", 1, "node:inc:7")
@@ -85,10 +82,10 @@ def test_6_a_claimed_row_has_the_contracts_values(store: Storage, clock: SimCloc
     assert job == store.get_job(job_id)
 
 
-def test_rule_17_started_at_is_the_first_claims_now(
+def test_started_at_is_set_by_first_claim_only(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    put(store, clock)
+    insert(store, clock)
     first = clock.now()
     claim(store, clock, ("q", 1))
     connection.execute("UPDATE belay_jobs SET state = 'ready', attempt = 0")
@@ -97,27 +94,27 @@ def test_rule_17_started_at_is_the_first_claims_now(
     assert (job.started_at, job.attempt) == (first, 1)
 
 
-def test_6_the_order_is_priority_then_ready_at_nulls_first_then_id(
+def test_claim_order_is_priority_ready_at_id(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     now = clock.now()
-    late, early, null, tie, better, worse = (
-        put(store, clock, ready_at=now - timedelta(seconds=1))[0],
-        put(store, clock, ready_at=now - timedelta(seconds=9))[0],
-        put(store, clock)[0],
-        put(store, clock, ready_at=now - timedelta(seconds=1))[0],
-        put(store, clock, priority=-1)[0],
-        put(store, clock, priority=1, ready_at=now - timedelta(days=1))[0],
+    late, early, null, tie, high_priority, low_priority = (
+        insert(store, clock, ready_at=now - timedelta(seconds=1))[0],
+        insert(store, clock, ready_at=now - timedelta(seconds=9))[0],
+        insert(store, clock)[0],
+        insert(store, clock, ready_at=now - timedelta(seconds=1))[0],
+        insert(store, clock, priority=-1)[0],
+        insert(store, clock, priority=1, ready_at=now - timedelta(days=1))[0],
     )
     connection.execute("UPDATE belay_jobs SET ready_at = NULL WHERE id = %s", (null,))
-    order = [better, null, early, late, tie, worse]
+    order = [high_priority, null, early, late, tie, low_priority]
     assert ids(claim(store, clock, ("q", 2)).jobs) == order[:2]
     assert ids(claim(store, clock, ("q", 10)).jobs) == order[2:]
 
 
-def test_4_rows_due_later_wait_and_are_claimable_at_their_instant(store: Storage, clock: SimClock) -> None:
-    [job_id] = put(store, clock, ready_at=clock.now() + timedelta(seconds=10), priority=-5)
-    [other] = put(store, clock)
+def test_scheduled_job_is_claimable_at_ready_at(store: Storage, clock: SimClock) -> None:
+    [job_id] = insert(store, clock, ready_at=clock.now() + timedelta(seconds=10), priority=-5)
+    [other] = insert(store, clock)
     assert ids(claim(store, clock, ("q", 5)).jobs) == [other]
     clock.advance(9.999)
     assert claim(store, clock, ("q", 5)).jobs == []
@@ -125,10 +122,10 @@ def test_4_rows_due_later_wait_and_are_claimable_at_their_instant(store: Storage
     assert ids(claim(store, clock, ("q", 5)).jobs) == [job_id]
 
 
-def test_4_an_awaiting_row_is_claimable_only_at_its_deadline_and_keeps_its_await_columns(
+def test_awaiting_job_is_claimed_at_deadline_and_keeps_await_columns(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    due, _endless = put(store, clock, 2)
+    due, _no_deadline = insert(store, clock, 2)
     connection.execute(
         "UPDATE belay_jobs SET state = 'awaiting', await_scope = 'job:1', await_name = 'go', "
         "ready_at = CASE WHEN id = %s THEN %s::timestamptz END",
@@ -140,12 +137,12 @@ def test_4_an_awaiting_row_is_claimable_only_at_its_deadline_and_keeps_its_await
     assert (job.id, job.state, job.await_scope, job.await_name) == (due, "running", "job:1", "go")
 
 
-def test_6_awaiting_due_rows_stand_in_the_one_order(
+def test_ready_and_timed_out_jobs_share_claim_order(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     now = clock.now()
     rows = [
-        put(store, clock, priority=priority, ready_at=now - timedelta(seconds=age))[0]
+        insert(store, clock, priority=priority, ready_at=now - timedelta(seconds=age))[0]
         for priority, age in ((2, 1), (1, 5), (1, 3), (2, 9), (1, 4), (3, 99))
     ]
     connection.execute(
@@ -158,146 +155,133 @@ def test_6_awaiting_due_rows_stand_in_the_one_order(
 
 
 @pytest.mark.parametrize("state", ["held", "paused", "running", "succeeded", "failed", "cancelled"])
-def test_4_no_other_state_is_claimed(
+def test_other_states_are_not_claimed(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any], state: str
 ) -> None:
-    put(store, clock)
+    insert(store, clock)
     connection.execute("UPDATE belay_jobs SET state = %s", (state,))
     assert claim(store, clock, ("q", 5)).jobs == []
 
 
-def test_rule_12_one_claim_serves_queues_in_order_each_with_its_take(store: Storage, clock: SimClock) -> None:
-    a, b, c = (put(store, clock, 3, queue=queue) for queue in "abc")
-    found = claim(store, clock, ("c", 1), ("a", 2), ("none", 5), ("b", 0))
-    assert ids(found.jobs) == [c[0], *a[:2]]
+def test_claim_from_multiple_queues(store: Storage, clock: SimClock) -> None:
+    a, b, c = (insert(store, clock, 3, queue=queue) for queue in "abc")
+    claimed = claim(store, clock, ("c", 1), ("a", 2), ("none", 5), ("b", 0))
+    assert ids(claimed.jobs) == [c[0], *a[:2]]
     assert ids(claim(store, clock, ("b", 9)).jobs) == b
 
 
-def test_rule_12_a_claim_names_the_limited_queues_with_a_claimable_row(
+def test_claim_reports_limited_queues_with_due_jobs(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    put(store, clock, queue="ready")
-    put(store, clock, queue="later", ready_at=clock.now() + timedelta(seconds=1))
-    put(store, clock, queue="behind", ready_at=clock.now() + timedelta(seconds=1), priority=-1)
-    put(store, clock, queue="behind")
-    put(store, clock, queue="null")
-    put(store, clock, queue="waits", ready_at=clock.now())
+    insert(store, clock, queue="ready")
+    insert(store, clock, queue="later", ready_at=clock.now() + timedelta(seconds=1))
+    insert(store, clock, queue="behind", ready_at=clock.now() + timedelta(seconds=1), priority=-1)
+    insert(store, clock, queue="behind")
+    insert(store, clock, queue="null")
+    insert(store, clock, queue="waits", ready_at=clock.now())
     connection.execute("UPDATE belay_jobs SET ready_at = NULL WHERE queue = 'null'")
     connection.execute("UPDATE belay_jobs SET state = 'awaiting' WHERE queue = 'waits'")
     limited = ("ready", "later", "behind", "null", "waits", "empty")
-    found = claim(store, clock, ("q", 1), limited=limited)
-    assert found.jobs == []
-    assert found.claimable == ("ready", "behind", "null", "waits")
-    [job_id] = put(store, clock)
-    found = claim(store, clock, ("q", 1), limited=limited)
-    assert (ids(found.jobs), found.claimable) == ([job_id], ("ready", "behind", "null", "waits"))
+    claimed = claim(store, clock, ("q", 1), limited=limited)
+    assert claimed.jobs == []
+    assert claimed.claimable == ("ready", "behind", "null", "waits")
+    [job_id] = insert(store, clock)
+    claimed = claim(store, clock, ("q", 1), limited=limited)
+    assert (ids(claimed.jobs), claimed.claimable) == ([job_id], ("ready", "behind", "null", "waits"))
 
 
-def test_6_concurrent_claims_share_the_rows_and_none_twice(
+def test_concurrent_claims_take_each_job_once(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
     store = make_postgres_store()
-    expected = set(put(store, clock, 400))
-    barrier = threading.Barrier(6)
-    taken: list[int] = []
+    expected = set(insert(store, clock, 400))
+    claimed_ids: list[int] = []
 
     def work(number: int) -> None:
-        barrier.wait()
         while jobs := claim(store, clock, ("q", 7), name=f"n:{number}:1").jobs:
-            taken.extend(ids(jobs))
+            claimed_ids.extend(ids(jobs))
 
-    threads = [threading.Thread(target=work, args=(number,)) for number in range(6)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(60)
-    assert len(taken) == 400
-    assert set(taken) == expected
+    map_concurrently(work, range(6))
+    assert len(claimed_ids) == 400
+    assert set(claimed_ids) == expected
 
 
-def test_6_a_row_that_somebody_holds_is_skipped_and_not_waited_for(
-    store: Storage, clock: SimClock, behaviour_params: dict[str, str]
-) -> None:
-    first, second = put(store, clock, 2)
+def test_claim_skips_locked_row(store: Storage, clock: SimClock, behaviour_params: dict[str, str]) -> None:
+    first, second = insert(store, clock, 2)
     with psycopg.connect(**behaviour_params) as other:
         other.execute("SELECT FROM belay_jobs WHERE id = %s FOR UPDATE", (first,))
         assert ids(claim(store, clock, ("q", 5)).jobs) == [second]
     assert ids(claim(store, clock, ("q", 5)).jobs) == [first]
 
 
-def test_rule_4_odd_rows_and_unknown_columns_stop_no_claim(
+def test_claim_tolerates_malformed_rows_and_unknown_columns(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    odd, plain = put(store, clock, 2)
+    malformed, plain = insert(store, clock, 2)
     connection.execute("ALTER TABLE belay_jobs ADD COLUMN odd_extra int DEFAULT 7")
     try:
         connection.execute(
             "UPDATE belay_jobs SET kind = 'No.Such', input = '[1e400, 3]', errors = '\"x\"', "
             "meta = '123456789012345678901234567890', started_at = 'infinity', finished_at = '-infinity' "
             "WHERE id = %s",
-            (odd,),
+            (malformed,),
         )
-        assert ids(claim(store, clock, ("q", 5)).jobs) == [odd, plain]
+        assert ids(claim(store, clock, ("q", 5)).jobs) == [malformed, plain]
     finally:
         connection.execute("ALTER TABLE belay_jobs DROP COLUMN odd_extra")
 
 
 @pytest.mark.parametrize("partition", [None, Partition(column="input", key="k")])
-def test_rule_4_an_attempt_at_its_columns_bound_stops_no_claim(
+def test_attempt_counter_does_not_overflow(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any], partition: Partition | None
 ) -> None:
-    odd, plain = put(store, clock, 2)
-    connection.execute("UPDATE belay_jobs SET attempt = 2147483647 WHERE id = %s", (odd,))
+    malformed, plain = insert(store, clock, 2)
+    connection.execute("UPDATE belay_jobs SET attempt = 2147483647 WHERE id = %s", (malformed,))
     if partition is None:
         jobs = claim(store, clock, ("q", 5)).jobs
     else:
         jobs = claim_limited(store, clock, Limits(partition=partition), take=5)
-    assert [(job.id, job.attempt) for job in jobs] == [(odd, 2**31 - 1), (plain, 1)]
+    assert [(job.id, job.attempt) for job in jobs] == [(malformed, 2**31 - 1), (plain, 1)]
 
 
-# -- §6, global limit and rate
-
-
-def test_6_global_limit_counts_live_leases_only(store: Storage, clock: SimClock) -> None:
-    put(store, clock, 10)
+def test_global_limit_counts_only_unexpired_leases(store: Storage, clock: SimClock) -> None:
+    insert(store, clock, 10)
     limits = Limits(global_limit=3)
     assert len(claim_limited(store, clock, limits, take=2)) == 2
     assert len(claim_limited(store, clock, limits)) == 1
     assert claim_limited(store, clock, limits) == []
-    clock.advance(TTL)  # the leases run out at this instant, and not after it
+    clock.advance(TTL)  # The leases expire at exactly this time.
     assert len(claim_limited(store, clock, limits)) == 3
 
 
-def test_6_a_run_that_died_between_two_steps_frees_its_place_in_a_queue_of_one(
-    store: Storage, clock: SimClock
-) -> None:
-    put(store, clock, 2)
+def test_expired_job_with_recorded_step_frees_its_slot(store: Storage, clock: SimClock) -> None:
+    insert(store, clock, 2)
     limits = Limits(global_limit=1)
     [dead] = claim_limited(store, clock, limits)
     store.put_step(dead.id, NewStep(name="first", value=b"1"), now=clock.now())
     assert claim_limited(store, clock, limits) == []
     clock.advance(TTL)
-    [next_one] = claim_limited(store, clock, limits)
-    assert next_one.id != dead.id
+    [next_job] = claim_limited(store, clock, limits)
+    assert next_job.id != dead.id
 
 
-def test_6_other_queues_do_not_count_against_a_limit(store: Storage, clock: SimClock) -> None:
-    put(store, clock, 5, queue="other")
+def test_global_limit_ignores_other_queues(store: Storage, clock: SimClock) -> None:
+    insert(store, clock, 5, queue="other")
     claim(store, clock, ("other", 5))
-    put(store, clock, 5)
+    insert(store, clock, 5)
     assert len(claim_limited(store, clock, Limits(global_limit=2))) == 2
 
 
-def test_6_rate_admits_by_the_sliding_window_and_debits_what_was_claimed(
+def test_rate_limit_uses_sliding_window(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    put(store, clock, 20)
+    insert(store, clock, 20)
     limits = Limits(rate=Rate(allowed=10, period_s=60, estimate=2))
     assert len(claim_limited(store, clock, limits, take=3)) == 3
     assert connection.execute("SELECT bucket, count FROM belay_rate").fetchall() == [("queue:q", 6)]
     assert len(claim_limited(store, clock, limits)) == 2
     assert claim_limited(store, clock, limits) == []
-    clock.advance(60 + 30)  # half of the previous window's ten still counts
+    clock.advance(60 + 30)  # Half of the previous window's usage of 10 still counts.
     assert len(claim_limited(store, clock, limits)) == 2
     assert connection.execute("SELECT count FROM belay_rate ORDER BY window_start").fetchall() == [
         (10,),
@@ -305,60 +289,64 @@ def test_6_rate_admits_by_the_sliding_window_and_debits_what_was_claimed(
     ]
 
 
-def test_6_a_rate_debits_rows_claimed_and_not_rows_admitted(
+def test_rate_limit_is_debited_only_for_claimed_jobs(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    put(store, clock, 2)
+    insert(store, clock, 2)
     claim_limited(store, clock, Limits(rate=Rate(allowed=100, period_s=60)))
     assert connection.execute("SELECT count FROM belay_rate").fetchall() == [(2,)]
 
 
-def test_rule_12_queues_share_a_resource(
+def test_queues_share_resource_rate_limit(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    put(store, clock, 10, queue="a")
-    put(store, clock, 10, queue="b")
+    insert(store, clock, 10, queue="a")
+    insert(store, clock, 10, queue="b")
     limits = Limits(rate=Rate(allowed=6, period_s=60, resource="llm"))
     assert len(claim_limited(store, clock, limits, queue="a", take=4)) == 4
     assert len(claim_limited(store, clock, limits, queue="b")) == 2
     assert connection.execute("SELECT bucket, count FROM belay_rate").fetchall() == [("resource:llm", 6)]
 
 
-def test_rule_12_concurrent_claims_of_queues_that_share_a_resource_stay_within_it(
+@pytest.mark.usefixtures("long_lock_timeouts")
+def test_concurrent_claims_respect_shared_rate_limit(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
     store = make_postgres_store()
     for queue in "abcd":
-        put(store, clock, 20, queue=queue)
+        insert(store, clock, 20, queue=queue)
     limits = Limits(rate=Rate(allowed=30, period_s=60, resource="llm"))
-    assert race(store, clock, [(queue, limits) for queue in "abcd" for _ in range(2)]) == 30
+    assert claim_concurrently(store, clock, [(queue, limits) for queue in "abcd" for _ in range(2)]) == 30
 
 
-def test_6_concurrent_claims_never_pass_the_global_limit(
+@pytest.mark.usefixtures("long_lock_timeouts")
+def test_concurrent_claims_respect_global_limit(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
     store = make_postgres_store()
-    put(store, clock, 100)
-    assert race(store, clock, [("q", Limits(global_limit=10))] * 8) == 10
+    insert(store, clock, 100)
+    assert claim_concurrently(store, clock, [("q", Limits(global_limit=10))] * 8) == 10
 
 
-def test_a_claimer_that_hangs_holds_up_another_for_a_moment_only(
+@pytest.mark.usefixtures("short_lock_timeouts")
+def test_claim_times_out_on_held_queue_lock(
     make_postgres_store: Callable[..., PostgresStore], behaviour_params: dict[str, str], clock: SimClock
 ) -> None:
-    """One thread claims for all queues of a process, and stood still for a whole statement_timeout each round."""
-    store = make_postgres_store(statement_timeout_s=5.0)
-    rows = put(store, clock, 2)
-    with psycopg.connect(**behaviour_params) as stuck:
-        stuck.execute("SELECT pg_advisory_xact_lock(hashtext('belay:q'))")
+    """One thread claims for all queues of a process, so it must not wait for the statement timeout."""
+    store = make_postgres_store()
+    rows = insert(store, clock, 2)
+    with psycopg.connect(**behaviour_params) as blocker:
+        blocker.execute("SELECT pg_advisory_xact_lock(hashtext('belay:q'))")
         with pytest.raises(Contended):
             claim_limited(store, clock, Limits(global_limit=5))
     assert ids(claim_limited(store, clock, Limits(global_limit=5))) == rows
 
 
-def test_20_queues_whose_locks_collide_keep_their_own_limits(
+@pytest.mark.usefixtures("long_lock_timeouts")
+def test_queues_with_colliding_lock_keys_have_separate_limits(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    """The contract's keys have 32 bits: that two queues share one costs waiting and nothing else."""
+    """Advisory lock keys are 32-bit hashes. A collision may delay a claim but must not change its result."""
     row = connection.execute(
         "SELECT min(name), max(name) FROM (SELECT 'q' || n AS name FROM generate_series(1, 400000) AS n) AS q"
         " GROUP BY hashtext('belay:' || name) HAVING count(*) > 1 LIMIT 1"
@@ -366,50 +354,41 @@ def test_20_queues_whose_locks_collide_keep_their_own_limits(
     assert row is not None
     claimed: dict[str, list[Job]] = {}
     for queue in row:
-        put(store, clock, 5, queue=queue)
+        insert(store, clock, 5, queue=queue)
 
-    def ask(queue: str) -> None:
+    def claim_queue(queue: str) -> None:
         claimed[queue] = claim_limited(store, clock, Limits(global_limit=2), queue=queue)
 
-    threads = [threading.Thread(target=ask, args=(queue,)) for queue in row]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(20)
+    map_concurrently(claim_queue, row)
     assert {queue: [job.queue for job in jobs] for queue, jobs in claimed.items()} == {
         queue: [queue] * 2 for queue in row
     }
 
 
-def test_6_concurrent_partitioned_claims_never_pass_a_keys_limit(
+@pytest.mark.usefixtures("long_lock_timeouts")
+def test_concurrent_claims_respect_partition_limit(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
     store = make_postgres_store()
-    put_keys(store, clock, "ab" * 40)
+    insert_for_tenants(store, clock, "ab" * 40)
     limits = Limits(global_limit=5, partition=Partition(column="input", key="tenant"))
-    assert race(store, clock, [("q", limits)] * 8) == 10
+    assert claim_concurrently(store, clock, [("q", limits)] * 8) == 10
 
 
-def race(store: Storage, clock: SimClock, claims: list[tuple[str, Limits]]) -> int:
-    """How many rows concurrent limited claims take together, four a call, until each finds none."""
-    barrier = threading.Barrier(len(claims))
-    taken: list[int] = []
+def claim_concurrently(store: Storage, clock: SimClock, claims: list[tuple[str, Limits]]) -> int:
+    """Run the claims concurrently until each returns no jobs, and return the total number claimed."""
+    claimed_ids: list[int] = []
 
     def work(queue: str, limits: Limits) -> None:
-        barrier.wait()
         while jobs := claim_limited(store, clock, limits, queue=queue, take=4):
-            taken.extend(ids(jobs))
+            claimed_ids.extend(ids(jobs))
 
-    threads = [threading.Thread(target=work, args=one) for one in claims]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(60)
-    assert len(taken) == len(set(taken))
-    return len(taken)
+    map_concurrently(lambda args: work(*args), claims)
+    assert len(claimed_ids) == len(set(claimed_ids))
+    return len(claimed_ids)
 
 
-def test_rule_13_a_debit_stays_within_int4(
+def test_rate_counter_is_clamped_to_32_bits(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     for amount, count in (
@@ -422,34 +401,29 @@ def test_rule_13_a_debit_stays_within_int4(
         assert connection.execute("SELECT count FROM belay_rate").fetchall() == [(count,)]
 
 
-def test_6_a_credit_makes_room_again(store: Storage, clock: SimClock) -> None:
-    put(store, clock, 10)
+def test_negative_debit_restores_rate_capacity(store: Storage, clock: SimClock) -> None:
+    insert(store, clock, 10)
     limits = Limits(rate=Rate(allowed=4, period_s=60, estimate=4))
     assert len(claim_limited(store, clock, limits)) == 1
     store.debit_rate("queue:q", amount=-4, period_s=60, now=clock.now())
     assert len(claim_limited(store, clock, limits)) == 1
 
 
-# -- §6, partitioned
-
-
-def test_6_a_partition_caps_each_key_and_not_the_queue(store: Storage, clock: SimClock) -> None:
-    rows = put_keys(store, clock, "aaabac")
+def test_partition_limit_applies_per_key(store: Storage, clock: SimClock) -> None:
+    rows = insert_for_tenants(store, clock, "aaabac")
     limits = Limits(global_limit=2, partition=Partition(column="input", key="tenant"))
     assert ids(claim_limited(store, clock, limits)) == [rows[0], rows[1], rows[3], rows[5]]
     assert claim_limited(store, clock, limits) == []
 
 
-def test_6_a_partition_without_global_limit_caps_each_key_at_the_local_one(
-    store: Storage, clock: SimClock
-) -> None:
-    rows = put_keys(store, clock, "aab", column="meta")
+def test_partition_limit_defaults_to_local_limit(store: Storage, clock: SimClock) -> None:
+    rows = insert_for_tenants(store, clock, "aab", column="meta")
     limits = Limits(partition=Partition(column="meta", key="tenant"))
     assert ids(claim_limited(store, clock, limits, local_limit=1)) == [rows[0], rows[2]]
 
 
-def test_6_running_jobs_of_a_key_count_while_their_lease_lives(store: Storage, clock: SimClock) -> None:
-    rows = put_keys(store, clock, "aaaab")
+def test_partition_limit_counts_only_unexpired_leases(store: Storage, clock: SimClock) -> None:
+    rows = insert_for_tenants(store, clock, "aaaab")
     limits = Limits(global_limit=2, partition=Partition(column="input", key="tenant"))
     assert ids(claim_limited(store, clock, limits, take=1)) == [rows[0]]
     assert ids(claim_limited(store, clock, limits)) == [rows[1], rows[4]]
@@ -457,28 +431,28 @@ def test_6_running_jobs_of_a_key_count_while_their_lease_lives(store: Storage, c
     assert ids(claim_limited(store, clock, limits)) == rows[2:4]
 
 
-def test_6_rows_without_the_key_share_the_empty_one(store: Storage, clock: SimClock) -> None:
-    rows = put(store, clock, 3) + put_keys(store, clock, "a")
+def test_jobs_without_partition_key_share_one_partition(store: Storage, clock: SimClock) -> None:
+    rows = insert(store, clock, 3) + insert_for_tenants(store, clock, "a")
     limits = Limits(global_limit=1, partition=Partition(column="input", key="tenant"))
     assert ids(claim_limited(store, clock, limits)) == [rows[0], rows[3]]
 
 
-def test_rule_14_the_stored_partition_key_is_not_what_claims_rank_by(store: Storage, clock: SimClock) -> None:
-    put(store, clock, 3, partition_key="a", input={"tenant": "x"})
+def test_claim_ignores_partition_key_column(store: Storage, clock: SimClock) -> None:
+    insert(store, clock, 3, partition_key="a", input={"tenant": "x"})
     limits = Limits(global_limit=1, partition=Partition(column="input", key="tenant"))
     assert len(claim_limited(store, clock, limits)) == 1
 
 
-def test_rule_14_a_row_behind_any_number_of_a_full_key_is_found(store: Storage, clock: SimClock) -> None:
-    rows = put_keys(store, clock, "a" * 1500 + "b")
+def test_job_behind_backlog_of_full_partition_is_claimed(store: Storage, clock: SimClock) -> None:
+    rows = insert_for_tenants(store, clock, "a" * 1500 + "b")
     limits = Limits(global_limit=1, partition=Partition(column="input", key="tenant"))
     assert ids(claim_limited(store, clock, limits, take=2)) == [rows[0], rows[-1]]
 
 
-def test_rule_14_a_partitioned_claim_keeps_the_order_over_priorities_and_awaiting_rows(
+def test_partitioned_claim_preserves_claim_order(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    rows = put_keys(store, clock, "aabbc")
+    rows = insert_for_tenants(store, clock, "aabbc")
     connection.execute("UPDATE belay_jobs SET priority = 5 WHERE id = ANY(%s)", (rows[:2],))
     connection.execute("UPDATE belay_jobs SET ready_at = NULL WHERE id = %s", (rows[3],))
     connection.execute(
@@ -489,16 +463,16 @@ def test_rule_14_a_partitioned_claim_keeps_the_order_over_priorities_and_awaitin
     assert ids(claim_limited(store, clock, limits)) == [rows[3], rows[4], rows[0]]
 
 
-def test_6_a_partition_and_a_rate_hold_together(store: Storage, clock: SimClock) -> None:
-    rows = put_keys(store, clock, "aabb")
+def test_partition_and_rate_limits_both_apply(store: Storage, clock: SimClock) -> None:
+    rows = insert_for_tenants(store, clock, "aabb")
     limits = Limits(
         global_limit=1, partition=Partition(column="input", key="tenant"), rate=Rate(allowed=1, period_s=60)
     )
     assert ids(claim_limited(store, clock, limits)) == [rows[0]]
 
 
-def test_a_limited_claim_that_takes_nothing_changes_nothing(store: Storage, clock: SimClock) -> None:
-    put(store, clock, 2)
+def test_zero_limit_claims_nothing(store: Storage, clock: SimClock) -> None:
+    insert(store, clock, 2)
     assert claim_limited(store, clock, Limits(global_limit=0)) == []
     assert claim_limited(store, clock, Limits(global_limit=5), take=0) == []
     assert len(store.list_jobs(JobFilter(states=["ready"]), limit=10)) == 2

@@ -1,8 +1,7 @@
-"""The event stream: contract §3, rules 30, 37."""
+"""A job's event stream (§3)."""
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 
 import pytest
@@ -11,6 +10,7 @@ from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
+from tests.behaviour.concurrency import map_concurrently
 from tests.behaviour.operations import add
 
 
@@ -22,29 +22,23 @@ def test_events_are_numbered_and_read_from_a_cursor(store: Storage, clock: SimCl
     assert events[0].inserted_at == clock.now()
 
 
-def test_30_an_event_of_a_job_that_is_gone_leaves_no_orphan(store: Storage, clock: SimClock) -> None:
+def test_event_for_missing_job_is_rejected(store: Storage, clock: SimClock) -> None:
     with pytest.raises(JobNotFound):
         store.append_event(4711, {}, now=clock.now())
     assert store.list_events(4711) == []
 
 
-def test_37_appends_at_the_same_time_all_get_a_number_of_their_own(
+def test_concurrent_appends_get_distinct_sequence_numbers(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
     stores = [make_postgres_store(size=1) for _ in range(4)]
     [job_id] = add(stores[0], clock)
     numbers: list[int] = []
-    barrier = threading.Barrier(len(stores))
 
     def append(store: Storage) -> None:
-        barrier.wait()
         for n in range(40):
             numbers.append(store.append_event(job_id, n, now=clock.now()))
 
-    threads = [threading.Thread(target=append, args=(store,)) for store in stores]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    map_concurrently(append, stores)
     assert sorted(numbers) == list(range(1, 161))
     assert [event.seq for event in stores[0].list_events(job_id)] == list(range(1, 161))

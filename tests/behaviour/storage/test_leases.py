@@ -1,4 +1,4 @@
-"""Renewing leases: contract §6, rules 15, 16, 19."""
+"""Renewing leases (§6)."""
 
 from __future__ import annotations
 
@@ -20,25 +20,27 @@ TTL = timedelta(seconds=30)
 def claim(store: Storage, clock: SimClock, count: int, name: str = "node:1:1") -> list[Lease]:
     store.insert_jobs([NewJob(kind="k") for _ in range(count)], now=clock.now())
     round_ = ClaimRound(leased_by=name, lease_until=clock.now() + TTL)
-    found = store.claim(round_, demands=[Demand(queue="default", take=count)], now=clock.now())
-    return [Lease.from_job(job) for job in found.jobs]
+    result = store.claim(round_, demands=[Demand(queue="default", take=count)], now=clock.now())
+    return [Lease.from_job(job) for job in result.jobs]
 
 
 def renewal(renewed: Iterable[Lease] = (), lost: Iterable[Lease] = ()) -> Renewal:
-    return Renewal(renewed=frozenset(one.key for one in renewed), lost=frozenset(one.key for one in lost))
+    return Renewal(
+        renewed=frozenset(lease.key for lease in renewed), lost=frozenset(lease.key for lease in lost)
+    )
 
 
-def test_15_what_a_round_took_is_found_by_its_name(store: Storage, clock: SimClock) -> None:
-    mine, renewed, ended = claim(store, clock, 3, "node:1:1")
+def test_find_claimed_returns_unchanged_leases_of_claim_round(store: Storage, clock: SimClock) -> None:
+    unchanged, renewed, finished = claim(store, clock, 3, "node:1:1")
     claim(store, clock, 1, "node:1:2")
     rounds = [ClaimRound(leased_by=f"node:1:{n}", lease_until=clock.now() + TTL) for n in (1, 3)]
-    store.ack(Ack(lease=ended, outcome=Succeeded()), now=clock.now())
+    store.ack(Ack(lease=finished, outcome=Succeeded()), now=clock.now())
     store.renew_leases([renewed], until=clock.now() + 2 * TTL)
-    assert store.find_claimed(rounds) == [mine]
+    assert store.find_claimed(rounds) == [unchanged]
     assert store.find_claimed([]) == []
 
 
-def test_6_a_renewal_moves_lease_until_and_nothing_else(store: Storage, clock: SimClock) -> None:
+def test_renewal_changes_only_lease_until(store: Storage, clock: SimClock) -> None:
     [lease] = claim(store, clock, 1)
     before = store.get_job(lease.job_id)
     until = clock.now() + 2 * TTL
@@ -47,15 +49,15 @@ def test_6_a_renewal_moves_lease_until_and_nothing_else(store: Storage, clock: S
     assert store.get_job(lease.job_id) == before
 
 
-def test_rule_15_an_older_lease_of_what_is_held_is_lost_alone(store: Storage, clock: SimClock) -> None:
-    """Whose run that was stops: another of the same worker has the job by now."""
+def test_superseded_lease_is_lost_and_current_lease_is_renewed(store: Storage, clock: SimClock) -> None:
+    """A worker can claim a job again while its earlier attempt is still running."""
     [lease] = claim(store, clock, 1)
     older = Lease(job_id=lease.job_id, attempt=1, leased_by="node:1:0")
-    found = store.renew_leases([older, lease, older], until=clock.now() + 2 * TTL)
-    assert found == renewal({lease}, {older})
+    result = store.renew_leases([older, lease, older], until=clock.now() + 2 * TTL)
+    assert result == renewal({lease}, {older})
 
 
-def test_rule_16_an_older_lease_of_what_somebody_locks_is_lost_alone(
+def test_superseded_lease_is_lost_even_if_row_is_locked(
     store: Storage, clock: SimClock, behaviour_params: dict[str, str]
 ) -> None:
     [lease] = claim(store, clock, 1)
@@ -65,7 +67,7 @@ def test_rule_16_an_older_lease_of_what_somebody_locks_is_lost_alone(
         assert store.renew_leases([older, lease], until=clock.now() + 2 * TTL) == renewal(lost={older})
 
 
-def test_rule_15_a_renewal_is_by_pairs_of_id_and_leased_by(store: Storage, clock: SimClock) -> None:
+def test_renewal_matches_job_id_and_holder_together(store: Storage, clock: SimClock) -> None:
     [first] = claim(store, clock, 1, "node:1:1")
     [second] = claim(store, clock, 1, "node:1:2")
     swapped = [
@@ -78,16 +80,16 @@ def test_rule_15_a_renewal_is_by_pairs_of_id_and_leased_by(store: Storage, clock
 
 
 @pytest.mark.parametrize("state", ["ready", "succeeded", "awaiting"])
-def test_rule_16_a_job_that_left_running_is_lost(
+def test_lease_is_lost_when_job_is_not_running(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any], state: str
 ) -> None:
     left, kept = claim(store, clock, 2)
     connection.execute("UPDATE belay_jobs SET state = %s WHERE id = %s", (state, left.job_id))
-    found = store.renew_leases([left, kept], until=clock.now() + 2 * TTL)
-    assert found == renewal({kept}, {left})
+    result = store.renew_leases([left, kept], until=clock.now() + 2 * TTL)
+    assert result == renewal({kept}, {left})
 
 
-def test_rule_16_a_job_that_is_gone_is_lost(
+def test_lease_is_lost_when_job_is_deleted(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     [lease] = claim(store, clock, 1)
@@ -95,22 +97,22 @@ def test_rule_16_a_job_that_is_gone_is_lost(
     assert store.renew_leases([lease], until=clock.now()) == renewal(lost={lease})
 
 
-def test_rule_16_a_locked_row_is_neither_renewed_nor_lost_and_is_not_waited_for(
+def test_locked_row_is_skipped_without_losing_lease(
     store: Storage, clock: SimClock, behaviour_params: dict[str, str]
 ) -> None:
     locked, free = claim(store, clock, 2)
     until = clock.now() + 2 * TTL
     with psycopg.connect(**behaviour_params) as acker:
         acker.execute("SELECT FROM belay_jobs WHERE id = %s FOR UPDATE", (locked.job_id,))
-        found = store.renew_leases([locked, free], until=until)
-        assert found == renewal({free})
+        result = store.renew_leases([locked, free], until=until)
+        assert result == renewal({free})
     assert store.renew_leases([locked], until=until) == renewal({locked})
 
 
-def test_16_who_refers_to_a_job_keeps_it_from_nothing(
+def test_foreign_key_lock_does_not_block_renewal_or_ack(
     store: Storage, clock: SimClock, behaviour_params: dict[str, str]
 ) -> None:
-    """A foreign key's check locks the row to the end of its transaction, perhaps a long one of the job itself."""
+    """A foreign key check locks the row until its transaction ends, which may take as long as the job."""
     [lease] = claim(store, clock, 1)
     with psycopg.connect(**behaviour_params) as referring:  # type: ignore[arg-type]
         referring.execute("SELECT FROM belay_jobs WHERE id = %s FOR KEY SHARE", (lease.job_id,))
@@ -120,7 +122,7 @@ def test_16_who_refers_to_a_job_keeps_it_from_nothing(
         )
 
 
-def test_a_renewal_of_nothing_asks_nothing(store: Storage, clock: SimClock) -> None:
+def test_renewing_no_leases(store: Storage, clock: SimClock) -> None:
     assert store.renew_leases([], until=clock.now()) == renewal()
 
 
@@ -131,7 +133,7 @@ def test_lease_renewed_while_its_row_is_locked_is_not_reclaimed(
     other = make_postgres_store()
 
     def reclaim() -> list[int]:
-        return [one.job_id for one in other.reclaim_expired(now=clock.now(), backoff=lambda _: TTL)]
+        return [job.job_id for job in other.reclaim_expired(now=clock.now(), backoff=lambda _: TTL)]
 
     healthy, dead = claim(store, clock, 2)
     with connection.transaction():

@@ -1,4 +1,4 @@
-"""Retention: contract §8.7, rules 30, 36."""
+"""Deleting old jobs, signals, rate counters and worker records (§8.7)."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ def prune(store: Storage, clock: SimClock, **options: Any) -> int:
     return store.prune_jobs(RETENTION, now=clock.now(), **options)
 
 
-def left(connection: psycopg.Connection[Any], table: str = "belay_jobs", column: str = "id") -> list[int]:
+def remaining_ids(
+    connection: psycopg.Connection[Any], table: str = "belay_jobs", column: str = "id"
+) -> list[int]:
     rows = connection.execute(f"SELECT {column} FROM {table} ORDER BY 1").fetchall()
     return [row[0] for row in rows]
 
 
-def test_8_7_each_state_has_a_retention_of_its_own(
-    store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
-) -> None:
+def test_retention_is_per_state(store: Storage, clock: SimClock, connection: psycopg.Connection[Any]) -> None:
     succeeded, failed, cancelled = running(store, clock, 3)
     end(store, clock, succeeded)
     end(store, clock, failed, Failed(error={}))
@@ -42,29 +42,29 @@ def test_8_7_each_state_has_a_retention_of_its_own(
     assert prune(store, clock) == 0
     clock.advance(1)
     assert prune(store, clock) == 1
-    assert left(connection) == [failed.id, cancelled.id]
+    assert remaining_ids(connection) == [failed.id, cancelled.id]
     clock.advance(6 * DAY)
     assert prune(store, clock) == 1
     clock.advance(1000 * DAY)
     assert prune(store, clock) == 0
-    assert left(connection) == [cancelled.id]
+    assert remaining_ids(connection) == [cancelled.id]
 
 
-def test_8_7_steps_and_events_go_with_their_job(
+def test_step_and_event_rows_are_deleted_with_job(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    gone, stays = running(store, clock, 2)
-    for job in (gone, stays):
+    pruned, kept = running(store, clock, 2)
+    for job in (pruned, kept):
         store.put_step(job.id, NewStep(name="s", value=b"1"), now=clock.now())
         store.append_event(job.id, {}, now=clock.now())
-    end(store, clock, gone)
+    end(store, clock, pruned)
     clock.advance(DAY)
     prune(store, clock)
-    assert left(connection, "belay_steps", "job_id") == [stays.id]
-    assert left(connection, "belay_events", "job_id") == [stays.id]
+    assert remaining_ids(connection, "belay_steps", "job_id") == [kept.id]
+    assert remaining_ids(connection, "belay_events", "job_id") == [kept.id]
 
 
-def test_8_7_a_pruned_job_shows_neither_steps_nor_events(store: Storage, clock: SimClock) -> None:
+def test_pruned_job_has_no_steps_or_events(store: Storage, clock: SimClock) -> None:
     [job] = running(store, clock)
     store.put_step(job.id, NewStep(name="s", value=b"1"), now=clock.now())
     store.append_event(job.id, {}, now=clock.now())
@@ -76,7 +76,7 @@ def test_8_7_a_pruned_job_shows_neither_steps_nor_events(store: Storage, clock: 
     assert store.list_events(job.id) == []
 
 
-def test_8_7_what_has_not_ended_is_never_pruned(
+def test_unfinished_jobs_are_not_pruned(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     add(store, clock)
@@ -86,12 +86,10 @@ def test_8_7_what_has_not_ended_is_never_pruned(
     running(store, clock)
     clock.advance(10_000 * DAY)
     prune(store, clock)
-    assert len(left(connection)) == 4
+    assert len(remaining_ids(connection)) == 4
 
 
-def test_8_7_what_ended_under_a_clock_that_was_ahead_holds_up_no_other(
-    store: Storage, clock: SimClock
-) -> None:
+def test_future_finished_at_does_not_block_pruning(store: Storage, clock: SimClock) -> None:
     early, late = running(store, clock, 2)
     clock.advance(365 * DAY)
     end(store, clock, early)
@@ -102,7 +100,7 @@ def test_8_7_what_ended_under_a_clock_that_was_ahead_holds_up_no_other(
     assert [job.id for job in store.list_jobs(JobFilter(), limit=9)] == [early.id]
 
 
-def test_36_a_child_of_an_unfinished_parent_stays_until_that_ends(store: Storage, clock: SimClock) -> None:
+def test_child_is_kept_until_parent_finishes(store: Storage, clock: SimClock) -> None:
     [parent] = running(store, clock, queue="parents")
     [child] = running(store, clock, parent_id=parent.id)
     end(store, clock, child)
@@ -112,14 +110,14 @@ def test_36_a_child_of_an_unfinished_parent_stays_until_that_ends(store: Storage
     assert prune(store, clock) == 1
 
 
-def test_36_a_child_whose_parent_is_gone_is_pruned(store: Storage, clock: SimClock) -> None:
+def test_child_of_missing_parent_is_pruned(store: Storage, clock: SimClock) -> None:
     [child] = running(store, clock, parent_id=4711)
     end(store, clock, child)
     clock.advance(DAY)
     assert prune(store, clock) == 1
 
 
-def test_36_a_member_of_an_unfinished_workflow_stays_until_that_ends(store: Storage, clock: SimClock) -> None:
+def test_member_is_kept_until_workflow_finishes(store: Storage, clock: SimClock) -> None:
     first, second = running(store, clock, 2, workflow_id="w", wf_name="a")
     end(store, clock, first)
     clock.advance(DAY)
@@ -129,11 +127,11 @@ def test_36_a_member_of_an_unfinished_workflow_stays_until_that_ends(store: Stor
     assert prune(store, clock) == 2
 
 
-@pytest.mark.parametrize("how", [Failed(error={}), Cancelled(reason="")])
-def test_36_what_a_retry_needs_stays_as_long_as_it_can_be_asked_for(
-    store: Storage, clock: SimClock, how: Outcome
+@pytest.mark.parametrize("outcome", [Failed(error={}), Cancelled(reason="")])
+def test_dependencies_and_children_are_kept_while_retry_is_possible(
+    store: Storage, clock: SimClock, outcome: Outcome
 ) -> None:
-    """A dep whose row is gone would hold the retried member for ever, a child's fail the retried parent."""
+    """After a retry, a pruned dependency would block the member and a pruned child would fail the parent."""
     retention: dict[State, timedelta | None] = {"succeeded": DAY, "failed": 7 * DAY, "cancelled": 7 * DAY}
     [parent] = running(store, clock, queue="parents")
     [child] = running(store, clock, parent_id=parent.id)
@@ -142,7 +140,7 @@ def test_36_what_a_retry_needs_stays_as_long_as_it_can_be_asked_for(
     for job in (child, first):
         end(store, clock, job)
     for job in (parent, claim_one(store, clock)):
-        end(store, clock, job, how)
+        end(store, clock, job, outcome)
     clock.advance(2 * DAY)
     assert store.prune_jobs(retention, now=clock.now()) == 0
     assert store.retry(ids[0], now=clock.now()).state == "ready"
@@ -152,7 +150,7 @@ def test_36_what_a_retry_needs_stays_as_long_as_it_can_be_asked_for(
     assert store.list_jobs(JobFilter(), limit=9) == []
 
 
-def test_36_a_window_key_holds_until_its_window_is_over(store: Storage, clock: SimClock) -> None:
+def test_job_with_window_key_is_kept_until_window_ends(store: Storage, clock: SimClock) -> None:
     window = timedelta(days=90)
     key = window_key("report", window=window, now=clock.now())
     [job] = running(store, clock, unique_key=key, unique_mode="window")
@@ -164,7 +162,7 @@ def test_36_a_window_key_holds_until_its_window_is_over(store: Storage, clock: S
 
 
 @pytest.mark.parametrize("key", ["$spawn:1:a:0", "plain", "report@7"])
-def test_36_an_always_key_lasts_as_long_as_retention(store: Storage, clock: SimClock, key: str) -> None:
+def test_always_key_does_not_extend_retention(store: Storage, clock: SimClock, key: str) -> None:
     [job] = running(store, clock, unique_key=key, unique_mode="always")
     end(store, clock, job)
     clock.advance(DAY)
@@ -172,7 +170,7 @@ def test_36_an_always_key_lasts_as_long_as_retention(store: Storage, clock: SimC
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "assignment",
     [
         "unique_key = 'k@1', inserted_at = 'infinity'",
         "unique_key = 'k@1', inserted_at = '-infinity'",
@@ -181,24 +179,25 @@ def test_36_an_always_key_lasts_as_long_as_retention(store: Storage, clock: SimC
         "unique_key = 'k@' || repeat('9', 5000)",
     ],
 )
-def test_4_an_odd_window_key_stops_no_pruning(
-    store: Storage, clock: SimClock, connection: psycopg.Connection[Any], spoil: str
+def test_malformed_window_key_does_not_block_pruning(
+    store: Storage, clock: SimClock, connection: psycopg.Connection[Any], assignment: str
 ) -> None:
-    odd, plain = running(store, clock, 2)
-    end(store, clock, odd)
+    malformed, plain = running(store, clock, 2)
+    end(store, clock, malformed)
     end(store, clock, plain)
-    connection.execute(f"UPDATE belay_jobs SET unique_mode = 'window', {spoil} WHERE id = {odd.id}")
+    connection.execute(
+        f"UPDATE belay_jobs SET unique_mode = 'window', {assignment} WHERE id = {malformed.id}"
+    )
     clock.advance(DAY)
     prune(store, clock)
-    assert plain.id not in left(connection)
+    assert plain.id not in remaining_ids(connection)
 
 
 @pytest.mark.usefixtures("one_owner")
-def test_8_7_a_batch_is_bounded_and_spared_jobs_do_not_stop_the_next(store: Storage, clock: SimClock) -> None:
-    """The oldest 60 are spared; calls of at most 10 deletions get past them."""
+def test_limited_batches_advance_past_retained_jobs(store: Storage, clock: SimClock) -> None:
     [parent] = running(store, clock, queue="parents")
-    spared = running(store, clock, 60, parent_id=parent.id)
-    for job in spared:
+    retained = running(store, clock, 60, parent_id=parent.id)
+    for job in retained:
         end(store, clock, job)
     clock.advance(1)
     for job in running(store, clock, 25):
@@ -207,10 +206,10 @@ def test_8_7_a_batch_is_bounded_and_spared_jobs_do_not_stop_the_next(store: Stor
     counts = [prune(store, clock, limit=10) for _ in range(6)]
     assert max(counts) <= 10
     assert sum(counts) == 25
-    assert set(states(store, [job.id for job in spared])) == {"succeeded"}
+    assert set(states(store, [job.id for job in retained])) == {"succeeded"}
 
 
-def test_36_a_job_that_is_retried_meanwhile_is_not_deleted(
+def test_locked_or_retried_job_is_not_pruned(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     [job] = running(store, clock)
@@ -221,22 +220,22 @@ def test_36_a_job_that_is_retried_meanwhile_is_not_deleted(
         assert prune(store, clock) == 0
     store.retry(job.id, now=clock.now())
     assert prune(store, clock) == 0
-    assert [one.id for one in claim(store, clock, queue="running")] == [job.id]
+    assert [claimed.id for claimed in claim(store, clock, queue="running")] == [job.id]
 
 
-@pytest.mark.parametrize("referred", [slice(1, 2), slice(0, MAX_DELETE_FAILURES + 2)])
-def test_8_7_jobs_that_a_project_refers_to_stay_and_stop_no_other(
+@pytest.mark.parametrize("referenced", [slice(1, 2), slice(0, MAX_DELETE_FAILURES + 2)])
+def test_jobs_referenced_by_foreign_key_are_skipped(
     store: Storage,
     clock: SimClock,
     connection: psycopg.Connection[Any],
     caplog: pytest.LogCaptureFixture,
-    referred: slice,
+    referenced: slice,
 ) -> None:
-    """Django makes such a constraint for each ForeignKey, and checks it at the commit."""
+    """Django creates a deferred constraint like this for each ``ForeignKey``."""
     jobs = running(store, clock, MAX_DELETE_FAILURES + 5)
     for job in jobs:
         end(store, clock, job)
-    kept = [job.id for job in jobs[referred]]
+    kept = [job.id for job in jobs[referenced]]
     connection.execute(
         "CREATE TABLE report (job_id bigint REFERENCES belay_jobs (id) DEFERRABLE INITIALLY DEFERRED)"
     )
@@ -244,13 +243,13 @@ def test_8_7_jobs_that_a_project_refers_to_stay_and_stop_no_other(
         connection.execute("INSERT INTO report SELECT unnest(%s::bigint[])", (kept,))
         clock.advance(DAY)
         assert prune(store, clock) == len(jobs) - len(kept)
-        assert left(connection) == kept
+        assert remaining_ids(connection) == kept
         assert "report" in caplog.text
     finally:
         connection.execute("DROP TABLE report")
 
 
-def test_8_7_signals_past_their_ttl_are_pruned_in_batches(store: Storage, clock: SimClock) -> None:
+def test_expired_signals_are_pruned_in_batches(store: Storage, clock: SimClock) -> None:
     for number in range(5):
         store.put_signal("s", f"old{number}", 1, now=clock.now())
     clock.advance(10)
@@ -260,36 +259,36 @@ def test_8_7_signals_past_their_ttl_are_pruned_in_batches(store: Storage, clock:
     assert [signal.name for signal in store.list_signals("s")] == ["new"]
 
 
-def test_11_a_signal_waits_for_the_turn_of_its_job(store: Storage, clock: SimClock) -> None:
-    """Its queue may be paused for longer than signals are kept: without the signal it would wait for ever."""
-    waiting, ended = running(store, clock, 2)
+def test_signal_is_kept_until_its_job_or_workflow_finishes(store: Storage, clock: SimClock) -> None:
+    """A queue can stay paused beyond the signal retention period, and its jobs still need their signals."""
+    waiting, finished = running(store, clock, 2)
     [member] = running(store, clock, workflow_id="w", wf_name="a", queue="members")
     scopes = [
         f"job:{waiting.id}",
         "wf:w",
-        f"job:{ended.id}",
+        f"job:{finished.id}",
         "wf:gone",
         "job:0",
         "job:x",
         "job:99999999999999999999",
     ]
     end(store, clock, waiting, wait(waiting))
-    end(store, clock, ended)
+    end(store, clock, finished)
     for scope in scopes:
         store.put_signal(scope, "go", 1, now=clock.now())
 
-    def left() -> list[str]:
+    def prune_and_list_scopes() -> list[str]:
         store.prune_signals(older_than=clock.now())
         return [scope for scope in scopes if store.list_signals(scope)]
 
-    assert left() == scopes[:2]
+    assert prune_and_list_scopes() == scopes[:2]
     end(store, clock, member)
-    assert left() == scopes[:1]
+    assert prune_and_list_scopes() == scopes[:1]
     end(store, clock, claim_one(store, clock, queue="running"))
-    assert left() == []
+    assert prune_and_list_scopes() == []
 
 
-def test_8_7_rate_windows_older_than_a_day_are_pruned(
+def test_old_rate_windows_are_pruned(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     for pause in (2 * DAY, timedelta(minutes=1), timedelta(0)):
@@ -299,8 +298,8 @@ def test_8_7_rate_windows_older_than_a_day_are_pruned(
     assert connection.execute("SELECT count(*) FROM belay_rate").fetchone() == (2,)
 
 
-def test_8_7_a_rate_over_a_week_counts_for_the_week(store: Storage, clock: SimClock) -> None:
-    """Its window begins days ago: without its counter as much again might be used, every minute."""
+def test_weekly_rate_window_survives_pruning(store: Storage, clock: SimClock) -> None:
+    """The current window started days ago. Deleting its counter would reset the limit at every sweep."""
     clock.advance(6 * DAY - timedelta(seconds=clock.now().timestamp() % WEEK_S))
     add(store, clock, 9, queue="q")
 
@@ -318,12 +317,12 @@ def test_8_7_a_rate_over_a_week_counts_for_the_week(store: Storage, clock: SimCl
     assert take(3) == 3
     store.prune_rate(older_than=clock.now() - DAY)
     assert take(9) == 2
-    clock.advance(DAY)  # of a window that has just ended all counts
+    clock.advance(DAY)  # The previous window has just ended, so it still counts in full.
     store.prune_rate(older_than=clock.now() - DAY)
     assert take(9) == 0
 
 
-def test_nodes_that_have_not_beaten_are_pruned(store: Storage, clock: SimClock) -> None:
+def test_workers_without_recent_heartbeat_are_pruned(store: Storage, clock: SimClock) -> None:
     for name in ("old", "new"):
         store.heartbeat(
             NodeRow(

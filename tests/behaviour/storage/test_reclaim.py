@@ -1,4 +1,4 @@
-"""Taking back expired leases: contract §6, rules 4, 16, 19, 22."""
+"""Reclaiming jobs whose leases have expired (§6)."""
 
 from __future__ import annotations
 
@@ -24,9 +24,7 @@ def reclaim(store: Storage, clock: SimClock, **options: Any) -> list[Reclaimed]:
     return store.reclaim_expired(now=clock.now(), backoff=lambda _attempt: DELAY, **options)
 
 
-def test_6_an_expired_job_gets_another_attempt_after_the_policys_delay(
-    store: Storage, clock: SimClock
-) -> None:
+def test_expired_job_is_retried_after_backoff(store: Storage, clock: SimClock) -> None:
     [job] = running(store, clock)
     clock.advance(LEASE_TTL)
 
@@ -39,14 +37,14 @@ def test_6_an_expired_job_gets_another_attempt_after_the_policys_delay(
     assert after.errors == [{"error": "lease_expired", "at": iso(clock.now()), "attempt": 1}]
 
 
-def test_6_a_live_lease_is_left_alone(store: Storage, clock: SimClock) -> None:
+def test_unexpired_lease_is_not_reclaimed(store: Storage, clock: SimClock) -> None:
     [job] = running(store, clock)
     clock.advance(LEASE_TTL - timedelta(microseconds=1))
     assert reclaim(store, clock) == []
     assert states(store, [job.id]) == ["running"]
 
 
-def test_6_the_last_attempt_fails_with_full_settlement(store: Storage, clock: SimClock) -> None:
+def test_expired_last_attempt_fails_and_updates_workflow_and_parent(store: Storage, clock: SimClock) -> None:
     [parent] = add(store, clock, queue="parents")
     [job] = running(store, clock, max_attempts=1, workflow_id="w", wf_name="a", parent_id=parent)
     [held] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
@@ -61,7 +59,7 @@ def test_6_the_last_attempt_fails_with_full_settlement(store: Storage, clock: Si
     assert store.get_job(job.id).finished_at == clock.now()
 
 
-def test_what_follows_a_failure_is_inserted_with_it(store: Storage, clock: SimClock) -> None:
+def test_follow_up_is_inserted_only_for_failed_job(store: Storage, clock: SimClock) -> None:
     [last] = running(store, clock, max_attempts=1)
     [other] = running(store, clock, max_attempts=2)
     clock.advance(LEASE_TTL)
@@ -76,7 +74,7 @@ def test_what_follows_a_failure_is_inserted_with_it(store: Storage, clock: SimCl
     assert [job.input for job in after] == [{"job_id": last.id, "kind": "k"}]
 
 
-def test_25_what_cannot_be_inserted_keeps_no_job_running(
+def test_invalid_follow_up_does_not_prevent_reclaim(
     store: Storage, clock: SimClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     [bad, good] = running(store, clock, 2, max_attempts=1)
@@ -88,7 +86,7 @@ def test_25_what_cannot_be_inserted_keeps_no_job_running(
     assert f"job {bad.id} (k)" in caplog.text
 
 
-def test_22_a_job_to_cancel_is_cancelled_instead(store: Storage, clock: SimClock) -> None:
+def test_expired_job_with_cancel_request_is_cancelled(store: Storage, clock: SimClock) -> None:
     [job] = running(store, clock)
     store.request_cancel(job.id, reason="enough", now=clock.now())
     clock.advance(LEASE_TTL)
@@ -97,63 +95,66 @@ def test_22_a_job_to_cancel_is_cancelled_instead(store: Storage, clock: SimClock
     assert [sorted(entry) for entry in store.get_job(job.id).errors] == [["at", "attempt", "error", "reason"]]
 
 
-def test_16_backoff_is_asked_with_the_attempt(store: Storage, clock: SimClock) -> None:
+def test_backoff_receives_attempt_number(store: Storage, clock: SimClock) -> None:
     [job] = running(store, clock)
-    asked: list[int] = []
+    attempts: list[int] = []
     clock.advance(LEASE_TTL)
 
     def backoff(attempt: int) -> timedelta:
-        asked.append(attempt)
+        attempts.append(attempt)
         return DELAY
 
     store.reclaim_expired(now=clock.now(), backoff=backoff)
-    assert set(asked) == {job.attempt}
+    assert set(attempts) == {job.attempt}
 
 
-def test_a_sweep_is_bounded_and_the_next_one_goes_on(store: Storage, clock: SimClock) -> None:
+def test_reclaim_respects_limit(store: Storage, clock: SimClock) -> None:
     running(store, clock, 5)
     clock.advance(LEASE_TTL)
     assert [len(reclaim(store, clock, limit=2)) for _ in range(4)] == [2, 2, 1, 0]
 
 
-def test_19_a_row_that_an_ack_holds_is_passed_over_without_waiting(
-    store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
+@pytest.mark.usefixtures("short_lock_timeouts")
+def test_locked_row_is_skipped(
+    store: Storage, clock: SimClock, connection: psycopg.Connection[Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     held, free = running(store, clock, 2)
     clock.advance(LEASE_TTL)
     with connection.transaction():
         connection.execute("SELECT 1 FROM belay_jobs WHERE id = %s FOR UPDATE", (held.id,))
-        assert [one.job_id for one in reclaim(store, clock)] == [free.id]
+        assert [result.job_id for result in reclaim(store, clock)] == [free.id]
+    assert "Could not reclaim" not in caplog.text  # Waiting for the row would log a lock timeout.
 
 
-def test_a_session_that_hangs_with_locks_keeps_no_other_job_from_coming_back(
+@pytest.mark.usefixtures("short_lock_timeouts")
+def test_held_workflow_locks_do_not_block_other_jobs(
     make_postgres_store: Callable[..., PostgresStore], behaviour_params: dict[str, str], clock: SimClock
 ) -> None:
-    """A suspended worker that kept three workflows' locks stopped every sweep, and pruning with it."""
-    store = make_postgres_store(statement_timeout_s=6.0)
+    """Lock timeouts on several workflows must not be mistaken for an outage, which would end the sweep."""
+    store = make_postgres_store()
     for number in range(4):
         running(store, clock, workflow_id=f"w{number}", wf_name="a")
         clock.advance(1)
     [free] = running(store, clock)
     clock.advance(LEASE_TTL)
-    with psycopg.connect(**behaviour_params) as stuck:
-        stuck.execute(
+    with psycopg.connect(**behaviour_params) as blocker:
+        blocker.execute(
             "SELECT pg_advisory_xact_lock(hashtext('belay_wf:w' || n)) FROM generate_series(0, 3) AS n"
         )
-        assert [one.job_id for one in reclaim(store, clock)] == [free.id]
+        assert [result.job_id for result in reclaim(store, clock)] == [free.id]
         assert reclaim(store, clock) == []
     assert len(reclaim(store, clock)) == 4
 
 
 @pytest.mark.parametrize("limit", [200, 1])
-def test_4_a_poison_row_stops_no_other(
+def test_failing_row_is_logged_and_skipped(
     store: Storage,
     clock: SimClock,
     connection: psycopg.Connection[Any],
     caplog: pytest.LogCaptureFixture,
     limit: int,
 ) -> None:
-    """The poison is the oldest; a sweep of any size gets past it and says so."""
+    """The failing row is the oldest, so every sweep reaches it first."""
     [bad] = running(store, clock, kind="poison", queue="p")
     clock.advance(1)
     good = running(store, clock, 2)
@@ -163,7 +164,7 @@ def test_4_a_poison_row_stops_no_other(
     )
     try:
         with caplog.at_level(logging.WARNING, "django_belay.sweeper"):
-            reclaimed = [one.job_id for _ in good for one in reclaim(store, clock, limit=limit)]
+            reclaimed = [result.job_id for _ in good for result in reclaim(store, clock, limit=limit)]
     finally:
         connection.execute("ALTER TABLE belay_jobs DROP CONSTRAINT refuse")
     assert sorted(reclaimed) == [job.id for job in good]
@@ -172,7 +173,7 @@ def test_4_a_poison_row_stops_no_other(
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "assignment",
     [
         "leased_by = NULL",
         "errors = 'null'",
@@ -181,19 +182,19 @@ def test_4_a_poison_row_stops_no_other(
         "max_attempts = -1",
     ],
 )
-def test_4_odd_rows_are_taken_back_like_any_other(
-    store: Storage, clock: SimClock, connection: psycopg.Connection[Any], spoil: str
+def test_malformed_rows_are_reclaimed(
+    store: Storage, clock: SimClock, connection: psycopg.Connection[Any], assignment: str
 ) -> None:
     jobs = running(store, clock, 3)
-    connection.execute(f"UPDATE belay_jobs SET {spoil} WHERE id = {jobs[1].id}")
+    connection.execute(f"UPDATE belay_jobs SET {assignment} WHERE id = {jobs[1].id}")
     clock.advance(LEASE_TTL)
-    assert sorted(one.job_id for one in reclaim(store, clock)) == [job.id for job in jobs]
+    assert sorted(result.job_id for result in reclaim(store, clock)) == [job.id for job in jobs]
 
 
-def test_4_rows_that_run_under_no_lease_are_taken_back_in_bounded_batches(
+def test_running_jobs_without_lease_are_reclaimed_in_batches(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    """No transition leaves one behind; left alone it would hold up its parent and its workflow for ever."""
+    """No transition writes such a row, but it would block its parent and its workflow forever."""
     lost = running(store, clock, 5, workflow_id="w", wf_name="a")
     [dependent] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",), queue="x")
     [alive] = running(store, clock)
@@ -202,6 +203,6 @@ def test_4_rows_that_run_under_no_lease_are_taken_back_in_bounded_batches(
         [[job.id for job in lost]],
     )
     assert len(reclaim(store, clock, limit=3)) == 3
-    assert [one.leased_by for one in reclaim(store, clock)] == [None, None]
+    assert [result.leased_by for result in reclaim(store, clock)] == [None, None]
     assert states(store, [*(job.id for job in lost), alive.id]) == ["failed"] * 5 + ["running"]
     assert states(store, [dependent]) == ["cancelled"]

@@ -1,8 +1,7 @@
-"""Retry by an operator: contract §8.6, rules 9, 34."""
+"""Manually retrying failed and cancelled jobs (§8.6)."""
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -11,16 +10,19 @@ import pytest
 
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Snoozed, Succeeded
-from django_belay.storage.base import Controlled, Storage
+from django_belay.storage.base import Applied, Controlled, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
+from tests.behaviour.concurrency import map_concurrently
 from tests.behaviour.operations import add, claim_one, end, running, states, wait
 
 FAILED = Failed(error={"error": "no"})
 
 
 @pytest.mark.parametrize("outcome", [FAILED, Cancelled(reason="enough")], ids=["failed", "cancelled"])
-def test_34_retry_does_its_four_things(store: Storage, clock: SimClock, outcome: Failed | Cancelled) -> None:
+def test_retry_resets_job_and_allows_another_attempt(
+    store: Storage, clock: SimClock, outcome: Failed | Cancelled
+) -> None:
     [job] = running(store, clock, max_attempts=1)
     store.request_cancel(job.id, reason="enough", now=clock.now())
     end(store, clock, job, outcome)
@@ -34,34 +36,34 @@ def test_34_retry_does_its_four_things(store: Storage, clock: SimClock, outcome:
     assert (after.attempt, after.max_attempts) == (1, 2)
     assert (after.lease_until, after.leased_by) == (None, None)
     assert len(after.errors) == 1
-    assert end(store, clock, claim_one(store, clock, queue="running"), FAILED)
+    assert end(store, clock, claim_one(store, clock, queue="running"), FAILED) == Applied(job.id, "failed")
 
 
-def test_34_attempts_that_are_left_stay(store: Storage, clock: SimClock) -> None:
+def test_retry_keeps_max_attempts_if_attempts_remain(store: Storage, clock: SimClock) -> None:
     [job] = running(store, clock, max_attempts=20)
     end(store, clock, job, FAILED)
     store.retry(job.id, now=clock.now())
     assert store.get_job(job.id).max_attempts == 20
 
 
-def test_8_6_a_member_with_deps_is_held_again_until_they_allow(store: Storage, clock: SimClock) -> None:
+def test_retried_member_waits_for_dependencies(store: Storage, clock: SimClock) -> None:
     [dep] = running(store, clock, workflow_id="w", wf_name="a")
     [job] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
     end(store, clock, dep, FAILED)
     assert states(store, [job]) == ["cancelled"]
 
-    assert store.retry(job, now=clock.now()).state == "cancelled"  # doomed again
+    assert store.retry(job, now=clock.now()).state == "cancelled"  # Its dependency is still failed.
     assert store.get_job(job).finished_at == clock.now()
 
     store.retry(dep.id, now=clock.now())
-    assert store.retry(job, now=clock.now()).state == "held"  # its dep has not ended
+    assert store.retry(job, now=clock.now()).state == "held"  # Its dependency has not finished.
     assert store.get_job(job).finished_at is None
 
     end(store, clock, claim_one(store, clock, queue="running"))
     assert states(store, [dep.id, job]) == ["succeeded", "ready"]
 
 
-def test_8_6_a_member_whose_deps_succeeded_is_released_at_once(store: Storage, clock: SimClock) -> None:
+def test_retried_member_is_ready_if_dependencies_succeeded(store: Storage, clock: SimClock) -> None:
     [dep] = running(store, clock, workflow_id="w", wf_name="a")
     [job] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
     end(store, clock, dep)
@@ -71,9 +73,8 @@ def test_8_6_a_member_whose_deps_succeeded_is_released_at_once(store: Storage, c
     assert store.get_job(job).ready_at == clock.now()
 
 
-def test_a_job_that_was_cancelled_in_a_wait_does_not_believe_that_it_timed_out(
-    store: Storage, clock: SimClock
-) -> None:
+def test_retry_clears_await_columns(store: Storage, clock: SimClock) -> None:
+    """Otherwise the next attempt would treat its wait as timed out."""
     [job] = running(store, clock)
     end(store, clock, job, wait(job))
     store.request_cancel(job.id, reason="enough", now=clock.now())
@@ -82,63 +83,50 @@ def test_a_job_that_was_cancelled_in_a_wait_does_not_believe_that_it_timed_out(
 
 
 @pytest.mark.parametrize("state", ["ready", "running", "succeeded"])
-def test_only_a_failed_or_cancelled_job_is_retried(store: Storage, clock: SimClock, state: str) -> None:
+def test_retry_rejects_other_states(store: Storage, clock: SimClock, state: str) -> None:
     [job] = running(store, clock)
     if state != "running":
         end(store, clock, job, Succeeded() if state == "succeeded" else Snoozed(until=clock.now()))
-    answer = store.retry(job.id, now=clock.now())
-    assert (answer.done, answer.reason, answer.state) == (False, f"state is {state}", state)
+    result = store.retry(job.id, now=clock.now())
+    assert (result.done, result.reason, result.state) == (False, f"state is {state}", state)
+    assert result.code == "wrong_state"
 
 
-def test_a_job_that_is_gone_is_answered(store: Storage, clock: SimClock) -> None:
+def test_retry_missing_job(store: Storage, clock: SimClock) -> None:
     assert store.retry(4711, now=clock.now()) == Controlled(job_id=4711, state=None, reason="not found")
 
 
-def test_9_a_key_that_is_held_again_is_reported_with_its_holder(store: Storage, clock: SimClock) -> None:
+def test_retry_reports_holder_of_unique_key(store: Storage, clock: SimClock) -> None:
     [job] = running(store, clock, unique_key="u", unique_mode="incomplete")
     end(store, clock, job, FAILED)
     [holder] = add(store, clock, unique_key="u", unique_mode="incomplete")
-    answer = store.retry(job.id, now=clock.now())
-    assert (answer.done, answer.reason) == (False, f"key held by {holder}")
+    result = store.retry(job.id, now=clock.now())
+    assert (result.done, result.code, result.reason) == (False, "key_held", f"key held by {holder}")
     assert states(store, [job.id]) == ["failed"]
 
 
-def test_9_two_retries_of_one_key_at_the_same_time_never_raise(
+def test_only_one_concurrent_retry_gets_unique_key(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
     stores = [make_postgres_store(size=1) for _ in range(4)]
     for _ in range(10):
-        rivals = []
+        job_ids = []
         for _ in stores:
             [job] = running(stores[0], clock, unique_key="u", unique_mode="incomplete")
             end(stores[0], clock, job, FAILED)
-            rivals.append(job.id)
-        answers: list[Controlled] = []
-        barrier = threading.Barrier(len(stores))
-
-        def retry(
-            store: Storage,
-            job_id: int,
-            barrier: threading.Barrier = barrier,
-            answers: list[Controlled] = answers,
-        ) -> None:
-            barrier.wait()
-            answers.append(store.retry(job_id, now=clock.now()))
-
-        threads = [threading.Thread(target=retry, args=pair) for pair in zip(stores, rivals, strict=True)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        [winner] = [answer.job_id for answer in answers if answer.done]
-        assert {answer.reason for answer in answers if not answer.done} == {f"key held by {winner}"}
+            job_ids.append(job.id)
+        results = map_concurrently(
+            lambda store, job_id: store.retry(job_id, now=clock.now()), stores, job_ids
+        )
+        [winner] = [result.job_id for result in results if result.done]
+        assert {result.reason for result in results if not result.done} == {f"key held by {winner}"}
         store = stores[0]
         store.request_cancel(winner, reason="tidy", now=clock.now())
 
 
 @pytest.mark.usefixtures("one_owner")
-def test_many_members_are_retried_whatever_their_order(store: Storage, clock: SimClock) -> None:
-    """More than one transaction's worth, each dependent before what it depends on."""
+def test_retry_many_accepts_dependents_before_dependencies(store: Storage, clock: SimClock) -> None:
+    """The batch is too large for one transaction."""
     [root] = add(store, clock, workflow_id="w", wf_name="root")
     middle = [
         NewJob(kind="k", state="held", workflow_id="w", wf_name=f"m{n}", wf_deps=("root",))
@@ -149,16 +137,16 @@ def test_many_members_are_retried_whatever_their_order(store: Storage, clock: Si
         for n in range(140)
     ]
     inserted = store.insert_jobs([*middle, *last], now=clock.now())
-    ids = [root, *(one.job_id for one in inserted)]
+    ids = [root, *(job.job_id for job in inserted)]
     store.request_cancel(root, reason="not yet", now=clock.now())
     assert set(states(store, ids)) == {"cancelled"}
-    answers = store.retry_many(ids[::-1], now=clock.now())
-    assert [answer.job_id for answer in answers] == ids[::-1]
-    assert {answer.state for answer in answers[:-1]} == {"held"}
+    results = store.retry_many(ids[::-1], now=clock.now())
+    assert [result.job_id for result in results] == ids[::-1]
+    assert {result.state for result in results[:-1]} == {"held"}
     assert set(states(store, ids[1:])) == {"held"}
 
 
-def test_34_a_job_at_the_bound_of_its_attempts_is_retried(
+def test_retry_does_not_overflow_max_attempts(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     ids = add(store, clock, 2, state="failed")

@@ -1,8 +1,7 @@
-"""Queues, crons, slots, nodes, waiters, and the counts of queues: §3, §8.5, rules 2, 11, 18, 35."""
+"""Queues, schedules, worker heartbeats, result waiters and job queries (§3, §8.5)."""
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -12,7 +11,7 @@ import psycopg
 import pytest
 
 from django_belay.contract.job import NewJob
-from django_belay.exceptions import JobNotFound
+from django_belay.exceptions import JobNotFound, StorageError
 from django_belay.storage.base import (
     ClaimRound,
     CronRow,
@@ -27,16 +26,14 @@ from django_belay.storage.base import (
 from django_belay.storage.postgres import read
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
+from tests.behaviour.concurrency import map_concurrently
 
 CRON = CronRow(
     name="nightly", expression="0 3 * * *", kind="shop.report", input={"a": 1}, opts={"queue": "q"}
 )
 
 
-# -- queues
-
-
-def test_deleting_a_queue_whose_pause_was_taken_back_finds_nothing(store: Storage, clock: SimClock) -> None:
+def test_resuming_queue_leaves_nothing_to_delete(store: Storage, clock: SimClock) -> None:
     for node in (None, "n1"):
         store.pause_queue("q", node=node, now=clock.now())
         store.resume_queue("q", node=node, now=clock.now())
@@ -45,7 +42,7 @@ def test_deleting_a_queue_whose_pause_was_taken_back_finds_nothing(store: Storag
     assert [store.delete_queue(name) for name in ("q", "other")] == [False, False]
 
 
-def test_3_a_queue_row_is_written_read_replaced_and_deleted(store: Storage, clock: SimClock) -> None:
+def test_create_replace_and_delete_queue(store: Storage, clock: SimClock) -> None:
     opts = {"limit": {"min": 1, "max": 5}, "rate": {"allowed": 3, "period": 60}}
     store.put_queue("q", {"limit": 1}, now=clock.now())
     clock.advance(1)
@@ -56,7 +53,7 @@ def test_3_a_queue_row_is_written_read_replaced_and_deleted(store: Storage, cloc
     assert store.list_queues() == []
 
 
-def test_rule_2_a_pause_lives_in_our_own_table(
+def test_pause_is_not_stored_in_shared_queue_table(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     store.put_queue("q", {"limit": 1}, now=clock.now())
@@ -72,7 +69,7 @@ def test_rule_2_a_pause_lives_in_our_own_table(
     assert [(row.name, row.paused) for row in store.list_queues()] == [("q", False)]
 
 
-def test_rule_2_pauses_of_single_nodes_stand_beside_the_one_for_all(store: Storage, clock: SimClock) -> None:
+def test_node_pauses_are_independent_of_global_pause(store: Storage, clock: SimClock) -> None:
     for node in ("venus", "mars", "mars"):
         store.pause_queue("q", node=node, now=clock.now())
     store.pause_queue("other", now=clock.now())
@@ -87,16 +84,14 @@ def test_rule_2_pauses_of_single_nodes_stand_beside_the_one_for_all(store: Stora
     assert [row.name for row in store.list_queues()] == ["other"]
 
 
-def test_deleting_a_queue_forgets_its_pause(store: Storage, clock: SimClock) -> None:
+def test_deleting_queue_clears_pause(store: Storage, clock: SimClock) -> None:
     store.pause_queue("q", now=clock.now())
     assert store.delete_queue("q")
     store.put_queue("q", {}, now=clock.now())
     assert [row.paused for row in store.list_queues()] == [False]
 
 
-def test_3_rows_that_the_elixir_sdk_wrote_are_read(
-    store: Storage, connection: psycopg.Connection[Any]
-) -> None:
+def test_rows_written_by_elixir_sdk_are_readable(store: Storage, connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         'INSERT INTO belay_queues (name, opts) VALUES (\'q\', \'{"partition": ["input", "t"]}\')'
     )
@@ -109,10 +104,7 @@ def test_3_rows_that_the_elixir_sdk_wrote_are_read(
     ]
 
 
-# -- crons
-
-
-def test_3_a_cron_row_is_written_read_replaced_and_deleted(store: Storage, clock: SimClock) -> None:
+def test_create_replace_and_delete_schedule(store: Storage, clock: SimClock) -> None:
     store.put_cron(CRON, now=clock.now())
     full = replace(CRON, timezone="Europe/Berlin", catch_up="all", paused=True, expression="@hourly")
     store.put_cron(full, now=clock.now())
@@ -123,7 +115,7 @@ def test_3_a_cron_row_is_written_read_replaced_and_deleted(store: Storage, clock
     assert store.list_crons() == [replace(CRON, updated_at=clock.now())]
 
 
-def test_rule_2_zone_and_catch_up_live_in_our_own_table(
+def test_timezone_and_catch_up_are_stored_in_extension_table(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     store.put_cron(replace(CRON, timezone="UTC", catch_up="none"), now=clock.now())
@@ -131,7 +123,7 @@ def test_rule_2_zone_and_catch_up_live_in_our_own_table(
     assert connection.execute("SELECT * FROM belay_x_crons").fetchall() == [("nightly", "UTC", "none")]
 
 
-def test_8_5_an_entry_is_paused_and_resumed(store: Storage, clock: SimClock) -> None:
+def test_pause_and_resume_schedule(store: Storage, clock: SimClock) -> None:
     store.put_cron(CRON, now=clock.now())
     assert store.pause_cron("nightly", now=clock.now())
     assert [cron.paused for cron in store.list_crons()] == [True]
@@ -144,7 +136,7 @@ def slot(clock: SimClock, **columns: Any) -> NewJob:
     return NewJob(**{"kind": "k", "cron_name": "c", "cron_slot": clock.now(), **columns})
 
 
-def test_8_5_a_slot_fires_once(store: Storage, clock: SimClock) -> None:
+def test_slot_fires_once(store: Storage, clock: SimClock) -> None:
     fired = store.fire_cron(slot(clock), now=clock.now())
     assert fired is not None
     assert store.fire_cron(slot(clock), now=clock.now()) is None
@@ -152,34 +144,22 @@ def test_8_5_a_slot_fires_once(store: Storage, clock: SimClock) -> None:
     assert store.get_job(fired.job_id).cron_slot == clock.now()
 
 
-def test_8_5_concurrent_nodes_fire_a_slot_once(
+def test_concurrent_workers_fire_slot_once(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
     store = make_postgres_store()
-    barrier = threading.Barrier(8)
-    fired: list[Inserted | None] = []
-
-    def fire() -> None:
-        barrier.wait()
-        fired.append(store.fire_cron(slot(clock), now=clock.now()))
-
-    threads = [threading.Thread(target=fire) for _ in range(8)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(30)
-    assert len(fired) == 8
-    assert sum(one is not None for one in fired) == 1
+    fired = map_concurrently(lambda job: store.fire_cron(job, now=clock.now()), [slot(clock)] * 8)
+    assert sum(inserted is not None for inserted in fired) == 1
     assert len(store.list_jobs(JobFilter(), limit=10)) == 1
 
 
-def test_rule_35_a_clock_set_back_fires_nothing_twice(store: Storage, clock: SimClock) -> None:
+def test_earlier_slot_does_not_fire_after_clock_moves_back(store: Storage, clock: SimClock) -> None:
     store.fire_cron(slot(clock), now=clock.now())
     clock.advance(-60)
     assert store.fire_cron(slot(clock), now=clock.now()) is None
 
 
-def test_rule_35_pruning_jobs_leaves_the_slot_memory(
+def test_slot_does_not_fire_again_after_job_is_pruned(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     store.fire_cron(slot(clock), now=clock.now())
@@ -188,16 +168,14 @@ def test_rule_35_pruning_jobs_leaves_the_slot_memory(
     assert store.last_cron_slots() == {"c": clock.now()}
 
 
-def test_8_5_a_slot_that_a_foreign_sdk_fired_is_not_fired_again(store: Storage, clock: SimClock) -> None:
+def test_slot_fired_by_other_sdk_does_not_fire_again(store: Storage, clock: SimClock) -> None:
     store.insert_jobs([slot(clock), slot(clock, cron_name="other")], now=clock.now())
     assert store.last_cron_slots() == {"c": clock.now(), "other": clock.now()}
     assert store.fire_cron(slot(clock), now=clock.now()) is None
     assert len(store.list_jobs(JobFilter(), limit=10)) == 2
 
 
-def test_8_5_an_entry_whose_unique_key_is_held_answers_with_the_holder(
-    store: Storage, clock: SimClock
-) -> None:
+def test_slot_with_held_unique_key_returns_existing_job(store: Storage, clock: SimClock) -> None:
     key = {"unique_key": "u", "unique_mode": "incomplete"}
     [held] = store.insert_jobs([NewJob(kind="k", **key)], now=clock.now())  # type: ignore[arg-type]
     fired = store.fire_cron(slot(clock, **key), now=clock.now())
@@ -205,19 +183,16 @@ def test_8_5_an_entry_whose_unique_key_is_held_answers_with_the_holder(
     assert store.last_cron_slots() == {"c": clock.now()}
 
 
-def test_rule_35_slot_and_job_are_written_together(
+def test_slot_is_not_recorded_if_insert_fails(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
     store = make_postgres_store()
-    with pytest.raises(Exception, match="null"):
+    with pytest.raises(StorageError, match="null"):
         store.fire_cron(replace(slot(clock), kind=None), now=clock.now())  # type: ignore[arg-type]
     assert store.last_cron_slots() == {}
 
 
-# -- nodes, waiters, clock
-
-
-def test_a_heartbeat_replaces_the_one_before(store: Storage, clock: SimClock) -> None:
+def test_heartbeat_replaces_previous_heartbeat(store: Storage, clock: SimClock) -> None:
     node = NodeRow(
         incarnation="n:1",
         node="n",
@@ -233,7 +208,7 @@ def test_a_heartbeat_replaces_the_one_before(store: Storage, clock: SimClock) ->
     assert store.list_nodes() == [node]
 
 
-def test_rule_11_a_waiter_stands_until_its_latest_time_and_old_ones_go(
+def test_register_waiter_keeps_latest_deadline_and_deletes_expired(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     now = clock.now()
@@ -245,20 +220,17 @@ def test_rule_11_a_waiter_stands_until_its_latest_time_and_old_ones_go(
     assert connection.execute("SELECT job_id FROM belay_x_waiters").fetchall() == [(2,)]
 
 
-def test_rule_18_the_storage_tells_its_clock(store: Storage) -> None:
+def test_read_clock_returns_current_utc_time(store: Storage) -> None:
     assert abs(store.read_clock() - datetime.now(UTC)) < timedelta(minutes=5)
     assert store.read_clock().utcoffset() == timedelta(0)
 
 
-# -- reads
-
-
-def test_an_unknown_id_is_job_not_found(store: Storage) -> None:
-    with pytest.raises(JobNotFound, match="job 12 was not found"):
+def test_get_missing_job(store: Storage) -> None:
+    with pytest.raises(JobNotFound, match="Job 12 does not exist"):
         store.get_job(12)
 
 
-def test_a_listing_is_newest_first_and_every_part_of_a_filter_holds(store: Storage, clock: SimClock) -> None:
+def test_list_jobs_filters_and_returns_newest_first(store: Storage, clock: SimClock) -> None:
     old = store.insert_jobs([NewJob(kind="a", queue="q"), NewJob(kind="b", queue="q")], now=clock.now())
     clock.advance(10)
     new = store.insert_jobs(
@@ -268,29 +240,29 @@ def test_a_listing_is_newest_first_and_every_part_of_a_filter_holds(store: Stora
         ],
         now=clock.now(),
     )
-    ids = [one.job_id for one in old + new]
+    ids = [inserted.job_id for inserted in old + new]
 
-    def listed(limit: int = 10, **parts: Any) -> list[int]:
-        return [ids.index(job.id) for job in store.list_jobs(JobFilter(**parts), limit=limit)]
+    def list_indices(limit: int = 10, **filters: Any) -> list[int]:
+        return [ids.index(job.id) for job in store.list_jobs(JobFilter(**filters), limit=limit)]
 
-    assert listed() == [3, 2, 1, 0]
-    assert listed(limit=2) == [3, 2]
-    assert listed(limit=2, before_id=ids[2]) == [1, 0]
-    assert listed(queue="q") == [3, 1, 0]
-    assert listed(queue="q", kind="a") == [3, 0]
-    assert listed(states=["held"]) == [3]
-    assert listed(states=["held", "ready"], since=clock.now()) == [3, 2]
-    assert listed(ids=[ids[0], ids[2], -1]) == [2, 0]
-    assert listed(ids=[]) == []
-    assert listed(workflow_id="w") == listed(parent_id=ids[0]) == [2]
+    assert list_indices() == [3, 2, 1, 0]
+    assert list_indices(limit=2) == [3, 2]
+    assert list_indices(limit=2, before_id=ids[2]) == [1, 0]
+    assert list_indices(queue="q") == [3, 1, 0]
+    assert list_indices(queue="q", kind="a") == [3, 0]
+    assert list_indices(states=["held"]) == [3]
+    assert list_indices(states=["held", "ready"], since=clock.now()) == [3, 2]
+    assert list_indices(ids=[ids[0], ids[2], -1]) == [2, 0]
+    assert list_indices(ids=[]) == []
+    assert list_indices(workflow_id="w") == list_indices(parent_id=ids[0]) == [2]
 
 
-def test_8_4_children_by_id_and_whether_one_is_incomplete(
+def test_children_and_has_incomplete_child(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     [parent] = store.insert_jobs([NewJob(kind="p")], now=clock.now())
     children = store.insert_jobs([NewJob(kind="c", parent_id=parent.job_id)] * 2, now=clock.now())
-    assert [job.id for job in store.children(parent.job_id)] == [one.job_id for one in children]
+    assert [job.id for job in store.children(parent.job_id)] == [inserted.job_id for inserted in children]
     connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE id = %s", (children[0].job_id,))
     assert store.has_incomplete_child(parent.job_id)
     connection.execute("UPDATE belay_jobs SET state = 'cancelled' WHERE parent_id IS NOT NULL")
@@ -298,14 +270,14 @@ def test_8_4_children_by_id_and_whether_one_is_incomplete(
     assert store.children(parent.job_id + 100) == []
 
 
-def test_8_3_the_members_of_a_workflow_by_id(store: Storage, clock: SimClock) -> None:
+def test_workflow_jobs_are_ordered_by_id(store: Storage, clock: SimClock) -> None:
     members = store.insert_jobs(
         [NewJob(kind="k", workflow_id="w", wf_name=name) for name in "ba"], now=clock.now()
     )
-    assert [job.id for job in store.workflow_jobs("w")] == [one.job_id for one in members]
+    assert [job.id for job in store.workflow_jobs("w")] == [inserted.job_id for inserted in members]
 
 
-def test_queue_stats_count_what_is_not_done(
+def test_queue_stats_count_jobs_by_state(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     now = clock.now()
@@ -335,11 +307,11 @@ def test_queue_stats_count_what_is_not_done(
     ]
 
 
-def test_queue_stats_stop_counting_at_a_cap(
+def test_queue_stats_counts_are_capped(
     postgres_store: PostgresStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(read, "COUNT_CAP", 4)
     postgres_store.insert_jobs([NewJob(kind="k")] * 6, now=clock.now())
     postgres_store.insert_jobs([NewJob(kind="k", queue="short")] * 3, now=clock.now())
-    found = postgres_store.queue_stats(now=clock.now())
-    assert [(row.ready, row.stopped_at) for row in found] == [(4, 4), (3, None)]
+    stats = postgres_store.queue_stats(now=clock.now())
+    assert [(row.ready, row.stopped_at) for row in stats] == [(4, 4), (3, None)]
