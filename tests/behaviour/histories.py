@@ -820,5 +820,5 @@ def machine_of(
     return type(
         "BackendEquivalence",
         (StorageMachine,),
-        {"make_world": staticmethod(make_comparison), "tear_down": staticmethod(tear_down)},
+        {"make_comparison": staticmethod(make_comparison), "tear_down": staticmethod(tear_down)},
     )

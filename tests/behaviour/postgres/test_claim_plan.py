@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -13,12 +13,10 @@ import psycopg
 import pytest
 
 from django_belay.storage.postgres import schema, statements
+from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.statements import statement
-from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.postgres import PostgresServer
 from soak.database import fresh_database
-
-pytestmark = pytest.mark.usefixtures("empty_tables")
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 BACKLOG = 30_000
@@ -27,14 +25,25 @@ MAX_ROWS = 250
 
 
 @pytest.fixture
-def unanalyzed(postgres_server: PostgresServer) -> Iterator[psycopg.Connection[Any]]:
-    """A connection to a new database, because column statistics survive ``TRUNCATE``."""
-    with (
-        fresh_database(postgres_server, "belay_unanalyzed") as database,
-        psycopg.connect(database.dsn, autocommit=True) as connection,
-    ):
-        schema.migrate(connection)
+def database_params(postgres_server: PostgresServer) -> Iterator[dict[str, str]]:
+    """A new database for each test. Plans depend on column statistics, which survive ``TRUNCATE``."""
+    with fresh_database(postgres_server, "belay_plans") as database:
+        with psycopg.connect(database.dsn, autocommit=True) as connection:
+            schema.migrate(connection)
+        yield database.parameters
+
+
+@pytest.fixture
+def connection(database_params: dict[str, str]) -> Iterator[psycopg.Connection[Any]]:
+    with psycopg.connect(**database_params, autocommit=True) as connection:
         yield connection
+
+
+@pytest.fixture
+def session(database_params: dict[str, str]) -> Iterator[PoolSession]:
+    session = PoolSession(database_params, PoolOptions(size=1, prepare=True))
+    yield session
+    session.close()
 
 
 @pytest.fixture
@@ -174,9 +183,9 @@ def test_claim_does_not_scan_table_that_was_analyzed_while_empty(connection: psy
     assert_reads_few_rows(explain(connection, "claim", claim_params(limited=[])))
 
 
-def _count_plans(store: PostgresStore, name: str, params: dict[str, Any]) -> list[tuple[int, int]]:
+def _count_plans(session: PoolSession, name: str, params: dict[str, Any]) -> list[tuple[int, int]]:
     """Run a statement 12 times on one connection and return its generic and custom plan counts."""
-    with store.session.transaction() as transaction:
+    with session.transaction() as transaction:
         for _ in range(12):
             transaction.run(name, params)
         return transaction.connection.execute(
@@ -185,9 +194,9 @@ def _count_plans(store: PostgresStore, name: str, params: dict[str, Any]) -> lis
         ).fetchall()
 
 
-def test_prepared_claim_uses_generic_plan(make_postgres_store: Callable[..., PostgresStore]) -> None:
+def test_prepared_claim_uses_generic_plan(session: PoolSession) -> None:
     """Planning a claim takes longer than running it."""
-    [(generic, _)] = _count_plans(make_postgres_store(size=1, prepare=True), "claim", claim_params())
+    [(generic, _)] = _count_plans(session, "claim", claim_params())
     assert generic > 0
 
 
@@ -205,7 +214,7 @@ FREQUENT_STATEMENTS = (
 
 
 def test_frequent_statements_use_generic_plans(
-    make_postgres_store: Callable[..., PostgresStore], connection: psycopg.Connection[Any]
+    session: PoolSession, connection: psycopg.Connection[Any]
 ) -> None:
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, state, inserted_at) "
@@ -213,9 +222,8 @@ def test_frequent_statements_use_generic_plans(
         {"now": NOW},
     )
     connection.execute("VACUUM ANALYZE belay_jobs")
-    store = make_postgres_store(size=1, prepare=True)
     for name in FREQUENT_STATEMENTS:
-        [(generic, _)] = _count_plans(store, name, make_params(name))
+        [(generic, _)] = _count_plans(session, name, make_params(name))
         assert generic > 0, name
 
 
@@ -260,10 +268,10 @@ def test_pruning_does_not_read_retained_jobs(connection: psycopg.Connection[Any]
     ("name", "params"), [("rank_candidates", rank_params()), ("find_prunable", PRUNE_PARAMS)]
 )
 def test_paginated_statements_are_not_prepared(
-    make_postgres_store: Callable[..., PostgresStore], name: str, params: dict[str, Any]
+    session: PoolSession, name: str, params: dict[str, Any]
 ) -> None:
     """A generic plan assumes that a parameterized LIMIT returns a tenth of the rows."""
-    assert _count_plans(make_postgres_store(size=1, prepare=True), name, params) == []
+    assert _count_plans(session, name, params) == []
 
 
 def test_lookups_by_id_do_not_scan_running_jobs(connection: psycopg.Connection[Any]) -> None:
@@ -293,9 +301,8 @@ def test_lookups_by_id_do_not_scan_running_jobs(connection: psycopg.Connection[A
 
 
 @pytest.mark.slow
-def test_settlement_reads_only_affected_members(unanalyzed: psycopg.Connection[Any]) -> None:
+def test_settlement_reads_only_affected_members(connection: psycopg.Connection[Any]) -> None:
     """The workflow consists of chains of ten members, plus a member that depends on all the others."""
-    connection = unanalyzed
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, state, inserted_at, workflow_id, wf_name, wf_deps) "
         "SELECT 'k', 'q', CASE n %% 10 WHEN 0 THEN 'ready' ELSE 'held' END, %(now)s, 'w', 'm' || n,"
@@ -369,9 +376,8 @@ def _planned_statements() -> list[str]:
     ]
 
 
-def test_statements_do_not_trigger_jit_on_unanalyzed_database(unanalyzed: psycopg.Connection[Any]) -> None:
+def test_statements_do_not_trigger_jit_on_unanalyzed_database(connection: psycopg.Connection[Any]) -> None:
     """PostgreSQL compiles plans that cost more than ``jit_above_cost``, which can take seconds."""
-    connection = unanalyzed
     [(limit,)] = connection.execute("SELECT boot_val::float FROM pg_settings WHERE name = 'jit_above_cost'")
     costs = {}
     with connection.transaction(force_rollback=True):
