@@ -1,9 +1,7 @@
-"""Soak: jobs of the contract's eight kinds, workers that are killed, a database that restarts, thirteen checks.
+"""Run jobs while killing workers and disrupting the storage, then check the stored data.
 
-    python -m soak [--minutes 2] [--storage postgres|journal] [--seed N] [--report FILE]
-
-``SOAK_WORKER`` names another worker to start, and ``DATABASE_URL`` another PostgreSQL than the embedded one;
-``soak/README.md`` says what a worker must do. Ends with 1 when a check finds a fault.
+Set SOAK_WORKER to test another worker command, and DATABASE_URL to use an existing PostgreSQL server.
+The exit status is 1 if a check fails. See docs/reference/soak.md.
 """
 
 from __future__ import annotations
@@ -23,166 +21,172 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from soak.driver import checks
-from soak.driver.rows import Found, NewJob
-from soak.driver.waves import SIGNAL, payload_of, wave
+from soak.driver.rows import NewJob, Snapshot
+from soak.driver.waves import SIGNAL, make_wave, signal_payload
 from soak.plan import Events, Plan
-from soak.report import Run, write
-from soak.workers import Crew
+from soak.report import Run, format_report
+from soak.workers import WorkerPool
 
-#: How long what is open may take to end once nothing goes wrong any more.
-SETTLE_S = 180.0
-OWN_WORKER = f"{sys.executable} -m soak.worker"
+#: How long to wait for unfinished jobs after the faults stop.
+DRAIN_TIMEOUT_S = 180.0
+DEFAULT_WORKER = f"{sys.executable} -m soak.worker"
 
 
-class Door(Protocol):
-    """How the driver reaches a storage."""
+class Driver(Protocol):
+    """The storage operations that the soak test needs."""
 
     def insert(self, jobs: list[NewJob]) -> list[int]: ...
     def signal(self, job_id: int, name: str, payload: Any) -> None: ...
     def stop_schedule(self) -> None: ...
-    def count_open(self) -> int: ...
-    def load(self) -> Found: ...
+    def count_unfinished(self) -> int: ...
+    def load(self) -> Snapshot: ...
 
 
-class Site(Protocol):
-    """A storage with what can befall it."""
+class Backend(Protocol):
+    """A storage backend and the faults that can be injected into it."""
 
     name: str
-    door: Door
+    driver: Driver
     environment: dict[str, str]
     notes: tuple[str, ...]
 
-    def trouble(self, events: Events, crew: Crew, plan: Plan) -> None:
-        """Whatever is due now."""
+    def inject_faults(self, events: Events, workers: WorkerPool, plan: Plan) -> None:
+        """Inject the faults that are due."""
         ...
 
-    def end(self) -> list[checks.Verdict]:
-        """What a last look says, when all workers have ended."""
+    def run_final_checks(self) -> list[checks.CheckResult]:
+        """Run the backend's own checks after all workers have exited."""
         ...
 
 
 class Soak:
-    """One run."""
+    """A single run of the soak test."""
 
-    def __init__(self, site: Site, plan: Plan, crew: Crew, chance: random.Random) -> None:
-        self._site = site
+    def __init__(self, backend: Backend, plan: Plan, workers: WorkerPool, rng: random.Random) -> None:
+        self._backend = backend
         self._plan = plan
-        self._crew = crew
-        self._chance = chance
-        self.events = Events(chance, time.monotonic)
+        self._workers = workers
+        self._rng = rng
+        self.events = Events(rng, time.monotonic)
         self._waves = 0
         self._signals: list[tuple[float, int, int]] = []
 
     def run(self) -> float:
-        """Waves and faults until the time is over, then wait for the rest; how long that took."""
+        """Enqueue jobs and inject faults, then return the seconds that the remaining jobs took to finish."""
         end = time.monotonic() + 60 * self._plan.minutes
-        told_at = time.monotonic()
+        reported_at = time.monotonic()
         while time.monotonic() < end:
-            self._turn()
-            if time.monotonic() - told_at > 15:
-                told_at = time.monotonic()
-                left = max(end - told_at, 0) / 60
-                print(f"{self._waves} waves, {self.kills} kills, {left:.1f} minutes left", flush=True)
+            self._run_iteration()
+            if time.monotonic() - reported_at > 15:
+                reported_at = time.monotonic()
+                left = max(end - reported_at, 0) / 60
+                print(f"Waves: {self._waves}, kills: {self.kills}, minutes left: {left:.1f}", flush=True)
             time.sleep(0.02)
-        return self._settle()
+        return self._drain()
 
     @property
     def kills(self) -> int:
-        """Processes that were killed, whoever they were."""
-        return sum(times for what, times in self.events.counts.items() if "kill" in what or "power" in what)
+        """The number of kills and simulated power failures so far."""
+        return sum(
+            times for event, times in self.events.counts.items() if "kill" in event or "power" in event
+        )
 
-    def _turn(self) -> None:
+    def _run_iteration(self) -> None:
         plan, events = self._plan, self.events
-        self._crew.tend()
+        self._workers.restart_exited()
         if events.is_due("wave", plan.wave_s):
-            self._put_in()
+            self._insert_wave()
         self._send_signals()
         if events.is_due("kill", plan.kill_s):
-            events.note(self._crew.kill())
+            events.record(self._workers.kill())
         if events.is_due("terminate", plan.terminate_s):
-            events.note(self._crew.terminate())
-        self._site.trouble(events, self._crew, plan)
+            events.record(self._workers.terminate())
+        self._backend.inject_faults(events, self._workers, plan)
 
-    def _put_in(self) -> None:
+    def _insert_wave(self) -> None:
         self._waves += 1
-        for jobs in wave(self._waves, self._chance):
-            ids = self._site.door.insert(jobs)
+        for jobs in make_wave(self._waves, self._rng):
+            ids = self._backend.driver.insert(jobs)
             for job, job_id in zip(jobs, ids, strict=False):
-                if job.kind == "Soak.Awaiter":  # some signals come before their job waits, some after
-                    at = time.monotonic() + self._chance.choice((0.0, 0.05, 2.0, 10.0))
+                if job.kind == "Soak.Awaiter":  # Signals arrive both before and after the job waits.
+                    at = time.monotonic() + self._rng.choice((0.0, 0.05, 2.0, 10.0))
                     self._signals.append((at, job_id, self._waves))
 
-    def _send_signals(self, *, all_: bool = False) -> None:
+    def _send_signals(self, *, include_future: bool = False) -> None:
         now = time.monotonic()
-        due = [one for one in self._signals if all_ or one[0] <= now]
-        for one in due:
-            self._site.door.signal(one[1], SIGNAL, payload_of(one[2]))
-            self._signals.remove(one)
+        for due_at, job_id, number in list(self._signals):
+            if include_future or due_at <= now:
+                self._backend.driver.signal(job_id, SIGNAL, signal_payload(number))
+                self._signals.remove((due_at, job_id, number))
 
-    def _settle(self) -> float:
-        """No more faults: everything has to end."""
-        began = time.monotonic()
-        self._site.door.stop_schedule()
-        self._send_signals(all_=True)
-        while (left := self._site.door.count_open()) and time.monotonic() - began < SETTLE_S:
-            self._crew.tend()
+    def _drain(self) -> float:
+        """Wait for all jobs to finish, without injecting faults, and return the elapsed seconds."""
+        start = time.monotonic()
+        self._backend.driver.stop_schedule()
+        self._send_signals(include_future=True)
+        while (
+            left := self._backend.driver.count_unfinished()
+        ) and time.monotonic() - start < DRAIN_TIMEOUT_S:
+            self._workers.restart_exited()
             time.sleep(0.2)
-        print(f"{left} jobs are open {time.monotonic() - began:.0f} s after the last fault", flush=True)
-        return time.monotonic() - began
+        print(
+            f"Unfinished jobs {time.monotonic() - start:.0f} s after the faults stopped: {left}", flush=True
+        )
+        return time.monotonic() - start
 
 
 def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--minutes", type=float, default=2.0)
+    parser.add_argument("--minutes", type=float, default=2.0, help="how long to inject faults (default: 2)")
     parser.add_argument("--storage", choices=("postgres", "journal"), default="postgres")
-    parser.add_argument("--workers", type=int, default=3)
-    parser.add_argument("--seed", type=int, help="of jobs and faults; by default another one each time")
-    parser.add_argument("--report", type=Path, help="write what was found as Markdown")
-    parser.add_argument("--keep", type=Path, help="leave logs, and a journal's directory, there")
+    parser.add_argument("--workers", type=int, default=3, help="the number of workers (default: 3)")
+    parser.add_argument("--seed", type=int, help="the random seed for jobs and faults (default: a new seed)")
+    parser.add_argument("--report", type=Path, help="save the report to this Markdown file")
+    parser.add_argument("--keep", type=Path, help="keep the worker logs and the journal in this directory")
     options = parser.parse_args(argv)
     seed = time.time_ns() % 2**32 if options.seed is None else options.seed
-    chance = random.Random(seed)
-    plan = Plan.of(options.minutes, options.workers)
-    print(f"soak of {plan.minutes:g} minutes on {options.storage}, seed {seed}", flush=True)
-    began_at, began = datetime.now(UTC), time.monotonic()
-    with _directory(options.keep) as directory, _site(options.storage, directory, chance) as site:
-        crew = Crew(
-            os.environ.get("SOAK_WORKER", OWN_WORKER),
+    rng = random.Random(seed)
+    plan = Plan.for_duration(options.minutes, options.workers)
+    print(f"Starting a {plan.minutes:g}-minute soak test on {options.storage} with seed {seed}.", flush=True)
+    started_at, start = datetime.now(UTC), time.monotonic()
+    with _directory(options.keep) as directory, _backend(options.storage, directory, rng) as backend:
+        workers = WorkerPool(
+            os.environ.get("SOAK_WORKER", DEFAULT_WORKER),
             plan.workers,
-            environment=site.environment,
+            environment=backend.environment,
             logs=directory,
-            chance=chance,
+            rng=rng,
             skew_s=plan.skew_s,
         )
         try:
-            soak = Soak(site, plan, crew, chance)
-            settled_s = soak.run()
-            soak.events.note("workers that did not end on SIGTERM", crew.stop())
-            found = replace(site.door.load(), kills=soak.kills)
-            verdicts = [*checks.judge(found), *site.end()]
+            soak = Soak(backend, plan, workers, rng)
+            drain_s = soak.run()
+            soak.events.record("Worker did not exit after SIGTERM", workers.stop())
+            snapshot = replace(backend.driver.load(), kills=soak.kills)
+            results = [*checks.run_checks(snapshot), *backend.run_final_checks()]
         finally:
-            crew.kill_all()
+            workers.kill_all()
         run = Run(
-            storage=site.name,
+            storage=backend.name,
             seed=seed,
             plan=plan,
             command=f"python -m soak --minutes {plan.minutes:g} --storage {options.storage} --seed {seed}",
-            began_at=began_at,
-            took_s=time.monotonic() - began,
-            settled_s=settled_s,
+            started_at=started_at,
+            elapsed_s=time.monotonic() - start,
+            drain_s=drain_s,
             events=soak.events.counts,
-            starts=crew.starts,
-            notes=site.notes,
+            starts=workers.starts,
+            notes=backend.notes,
         )
-    text = write(run, found, verdicts)
+    text = format_report(run, snapshot, results)
     print(text)
     if options.report is not None:
         options.report.write_text(text)
-    bad = sum(not verdict.is_good for verdict in verdicts)
-    print(f"{len(verdicts) - bad} passed, {bad} failed")
-    return 1 if bad else 0
+    failed = sum(not result.passed for result in results)
+    print(f"{len(results) - failed} passed, {failed} failed")
+    return 1 if failed else 0
 
 
 @contextmanager
@@ -198,16 +202,16 @@ def _directory(keep: Path | None) -> Iterator[Path]:
 
 
 @contextmanager
-def _site(storage: str, directory: Path, chance: random.Random) -> Iterator[Site]:
+def _backend(storage: str, directory: Path, rng: random.Random) -> Iterator[Backend]:
     if storage == "journal":
-        from soak.sites import JournalSite
+        from soak.backends import JournalBackend
 
-        yield JournalSite(directory, chance)
+        yield JournalBackend(directory, rng)
         return
-    from soak.sites import PostgresSite
+    from soak.backends import PostgresBackend
 
-    with contextlib.closing(PostgresSite(chance)) as site:
-        yield site
+    with contextlib.closing(PostgresBackend(rng)) as backend:
+        yield backend
 
 
 if __name__ == "__main__":

@@ -1,10 +1,8 @@
-"""Do PostgreSQL and the journal come to the same? Random histories of the whole Storage protocol on both.
+"""Check that PostgreSQL and the journal behave alike on random sequences of storage operations.
 
-    python -m soak.compare [--histories N] [--steps N] [--seed N] [--report FILE] [--postgres SOURCE]
-
-Each history runs on PostgreSQL, on a journal, and on a journal whose owner is replaced before each operation,
-with the same operations at the same simulated instants; answers and rows are compared after each. The first
-difference is shrunk and shown, and the command ends with 1.
+Each sequence (a "history") runs with the same simulated clock on PostgreSQL, on a journal, and on a journal
+that is reopened before each operation. Results and rows are compared after every operation. If they differ,
+the command prints a minimized history and exits with status 1.
 """
 
 from __future__ import annotations
@@ -33,15 +31,17 @@ def main(argv: list[str] | None = None) -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--histories", type=int, default=1000)
-    parser.add_argument("--steps", type=int, default=50, help="operations a history, at most")
-    parser.add_argument("--seed", type=int, default=None, help="by default another one each time")
-    parser.add_argument("--report", type=Path, default=None, help="write what was run as Markdown")
-    parser.add_argument("--no-shrink", action="store_true", help="show the first difference as it was found")
+    parser.add_argument("--steps", type=int, default=50, help="the maximum number of operations per history")
+    parser.add_argument("--seed", type=int, default=None, help="the random seed (default: a new seed)")
+    parser.add_argument("--report", type=Path, default=None, help="save the report to this Markdown file")
+    parser.add_argument("--no-shrink", action="store_true", help="do not minimize a failing history")
     parser.add_argument("--postgres", choices=SOURCES, default=None)
     options = parser.parse_args(argv)
-    chosen = time.time_ns() % 2**32 if options.seed is None else options.seed
-    print(f"{options.histories} histories of at most {options.steps} operations, seed {chosen}", flush=True)
-    began = time.monotonic()
+    random_seed = time.time_ns() % 2**32 if options.seed is None else options.seed
+    print(
+        f"{options.histories} histories of at most {options.steps} operations, seed {random_seed}", flush=True
+    )
+    start = time.monotonic()
     operations: Counter[str] = Counter()
     difference: BaseException | None = None
     with (
@@ -49,17 +49,17 @@ def main(argv: list[str] | None = None) -> int:
         fresh_database(server, DATABASE) as database,
         tempfile.TemporaryDirectory(prefix="belay-compare-") as root,
     ):
-        with worlds(database.parameters, Path(root)) as made:
+        with worlds(database.parameters, Path(root)) as factory:
 
             def tear_down(world: World) -> None:
                 operations.update(
                     line.split()[1] if line[:1].isdigit() else line.split()[0] for line in world.log
                 )
-                if made.made % 100 == 0:
-                    print(f"{made.made} histories, {time.monotonic() - began:.0f} s", flush=True)
-                made.end(world)
+                if factory.made % 100 == 0:
+                    print(f"{factory.made} histories, {time.monotonic() - start:.0f} s", flush=True)
+                factory.end(world)
 
-            machine = machine_of(made.make, tear_down)
+            machine = machine_of(factory.make, tear_down)
             phases = [Phase.generate] if options.no_shrink else [Phase.generate, Phase.shrink]
             run = settings(
                 max_examples=options.histories,
@@ -72,11 +72,11 @@ def main(argv: list[str] | None = None) -> int:
                 suppress_health_check=list(HealthCheck),
             )
             try:
-                run_state_machine_as_test(seed(chosen)(machine), settings=run)  # type: ignore[no-untyped-call]
+                run_state_machine_as_test(seed(random_seed)(machine), settings=run)  # type: ignore[no-untyped-call]
             except Exception as error:
                 difference = error
-        count = made.made
-    text = _report(count, operations, chosen, time.monotonic() - began, difference)
+        count = factory.made
+    text = _report(count, operations, random_seed, time.monotonic() - start, difference)
     print(text)
     if options.report is not None:
         options.report.write_text(text)
@@ -88,13 +88,17 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def _report(
-    histories: int, operations: Counter[str], chosen: int, took_s: float, difference: BaseException | None
+    histories: int,
+    operations: Counter[str],
+    random_seed: int,
+    elapsed_s: float,
+    difference: BaseException | None,
 ) -> str:
     lines = [
-        f"{histories} histories, {sum(operations.values()):,} operations, seed {chosen}, {took_s:.0f} s: "
-        + ("no difference" if difference is None else "a difference"),
+        f"{histories} histories, {sum(operations.values()):,} operations, seed {random_seed}, {elapsed_s:.0f} s: "
+        + ("the backends match" if difference is None else "the backends differ"),
         "",
-        "| Operation | Times |",
+        "| Operation | Count |",
         "|---|---|",
         *(f"| {name} | {count:,} |" for name, count in operations.most_common()),
         "",

@@ -1,4 +1,4 @@
-"""A database for a run alone, on whatever server there is."""
+"""Temporary databases on an existing PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from django_belay.testing.postgres import PostgresServer
 
 @contextmanager
 def fresh_database(server: PostgresServer, name: str) -> Iterator[PostgresServer]:
-    """The server as it is reached by way of a new, empty database, which is dropped in the end."""
+    """Create an empty database, yield a copy of ``server`` that connects to it, and drop it on exit."""
     _drop(server, name)
     with psycopg.connect(server.dsn, autocommit=True) as connection:
         connection.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))

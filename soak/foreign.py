@@ -1,9 +1,9 @@
-"""A stranger: a worker for the soak's kinds in plain psycopg, written from the wire contract's text.
+"""An independent worker that implements the wire contract with psycopg alone.
 
     SOAK_WORKER='python -m soak.foreign' python -m soak
 
-Alone it shows that the driver asks for no SDK of ours, beside our workers that these bear another's. It does what
-the contract asks of a worker (§10) and no more: what the soak does not need is left out.
+Run it alone to check that the driver does not depend on django_belay, or alongside django_belay's worker to
+check that they interoperate. It implements only the features that the soak test needs (§10).
 """
 
 from __future__ import annotations
@@ -25,39 +25,36 @@ import psycopg
 from psycopg.rows import namedtuple_row
 
 QUEUES = ["default", "children", "flow"]
-OPEN = ["ready", "running", "awaiting", "held", "paused"]
+UNFINISHED = ["ready", "running", "awaiting", "held", "paused"]
 LEASE = timedelta(seconds=6)
 THREADS = 6
-#: A statement without an answer for so long will have none: the process ends, and is started again.
-SILENCE_S = 10.0
+#: The process exits if a transaction takes longer than this. The soak test then restarts it.
+HANG_TIMEOUT_S = 10.0
 
-NODE = f"stranger-{os.getpid()}-{uuid4().hex[:8]}"
+NODE = f"foreign-{os.getpid()}-{uuid4().hex[:8]}"
 SKEW = timedelta(seconds=float(os.environ.get("SOAK_SKEW_S", "0")))
 
 stopping = threading.Event()
 
 
 def now() -> datetime:
-    """This node's time; no statement asks the server for its own (§2)."""
+    """Return this node's time. The contract forbids using the server's clock (§2)."""
     return datetime.now(UTC) + SKEW
 
 
-# -- the database -------------------------------------------------------------------------
-
-
 class Database:
-    """A thread's connection, made again when it is lost."""
+    """A thread's database connection, which is reopened if it is lost."""
 
     all: ClassVar[list[Database]] = []
 
     def __init__(self) -> None:
         self._connection: psycopg.Connection[Any] | None = None
-        self.asked_at: float | None = None
+        self.busy_since: float | None = None
         self.all.append(self)
 
     @contextmanager
     def transaction(self) -> Iterator[psycopg.Cursor[Any]]:
-        self.asked_at = time.monotonic()
+        self.busy_since = time.monotonic()
         try:
             if self._connection is None or self._connection.closed:
                 self._connection = psycopg.connect(
@@ -70,30 +67,27 @@ class Database:
             with self._connection.transaction(), self._connection.cursor() as cursor:
                 yield cursor
         finally:
-            self.asked_at = None
+            self.busy_since = None
 
-    def ask(self, query: str, **params: Any) -> list[Any]:
-        """One statement, a transaction of its own."""
+    def execute(self, query: str, **params: Any) -> list[Any]:
+        """Run a statement in its own transaction."""
         with self.transaction() as cursor:
-            return ask(cursor, query, **params)
+            return execute(cursor, query, **params)
 
 
-def ask(cursor: psycopg.Cursor[Any], query: str, **params: Any) -> list[Any]:
+def execute(cursor: psycopg.Cursor[Any], query: str, **params: Any) -> list[Any]:
     cursor.execute(query.encode(), params)
     return cursor.fetchall() if cursor.description else []
 
 
 def lock(cursor: psycopg.Cursor[Any], name: str) -> None:
-    """To the transaction's end: a workflow's before a scope's (§7)."""
-    ask(cursor, "SELECT pg_advisory_xact_lock(hashtext(%(name)s))", name=name)
-
-
-# -- claims and ends (§§6, 7) ---------------------------------------------------------------
+    """Take a transaction-level advisory lock. Workflows must be locked before signal scopes (§7)."""
+    execute(cursor, "SELECT pg_advisory_xact_lock(hashtext(%(name)s))", name=name)
 
 
 @dataclass(frozen=True)
-class End:
-    """What a run leaves: the columns of §7's table."""
+class Outcome:
+    """The column values to write when an attempt is acked (§7)."""
 
     state: str
     result: Any = None
@@ -114,7 +108,7 @@ UPDATE belay_jobs AS j
   FROM picked WHERE j.id = picked.id
 RETURNING j.id, kind, input, attempt, max_attempts, leased_by, workflow_id, wf_name, parent_id, cancel_requested
 """
-_END = """
+_ACK = """
 UPDATE belay_jobs
    SET state = %(state)s, lease_until = NULL, leased_by = NULL, result = %(result)s, errors = errors || %(error)s::jsonb,
        ready_at = %(ready_at)s, finished_at = %(finished_at)s, await_scope = %(scope)s, await_name = %(name)s,
@@ -125,56 +119,61 @@ RETURNING id
 
 
 def claim(database: Database) -> Any | None:
-    """One job, or ``None``. Each claim has a name of its own, since a park returns the attempt."""
+    """Claim one job, or return ``None``.
+
+    Each claim has a unique lease name, because a parked job reuses its attempt number.
+    """
     lease = f"{NODE}:{uuid4().hex[:8]}"
-    found = database.ask(_CLAIM, queues=QUEUES, now=now(), until=now() + LEASE, lease=lease)
-    return found[0] if found else None
+    rows = database.execute(_CLAIM, queues=QUEUES, now=now(), until=now() + LEASE, lease=lease)
+    return rows[0] if rows else None
 
 
-def finish(cursor: psycopg.Cursor[Any], job: Any, end: End, *, expired_by: datetime | None = None) -> None:
-    """Fenced: where the run is over already, or its lease was renewed past ``expired_by``, nothing is written."""
-    state, ready_at, (scope, name) = end.state, end.ready_at, end.wait or (None, None)
-    is_over = state in ("succeeded", "failed", "cancelled")
-    if is_over:
-        lock_those_of(cursor, job)
+def ack(
+    cursor: psycopg.Cursor[Any], job: Any, outcome: Outcome, *, expired_by: datetime | None = None
+) -> None:
+    """Ack an attempt, unless its lease was lost or was renewed beyond ``expired_by``."""
+    state, ready_at, (scope, name) = outcome.state, outcome.ready_at, outcome.wait or (None, None)
+    is_finished = state in ("succeeded", "failed", "cancelled")
+    if is_finished:
+        lock_related(cursor, job)
     if scope is not None:
         lock(cursor, f"belay_sig:{scope}")
-        if ask(
+        if execute(
             cursor,
             "SELECT 1 FROM belay_signals WHERE scope = %(scope)s AND name = %(name)s",
             scope=scope,
             name=name,
         ):
             state, ready_at, scope, name = "ready", now(), None, None
-    written = ask(
-        cursor, _END, id=job.id, attempt=job.attempt, lease=job.leased_by, state=state, ready_at=ready_at,
-        result=json.dumps(end.result).encode() if state == "succeeded" else None, scope=scope, name=name,
-        error=json.dumps([end.error] if end.error else []), finished_at=now() if is_over else None,
-        returned=int(end.wait is not None), expired_by=expired_by or datetime.max.replace(tzinfo=UTC),
+    written = execute(
+        cursor, _ACK, id=job.id, attempt=job.attempt, lease=job.leased_by, state=state, ready_at=ready_at,
+        result=json.dumps(outcome.result).encode() if state == "succeeded" else None, scope=scope, name=name,
+        error=json.dumps([outcome.error] if outcome.error else []), finished_at=now() if is_finished else None,
+        returned=int(outcome.wait is not None), expired_by=expired_by or datetime.max.replace(tzinfo=UTC),
     )  # fmt: skip
-    if written and is_over:
+    if written and is_finished:
         parents = {job.parent_id, *(settle(cursor, job.workflow_id) if job.workflow_id else ())}
         for parent in sorted(parents - {None}):
             deliver(cursor, f"job:{parent}", "$children")
 
 
-def lock_those_of(cursor: psycopg.Cursor[Any], job: Any) -> None:
-    """Its workflow, its parent, and the parents of members that may be doomed, before any row (§7)."""
+def lock_related(cursor: psycopg.Cursor[Any], job: Any) -> None:
+    """Lock the job's workflow, its parent and the parents of held members before updating any row (§7)."""
     parents = {job.parent_id}
     if job.workflow_id:
         lock(cursor, f"belay_wf:{job.workflow_id}")
         query = (
             "SELECT DISTINCT parent_id FROM belay_jobs WHERE workflow_id = %(workflow)s AND state = 'held'"
         )
-        parents |= {member.parent_id for member in ask(cursor, query, workflow=job.workflow_id)}
+        parents |= {member.parent_id for member in execute(cursor, query, workflow=job.workflow_id)}
     for parent in sorted(parents - {None}):
         lock(cursor, f"belay_sig:job:{parent}")
 
 
 def settle(cursor: psycopg.Cursor[Any], workflow: str) -> set[int | None]:
-    """Release and doom held members to the fixpoint; the parents of the doomed (§8.3)."""
+    """Release or cancel held members until nothing changes, and return the cancelled jobs' parents (§8.3)."""
     query = "SELECT id, wf_name, state, wf_deps, wf_ignore, parent_id FROM belay_jobs WHERE workflow_id = %(workflow)s"
-    members = ask(cursor, query, workflow=workflow)
+    members = execute(cursor, query, workflow=workflow)
     states = {member.wf_name: member.state for member in members}
     parents: set[int | None] = set()
     while True:
@@ -182,15 +181,17 @@ def settle(cursor: psycopg.Cursor[Any], workflow: str) -> set[int | None]:
         for member in members:
             if states[member.wf_name] != "held":
                 continue
-            ends = [states.get(dep) for dep in member.wf_deps]
-            if any(end in ("failed", "cancelled") and end not in member.wf_ignore for end in ends):
+            dep_states = [states.get(dep) for dep in member.wf_deps]
+            if any(
+                state in ("failed", "cancelled") and state not in member.wf_ignore for state in dep_states
+            ):
                 states[member.wf_name] = "cancelled"
                 parents.add(member.parent_id)
-            elif all(end == "succeeded" or end in member.wf_ignore for end in ends):
+            elif all(state == "succeeded" or state in member.wf_ignore for state in dep_states):
                 states[member.wf_name] = "ready"
             else:
                 continue
-            ask(
+            execute(
                 cursor,
                 "UPDATE belay_jobs SET state = %(state)s, finished_at = %(finished_at)s WHERE id = %(id)s AND state = 'held'",
                 id=member.id,
@@ -202,15 +203,15 @@ def settle(cursor: psycopg.Cursor[Any], workflow: str) -> set[int | None]:
 
 
 def deliver(cursor: psycopg.Cursor[Any], scope: str, name: str) -> None:
-    """A signal that carries nothing, and whoever waits for it (§8.1)."""
+    """Store a signal with an empty payload and wake the jobs that await it (§8.1)."""
     lock(cursor, f"belay_sig:{scope}")
-    ask(
+    execute(
         cursor,
         "INSERT INTO belay_signals (scope, name, payload, inserted_at) VALUES (%(scope)s, %(name)s, '{}', %(now)s)"
         " ON CONFLICT (scope, name) DO UPDATE SET inserted_at = excluded.inserted_at",
         scope=scope, name=name, now=now(),
     )  # fmt: skip
-    ask(
+    execute(
         cursor,
         "UPDATE belay_jobs SET state = 'ready', ready_at = %(now)s, await_scope = NULL, await_name = NULL"
         " WHERE state = 'awaiting' AND await_scope = %(scope)s AND await_name = %(name)s",
@@ -218,55 +219,52 @@ def deliver(cursor: psycopg.Cursor[Any], scope: str, name: str) -> None:
     )  # fmt: skip
 
 
-# -- what a job's code may do (§8) ------------------------------------------------------------
+class StopAttempt(Exception):
+    """Raised to stop the current attempt. The outcome is ``None`` if the lease was lost."""
 
-
-class Over(Exception):
-    """The run ends here; ``None`` where it has lost its job."""
-
-    def __init__(self, end: End | None) -> None:
-        self.end = end
+    def __init__(self, outcome: Outcome | None) -> None:
+        self.outcome = outcome
 
 
 @dataclass
 class Context:
-    """A run of one job."""
+    """The operations available to a running job (§8)."""
 
     database: Database
     job: Any
     spent: int = field(default=0, init=False)
 
-    def note(self, step: str) -> None:
-        """The soak's effect: it is there before the body does anything."""
-        self.database.ask(
-            "INSERT INTO soak_effects (job_id, step, attempt, tag) VALUES (%(id)s, %(step)s, %(attempt)s, 'stranger')",
+    def record_effect(self, step: str) -> None:
+        """Record in ``soak_effects`` that a step or job started executing."""
+        self.database.execute(
+            "INSERT INTO soak_effects (job_id, step, attempt, tag) VALUES (%(id)s, %(step)s, %(attempt)s, 'foreign')",
             id=self.job.id, step=step, attempt=self.job.attempt,
         )  # fmt: skip
 
     def step(self, name: str, body: Callable[[], Any], *, usd_micros: int = 0) -> Any:
-        """Run the body unless its value is journaled; over its budget the job fails (§8.2)."""
+        """Return a step's recorded value, or run and record it. Fail the job if it is over budget (§8.2)."""
         key = {"id": self.job.id, "name": name}
-        found = self.database.ask(
+        rows = self.database.execute(
             "SELECT value FROM belay_steps WHERE job_id = %(id)s AND name = %(name)s", **key
         )
-        if found:
-            return json.loads(found[0].value)
-        [row] = self.database.ask("SELECT * FROM belay_jobs WHERE id = %(id)s", id=self.job.id)
+        if rows:
+            return json.loads(rows[0].value)
+        [row] = self.database.execute("SELECT * FROM belay_jobs WHERE id = %(id)s", id=self.job.id)
         if (row.state, row.leased_by) != ("running", self.job.leased_by):
-            raise Over(None)
+            raise StopAttempt(None)
         if row.cancel_requested:
-            raise Over(End("cancelled", error={"reason": "cancel_requested"}))
+            raise StopAttempt(Outcome("cancelled", error={"reason": "cancel_requested"}))
         self._check_budget(row)
         value = body()
         with self.database.transaction() as cursor:
-            ask(
+            execute(
                 cursor,
                 "INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)"
                 " SELECT %(id)s, COALESCE(MAX(seq), 0) + 1, %(name)s, %(value)s, %(usd)s, 0, %(now)s"
                 "   FROM belay_steps WHERE job_id = %(id)s ON CONFLICT (job_id, name) DO NOTHING",
                 **key, value=json.dumps(value).encode(), usd=usd_micros, now=now(),
             )  # fmt: skip
-            [row] = ask(
+            [row] = execute(
                 cursor,
                 "UPDATE belay_jobs SET spent_usd_micros = spent_usd_micros + %(usd)s WHERE id = %(id)s"
                 " RETURNING spent_usd_micros, budget_usd_micros",
@@ -277,60 +275,59 @@ class Context:
 
     def _check_budget(self, row: Any) -> None:
         if row.budget_usd_micros is not None and row.spent_usd_micros > row.budget_usd_micros:
-            raise Over(End("failed", error={"error": "budget_exceeded", "attempt": self.job.attempt}))
+            raise StopAttempt(
+                Outcome("failed", error={"error": "budget_exceeded", "attempt": self.job.attempt})
+            )
 
     def wait(self, name: str) -> Any:
-        """The payload of a signal, or a park."""
+        """Return a signal's payload, or park the job until the signal arrives."""
         scope = f"job:{self.job.id}"
-        found = self.database.ask(
+        rows = self.database.execute(
             "SELECT payload FROM belay_signals WHERE scope = %(scope)s AND name = %(name)s",
             scope=scope,
             name=name,
         )
-        if found:
-            return found[0].payload
-        raise Over(End("awaiting", wait=(scope, name)))
+        if rows:
+            return rows[0].payload
+        raise StopAttempt(Outcome("awaiting", wait=(scope, name)))
 
     def fan_out(self, name: str, kind: str, queue: str, inputs: Sequence[Any]) -> list[Any]:
-        """The results of children, spawned once whatever dies in between (§8.4)."""
+        """Spawn child jobs idempotently and return their results, parking until they finish (§8.4)."""
         parent = self.job.id
         keys = [f"$spawn:{parent}:{name}:{index}" for index in range(len(inputs))]
 
         def spawn() -> list[int]:
             with self.database.transaction() as cursor:
-                for key, given in zip(keys, inputs, strict=True):
-                    ask(
+                for key, child_input in zip(keys, inputs, strict=True):
+                    execute(
                         cursor,
                         "INSERT INTO belay_jobs (kind, queue, input, max_attempts, parent_id, unique_key, unique_mode,"
                         " ready_at, inserted_at) VALUES (%(kind)s, %(queue)s, %(input)s, 15, %(parent)s, %(key)s, 'always',"
                         " %(now)s, %(now)s) ON CONFLICT DO NOTHING",
-                        kind=kind, queue=queue, input=json.dumps(given), parent=parent, key=key, now=now(),
+                        kind=kind, queue=queue, input=json.dumps(child_input), parent=parent, key=key, now=now(),
                     )  # fmt: skip
             query = "SELECT id FROM belay_jobs WHERE unique_key = ANY(%(keys)s) ORDER BY id"
-            return [row.id for row in self.database.ask(query, keys=keys)]
+            return [row.id for row in self.database.execute(query, keys=keys)]
 
         self.step(f"$spawn:{name}", spawn)
-        if self._has_open_child():
+        if self._has_unfinished_child():
             scope = f"job:{parent}"
-            self.database.ask(
+            self.database.execute(
                 "DELETE FROM belay_signals WHERE scope = %(scope)s AND name = '$children'", scope=scope
             )
-            if self._has_open_child():
-                raise Over(End("awaiting", wait=(scope, "$children")))
+            if self._has_unfinished_child():
+                raise StopAttempt(Outcome("awaiting", wait=(scope, "$children")))
         query = "SELECT result FROM belay_jobs WHERE parent_id = %(parent)s"
-        return [json.loads(row.result) for row in self.database.ask(query, parent=parent)]
+        return [json.loads(row.result) for row in self.database.execute(query, parent=parent)]
 
-    def _has_open_child(self) -> bool:
+    def _has_unfinished_child(self) -> bool:
         query = "SELECT 1 FROM belay_jobs WHERE parent_id = %(id)s AND state = ANY(%(open)s) LIMIT 1"
-        return bool(self.database.ask(query, id=self.job.id, open=OPEN))
+        return bool(self.database.execute(query, id=self.job.id, open=UNFINISHED))
 
 
-# -- the soak's kinds (§10) --------------------------------------------------------------------
-
-
-def _noting(context: Context, step: str, value: Any = None) -> Callable[[], Any]:
+def _make_body(context: Context, step: str, value: Any = None) -> Callable[[], Any]:
     def body() -> Any:
-        context.note(step)
+        context.record_effect(step)
         return value
 
     return body
@@ -339,9 +336,9 @@ def _noting(context: Context, step: str, value: Any = None) -> Callable[[], Any]
 def _step(context: Context, n: int, k: int, f: int) -> int:
     total = 0
     for i in range(1, k + 1):
-        total += context.step(f"s{i}", _noting(context, f"s{i}", n + i))
+        total += context.step(f"s{i}", _make_body(context, f"s{i}", n + i))
         if context.job.attempt <= f:
-            raise RuntimeError(f"attempt {context.job.attempt} of {f} that fail")
+            raise RuntimeError(f"Planned failure {context.job.attempt} of {f}.")
     return total
 
 
@@ -350,77 +347,77 @@ def _parent(context: Context, vs: list[int]) -> list[int]:
 
 
 def _awaiter(context: Context) -> dict[str, Any]:
-    pre = context.step("pre", _noting(context, "pre", 1))
+    pre = context.step("pre", _make_body(context, "pre", 1))
     return {**context.wait("go"), "pre": pre}
 
 
 def _budget(context: Context) -> None:
     for number in range(1, 6):
-        context.step(f"b{number}", _noting(context, f"b{number}"), usd_micros=200_000)
+        context.step(f"b{number}", _make_body(context, f"b{number}"), usd_micros=200_000)
 
 
 KINDS: dict[str, Callable[..., Any]] = {
     "Soak.Step": _step,
-    "Soak.Child": lambda context, v: _noting(context, "child", 2 * v)(),
+    "Soak.Child": lambda context, v: _make_body(context, "child", 2 * v)(),
     "Soak.Parent": _parent,
-    "Soak.FlowStep": lambda context: context.note(context.job.wf_name),
+    "Soak.FlowStep": lambda context: context.record_effect(context.job.wf_name),
     "Soak.Awaiter": _awaiter,
     "Soak.Budget": _budget,
-    "Soak.Uni": lambda context: context.note("uni"),
-    "Soak.Cron": lambda context: context.note("cron"),
+    "Soak.Uni": lambda context: context.record_effect("uni"),
+    "Soak.Cron": lambda context: context.record_effect("cron"),
 }
 
 
-def run(database: Database, job: Any) -> End | None:
-    """How a run ended; ``None`` where it is another's by now."""
+def run(database: Database, job: Any) -> Outcome | None:
+    """Run a job and return its outcome, or ``None`` if the lease was lost."""
     if job.cancel_requested:
-        return End("cancelled", error={"reason": "cancel_requested"})
+        return Outcome("cancelled", error={"reason": "cancel_requested"})
     try:
-        return End("succeeded", KINDS[job.kind](Context(database, job), **job.input))
-    except Over as over:
-        return over.end
+        return Outcome("succeeded", KINDS[job.kind](Context(database, job), **job.input))
+    except StopAttempt as stop:
+        return stop.outcome
     except Exception as error:
-        return lost_attempt(job, f"{type(error).__name__}: {error}")
+        return retry_or_fail(job, f"{type(error).__name__}: {error}")
 
 
-def lost_attempt(job: Any, why: str) -> End:
-    """Another attempt, or none is left."""
-    error = {"error": why, "attempt": job.attempt}
+def retry_or_fail(job: Any, message: str) -> Outcome:
+    """Return an outcome that retries the job, or fails it if no attempts remain."""
+    error = {"error": message, "attempt": job.attempt}
     if job.attempt >= job.max_attempts:
-        return End("failed", error=error)
-    return End("ready", error=error, ready_at=now() + timedelta(seconds=1))
+        return Outcome("failed", error=error)
+    return Outcome("ready", error=error, ready_at=now() + timedelta(seconds=1))
 
 
-# -- threads -----------------------------------------------------------------------------------
-
-running: dict[str, int] = {}  # by lease
+running: dict[str, int] = {}  # Job IDs by lease name.
 
 
 def work() -> None:
-    """Claim and run one job after the other."""
+    """Claim and run jobs one at a time until the worker stops."""
     database = Database()
     while not stopping.is_set():
-        job = attempt(lambda: claim(database))
+        job = try_database(lambda: claim(database))
         if not job:
             stopping.wait(0.1)
             continue
         running[job.leased_by] = job.id
-        end = run(database, job)
-        # Sent until it is answered: the fence knows whether it was written before.
-        while end is not None and not attempt(lambda job=job, end=end: write(database, job, end)):  # type: ignore[misc]
+        outcome = run(database, job)
+        # Retrying is safe, because fencing ignores an ack that was already written.
+        while outcome is not None and not try_database(
+            lambda job=job, outcome=outcome: commit_ack(database, job, outcome)
+        ):  # type: ignore[misc]
             time.sleep(0.1)
         del running[job.leased_by]
 
 
-def write(database: Database, job: Any, end: End) -> bool:
-    """An end in a transaction of its own."""
+def commit_ack(database: Database, job: Any, outcome: Outcome) -> bool:
+    """Ack an attempt in its own transaction."""
     with database.transaction() as cursor:
-        finish(cursor, job, end)
+        ack(cursor, job, outcome)
     return True
 
 
-def attempt(operation: Callable[[], Any]) -> Any:
-    """``None`` where the database does not do it now."""
+def try_database(operation: Callable[[], Any]) -> Any:
+    """Return the operation's result, or log a database error and return ``None``."""
     try:
         return operation()
     except psycopg.Error as error:
@@ -428,24 +425,24 @@ def attempt(operation: Callable[[], Any]) -> Any:
         return None
 
 
-def keep(database: Database) -> None:
-    """Renew what runs here, take back what ran out, wake parents (R2), fire the schedule."""
-    database.ask(
+def run_maintenance(database: Database) -> None:
+    """Renew leases, reclaim expired jobs, wake parents whose children finished, and fire the schedule."""
+    database.execute(
         "UPDATE belay_jobs SET lease_until = %(until)s WHERE id = ANY(%(ids)s) AND state = 'running' AND leased_by = ANY(%(mine)s)",
         until=now() + LEASE, ids=list(running.values()), mine=list(running),
     )  # fmt: skip
     expired = "SELECT * FROM belay_jobs WHERE state = 'running' AND lease_until <= %(now)s LIMIT 20"
-    for job in database.ask(expired, now=(at := now())):
+    for job in database.execute(expired, now=(at := now())):
         with database.transaction() as cursor:
-            finish(cursor, job, lost_attempt(job, "lease_expired"), expired_by=at)
-    database.ask(
+            ack(cursor, job, retry_or_fail(job, "lease_expired"), expired_by=at)
+    database.execute(
         "UPDATE belay_jobs AS j SET state = 'ready', ready_at = %(now)s, await_scope = NULL, await_name = NULL"
         " WHERE state = 'awaiting' AND await_name = '$children'"
         "   AND EXISTS (SELECT 1 FROM belay_jobs AS c WHERE c.parent_id = j.id)"
         "   AND NOT EXISTS (SELECT 1 FROM belay_jobs AS c WHERE c.parent_id = j.id AND c.state = ANY(%(open)s))",
-        now=now(), open=OPEN,
+        now=now(), open=UNFINISHED,
     )  # fmt: skip
-    database.ask(
+    database.execute(
         "INSERT INTO belay_jobs (kind, queue, input, max_attempts, cron_name, cron_slot, ready_at, inserted_at)"
         " SELECT worker, 'default', input, 5, name, date_trunc('minute', %(now)s::timestamptz), %(now)s, %(now)s"
         "   FROM belay_crons WHERE NOT paused AND expression = '* * * * *' ON CONFLICT DO NOTHING",
@@ -453,22 +450,25 @@ def keep(database: Database) -> None:
     )  # fmt: skip
 
 
-def end_in_silence() -> None:
-    """A connection that is half open answers never."""
+def exit_on_hang() -> None:
+    """Exit the process if a transaction hangs, as it does on a half-open connection."""
     while True:
         time.sleep(1)
-        if any(one.asked_at and time.monotonic() - one.asked_at > SILENCE_S for one in Database.all):
+        if any(
+            database.busy_since and time.monotonic() - database.busy_since > HANG_TIMEOUT_S
+            for database in Database.all
+        ):
             os._exit(1)
 
 
 def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     threads = [threading.Thread(target=work) for _ in range(THREADS)]
-    for thread in [*threads, threading.Thread(target=end_in_silence, daemon=True)]:
+    for thread in [*threads, threading.Thread(target=exit_on_hang, daemon=True)]:
         thread.start()
     database = Database()
     while any(thread.is_alive() for thread in threads):
-        attempt(lambda: keep(database))
+        try_database(lambda: run_maintenance(database))
         time.sleep(0.1 if stopping.is_set() else 1)
 
 

@@ -1,7 +1,7 @@
-"""A soak on the journal: its owner dies, and now and then everything does, in the middle of a write.
+"""The soak driver for the journal, with owner kills and simulated power failures.
 
-No other writer than this SDK's knows the store, so jobs come in through its client. The checks read the
-inspection index, a SQLite file with the wire tables' columns, once it shows everything.
+Only django_belay can write to this store, so the driver uses its RPC client. The checks read the inspection
+index, a SQLite database with the same columns as the contract's tables.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from soak.driver.rows import Effect, Entry, Found, Job, NewJob, Step
+from soak.driver.rows import Effect, Job, LedgerEntry, NewJob, Snapshot, Step
 from soak.driver.waves import CRON_KIND, CRON_NAME
 from soak.workers import ROOT
 from tests.unit.journal.reference_codec import Reader, body_of, read_store
@@ -33,21 +33,21 @@ T = TypeVar("T")
 _RECORD: Final = struct.Struct(">4sBBBBQII")
 _HEADER_BYTES: Final = 44
 _JSON: Final = ("errors", "wf_deps")
-#: The mutation that begins a run (Store-v2, Event v1).
+#: The mutation type that starts an attempt (Store-v2, Event v1).
 _STARTED: Final = 3
 
 
-class JournalDoor:
-    """Puts jobs and signals in, and reads everything back.
+class JournalDriver:
+    """Insert jobs and signals and read the results, retrying while the journal has no owner.
 
     Args:
-        directory: The journal's; its first owner makes the store.
+        directory: The journal directory. The first owner creates the store in it.
     """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.effects = directory.parent / "effects.jsonl"
-        self._ledger: list[Entry] = []
+        self._ledger: list[LedgerEntry] = []
         self._storage: Any = None
         os.environ |= {"DJANGO_SETTINGS_MODULE": "soak.worker.settings", "SOAK_JOURNAL": str(directory)}
         import django
@@ -56,7 +56,7 @@ class JournalDoor:
 
     @property
     def _store(self) -> Any:
-        """The client; a new one after the store was written anew, which has another id."""
+        """The RPC client. It is recreated after a power failure, because salvage changes the store's ID."""
         if self._storage is None:
             from django_belay import conf
             from django_belay.db import journal_connection
@@ -66,11 +66,11 @@ class JournalDoor:
             self._storage = journal_connection.remote_store(options)
         return self._storage
 
-    def _do(self, work: Callable[[Any], T], *, for_s: float = 120.0) -> T:
-        """Do it, once an owner answers. Everything asked here may be asked again."""
+    def _retry(self, work: Callable[[Any], T], *, timeout_s: float = 120.0) -> T:
+        """Call ``work`` with the client, retrying while the journal is unavailable. It must be idempotent."""
         from django_belay.exceptions import Unavailable
 
-        deadline = time.monotonic() + for_s
+        deadline = time.monotonic() + timeout_s
         while True:
             try:
                 return work(self._store)
@@ -80,15 +80,15 @@ class JournalDoor:
                 time.sleep(0.2)
 
     def prepare(self) -> None:
-        """Make the schedule."""
+        """Create the schedule."""
         from django_belay.storage.base import CronRow
 
         opts = {"max_attempts": 5}
         cron = CronRow(name=CRON_NAME, expression="* * * * *", kind=CRON_KIND, input={}, opts=opts)
-        self._do(lambda store: store.put_cron(cron, now=_now()))
+        self._retry(lambda store: store.put_cron(cron, now=_now()))
 
     def insert(self, jobs: Sequence[NewJob]) -> list[int]:
-        """The ids of the rows that were inserted, which are in the ledger now."""
+        """Insert jobs, add them to the ledger, and return the IDs of those that were not duplicates."""
         from django_belay.contract import job as contract
 
         rows = [
@@ -107,41 +107,41 @@ class JournalDoor:
             )
             for job in jobs
         ]
-        # Under ids of their own: asked again, the journal inserts nothing twice.
-        ids = self._do(lambda store: store.reserve_ids(len(rows), now=_now()))
-        answers = self._do(lambda store: store.insert_reserved(rows, ids, now=_now()))
-        new = [(job, one.job_id) for job, one in zip(jobs, answers, strict=True) if not one.duplicate]
-        self._ledger += [Entry(job_id, job.kind, job.expected) for job, job_id in new]
+        # Reserve the IDs first, so that a retry cannot insert a job twice.
+        ids = self._retry(lambda store: store.reserve_ids(len(rows), now=_now()))
+        results = self._retry(lambda store: store.insert_reserved(rows, ids, now=_now()))
+        new = [
+            (job, result.job_id) for job, result in zip(jobs, results, strict=True) if not result.duplicate
+        ]
+        self._ledger += [LedgerEntry(job_id, job.kind, job.expected) for job, job_id in new]
         return [job_id for _, job_id in new]
 
     def signal(self, job_id: int, name: str, payload: Any) -> None:
         """Deliver a signal to a job's own scope."""
-        self._do(lambda store: store.put_signal(f"job:{job_id}", name, payload, to_job=True, now=_now()))
+        self._retry(lambda store: store.put_signal(f"job:{job_id}", name, payload, to_job=True, now=_now()))
 
     def stop_schedule(self) -> None:
-        """No more slots."""
-        self._do(lambda store: store.pause_cron(CRON_NAME, now=_now()))
+        self._retry(lambda store: store.pause_cron(CRON_NAME, now=_now()))
 
-    def count_open(self) -> int:
-        """Jobs that have not ended."""
-        return int(self._do(lambda store: store.stats()["jobs_open"]))
+    def count_unfinished(self) -> int:
+        return int(self._retry(lambda store: store.stats()["jobs_open"]))
 
-    def load(self) -> Found:
-        """Everything that is there, once the index shows it."""
+    def load(self) -> Snapshot:
+        """Wait for the inspection index to catch up, then read all data."""
         path = f"file:{self.directory / 'index.sqlite3'}?mode=ro"
         deadline = time.monotonic() + 60
         while True:
-            mark = self._do(lambda store: store.durable_sequence())  # a compaction begins a new count
+            durable = self._retry(lambda store: store.durable_sequence())  # Compaction restarts the sequence.
             with contextlib.closing(sqlite3.connect(path, uri=True)) as connection:
                 connection.row_factory = sqlite3.Row
-                shown = connection.execute("SELECT generation, through FROM belay_index").fetchone()
-                if shown is not None and shown[0] == mark[0] and shown[1] >= mark[1]:
+                indexed = connection.execute("SELECT generation, through FROM belay_index").fetchone()
+                if indexed is not None and indexed[0] == durable[0] and indexed[1] >= durable[1]:
                     return self._read(connection)
             if time.monotonic() > deadline:
-                raise TimeoutError(f"the index shows {tuple(shown or ())}, the store is at {mark}")
+                raise TimeoutError(f"The index is at {tuple(indexed or ())}, but the store is at {durable}.")
             time.sleep(0.1)
 
-    def _read(self, connection: sqlite3.Connection) -> Found:
+    def _read(self, connection: sqlite3.Connection) -> Snapshot:
         names = list(Job.__slots__)  # type: ignore[attr-defined]
         jobs = {}
         for row in connection.execute(f"SELECT {', '.join(names)} FROM belay_jobs"):
@@ -150,68 +150,68 @@ class JournalDoor:
                 cells[name] = json.loads(cells[name])
             jobs[row["id"]] = Job(**cells)
         steps = [Step(*row) for row in connection.execute("SELECT job_id, name, usd_micros FROM belay_steps")]
-        watcher = self._read_history()
+        auditor = self._read_history()
         lines = self.effects.read_text().splitlines() if self.effects.exists() else []
-        return Found(
+        return Snapshot(
             jobs=jobs,
             steps=steps,
             effects=[Effect(*json.loads(line)) for line in lines],
             ledger=self._ledger,
-            leases=watcher.leases,
-            releases=watcher.releases,
+            leases=auditor.leases,
+            releases=auditor.releases,
         )
 
-    def _read_history(self) -> _Watcher:
-        """What no SDK may do, found by the format's description alone, not by the SDK's reader."""
+    def _read_history(self) -> _Auditor:
+        """Scan the store for contract violations with a reader that is independent of django_belay."""
         for _ in range(5):
-            watcher = _Watcher()
+            auditor = _Auditor()
             with contextlib.suppress(AssertionError, struct.error, IndexError):
-                read_store(self.directory / "store", watcher)
-                return watcher
-            time.sleep(1)  # its owner lives, and may have been writing
-        watcher.leases.append("an independent reader cannot read the store")
-        return watcher
-
-    # -- trouble ------------------------------------------------------------
+                read_store(self.directory / "store", auditor)
+                return auditor
+            time.sleep(1)  # The owner is still running and may have been writing.
+        auditor.leases.append("an independent reader cannot read the store")
+        return auditor
 
     def owner(self) -> int | None:
-        """The process that owns the store, as its socket tells it."""
+        """Return the journal owner's process ID, or ``None`` if there is no owner."""
         from django_belay.storage.journal.rpc.directory import JournalDirectory
 
         return JournalDirectory(self.directory).find_owner()
 
-    def kill_owner(self, *, with_scribe: bool = False) -> bool:
-        """SIGKILL whoever owns the store; whether there was one."""
+    def kill_owner(self, *, with_writer: bool = False) -> bool:
+        """Send SIGKILL to the journal owner, and return whether there was an owner to kill."""
         import psutil
 
         pid = self.owner()
         if pid is None or pid == os.getpid():
             return False
         with contextlib.suppress(psutil.NoSuchProcess):
-            family = psutil.Process(pid).children(recursive=True) if with_scribe else []
-            for process in (psutil.Process(pid), *family):
+            descendants = psutil.Process(pid).children(recursive=True) if with_writer else []
+            for process in (psutil.Process(pid), *descendants):
                 with contextlib.suppress(psutil.NoSuchProcess):
                     process.kill()
         return True
 
-    def cut_power(self, chance: random.Random) -> str:
-        """What a power cut leaves, with everybody dead: all that was synced, and perhaps the beginning of one
-        more record. A torn store is refused, and salvaged into a new one as an operator would."""
+    def cut_power(self, rng: random.Random) -> str:
+        """Simulate a power failure after the workers were killed, and return the event's label.
+
+        Sometimes an incomplete record is appended. The store must then fail verification and is salvaged.
+        """
         self._storage = None
-        self._end_owners()
-        if chance.random() < 0.4:
-            return "a power cut between two writes"
+        self._kill_owners()
+        if rng.random() < 0.4:
+            return "Simulated power failure between writes"
         segment = max(
             self.directory.glob("store/epochs/e-*/segments/*.tay"), key=lambda path: path.stat().st_mtime
         )
-        torn = _torn_record(segment, chance)
+        torn = _torn_record(segment, rng)
         with segment.open("ab") as file:
             file.write(torn)
         self._salvage(torn)
-        return "a power cut within a write, salvaged"
+        return "Simulated power failure during a write (salvaged)"
 
-    def _end_owners(self) -> None:
-        """SIGKILL who owns the store and who stands in line for it, until nobody has its lock."""
+    def _kill_owners(self) -> None:
+        """Kill the owner and any processes waiting to take over, until the store's lock is free."""
         import psutil
 
         with (self.directory / "store/.tay-owner.lock").open() as lock:
@@ -220,40 +220,38 @@ class JournalDoor:
                     if str(self.directory) in (process.info["cmdline"] or ()):
                         with contextlib.suppress(psutil.NoSuchProcess):
                             process.kill()
-                self.kill_owner(with_scribe=True)
+                self.kill_owner(with_writer=True)
                 with contextlib.suppress(BlockingIOError):
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     return
                 time.sleep(0.05)
 
     def _salvage(self, torn: bytes) -> None:
-        store, anew = self.directory / "store", self.directory / "anew"
-        found = _journal_command("verify", str(store), "--format", "json")
-        told = json.loads(found.stdout)
-        if found.returncode != 1 or told["kind"] != "incomplete_tail":
-            raise AssertionError(f"{len(torn)} bytes of a record were not noticed: {told}")
-        done = _journal_command("salvage", str(store), str(anew), "--validated-filesystem")
-        if done.returncode:
-            raise AssertionError(f"not salvaged: {done.stdout} {done.stderr}")
+        store, salvaged = self.directory / "store", self.directory / "salvaged"
+        verification = _journal_command("verify", str(store), "--format", "json")
+        report = json.loads(verification.stdout)
+        if verification.returncode != 1 or report["kind"] != "incomplete_tail":
+            raise AssertionError(f"Verification missed an incomplete {len(torn)}-byte record: {report}")
+        salvage = _journal_command("salvage", str(store), str(salvaged), "--validated-filesystem")
+        if salvage.returncode:
+            raise AssertionError(f"Salvage failed: {salvage.stdout} {salvage.stderr}")
         shutil.rmtree(store)
-        anew.rename(store)
+        salvaged.rename(store)
 
     def verify(self) -> str:
-        """What ``belay_journal verify`` says of the store at the end, with nobody owning it."""
+        """Kill the owner and return the JSON output of ``belay_journal verify``."""
         self.close()
-        self._end_owners()
+        self._kill_owners()
         return _journal_command("verify", str(self.directory / "store"), "--format", "json").stdout
 
     def close(self) -> None:
-        """Hang up."""
         if self._storage is not None:
             self._storage.close()
             self._storage = None
 
 
-class _Watcher(Reader):
-    """Follows a store's records, and notes where one lease takes the place of another while the job runs, and
-    where a member of a workflow is let go before its dependencies have succeeded."""
+class _Auditor(Reader):
+    """A store reader that detects claims of running jobs and workflow members that became ready too early."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -264,14 +262,16 @@ class _Watcher(Reader):
         ids = [bytes.fromhex(name) for name in body_of(body["effects"]).get("jobs", {})]
         before = {job_id: self.extended[job_id][1] for job_id in ids if job_id in self.extended}
         super()._operation(body)
-        for job_id, was in before.items():
-            now = self.extended.get(job_id, (0, {"state": None}))[1]
-            if was["state"] == now["state"] == "running" and _lease(was) != _lease(now):
-                self.leases.append(f"job {now['id']} went from {_lease(was)} to {_lease(now)} while it ran")
-            if was["state"] == "held" and now["state"] == "ready":
-                self._look_at_release(now)
+        for job_id, old in before.items():
+            new = self.extended.get(job_id, (0, {"state": None}))[1]
+            if old["state"] == new["state"] == "running" and _lease(old) != _lease(new):
+                self.leases.append(
+                    f"the lease of running job {new['id']} changed from {_lease(old)} to {_lease(new)}"
+                )
+            if old["state"] == "held" and new["state"] == "ready":
+                self._check_release(new)
 
-    def _look_at_release(self, member: dict[str, Any]) -> None:
+    def _check_release(self, member: dict[str, Any]) -> None:
         for _, row in self.extended.values():
             if (
                 row["workflow_id"] == member["workflow_id"]
@@ -279,12 +279,12 @@ class _Watcher(Reader):
                 and row["state"] != "succeeded"
             ):
                 self.releases.append(
-                    f"job {member['id']} was let go while {row['wf_name']!r} was {row['state']}"
+                    f"job {member['id']} became ready while {row['wf_name']!r} was {row['state']}"
                 )
 
     def _change(self, job_id: bytes, change: int, before: int, at: int, body: dict[str, Any]) -> None:
         if change == _STARTED and self.jobs[job_id]["state"] == "executing":
-            self.leases.append(f"job {job_id.hex()} was started while it ran")
+            self.leases.append(f"job {job_id.hex()} was started while it was already running")
         super()._change(job_id, change, before, at, body)
 
 
@@ -296,8 +296,8 @@ def _now() -> datetime:
     return datetime.now(UTC)
 
 
-def _torn_record(segment: Path, chance: random.Random) -> bytes:
-    """The beginning of a record that could follow the last one of a segment."""
+def _torn_record(segment: Path, rng: random.Random) -> bytes:
+    """Return a truncated record with the segment's next sequence number."""
     data = segment.read_bytes()
     at, sequence = _HEADER_BYTES, struct.unpack_from(">Q", data, 16)[0]
     while at < len(data):
@@ -306,10 +306,10 @@ def _torn_record(segment: Path, chance: random.Random) -> bytes:
         at += _RECORD.size + size + 4
     from crc32c import crc32c
 
-    payload = chance.randbytes(chance.randrange(1, 5000))
+    payload = rng.randbytes(rng.randrange(1, 5000))
     head = _RECORD.pack(b"TAY\0", 1, 8, 0, 1, sequence, len(payload), 0)[:20]
-    whole = head + struct.pack(">I", crc32c(head)) + payload
-    return whole[: chance.randrange(1, len(whole))]
+    record = head + struct.pack(">I", crc32c(head)) + payload
+    return record[: rng.randrange(1, len(record))]
 
 
 def _journal_command(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -1,11 +1,7 @@
-"""Does a worker stay as it is under load? Many processes and queues on one database, for long.
+"""Check that memory use and claim duration stay stable under sustained load on PostgreSQL.
 
-    python -m soak.load [--minutes 10] [--processes 24] [--queues 200] [--backlog 1000000] [--awaiting 50000]
-                        [--report FILE]
-
-The backlog is kept full while ended jobs are pruned. Memory and the time of a claim are compared between the
-beginning and the end. Ends with 1 when one of them has grown, or when the run says nothing of it: a worker that does
-no job, or less than three minutes.
+The backlog is kept full while finished jobs are pruned. The exit status is 1 if either metric grows, if jobs
+stop finishing, or if the run is too short to compare (less than three minutes).
 """
 
 from __future__ import annotations
@@ -28,16 +24,15 @@ from psycopg.conninfo import conninfo_to_dict
 from soak.bench.idle import children, pss_mib
 from soak.bench.site import bench_site, start_worker
 
-#: A figure at the end may be so many times that of the beginning.
-GROWTH: Final = {"memory": 1.1, "claim": 1.5}
-#: Looked at after so many seconds each time.
-EVERY_S: Final = 15
-#: The first samples: workers start, caches fill.
+#: The maximum ratio of each metric's final value to its initial value.
+MAX_GROWTH: Final = {"memory": 1.1, "claim": 1.5}
+INTERVAL_S: Final = 15
+#: The number of samples to ignore while workers start and caches fill.
 WARM_UP: Final = 4
-#: Less than these after them show no growth.
-FEWEST: Final = 8
+#: The number of samples needed after the warm-up.
+MIN_SAMPLES: Final = 8
 
-_PUT: Final = """
+_INSERT: Final = """
 INSERT INTO belay_jobs (kind, queue, state, input, ready_at, inserted_at, await_scope, await_name)
 SELECT %(kind)s, 'q' || n %% %(queues)s::int, %(state)s, '{}', %(ready_at)s, %(now)s,
        CASE WHEN %(state)s = 'awaiting' THEN 'load:' || n END, CASE WHEN %(state)s = 'awaiting' THEN 'go' END
@@ -51,11 +46,12 @@ SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND app
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """How things stood at one moment.
+    """The metrics at one point in a run.
 
     Attributes:
-        done: Jobs that ended since the sample before.
-        child_mib: Of the worker's processes that run jobs, the median and the largest.
+        done: The number of jobs that left the backlog since the previous sample.
+        median_mib: The median memory use of the worker processes.
+        max_mib: The memory use of the largest worker process.
     """
 
     at_s: float
@@ -63,13 +59,11 @@ class Sample:
     backlog: int
     claim_ms: float
     connections: int
-    child_mib: float
-    most_mib: float
+    median_mib: float
+    max_mib: float
 
 
-class Watcher:
-    """Keeps the backlog full, and looks."""
-
+class Sampler:
     def __init__(
         self, dsn: str, worker: int, *, queues: int, backlog: int, claim: Callable[[], float]
     ) -> None:
@@ -78,23 +72,23 @@ class Watcher:
         self._queues = queues
         self._backlog = backlog
         self._claim = claim
-        self._began = time.monotonic()
+        self._start = time.monotonic()
 
-    def look(self) -> Sample:
-        """One sample; what has ended is put in anew."""
+    def take_sample(self) -> Sample:
+        """Refill the backlog and measure the current metrics."""
         backlog = self._count(_BACKLOG)
         done = self._backlog - backlog
         if done:
-            put(self._connection, "ready", done, queues=self._queues)
-        sizes = sorted(pss_mib(pid) for pid in children(self._worker) if _is_there(pid))
+            insert_jobs(self._connection, "ready", done, queues=self._queues)
+        sizes = sorted(pss_mib(pid) for pid in children(self._worker) if _process_exists(pid))
         return Sample(
-            at_s=time.monotonic() - self._began,
+            at_s=time.monotonic() - self._start,
             done=done,
             backlog=backlog,
             claim_ms=self._claim(),
             connections=self._count(_CONNECTIONS),
-            child_mib=statistics.median(sizes),
-            most_mib=sizes[-1],
+            median_mib=statistics.median(sizes),
+            max_mib=sizes[-1],
         )
 
     def _count(self, statement: str) -> int:
@@ -103,21 +97,21 @@ class Watcher:
         return int(row[0])
 
 
-def _is_there(pid: int) -> bool:
+def _process_exists(pid: int) -> bool:
     return Path(f"/proc/{pid}/smaps_rollup").exists()
 
 
-def put(connection: psycopg.Connection[Any], state: str, count: int, *, queues: int) -> None:
-    """Rows that do nothing, spread over the queues."""
+def insert_jobs(connection: psycopg.Connection[Any], state: str, count: int, *, queues: int) -> None:
+    """Insert no-op jobs, distributed evenly over the queues."""
     from soak.bench.jobs import noop
 
     now = datetime.now(UTC)
     values = {"kind": noop.kind, "queues": queues, "state": state, "count": count, "now": now}
-    connection.execute(_PUT, {**values, "ready_at": now if state == "ready" else None})
+    connection.execute(_INSERT, {**values, "ready_at": now if state == "ready" else None})
 
 
 def claim_probe(dsn: str, queues: int) -> Callable[[], float]:
-    """Milliseconds of a claim over all queues, taken back each time."""
+    """Return a function that times a rolled-back claim over every tenth queue, in milliseconds."""
     from django_belay.storage.base import ClaimRound, Demand
     from django_belay.storage.postgres.pool import PoolOptions, PoolSession
     from django_belay.storage.postgres.store import PostgresStore
@@ -134,51 +128,57 @@ def claim_probe(dsn: str, queues: int) -> Callable[[], float]:
     return lambda: measure(session, claim, expect=len(demands), times=15)
 
 
-def grown(samples: Sequence[Sample]) -> list[str]:
-    """What is larger at the end than it may be, or why that cannot be told."""
+def check_stability(samples: Sequence[Sample]) -> list[str]:
+    """Return a message for each metric that grew too much, and for a run that is inconclusive."""
     steady = samples[WARM_UP:]
-    if len(steady) < FEWEST:
+    if len(steady) < MIN_SAMPLES:
         return [
-            f"{len(samples)} samples show no growth; run for {(WARM_UP + FEWEST) * EVERY_S / 60:g} minutes"
+            f"Too few samples ({len(samples)}). Run for at least {(WARM_UP + MIN_SAMPLES) * INTERVAL_S / 60:g} minutes."
         ]
-    share = len(steady) // 4
-    faults = [] if all(one.done for one in steady) else ["no job ended for a while"]
-    for what, read in (("memory", lambda one: one.child_mib), ("claim", lambda one: one.claim_ms)):
-        first, last = (statistics.median(map(read, part)) for part in (steady[:share], steady[-share:]))
-        if last > GROWTH[what] * first:
-            faults.append(f"{what} went from {first:.1f} to {last:.1f}, {GROWTH[what]} times are allowed")
-    return faults
+    quarter = len(steady) // 4
+    violations = [] if all(sample.done for sample in steady) else ["No job finished between two samples."]
+    for metric, read in (
+        ("memory", lambda sample: sample.median_mib),
+        ("claim", lambda sample: sample.claim_ms),
+    ):
+        first, last = (statistics.median(map(read, part)) for part in (steady[:quarter], steady[-quarter:]))
+        if last > MAX_GROWTH[metric] * first:
+            violations.append(
+                f"The {metric} metric grew from {first:.1f} to {last:.1f}, more than {MAX_GROWTH[metric]} times."
+            )
+    return violations
 
 
-def report(samples: Sequence[Sample], faults: Sequence[str], given: argparse.Namespace, server: str) -> str:
-    """What was seen, as Markdown."""
-    done = sum(one.done for one in samples)
-    asked = {name: value for name, value in vars(given).items() if name != "report"}
+def report(
+    samples: Sequence[Sample], violations: Sequence[str], args: argparse.Namespace, server: str
+) -> str:
+    """Return the report as Markdown."""
+    done = sum(sample.done for sample in samples)
+    flags = {name: value for name, value in vars(args).items() if name != "report"}
     lines = [
-        "# Load held" if not faults else "# Load not held",
+        "# Load test failed" if violations else "# Load test passed",
         "",
-        f"{datetime.now(UTC):%Y-%m-%d}, {samples[-1].at_s / 60:.0f} minutes, {done:,} jobs done in {given.processes} "
-        f"processes, beside a backlog of {given.backlog:,} in {given.queues} queues and {given.awaiting:,} jobs "
-        f"that wait for a signal; at most {max(one.connections for one in samples)} connections.",
+        f"{datetime.now(UTC):%Y-%m-%d}: processed {done:,} jobs in {samples[-1].at_s / 60:.1f} minutes "
+        f"with at most {max(sample.connections for sample in samples)} database connections.",
         "",
         "```",
-        f"python -m soak.load {' '.join(f'--{name} {value}' for name, value in asked.items())}",
+        f"python -m soak.load {' '.join(f'--{name} {value}' for name, value in flags.items())}",
         "```",
         "",
         f"{server}; Python {platform.python_version()}, {platform.system()}, {os.cpu_count()} CPUs.",
         "",
-        *(f"- **{fault}**" for fault in faults),
+        *(f"- **{violation}**" for violation in violations),
         "",
-        "| Minute | jobs/s | claim over a tenth of the queues, ms | connections | MiB of a process | the largest |",
+        "| Minute | Jobs/s | Claim (ms) | Connections | Median process (MiB) | Largest process (MiB) |",
         "|---|---|---|---|---|---|",
     ]
     before = 0.0
-    for one in samples:
-        rate = one.done / max(one.at_s - before, 0.1)
-        before = one.at_s
+    for sample in samples:
+        rate = sample.done / max(sample.at_s - before, 0.1)
+        before = sample.at_s
         lines.append(
-            f"| {one.at_s / 60:.1f} | {rate:,.0f} | {one.claim_ms:.1f} | {one.connections} "
-            f"| {one.child_mib:.1f} | {one.most_mib:.1f} |"
+            f"| {sample.at_s / 60:.1f} | {rate:,.0f} | {sample.claim_ms:.1f} | {sample.connections} "
+            f"| {sample.median_mib:.1f} | {sample.max_mib:.1f} |"
         )
     return "\n".join([*lines, ""])
 
@@ -193,38 +193,41 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--backlog", type=int, default=1_000_000)
     parser.add_argument("--awaiting", type=int, default=50_000)
     parser.add_argument("--report", type=Path)
-    given = parser.parse_args(argv)
-    queues = {f"q{number}": 10 for number in range(given.queues)}
+    args = parser.parse_args(argv)
+    queues = {f"q{number}": 10 for number in range(args.queues)}
     options = {"QUEUES": {"bench": 1, **queues}, "CONCURRENCY": 20, "RETENTION": {"succeeded": 60}}
     with bench_site("belay_load", options) as dsn:
         with psycopg.connect(dsn, autocommit=True) as connection:
             server = f"PostgreSQL {connection.info.server_version // 10_000}"
-            put(connection, "awaiting", given.awaiting, queues=given.queues)
-            put(connection, "ready", given.backlog, queues=given.queues)
+            insert_jobs(connection, "awaiting", args.awaiting, queues=args.queues)
+            insert_jobs(connection, "ready", args.backlog, queues=args.queues)
             connection.execute("VACUUM ANALYZE belay_jobs")
-        worker = start_worker("--processes", str(given.processes))
+        worker = start_worker("--processes", str(args.processes))
         try:
-            watcher = Watcher(
+            sampler = Sampler(
                 dsn,
                 worker.pid,
-                queues=given.queues,
-                backlog=given.backlog,
-                claim=claim_probe(dsn, given.queues),
+                queues=args.queues,
+                backlog=args.backlog,
+                claim=claim_probe(dsn, args.queues),
             )
             samples: list[Sample] = []
-            while not samples or samples[-1].at_s < 60 * given.minutes:
-                time.sleep(EVERY_S)
-                samples.append(watcher.look())
+            while not samples or samples[-1].at_s < 60 * args.minutes:
+                time.sleep(INTERVAL_S)
+                samples.append(sampler.take_sample())
                 print(samples[-1], flush=True)
         finally:
             worker.terminate()
             code = worker.wait(timeout=60)
-    faults = [*grown(samples), *([] if code == 0 else [f"the worker ended with {code}"])]
-    text = report(samples, faults, given, server)
+    violations = [
+        *check_stability(samples),
+        *([] if code == 0 else [f"The worker exited with status {code}."]),
+    ]
+    text = report(samples, violations, args, server)
     print(text)
-    if given.report:
-        given.report.write_text(text)
-    return 1 if faults else 0
+    if args.report:
+        args.report.write_text(text)
+    return 1 if violations else 0
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""How long a soak lasts, and what befalls it how often."""
+"""The duration of a soak test and the timing of its faults."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from dataclasses import dataclass, field, replace
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """Mean seconds between events of each sort; 0 leaves one out.
+    """The parameters of a run.
+
+    The fields from ``wave_s`` onward are mean intervals between events. An interval of 0 disables the event.
 
     Attributes:
-        minutes: While jobs come in and things go wrong; then all that is open has to end.
-        skew_s: Workers' clocks are off by up to so much.
+        minutes: How long to enqueue jobs and inject faults.
+        skew_s: The maximum error of a worker's clock.
     """
 
     minutes: float
@@ -22,40 +24,39 @@ class Plan:
     wave_s: float = 2.0
     kill_s: float = 6.0
     terminate_s: float = 45.0
-    restart_s: float = 150.0  # of the server; on the journal the owner is killed
-    cut_s: float = 60.0  # connections ended by the server
+    restart_s: float = 150.0  # server restarts (the journal owner is killed four times as often)
+    cut_s: float = 60.0  # connections terminated by the server
     network_s: float = 75.0  # stalls, half-open connections, delays, resets
-    power_s: float = 240.0  # on the journal: everything dies, perhaps within a write
+    power_s: float = 240.0  # simulated power failures (journal only)
 
     @classmethod
-    def of(cls, minutes: float, workers: int) -> Plan:
-        """A plan in which a short soak has its share of everything, too."""
+    def for_duration(cls, minutes: float, workers: int) -> Plan:
+        """Return a plan that injects rare faults more often if the run is short."""
         plan = cls(minutes=minutes, workers=workers)
-        often = min(1.0, max(minutes / 10, 0.2))
+        scale = min(1.0, max(minutes / 10, 0.2))
         rare = ("restart_s", "cut_s", "network_s", "power_s")
-        return replace(plan, **{name: getattr(plan, name) * often for name in rare})
+        return replace(plan, **{name: getattr(plan, name) * scale for name in rare})
 
 
 @dataclass(slots=True)
 class Events:
-    """Draws when each sort of event comes next, and keeps count."""
+    """A random schedule of events, with a count of those that occurred."""
 
-    chance: random.Random
+    rng: random.Random
     now: Callable[[], float]
     counts: dict[str, int] = field(default_factory=dict)
     _due: dict[str, float] = field(default_factory=dict)
 
     def is_due(self, name: str, mean_s: float) -> bool:
-        """Whether an event of this sort is to happen now; the next one is drawn then."""
+        """Return whether the named event is due, and if so, schedule its next occurrence."""
         if not mean_s:
             return False
         at = self._due.get(name)
         if at is not None and self.now() < at:
             return False
-        self._due[name] = self.now() + mean_s * self.chance.uniform(0.5, 1.5)
+        self._due[name] = self.now() + mean_s * self.rng.uniform(0.5, 1.5)
         return at is not None
 
-    def note(self, what: str, times: int = 1) -> None:
-        """Something has happened."""
+    def record(self, label: str, times: int = 1) -> None:
         if times:
-            self.counts[what] = self.counts.get(what, 0) + times
+            self.counts[label] = self.counts.get(label, 0) + times

@@ -1,4 +1,4 @@
-"""A TCP proxy before the database that behaves as networks do on a bad day."""
+"""A TCP proxy that simulates network faults between clients and PostgreSQL."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 _READ_BYTES = 65_536
-_RESET = struct.pack("ii", 1, 0)  # SO_LINGER: no farewell
+_RESET = struct.pack("ii", 1, 0)  # This SO_LINGER value makes close() send a TCP reset.
 
 
 def dial(address: Mapping[str, Any]) -> socket.socket:
-    """A connection to a PostgreSQL server by libpq's parameters; its host may be a Unix socket's directory."""
+    """Open a socket to PostgreSQL from libpq parameters. The host may be a Unix socket directory."""
     host, port = str(address.get("host") or "localhost"), int(address.get("port") or 5432)
     if not host.startswith("/"):
         return socket.create_connection((host, port), timeout=10)
@@ -25,12 +25,12 @@ def dial(address: Mapping[str, Any]) -> socket.socket:
 
 
 class _Pair:
-    """A client's connection and ours to the server."""
+    """A client socket and the corresponding server socket."""
 
     def __init__(self, client: socket.socket, server: socket.socket) -> None:
         self.client = client
         self.server = server
-        self.is_deserted = False
+        self.is_half_open = False
 
     def close(self) -> None:
         for side in (self.client, self.server):
@@ -40,10 +40,10 @@ class _Pair:
 
 
 class Proxy:
-    """Listens on 127.0.0.1 and hands everything on, as long as nobody asks for trouble.
+    """A proxy on 127.0.0.1 that forwards all traffic until a fault is injected.
 
     Args:
-        connect: Gives a connection to the server.
+        connect: A function that opens a socket to the server.
     """
 
     def __init__(self, connect: Callable[[], socket.socket]) -> None:
@@ -51,66 +51,62 @@ class Proxy:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         self._pairs: set[_Pair] = set()
-        self._deserted: list[_Pair] = []
+        self._half_open: list[_Pair] = []
         self._lock = threading.Lock()
         self._open = threading.Event()
         self._open.set()
         self._delay_s = 0.0
         threading.Thread(target=self._accept, daemon=True).start()
 
-    # -- trouble ------------------------------------------------------------
-
     def stall(self, seconds: float) -> None:
-        """Nothing goes through for so long; nobody is told."""
+        """Suspend forwarding for ``seconds`` without closing any connection."""
         self._open.clear()
-        self._later(seconds, self._open.set)
+        self._call_later(seconds, self._open.set)
 
     def slow(self, seconds: float, *, delay_s: float = 0.05) -> None:
-        """Every piece takes longer for so long."""
+        """Delay each chunk of data by ``delay_s`` for the next ``seconds``."""
         self._delay_s = delay_s
 
         def recover() -> None:
             self._delay_s = 0.0
 
-        self._later(seconds, recover)
+        self._call_later(seconds, recover)
 
     def reset(self) -> None:
-        """All connections end with a reset."""
-        for pair in self._taken():
+        """Close all connections with a TCP reset."""
+        for pair in self._take_pairs():
             with contextlib.suppress(OSError):
                 pair.client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-                pair.client.shutdown(socket.SHUT_RD)  # a thread that reads would keep the connection open
+                pair.client.shutdown(socket.SHUT_RD)  # A blocked reader would keep the socket open.
             pair.client.close()
             pair.close()
 
     def desert(self, seconds: float) -> None:
-        """The server's side is gone, and clients hear nothing of it for so long: half-open connections."""
-        pairs = self._taken()
-        self._deserted += pairs
+        """Close the server side of every connection, but leave the client side open for ``seconds``."""
+        pairs = self._take_pairs()
+        self._half_open += pairs
         for pair in pairs:
-            pair.is_deserted = True
+            pair.is_half_open = True
             with contextlib.suppress(OSError):
                 pair.server.shutdown(socket.SHUT_RDWR)
-        self._later(seconds, lambda: [pair.close() for pair in pairs])
+        self._call_later(seconds, lambda: [pair.close() for pair in pairs])
 
     def close(self) -> None:
-        """Accept nobody any more, and hang up."""
+        """Stop listening and close all connections."""
         with contextlib.suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)  # or a thread that accepts would take one more
+            self._listener.shutdown(socket.SHUT_RDWR)  # A blocked accept() could otherwise still succeed.
         self._listener.close()
-        for pair in [*self._taken(), *self._deserted]:
+        for pair in [*self._take_pairs(), *self._half_open]:
             pair.close()
 
-    # -- work ---------------------------------------------------------------
-
-    def _taken(self) -> list[_Pair]:
+    def _take_pairs(self) -> list[_Pair]:
         with self._lock:
             pairs, self._pairs = list(self._pairs), set()
         return pairs
 
     @staticmethod
-    def _later(seconds: float, what: Callable[[], object]) -> None:
-        timer = threading.Timer(seconds, what)
+    def _call_later(seconds: float, callback: Callable[[], object]) -> None:
+        timer = threading.Timer(seconds, callback)
         timer.daemon = True
         timer.start()
 
@@ -122,16 +118,16 @@ class Proxy:
                 return
             try:
                 server = self._connect()
-            except OSError:  # it restarts
+            except OSError:  # The server is restarting.
                 client.close()
                 continue
             pair = _Pair(client, server)
             with self._lock:
                 self._pairs.add(pair)
             for source, target in ((client, server), (server, client)):
-                threading.Thread(target=self._pump, args=(pair, source, target), daemon=True).start()
+                threading.Thread(target=self._forward, args=(pair, source, target), daemon=True).start()
 
-    def _pump(self, pair: _Pair, source: socket.socket, target: socket.socket) -> None:
+    def _forward(self, pair: _Pair, source: socket.socket, target: socket.socket) -> None:
         try:
             while data := source.recv(_READ_BYTES):
                 self._open.wait()
@@ -140,7 +136,7 @@ class Proxy:
                 target.sendall(data)
         except OSError:
             pass
-        if not pair.is_deserted:
+        if not pair.is_half_open:
             with self._lock:
                 self._pairs.discard(pair)
             pair.close()

@@ -1,4 +1,4 @@
-"""The report of a soak, as Markdown."""
+"""Format the results of a soak test as Markdown."""
 
 from __future__ import annotations
 
@@ -10,34 +10,34 @@ from dataclasses import dataclass, fields
 from datetime import datetime
 
 from soak.driver import checks
-from soak.driver.checks import OF_THE_CONTRACT, Verdict, told
-from soak.driver.rows import Found
+from soak.driver.checks import CONTRACT_CHECKS, CheckResult, describe_violations
+from soak.driver.rows import Snapshot
 from soak.plan import Plan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """What was done, beside what was found."""
+    """The parameters, timings and events of a completed run."""
 
     storage: str
     seed: int
     plan: Plan
     command: str
-    began_at: datetime
-    took_s: float
-    settled_s: float
+    started_at: datetime
+    elapsed_s: float
+    drain_s: float
     events: Mapping[str, int]
     starts: int
     notes: tuple[str, ...] = ()
 
 
-def write(run: Run, found: Found, verdicts: list[Verdict]) -> str:
-    """The whole page."""
-    good = sum(verdict.is_good for verdict in verdicts[:OF_THE_CONTRACT])
+def format_report(run: Run, snapshot: Snapshot, results: list[CheckResult]) -> str:
+    passed = sum(result.passed for result in results[:CONTRACT_CHECKS])
     lines = [
-        f"# Soak on {run.storage.partition(' ')[0]}: {good} of {OF_THE_CONTRACT}",
+        f"# Soak test on {run.storage.partition(' ')[0]}: {passed} of {CONTRACT_CHECKS} contract checks passed",
         "",
-        f"{run.began_at:%Y-%m-%d}, {run.took_s / 60:.0f} minutes, {len(found.jobs):,} jobs, {found.kills:,} kills.",
+        f"Date: {run.started_at:%Y-%m-%d}, minutes: {run.elapsed_s / 60:.1f}, "
+        f"jobs: {len(snapshot.jobs):,}, kills: {snapshot.kills:,}.",
         "",
         "```",
         run.command,
@@ -46,38 +46,38 @@ def write(run: Run, found: Found, verdicts: list[Verdict]) -> str:
         f"{run.storage}; Python {platform.python_version()}, {platform.system()}, {os.cpu_count()} CPUs; "
         f"seed {run.seed}.",
         "",
-        *_table("Check", "looked at", "verdict"),
+        *_table("Check", "Items checked", "Result"),
     ]
-    for place, verdict in enumerate(verdicts):
-        name = verdict.name if place < OF_THE_CONTRACT else f"{verdict.name} (beyond the contract)"
-        wrong = f"**{len(verdict.faults)} faults**" if verdict.looked_at else "**nothing to look at**"
-        said = "good" if verdict.is_good else wrong
-        lines.append(f"| {name} | {verdict.looked_at:,} | {said} |")
-    if faults := list(told(verdicts)):
-        lines += ["", "## Faults", "", *(f"- {fault}" for fault in faults)]
-    lines += ["", "## What befell it", "", *_table("Event", "times")]
-    lines += [f"| {what} | {times:,} |" for what, times in sorted(run.events.items())]
-    lines += [f"| workers started | {run.starts:,} |"]
-    lines += ["", f"Everything open had ended {run.settled_s:.0f} s after the last fault.", *run.notes]
-    lines += ["", "## Jobs", "", *_table("Kind", "state", "jobs")]
-    states = Counter((job.kind, job.state) for job in found.jobs.values())
+    for index, result in enumerate(results):
+        name = result.name if index < CONTRACT_CHECKS else f"{result.name} (additional)"
+        failure = f"violations: {len(result.violations)}" if result.checked else "no data"
+        status = "passed" if result.passed else f"**failed ({failure})**"
+        lines.append(f"| {name} | {result.checked:,} | {status} |")
+    if violations := list(describe_violations(results)):
+        lines += ["", "## Violations", "", *(f"- {violation}" for violation in violations)]
+    lines += ["", "## Events", "", *_table("Event", "Count")]
+    lines += [f"| {event} | {times:,} |" for event, times in sorted(run.events.items())]
+    lines += [f"| Worker started | {run.starts:,} |"]
+    lines += ["", f"Waited {run.drain_s:.0f} s for jobs to finish after the faults stopped.", *run.notes]
+    lines += ["", "## Jobs", "", *_table("Kind", "State", "Jobs")]
+    states = Counter((job.kind, job.state) for job in snapshot.jobs.values())
     lines += [f"| {kind} | {state} | {count:,} |" for (kind, state), count in sorted(states.items())]
-    again = checks.ran_again(found)
+    repeats = checks.count_repeats(snapshot)
     lines += [
         "",
-        f"{len(found.effects):,} bodies began, {again.total():,} of them for a second time or more.",
+        f"Step and job executions: {len(snapshot.effects):,}, repeats: {repeats.total():,}.",
     ]
-    if again:
-        lines += ["", *_table("What had ended the attempt before", "bodies that ran again")]
-        # Any SDK's words: each in one cell.
+    if repeats:
+        lines += ["", *_table("Reason for the repeat", "Executions")]
+        # Error text from another SDK may contain newlines or pipes, which would break the table.
         lines += [
-            f"| {' '.join(why.split()).replace('|', '/'):.200} | {times:,} |"
-            for why, times in again.most_common()
+            f"| {' '.join(reason.split()).replace('|', '/'):.200} | {times:,} |"
+            for reason, times in repeats.most_common()
         ]
-    lines += ["", "## Plan", "", *_table("Mean seconds between", "")]
+    lines += ["", "## Plan", "", *_table("Parameter", "Value")]
     lines += [f"| {field.name} | {getattr(run.plan, field.name):g} |" for field in fields(run.plan)]
     return "\n".join([*lines, ""])
 
 
-def _table(*heads: str) -> list[str]:
-    return [f"| {' | '.join(heads)} |", f"|{'---|' * len(heads)}"]
+def _table(*headings: str) -> list[str]:
+    return [f"| {' | '.join(headings)} |", f"|{'---|' * len(headings)}"]

@@ -1,4 +1,4 @@
-"""The workers of a soak, as a service manager runs them: each is started again when it ends."""
+"""Start, kill and restart the soak test's workers."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 
 
-class Crew:
-    """Worker processes, each with a process group, a log and a clock of its own.
+class WorkerPool:
+    """A set of workers, each with its own process group, log file and clock skew.
 
     Args:
-        command: What to start, as a shell would read it. Of several with ``;`` between them the workers have one
-            each in turn.
-        environment: For all of them.
-        skew_s: Their clocks are off by up to so much.
+        command: The worker command, with shell quoting. Several commands separated by semicolons are
+            assigned to the workers in turn.
+        environment: Additional environment variables for every worker.
+        skew_s: The maximum error of a worker's clock.
     """
 
     def __init__(
@@ -33,14 +33,14 @@ class Crew:
         *,
         environment: Mapping[str, str],
         logs: Path,
-        chance: random.Random,
+        rng: random.Random,
         skew_s: float,
     ) -> None:
-        self._commands = split(command)
+        self._commands = split_commands(command)
         self._environment = {**os.environ, "PYTHONPATH": str(ROOT), **environment}
         self._logs = logs
-        self._chance = chance
-        self._skews = [chance.uniform(-skew_s, skew_s) for _ in range(count)]
+        self._rng = rng
+        self._skews = [rng.uniform(-skew_s, skew_s) for _ in range(count)]
         self._processes: list[subprocess.Popen[bytes]] = []
         self._groups: set[int] = set()
         self.starts = 0
@@ -62,24 +62,23 @@ class Crew:
         self._groups.add(process.pid)
         return process
 
-    def tend(self) -> None:
-        """Start those anew that have ended."""
+    def restart_exited(self) -> None:
         for number, process in enumerate(self._processes):
             if process.poll() is not None:
                 self._processes[number] = self._start(number)
-        # The number of a group that is gone is another's in time: whoever that is must not be killed.
-        self._groups = {group for group in self._groups if _is_there(group)}
+        # Forget empty process groups, because an unrelated process may reuse their IDs.
+        self._groups = {group for group in self._groups if _group_exists(group)}
 
     def kill(self) -> str:
-        """SIGKILL one of them, with its children or without; what was done."""
-        process = self._chance.choice(self._processes)
-        alone = self._chance.random() < 0.4
+        """Send SIGKILL to a random worker or only to its supervisor, and return the event's label."""
+        process = self._rng.choice(self._processes)
+        supervisor_only = self._rng.random() < 0.4
         with contextlib.suppress(ProcessLookupError):
-            (os.kill if alone else os.killpg)(process.pid, signal.SIGKILL)
-        return "a worker's first process killed" if alone else "a worker killed with its children"
+            (os.kill if supervisor_only else os.killpg)(process.pid, signal.SIGKILL)
+        return "Supervisor killed" if supervisor_only else "Whole worker killed"
 
     def kill_all(self) -> None:
-        """SIGKILL all of them with their children."""
+        """Send SIGKILL to every worker's process group."""
         for group in self._groups:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(group, signal.SIGKILL)
@@ -87,14 +86,14 @@ class Crew:
             process.wait()
 
     def terminate(self) -> str:
-        """SIGTERM one of them, as a deploy does."""
-        process = self._chance.choice(self._processes)
+        """Send SIGTERM to a random worker, as a deployment would, and return the event's label."""
+        process = self._rng.choice(self._processes)
         with contextlib.suppress(ProcessLookupError):
             process.terminate()
-        return "a worker restarted by SIGTERM"
+        return "Worker restarted with SIGTERM"
 
     def stop(self, timeout_s: float = 30.0) -> int:
-        """End them all in order; how many had to be killed."""
+        """Stop all workers gracefully, and return how many had to be killed after the timeout."""
         for process in self._processes:
             with contextlib.suppress(ProcessLookupError):
                 process.terminate()
@@ -109,20 +108,23 @@ class Crew:
         return killed
 
 
-def split(text: str) -> list[list[str]]:
-    """Commands with ``;`` between them, each as its words."""
-    words = shlex.shlex(text, posix=True, punctuation_chars=";")
-    words.whitespace_split, words.commenters = True, ""
-    commands = [list(some) for is_end, some in groupby(words, lambda word: not word.strip(";")) if not is_end]
+def split_commands(text: str) -> list[list[str]]:
+    """Split semicolon-separated commands into argument lists."""
+    tokens = shlex.shlex(text, posix=True, punctuation_chars=";")
+    tokens.whitespace_split, tokens.commenters = True, ""
+    commands = [
+        list(group)
+        for is_separator, group in groupby(tokens, lambda token: not token.strip(";"))
+        if not is_separator
+    ]
     if not commands:
-        raise ValueError("no worker is named")
+        raise ValueError("SOAK_WORKER must contain at least one command.")
     return commands
 
 
-def _is_there(group: int) -> bool:
-    """Whether a process group has members."""
+def _group_exists(group: int) -> bool:
     try:
         os.killpg(group, 0)
-    except (ProcessLookupError, PermissionError):  # the latter: another user's
+    except (ProcessLookupError, PermissionError):  # Another user's process may have reused the ID.
         return False
     return True

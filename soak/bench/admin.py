@@ -1,7 +1,6 @@
-"""What pages of the admin cost among three million jobs, the list and the overview, beside a limit of 300 ms.
+"""Measure the response times of the admin's job list and overview with three million jobs.
 
-Run: ``python -m soak.bench.admin [--rows 3000000]``; making the rows takes most of its one or two minutes.
-With ``--serve 8000`` the desk stays there to be looked at (user and password ``admin``).
+The target is 300 ms per page. A run takes one or two minutes, mostly to create the jobs.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ import psycopg
 from soak.bench.site import add_postgres_option, bench_site
 
 LIMIT_MS = 300
-TIMES = 7
+REPEATS = 7
 
-# A week of jobs. Old jobs of their own: a kind that ran once, a queue that has been stuck ever since.
+# A week of jobs. One kind and one stuck queue occur only among the oldest jobs.
 ROWS = """
 INSERT INTO belay_jobs (
   kind, queue, state, input, attempt, ready_at, lease_until, leased_by, await_scope, await_name,
@@ -69,7 +68,7 @@ SELECT CASE WHEN is_old THEN 'shop.yearly' ELSE 'shop.job_' || number END,
 """
 
 
-# Work in 200 queues for the overview, and an hour of ends with steps that had a price.
+# Data for the overview: an hour of jobs in 200 queues, and steps with costs.
 QUEUES = """
 INSERT INTO belay_jobs (kind, queue, state, attempt, ready_at, inserted_at, started_at, finished_at, lease_until, leased_by)
 SELECT 'shop.job_1', 'queue_' || n %% 200, s.state, 1, s.at, s.at,
@@ -91,54 +90,54 @@ SELECT j.id, 1, 'ask', 'x', 1234, 100, j.finished_at FROM belay_jobs AS j
 
 
 def queries(now: datetime, rows: int) -> list[tuple[str, str]]:
-    """Pages by what they are asked for; ``{older}`` is the link to the next page of the one before."""
+    """Return a label and query string per page. ``{older}`` follows the preceding page's "next" link."""
     day, old = f"{now - timedelta(days=1):%Y-%m-%d}", f"{now - timedelta(days=5):%Y-%m-%d}"
     finished = f"finished_at__range__gte_0={old}&finished_at__range__gte_1=02:00"
     return [
         ("first page", ""),
-        ("the next", "{older}"),
-        ("the next", "{older}"),
+        ("next page", "{older}"),
+        ("next page", "{older}"),
         ("in the middle", f"p=older-{rows // 2}"),
         ("newer than the middle", f"p=newer-{rows // 2}"),
         ("failed", "state=failed"),
-        ("failed, the next", "{older}"),
+        ("failed, next page", "{older}"),
         ("ready", "state=ready"),
         ("running", "state=running"),
         ("succeeded", "state=succeeded"),
-        ("not ended", "state=unfinished"),
+        ("unfinished", "state=unfinished"),
         ("a stuck queue, all old", "queue=stuck"),
         ("a busy queue", "queue=default"),
-        ("a busy queue, the next", "{older}"),
-        ("a kind of old jobs", "kind=shop.yearly"),
+        ("a busy queue, next page", "{older}"),
+        ("a kind with only old jobs", "kind=shop.yearly"),
         ("a busy kind", "kind=shop.job_1"),
         ("queue, kind and state", "queue=mail&kind=shop.job_1&state=failed"),
-        ("a kind that is not there", "kind=shop.nothing"),
+        ("an unknown kind", "kind=shop.nothing"),
         ("a schedule", "cron=cron-7"),
         ("a workflow", "workflow=wf-77"),
         ("children", f"parent={rows // 2 + 8 - rows // 2 % 50}"),
         ("inserted on a day", f"inserted_at__range__gte_0={old}&inserted_at__range__lte_0={old}"),
         ("inserted since yesterday", f"inserted_at__range__gte_0={day}"),
         (
-            "finished in an hour days ago",
+            "finished in one hour, five days ago",
             f"{finished}&finished_at__range__lte_0={old}&finished_at__range__lte_1=03:00",
         ),
         (
-            "failed in an hour days ago",
+            "failed in one hour, five days ago",
             f"{finished}&finished_at__range__lte_0={old}&finished_at__range__lte_1=03:00&state=failed",
         ),
-        ("started before a day", f"started_at__range__lte_0={old}"),
+        ("started five or more days ago", f"started_at__range__lte_0={old}"),
         ("search: id", f"q={rows // 3}"),
         ("search: unique key", f"q=receipt:{rows // 30 * 10 + 3}"),
         ("search: workflow", "q=wf-77"),
-        ("search: beginning of a kind", "q=shop.job_1"),
-        ("search: nothing there", "q=nothing"),
-        ("scheduled for later (piece by piece)", "state=scheduled"),
-        ("with errors (piece by piece)", "errors=yes"),
-        ("value in the input, new (piece by piece)", f"q=order_id%3D{rows - 5000}"),
-        ("value in the input, old (piece by piece)", f"q=order_id%3D{rows // 2}"),
-        ("the next", "{older}"),
-        ("the same of a kind (piece by piece)", f"q=order_id%3D{rows // 2}&kind=shop.job_1"),
-        ("the same of failed ones (piece by piece)", f"q=order_id%3D{rows // 2}&state=failed"),
+        ("search: kind prefix", "q=shop.job_1"),
+        ("search: no match", "q=nothing"),
+        ("scheduled for later (bounded scan)", "state=scheduled"),
+        ("with errors (bounded scan)", "errors=yes"),
+        ("value in the input, new (bounded scan)", f"q=order_id%3D{rows - 5000}"),
+        ("value in the input, old (bounded scan)", f"q=order_id%3D{rows // 2}"),
+        ("next page", "{older}"),
+        ("old input value and kind (bounded scan)", f"q=order_id%3D{rows // 2}&kind=shop.job_1"),
+        ("old input value, failed (bounded scan)", f"q=order_id%3D{rows // 2}&state=failed"),
     ]
 
 
@@ -148,7 +147,7 @@ def fill(dsn: str, rows: int, now: datetime) -> None:
         step = timedelta(days=7) / rows
         connection.execute(ROWS.encode(), {"rows": rows, "now": now, "step": step})
         connection.execute("VACUUM ANALYZE belay_jobs")
-        print(f"{rows:,} jobs made in {time.perf_counter() - before:.0f} s", flush=True)
+        print(f"Created {rows:,} jobs in {time.perf_counter() - before:.0f} s.", flush=True)
 
 
 def fill_queues(dsn: str, now: datetime) -> None:
@@ -161,89 +160,91 @@ def fill_queues(dsn: str, now: datetime) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page that was asked for several times.
+    """Measurements of repeated requests for a page.
 
     Attributes:
-        taken: Milliseconds, ascending.
-        cpu_ms: Of the processor a time, here and in PostgreSQL: what it takes on a machine with nothing else to do.
+        durations: The response times in milliseconds, in ascending order.
+        cpu_ms: The CPU time per request in this process and PostgreSQL, which approximates the response time
+            on an idle machine.
     """
 
-    taken: list[float]
+    durations: list[float]
     cpu_ms: float
-    asked: list[Any]
+    queries: list[Any]
     text: str
 
 
 def cpu_s(backend: int) -> float:
-    """Seconds of the processor so far, of this process and of one of PostgreSQL's."""
+    """Return the combined CPU seconds used by this process and a PostgreSQL backend."""
     fields = Path(f"/proc/{backend}/stat").read_text().rpartition(")")[2].split()
     return time.process_time() + (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def measure(browser: Any, url: str, query: str) -> Page:
-    """Ask for a page some times."""
     from django.db import connection
     from django.test.utils import CaptureQueriesContext
 
     connection.ensure_connection()
     backend = connection.connection.info.backend_pid
-    taken = []
-    began = cpu_s(backend)
-    for _ in range(TIMES):
+    durations = []
+    start = cpu_s(backend)
+    for _ in range(REPEATS):
         before = time.perf_counter()
-        with CaptureQueriesContext(connection) as found:
-            answer = browser.get(f"{url}?{query}")
-        taken.append(1000 * (time.perf_counter() - before))
-        assert answer.status_code == 200, (query, answer.headers)
-    cpu_ms = 1000 * (cpu_s(backend) - began) / TIMES
-    return Page(sorted(taken), cpu_ms, list(found), answer.content.decode())
+        with CaptureQueriesContext(connection) as captured:
+            response = browser.get(f"{url}?{query}")
+        durations.append(1000 * (time.perf_counter() - before))
+        assert response.status_code == 200, (query, response.headers)
+    cpu_ms = 1000 * (cpu_s(backend) - start) / REPEATS
+    return Page(sorted(durations), cpu_ms, list(captured), response.content.decode())
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, default=3_000_000)
-    parser.add_argument("--serve", type=int, metavar="PORT", help="then serve the desk until interrupted")
+    parser.add_argument(
+        "--serve", type=int, metavar="PORT", help="serve the admin afterwards (username and password: admin)"
+    )
     add_postgres_option(parser)
-    given = parser.parse_args()
+    args = parser.parse_args()
     now = datetime.now(UTC)
     settings = "soak.bench.admin_settings"
-    with bench_site("belay_bench_desk", {}, force=given.postgres, settings=settings) as dsn:
+    with bench_site("belay_bench_admin", {}, force=args.postgres, settings=settings) as dsn:
         from django.contrib.auth.models import User
         from django.test import Client
 
-        fill(dsn, given.rows, now)
+        fill(dsn, args.rows, now)
         browser = Client()
         browser.force_login(User.objects.create_superuser("admin", password="admin"))
-        slow = report(browser, now, given.rows)
+        slow = report(browser, now, args.rows)
         fill_queues(dsn, datetime.now(UTC))
         overview = measure(browser, "/admin/belay/overview/", "")
-        slow += statistics.median(overview.taken) > LIMIT_MS
+        slow += statistics.median(overview.durations) > LIMIT_MS
         print_line("the overview of 200 queues", overview)
-        print(f"{slow or 'none'} above {LIMIT_MS} ms")
-        if given.serve:
+        print(f"Pages slower than {LIMIT_MS} ms: {slow}")
+        if args.serve:
             from django.core.management import call_command
 
-            call_command("runserver", str(given.serve), use_reloader=False, insecure_serving=True)
+            call_command("runserver", str(args.serve), use_reloader=False, insecure_serving=True)
 
 
 def report(browser: Any, now: datetime, rows: int) -> int:
-    """Print a line a page; how many were slow."""
+    """Measure and print each job list page, and return how many missed the target."""
     older, slow = "", 0
     for name, query in queries(now, rows):
         page = measure(browser, "/admin/belay/job/", query.format(older=older))
-        following = re.search(r'href="\?([^"]+)" rel="next"', page.text)
-        older = html.unescape(following[1]) if following else ""
-        found = len(re.findall(r"/\d+/change/", page.text))
-        slow += statistics.median(page.taken) > LIMIT_MS
-        print_line(name, page, f", {found:2} jobs")
+        next_link = re.search(r'href="\?([^"]+)" rel="next"', page.text)
+        older = html.unescape(next_link[1]) if next_link else ""
+        job_count = len(re.findall(r"/\d+/change/", page.text))
+        slow += statistics.median(page.durations) > LIMIT_MS
+        print_line(name, page, f", jobs: {job_count:2}")
     return slow
 
 
-def print_line(name: str, page: Page, more: str = "") -> None:
-    of_database = sum(1000 * float(query["time"]) for query in page.asked)
+def print_line(name: str, page: Page, suffix: str = "") -> None:
+    database_ms = sum(1000 * float(query["time"]) for query in page.queries)
     print(
-        f"{name:<42} {statistics.median(page.taken):6.0f} ms, best {page.taken[0]:4.0f}, CPU {page.cpu_ms:4.0f}, "
-        f"database {of_database:4.0f}, {len(page.asked):2} queries{more}",
+        f"{name:<42} {statistics.median(page.durations):6.0f} ms, best {page.durations[0]:4.0f}, CPU {page.cpu_ms:4.0f}, "
+        f"database {database_ms:4.0f}, {len(page.queries):2} queries{suffix}",
         flush=True,
     )
 

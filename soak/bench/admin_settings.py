@@ -1,4 +1,4 @@
-"""Django settings of the desk's bench: those of the others, and the admin."""
+"""The benchmark settings with the admin enabled."""
 
 from soak.bench.settings import *  # noqa: F403
 from soak.bench.settings import INSTALLED_APPS as _APPS

@@ -1,7 +1,6 @@
-"""What a fan-out with its fan-in costs beside as many independent jobs, in one run.
+"""Compare the time to spawn and collect child jobs with the time to run as many independent jobs.
 
-Run: ``python -m soak.bench.children [--counts 1000 10000] [--processes 1]``. The aim is under 3 times the
-time of independent jobs at both counts: no term grows with the square of the children.
+The target is a ratio below 3 at every count. A ratio that grows with the count indicates a superlinear cost.
 """
 
 from __future__ import annotations
@@ -11,10 +10,10 @@ import os
 
 import psycopg
 
-from soak.bench.site import add_postgres_option, bench_site, drained_s
+from soak.bench.site import add_postgres_option, bench_site, time_drain
 
 
-def empty(dsn: str) -> None:
+def truncate_tables(dsn: str) -> None:
     with psycopg.connect(dsn, autocommit=True) as connection:
         connection.execute("TRUNCATE belay_jobs, belay_steps, belay_signals")
 
@@ -24,22 +23,22 @@ def main() -> None:
     parser.add_argument("--counts", type=int, nargs="*", default=[1_000, 10_000])
     parser.add_argument("--processes", type=int, default=1)
     add_postgres_option(parser)
-    given = parser.parse_args()
+    args = parser.parse_args()
     options = {"QUEUES": {"bench": 100}, "LEASE_TTL": 30}
-    with bench_site("belay_bench_children", options, force=given.postgres) as dsn:
+    with bench_site("belay_bench_children", options, force=args.postgres) as dsn:
         from soak.bench.jobs import child, parent
 
-        for count in given.counts:
-            empty(dsn)
+        for count in args.counts:
+            truncate_tables(dsn)
             child.enqueue_many({"n": n} for n in range(count))
-            alone = drained_s(dsn, count, processes=given.processes)
-            empty(dsn)
+            baseline_s = time_drain(dsn, count, processes=args.processes)
+            truncate_tables(dsn)
             parent.enqueue(count=count)
-            fan = drained_s(dsn, count + 1, processes=given.processes)
+            children_s = time_drain(dsn, count + 1, processes=args.processes)
             load = ", ".join(f"{part:.1f}" for part in os.getloadavg())
             print(
-                f"{count:,} independent jobs {alone:.2f} s; as children with their fan-in {fan:.2f} s: "
-                f"{fan / alone:.2f} times (load {load})"
+                f"{count:,} jobs: {baseline_s:.2f} s as independent jobs, {children_s:.2f} s as child jobs, "
+                f"ratio {children_s / baseline_s:.2f} (load {load})"
             )
 
 

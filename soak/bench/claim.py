@@ -1,7 +1,6 @@
-"""What a claim costs beside a backlog, rows due later, dead rows, and under limits.
+"""Measure claims with a large backlog, future jobs, dead rows and queue limits.
 
-Run: ``python -m soak.bench.claim [--rows 1000000]``. Prints medians in milliseconds and their ratios;
-only ratios of one run say anything. Each measured claim is rolled back, so every one meets the same rows.
+The output shows median durations and their ratios. Each claim is rolled back, so the next sees the same rows.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ class _RollBack(Exception):
 
 
 class _OneTransaction:
-    """A session whose every operation runs in one transaction that the bench rolls back."""
+    """A session that runs every operation in one transaction, which the benchmark rolls back."""
 
     def __init__(self, transaction: Transaction) -> None:
         self.run = transaction.run
@@ -51,34 +50,34 @@ class _OneTransaction:
         return True
 
     def pause(self, seconds: float) -> None:
-        raise AssertionError("a bench has nobody to wait for")
+        raise AssertionError("A benchmarked claim should never wait or retry.")
 
     def close(self) -> None:
         pass
 
 
 def measure(session: PoolSession, operation: Callable[[Any], int], *, expect: int, times: int = 40) -> float:
-    """Median milliseconds of an operation; BEGIN and ROLLBACK stay outside."""
-    taken = []
+    """Return the median duration of an operation in milliseconds, excluding BEGIN and ROLLBACK."""
+    durations = []
     for _ in range(times):
         try:
             with session.transaction() as transaction:
                 before = time.perf_counter()
-                got = operation(_OneTransaction(transaction))
-                taken.append(time.perf_counter() - before)
-                assert got == expect, (got, expect)
+                count = operation(_OneTransaction(transaction))
+                durations.append(time.perf_counter() - before)
+                assert count == expect, (count, expect)
                 raise _RollBack
         except _RollBack:
             pass
-    return statistics.median(taken[5:]) * 1000
+    return statistics.median(durations[5:]) * 1000
 
 
-def plain(queue: str, take: int = 100) -> Callable[[Any], int]:
+def plain_claim(queue: str, take: int = 100) -> Callable[[Any], int]:
     def operation(session: Any) -> int:
-        found = PostgresStore(session).claim(
+        result = PostgresStore(session).claim(
             ROUND, demands=[Demand(queue=queue, take=take)], limited=[], now=NOW
         )
-        return len(found.jobs)
+        return len(result.jobs)
 
     return operation
 
@@ -98,8 +97,10 @@ def limited(queue: str, limits: Limits, take: int = 100) -> Callable[[Any], int]
     return operation
 
 
-def load(connection: Connection, queue: str, rows: int, *, priority: int = 0, ready_s: str = "-n") -> None:
-    """Ready rows; ``ready_s`` is a SQL expression of n for ready_at in seconds from now."""
+def insert_jobs(
+    connection: Connection, queue: str, rows: int, *, priority: int = 0, ready_s: str = "-n"
+) -> None:
+    """Insert ready jobs. ``ready_s`` is an SQL expression for the seconds until job ``n`` is due."""
     connection.execute(
         f"""INSERT INTO belay_jobs (kind, queue, priority, input, ready_at, inserted_at)
             SELECT 'bench.noop', %s, %s,
@@ -110,31 +111,33 @@ def load(connection: Connection, queue: str, rows: int, *, priority: int = 0, re
     )
 
 
-def compare(name: str, value: float, base: float | None = None) -> None:
+def print_result(name: str, value: float, base: float | None = None) -> None:
     ratio = "" if base is None else f"   {value / base:5.2f} x"
     print(f"{name:<58} {value:8.2f} ms{ratio}", flush=True)
 
 
-def backlog(connection: Connection, session: PoolSession, rows: int) -> float:
-    load(connection, "small", 1_000)
-    load(connection, "large", rows)
-    load(connection, "future", 200_000, priority=-10, ready_s="3600 + n")
-    load(connection, "future", 10_000)
+def bench_backlog(connection: Connection, session: PoolSession, rows: int) -> float:
+    insert_jobs(connection, "small", 1_000)
+    insert_jobs(connection, "large", rows)
+    insert_jobs(connection, "future", 200_000, priority=-10, ready_s="3600 + n")
+    insert_jobs(connection, "future", 10_000)
     connection.execute("VACUUM ANALYZE belay_jobs")
-    base = measure(session, plain("small"), expect=100)
-    compare("claim 100, 1,000 ready", base, base)
-    compare(f"claim 100, {rows:,} ready", measure(session, plain("large"), expect=100), base)
-    compare("claim 100, 200,000 due later ahead", measure(session, plain("future"), expect=100), base)
-    one = measure(session, plain("small", 1), expect=1)
-    compare("claim 1, 1,000 ready", one, one)
-    compare(f"claim 1, {rows:,} ready", measure(session, plain("large", 1), expect=1), one)
-    compare("claim, nothing there", measure(session, plain("none"), expect=0), one)
+    base = measure(session, plain_claim("small"), expect=100)
+    print_result("claim 100, 1,000 ready", base, base)
+    print_result(f"claim 100, {rows:,} ready", measure(session, plain_claim("large"), expect=100), base)
+    print_result(
+        "claim 100, behind 200,000 future jobs", measure(session, plain_claim("future"), expect=100), base
+    )
+    single_ms = measure(session, plain_claim("small", 1), expect=1)
+    print_result("claim 1, 1,000 ready", single_ms, single_ms)
+    print_result(f"claim 1, {rows:,} ready", measure(session, plain_claim("large", 1), expect=1), single_ms)
+    print_result("claim, empty queue", measure(session, plain_claim("none"), expect=0), single_ms)
     return base
 
 
-def dead(connection: Connection, session: PoolSession, base: float) -> None:
+def bench_dead_rows(connection: Connection, session: PoolSession, base: float) -> None:
     connection.execute("ALTER TABLE belay_jobs SET (autovacuum_enabled = false)")
-    load(connection, "dead", 201_000)
+    insert_jobs(connection, "dead", 201_000)
     connection.execute("ANALYZE belay_jobs")
     connection.execute(
         "UPDATE belay_jobs SET state = 'succeeded', finished_at = %s WHERE queue = 'dead' AND id IN "
@@ -142,21 +145,23 @@ def dead(connection: Connection, session: PoolSession, base: float) -> None:
         (NOW,),
     )
     first = time.perf_counter()
-    measure(session, plain("dead"), expect=100, times=6)
+    measure(session, plain_claim("dead"), expect=100, times=6)
     print(
-        f"{'first six claims after 200,000 rows left ready':<58} {(time.perf_counter() - first) / 6e-3:8.2f} ms"
+        f"{'first six claims after 200,000 jobs finished':<58} {(time.perf_counter() - first) / 6e-3:8.2f} ms"
     )
-    compare("claim 100, 200,000 dead rows ahead", measure(session, plain("dead"), expect=100), base)
+    print_result(
+        "claim 100, 200,000 dead rows ahead", measure(session, plain_claim("dead"), expect=100), base
+    )
     connection.execute("ALTER TABLE belay_jobs RESET (autovacuum_enabled)")
     before = time.monotonic()
     while not autovacuumed(connection):
         if time.monotonic() - before > 240:
-            print("autovacuum did not come by in 240 s")
+            print("Autovacuum did not run within 240 s. Running VACUUM instead.")
             connection.execute("VACUUM belay_jobs")
             break
-        time.sleep(1)  # the launcher looks once a minute
-    print(f"autovacuum had been there after {time.monotonic() - before:.0f} s")
-    compare("claim 100, after vacuum", measure(session, plain("dead"), expect=100), base)
+        time.sleep(1)  # The autovacuum launcher runs once a minute.
+    print(f"Vacuum finished after {time.monotonic() - before:.0f} s.")
+    print_result("claim 100, after vacuum", measure(session, plain_claim("dead"), expect=100), base)
 
 
 def autovacuumed(connection: Connection) -> bool:
@@ -166,10 +171,10 @@ def autovacuumed(connection: Connection) -> bool:
     return bool(row and row[0])
 
 
-def under_limits(connection: Connection, session: PoolSession) -> None:
+def bench_limits(connection: Connection, session: PoolSession) -> None:
     partition = Partition(column="input", key="tenant")
-    load(connection, "mixed", 100_000)
-    load(connection, "unindexed", 100_000)
+    insert_jobs(connection, "mixed", 100_000)
+    insert_jobs(connection, "unindexed", 100_000)
     schema.migrate(connection, partitions={"mixed": partition})
     connection.execute("VACUUM ANALYZE belay_jobs")
     rate = Limits(rate=Rate(allowed=1000, period_s=60, resource="llm"))
@@ -180,10 +185,10 @@ def under_limits(connection: Connection, session: PoolSession) -> None:
         ("rate, 100,000 ready, claim 10", "mixed", rate, 10, 10),
         ("partition 30:1, claim 10", "mixed", wide, 10, 10),
         ("partition 30:1, claim 100", "mixed", wide, 100, 100),
-        ("partition 30:1, more wanted than keys admit", "mixed", tight, 100, 10),
-        ("the same without the index by key", "unindexed", tight, 100, 10),
+        ("partition 30:1, all keys reach their limit", "mixed", tight, 100, 10),
+        ("the same without the partition index", "unindexed", tight, 100, 10),
     ):
-        compare(name, measure(session, limited(queue, limits, take), expect=expect, times=20))
+        print_result(name, measure(session, limited(queue, limits, take), expect=expect, times=20))
 
 
 def main() -> None:
@@ -204,11 +209,11 @@ def run(params: dict[str, str], *, prepare: bool, rows: int) -> None:
         with psycopg.connect(**params, autocommit=True) as connection:
             schema.migrate(connection)
             connection.execute("TRUNCATE belay_jobs")
-            compare("round trip", measure(session, round_trip, expect=0))
-            base = backlog(connection, session, rows)
-            under_limits(connection, session)
+            print_result("round trip", measure(session, round_trip, expect=0))
+            base = bench_backlog(connection, session, rows)
+            bench_limits(connection, session)
             if prepare:
-                dead(connection, session, base)
+                bench_dead_rows(connection, session, base)
     finally:
         session.close()
 

@@ -1,8 +1,4 @@
-"""How fast one process drains a backlog of jobs that do nothing, beside a raw claim and ack loop.
-
-Run: ``python -m soak.bench.drain [--jobs 20000] [--concurrency 100] [--processes 1]``. Only the ratio of
-one run says anything: absolute figures belong to one machine at one time.
-"""
+"""Compare a worker's throughput of no-op jobs with a raw SQL loop that claims and acks them."""
 
 from __future__ import annotations
 
@@ -11,7 +7,7 @@ import time
 
 import psycopg
 
-from soak.bench.site import add_postgres_option, bench_site, drained_s
+from soak.bench.site import add_postgres_option, bench_site, time_drain
 
 RAW_CLAIM = """
     UPDATE belay_jobs SET state = 'running', attempt = attempt + 1,
@@ -39,7 +35,7 @@ def fill(dsn: str, jobs: int) -> None:
 
 
 def raw_rate(dsn: str, jobs: int) -> float:
-    """Jobs a second of a loop that claims a hundred and acks a hundred, and nothing else."""
+    """Return the jobs per second of a raw SQL loop that claims and acks 100 rows at a time."""
     fill(dsn, jobs)
     done = 0
     with psycopg.connect(dsn, autocommit=True) as connection:
@@ -56,18 +52,18 @@ def main() -> None:
     parser.add_argument("--concurrency", type=int, default=100)
     parser.add_argument("--processes", type=int, default=1)
     add_postgres_option(parser)
-    given = parser.parse_args()
-    options = {"QUEUES": {"bench": given.concurrency}, "LEASE_TTL": 30}
-    with bench_site("belay_bench_drain", options, force=given.postgres) as dsn:
-        raw = raw_rate(dsn, given.jobs)
+    args = parser.parse_args()
+    options = {"QUEUES": {"bench": args.concurrency}, "LEASE_TTL": 30}
+    with bench_site("belay_bench_drain", options, force=args.postgres) as dsn:
+        raw = raw_rate(dsn, args.jobs)
         print(f"raw loop, claim 100 / ack 100: {raw:,.0f} jobs/s")
         for _ in range(2):
-            fill(dsn, given.jobs)
-            rate = given.jobs / drained_s(
-                dsn, given.jobs, concurrency=given.concurrency, processes=given.processes
+            fill(dsn, args.jobs)
+            rate = args.jobs / time_drain(
+                dsn, args.jobs, concurrency=args.concurrency, processes=args.processes
             )
             print(
-                f"worker, {given.processes} process(es), concurrency {given.concurrency}: "
+                f"worker (processes: {args.processes}, concurrency: {args.concurrency}): "
                 f"{rate:,.0f} jobs/s, {rate / raw:.2f} of the raw loop"
             )
 

@@ -1,4 +1,4 @@
-"""A journal that has been at work for long, made in a minute or two."""
+"""Generate a journal with many finished jobs."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ _BATCH = 50
 
 
 def make_history(path: Path, *, core: int, extended: int) -> None:
-    """Jobs that have succeeded within the last hour: core ones by their records alone, the others,
-    which have meta, by the engine."""
+    """Create a store of jobs that succeeded within the last hour.
+
+    Core jobs are written directly as records. Extended jobs have metadata and go through ``JournalStore``.
+    """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     now = datetime.now(UTC)
     begin = now - timedelta(hours=1)
@@ -35,15 +37,15 @@ def make_history(path: Path, *, core: int, extended: int) -> None:
     options = JournalOptions(durability="write", validated_filesystem=True, writer="inline")
     journal = open_journal(str(path), options)
     for start in range(0, core, _BATCH):
-        journal.append(list(_lives(journal, range(start, min(start + _BATCH, core)), _ms(begin))))
+        journal.append(list(_job_records(journal, range(start, min(start + _BATCH, core)), _ms(begin))))
     journal.close()
     store = JournalStore(open_journal(str(path), options), now=now)
-    _work(store, extended)
+    _run_extended_jobs(store, extended)
     store.close()
 
 
-def _lives(journal: Journal, numbers: range, begin_ms: int) -> Iterator[Payload]:
-    """Each inserted, claimed and ended with a result, as the store writes it."""
+def _job_records(journal: Journal, numbers: range, begin_ms: int) -> Iterator[Payload]:
+    """Yield the records that the store would write to insert, claim and complete each job."""
     for order, number in enumerate(numbers, start=journal.state.next_order):
         at = begin_ms + number // 1000
         job_id = (((at - 1_577_836_800_000) << 12) + number % 1000).to_bytes(8) + os.urandom(8)
@@ -58,7 +60,7 @@ def _lives(journal: Journal, numbers: range, begin_ms: int) -> Iterator[Payload]
         yield ResultRecorded(job_id=job_id, expected_revision=3, at=at, result={"sent": number})
 
 
-def _work(store: JournalStore, jobs: int) -> None:
+def _run_extended_jobs(store: JournalStore, jobs: int) -> None:
     for start in range(0, jobs, 500):
         now = datetime.now(UTC)
         new = [
@@ -73,5 +75,5 @@ def _work(store: JournalStore, jobs: int) -> None:
         store.ack_group(acks, now=datetime.now(UTC))
 
 
-def _ms(instant: datetime) -> int:
-    return int(instant.timestamp() * 1000)
+def _ms(timestamp: datetime) -> int:
+    return int(timestamp.timestamp() * 1000)

@@ -1,8 +1,6 @@
-"""What an idle worker costs: statements a second, and memory.
+"""Measure the memory use and transaction rate of an idle worker.
 
-Run: ``python -m soak.bench.idle [--seconds 30] [--queues 20]``. Statements are counted by the server, from
-its own statistics of transactions (every statement of an idle worker that is no part of a longer
-transaction is one) and from ``pg_stat_statements`` where that is installed.
+Transactions are read from pg_stat_database, which also counts each autocommitted statement.
 """
 
 from __future__ import annotations
@@ -29,19 +27,19 @@ def measure(dsn: str, seconds: float) -> float:
     with psycopg.connect(dsn, autocommit=True) as connection:
         connection.execute("SELECT pg_stat_clear_snapshot()")
         before, started = transactions(connection), time.monotonic()
-        time.sleep(seconds)  # the measured interval
+        time.sleep(seconds)
         connection.execute("SELECT pg_stat_clear_snapshot()")
         after = transactions(connection)
-        # Two of our own fall into the interval.
+        # Exclude the two transactions that this connection made during the interval.
         return (after - before - 2) / (time.monotonic() - started)
 
 
 def pss_mib(pid: int) -> float:
-    """Proportional set size, or resident where the kernel does not say."""
+    """Return the proportional set size of a process in MiB."""
     for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
         if line.startswith("Pss:"):
             return int(line.split()[1]) / 1024
-    raise AssertionError("no Pss")
+    raise AssertionError(f"/proc/{pid}/smaps_rollup has no Pss line.")
 
 
 def children(pid: int) -> list[int]:
@@ -53,19 +51,19 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30)
     parser.add_argument("--queues", type=int, default=20)
     add_postgres_option(parser)
-    given = parser.parse_args()
-    queues = {f"q{number}": 10 for number in range(given.queues)}
+    args = parser.parse_args()
+    queues = {f"q{number}": 10 for number in range(args.queues)}
     options = {"QUEUES": {"bench": 10, **queues}}
-    with bench_site("belay_bench_idle", options, force=given.postgres) as dsn:
+    with bench_site("belay_bench_idle", options, force=args.postgres) as dsn:
         worker = start_worker()
         try:
-            time.sleep(10)  # start-up, and the decay of the poll
-            rate = measure(dsn, given.seconds)
-            print(f"idle worker, {given.queues + 1} queues: {rate:.1f} transactions/s")
+            time.sleep(10)  # Wait for startup and for polling to slow to its idle rate.
+            rate = measure(dsn, args.seconds)
+            print(f"idle worker, {args.queues + 1} queues: {rate:.1f} transactions/s")
             for pid in children(worker.pid):
-                print(f"idle child {pid}: {pss_mib(pid):.0f} MiB PSS")
+                print(f"idle worker process {pid}: {pss_mib(pid):.0f} MiB PSS")
             print(
-                f"idle supervisor: {pss_mib(worker.pid):.0f} MiB PSS (this bench: {pss_mib(os.getpid()):.0f})"
+                f"idle supervisor: {pss_mib(worker.pid):.0f} MiB PSS (benchmark: {pss_mib(os.getpid()):.0f})"
             )
         finally:
             worker.terminate()

@@ -1,7 +1,6 @@
-"""Bulk inserts beside a raw ``INSERT … SELECT unnest`` of the same rows, and single ones beside a bare INSERT.
+"""Compare bulk and single job inserts with raw INSERT statements for the same rows.
 
-Run: ``python -m soak.bench.insert [--rows 100000] [--chunk 500]``. Prints rows a second and ratios; only
-ratios of one run say anything. The ways take turns, chunk by chunk, so that a slow moment hits all alike.
+The variants alternate after each chunk, so that changes in machine load affect them equally.
 """
 
 from __future__ import annotations
@@ -34,10 +33,10 @@ SELECT kind, queue, 'ready', input, priority, max_attempts, %(now)s::timestamptz
 RETURNING id
 """
 
-Way = Callable[[Sequence[NewJob]], Any]
+Inserter = Callable[[Sequence[NewJob]], Any]
 
 
-def raw(connection: psycopg.Connection[Any]) -> Way:
+def raw(connection: psycopg.Connection[Any]) -> Inserter:
     def insert(jobs: Sequence[NewJob]) -> Any:
         return connection.execute(
             RAW.encode(),
@@ -68,22 +67,22 @@ def rows(start: int, count: int, *, keyed: bool) -> list[NewJob]:
     ]
 
 
-def race(ways: dict[str, tuple[Way, bool]], *, total: int, chunk: int) -> dict[str, float]:
-    """Rows a second of each way."""
-    taken = dict.fromkeys(ways, 0.0)
+def measure(variants: dict[str, tuple[Inserter, bool]], *, total: int, chunk: int) -> dict[str, float]:
+    """Return the rows per second of each variant."""
+    durations = dict.fromkeys(variants, 0.0)
     for start in range(0, total, chunk):
-        for name, (insert, keyed) in ways.items():
+        for name, (insert, keyed) in variants.items():
             jobs = rows(start, chunk, keyed=keyed)
             before = time.perf_counter()
             insert(jobs)
-            taken[name] += time.perf_counter() - before
-    return {name: total / seconds for name, seconds in taken.items()}
+            durations[name] += time.perf_counter() - before
+    return {name: total / seconds for name, seconds in durations.items()}
 
 
-def report(title: str, found: dict[str, float], base: str) -> None:
+def report(title: str, rates: dict[str, float], base: str) -> None:
     print(f"\n{title}")
-    for name, rate in found.items():
-        print(f"  {name:<44} {rate:10,.0f} rows/s   {rate / found[base]:5.2f} x")
+    for name, rate in rates.items():
+        print(f"  {name:<44} {rate:10,.0f} rows/s   {rate / rates[base]:5.2f} x")
 
 
 def main() -> None:
@@ -104,26 +103,28 @@ def run(params: dict[str, str], *, total: int, chunk: int) -> None:
     try:
         schema.migrate(plain)
         store = PostgresStore(session)
-        quiet = PostgresStore(session, poke=PokePolicy(mode="off"))
-        every = PostgresStore(session, poke=PokePolicy(mode="always"))
-        bulk: dict[str, tuple[Way, bool]] = {
+        without_notify = PostgresStore(session, poke=PokePolicy(mode="off"))
+        with_notify = PostgresStore(session, poke=PokePolicy(mode="always"))
+        bulk: dict[str, tuple[Inserter, bool]] = {
             "raw INSERT … SELECT unnest": (raw(plain), False),
             "insert_jobs": (lambda jobs: store.insert_jobs(jobs, now=NOW), False),
             "insert_jobs, each with a unique key": (lambda jobs: store.insert_jobs(jobs, now=NOW), True),
         }
-        race(bulk, total=chunk, chunk=chunk)
+        measure(bulk, total=chunk, chunk=chunk)
         plain.execute("TRUNCATE belay_jobs")
-        report(f"bulk, {chunk} a call", race(bulk, total=total, chunk=chunk), "raw INSERT … SELECT unnest")
-        single: dict[str, tuple[Way, bool]] = {
+        report(
+            f"bulk, {chunk} per call", measure(bulk, total=total, chunk=chunk), "raw INSERT … SELECT unnest"
+        )
+        single: dict[str, tuple[Inserter, bool]] = {
             "raw INSERT, prepared": (raw(plain), False),
             "raw INSERT, client-side binding (Django's)": (raw(django), False),
-            "insert_jobs, NOTIFY off": (lambda jobs: quiet.insert_jobs(jobs, now=NOW), False),
-            "insert_jobs, NOTIFY always": (lambda jobs: every.insert_jobs(jobs, now=NOW), False),
+            "insert_jobs, NOTIFY off": (lambda jobs: without_notify.insert_jobs(jobs, now=NOW), False),
+            "insert_jobs, NOTIFY always": (lambda jobs: with_notify.insert_jobs(jobs, now=NOW), False),
         }
         plain.execute("TRUNCATE belay_jobs")
         report(
-            "one a call, own transaction",
-            race(single, total=max(total // 50, 200), chunk=1),
+            "one per call, own transaction",
+            measure(single, total=max(total // 50, 200), chunk=1),
             "raw INSERT, prepared",
         )
     finally:

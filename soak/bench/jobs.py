@@ -1,4 +1,4 @@
-"""Jobs of the worker benches."""
+"""Jobs for the benchmarks."""
 
 from __future__ import annotations
 
@@ -16,37 +16,33 @@ _thread = threading.local()
 
 @job(queue="bench")
 def noop() -> None:
-    """What a job costs when it does nothing."""
+    """Do nothing, so that only the overhead of a job is measured."""
 
 
 @job(queue="bench")
 def started(ctx, sent_at: float) -> float:
-    """Seconds from its enqueueing to its start, by one machine's clock."""
+    """Return the seconds from enqueue to start. The sender must be on the same machine."""
     return time.time() - sent_at
 
 
 @job(queue="bench")
 def steps(ctx, count: int) -> None:
-    """A job of so many steps."""
     for number in range(count):
         ctx.step(f"s{number}", int)
 
 
 @job(queue="bench")
 def child(n: int) -> int:
-    """A child that does nothing."""
     return n
 
 
 @job(queue="bench")
 def parent(ctx, count: int) -> int:
-    """A fan-out with its fan-in."""
     return len(ctx.map_children("fan", child, [{"n": n} for n in range(count)]))
 
 
 @job(queue="bench")
 def awaits(ctx) -> int:
-    """Waits for one signal."""
     return ctx.wait_signal("go")
 
 

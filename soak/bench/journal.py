@@ -1,9 +1,4 @@
-"""Speed of the journal, as ratios in one run on one disk.
-
-    python -m soak.bench.journal [append] [sync] [recovery] [compaction] [million] [--dir DIR] [--jobs N]
-
-Each line gives a rate and, where the goal is a ratio, what it is measured beside.
-"""
+"""Measure appends, syncs, recovery and compaction of the journal's files, without RPC or a worker."""
 
 from __future__ import annotations
 
@@ -43,8 +38,8 @@ DEFINITION = define_job(
 )
 
 
-def life(number: int, order: int, now: int) -> list[JobEvent]:
-    """A typical job: inserted, started, completed."""
+def job_events(number: int, order: int, now: int) -> list[JobEvent]:
+    """Return the events of a typical job, which is inserted, started and completed."""
     job_id = struct.pack(">QQ", number + 1, 7)
     return [
         Inserted(job_id=job_id, at=now, definition=DEFINITION, eligible_at=now, availability_order=order),
@@ -70,7 +65,7 @@ def timed(work: Callable[[], None]) -> float:
 
 
 def bench_append(parent: str, jobs: int) -> None:
-    events = [event for number in range(jobs) for event in life(number, number + 1, 1000 + number)]
+    events = [event for number in range(jobs) for event in job_events(number, number + 1, 1000 + number)]
     for writer in ("inline", "scribe"):
         journal = new_store(parent, f"append-{writer}", durability="write", writer=writer)
 
@@ -78,10 +73,10 @@ def bench_append(parent: str, jobs: int) -> None:
             for start in range(0, len(events), BATCH):
                 journal.append(events[start : start + BATCH])
 
-        took = timed(run)
-        rate = len(events) / took
+        elapsed = timed(run)
+        rate = len(events) / elapsed
         journal.close()
-        print(f"append, no fsync, batches of {BATCH}, {writer}: {rate:,.0f} mutations/s (goal 60,000)")
+        print(f"append, no fsync, batches of {BATCH}, {writer}: {rate:,.0f} mutations/s (target 60,000)")
     payload = bytes(150)
     fd = os.open(os.path.join(parent, "bare"), os.O_RDWR | os.O_CREAT | os.O_TRUNC)
 
@@ -89,7 +84,7 @@ def bench_append(parent: str, jobs: int) -> None:
         for start in range(1, len(events), BATCH):
             os.write(fd, b"".join(pack_record(8, 1, start + step, payload) for step in range(BATCH)))
 
-    print(f"  beside pack + crc32c + write alone: {len(events) / timed(bare):,.0f} records/s")
+    print(f"  baseline (pack, checksum and write): {len(events) / timed(bare):,.0f} records/s")
     os.close(fd)
 
 
@@ -98,73 +93,74 @@ ROUNDS = 6
 ROUND_S = 0.5
 
 
-class Appends:
-    """Insertions into one store, each its own request: one client, 64 threads, or a loop for 64 clients."""
+class Appender:
+    """Insert one job per request from one thread, many threads, or a loop that serves many clients."""
 
     def __init__(self, journal: Journal) -> None:
         self.journal = journal
-        self.made = 0
-        self._told: queue.SimpleQueue[int] = queue.SimpleQueue()
+        self.count = 0
+        self._durable: queue.SimpleQueue[int] = queue.SimpleQueue()
 
-    def one(self, state: StoreState) -> list[JobEvent]:
-        self.made += 1
-        return life(self.made, state.next_order, 5)[:1]
+    def next_insert(self, state: StoreState) -> list[JobEvent]:
+        self.count += 1
+        return job_events(self.count, state.next_order, 5)[:1]
 
-    def alone(self, seconds: float) -> None:
+    def run_serially(self, seconds: float) -> None:
         end = time.perf_counter() + seconds
         while time.perf_counter() < end:
-            self.journal.transact(self.one)
+            self.journal.transact(self.next_insert)
 
     def threads(self, seconds: float) -> None:
-        threads = [threading.Thread(target=self.alone, args=(seconds,)) for _ in range(CLIENTS)]
+        threads = [threading.Thread(target=self.run_serially, args=(seconds,)) for _ in range(CLIENTS)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
 
     def loop(self, seconds: float) -> None:
-        """Each client asks again once it is answered; nobody waits for a single record."""
-        leave = self.journal.subscribe(lambda through, error: self._told.put(through))
-        pending = deque(self.journal.submit(self.one(self.journal.state)) for _ in range(CLIENTS))
+        """Simulate clients on one thread. Each submits a new record as soon as its last is durable."""
+        unsubscribe = self.journal.subscribe(lambda through, error: self._durable.put(through))
+        pending = deque(self.journal.submit(self.next_insert(self.journal.state)) for _ in range(CLIENTS))
         end = time.perf_counter() + seconds
         while pending:
-            through = self._told.get()
+            through = self._durable.get()
             while pending and pending[0] <= through:
                 pending.popleft()
                 if time.perf_counter() < end:
-                    pending.append(self.journal.submit(self.one(self.journal.state)))
-        leave()
+                    pending.append(self.journal.submit(self.next_insert(self.journal.state)))
+        unsubscribe()
 
 
 def bench_sync(parent: str) -> None:
-    """Rounds of each way by turns, with the disk measured before and after: it changes from second to second."""
+    """Measure synced appends. Disk speed fluctuates, so measure the baseline before and after each round."""
     fd = os.open(os.path.join(parent, "single"), os.O_RDWR | os.O_CREAT | os.O_TRUNC)
-    kind, schema, payload = encode_payload(life(0, 1, 5)[0])
+    kind, schema, payload = encode_payload(job_events(0, 1, 5)[0])
     data = pack_record(kind, schema, 1, payload)
-    waiting = Appends(new_store(parent, "sync", durability="sync", writer="scribe"))
-    followed = Appends(new_store(parent, "sync-loop", durability="sync", writer="scribe"))
-    ways = {
-        "one appender, through the scribe": (waiting, waiting.alone),
-        f"{CLIENTS} threads": (waiting, waiting.threads),
-        f"a loop for {CLIENTS} clients": (followed, followed.loop),
+    blocking = Appender(new_store(parent, "sync", durability="sync", writer="scribe"))
+    subscribed = Appender(new_store(parent, "sync-loop", durability="sync", writer="scribe"))
+    variants = {
+        "one appender, through the writer process": (blocking, blocking.run_serially),
+        f"{CLIENTS} threads": (blocking, blocking.threads),
+        f"a loop for {CLIENTS} clients": (subscribed, subscribed.loop),
     }
-    ratios: dict[str, list[tuple[float, float, float]]] = {name: [] for name in ways}
+    ratios: dict[str, list[tuple[float, float, float]]] = {name: [] for name in variants}
     for _ in range(ROUNDS):
-        for name, (appends, way) in ways.items():
+        for name, (appender, run) in variants.items():
             before = single_rate(fd, data)
-            made, cpu, start = appends.made, time.process_time(), time.perf_counter()
-            way(ROUND_S)
-            count = appends.made - made
+            count_before, cpu, start = appender.count, time.process_time(), time.perf_counter()
+            run(ROUND_S)
+            count = appender.count - count_before
             rate = count / (time.perf_counter() - start)
             single = (before + single_rate(fd, data)) / 2
             ratios[name].append((rate / single, rate, (time.process_time() - cpu) / count * 1e6))
     os.close(fd)
-    for appends in (waiting, followed):
-        appends.journal.close()
-    for name, seen in ratios.items():
-        ratio, rate, cpu_us = (statistics.median(values) for values in zip(*seen, strict=True))
+    for appender in (blocking, subscribed):
+        appender.journal.close()
+    for name, samples in ratios.items():
+        ratio, rate, cpu_us = (statistics.median(values) for values in zip(*samples, strict=True))
         print(
-            f"sync, {name}: {ratio:.1f}x one write and fsync a record (goal 20x); {rate:,.0f}/s, {cpu_us:.0f} us of CPU each"
+            f"sync, {name}: {ratio:.1f}x the rate of one fsync per record (target 20x); "
+            f"{rate:,.0f} records/s, {cpu_us:.0f} us of CPU per record"
         )
 
 
@@ -180,7 +176,9 @@ def single_rate(fd: int, data: bytes) -> float:
 def bench_recovery(parent: str, jobs: int) -> None:
     journal = new_store(parent, "recovery", durability="write", writer="inline")
     for start in range(0, jobs, 21):
-        batch = [e for number in range(start, min(start + 21, jobs)) for e in life(number, number + 1, 1000)]
+        batch = [
+            e for number in range(start, min(start + 21, jobs)) for e in job_events(number, number + 1, 1000)
+        ]
         journal.append(batch)
     path = journal.path
     journal.close()
@@ -188,17 +186,19 @@ def bench_recovery(parent: str, jobs: int) -> None:
     start_s = time.perf_counter()
     with acquire(path) as ownership:
         recovered = recover(ownership)
-    took = time.perf_counter() - start_s
-    grown = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) * 1024
-    print(f"recovery of {recovered.records:,} mutations: {recovered.records / took:,.0f}/s (goal 60,000)")
-    print(f"  {jobs:,} finished jobs, {grown / jobs:,.0f} bytes of memory each (peak, upper bound)")
+    elapsed = time.perf_counter() - start_s
+    growth = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) * 1024
+    print(
+        f"recovery of {recovered.records:,} mutations: {recovered.records / elapsed:,.0f}/s (target 60,000)"
+    )
+    print(f"  {jobs:,} finished jobs, {growth / jobs:,.0f} bytes of memory each (peak, upper bound)")
     recovered.close()
 
 
 def bench_compaction(parent: str, jobs: int) -> None:
     journal = new_store(parent, "compaction", durability="write", writer="scribe")
     for start in range(0, jobs, 21):
-        journal.append([e for n in range(start, min(start + 21, jobs)) for e in life(n, n + 1, 1000)])
+        journal.append([e for n in range(start, min(start + 21, jobs)) for e in job_events(n, n + 1, 1000)])
     number = jobs
 
     def append_for(seconds: float, stop: Callable[[], bool] = lambda: False) -> float:
@@ -206,11 +206,11 @@ def bench_compaction(parent: str, jobs: int) -> None:
         start_s, done = time.perf_counter(), 0
         while time.perf_counter() - start_s < seconds and not stop():
             try:
-                journal.append(life(number, journal.state.next_order, 1000))
+                journal.append(job_events(number, journal.state.next_order, 1000))
             except JournalError as error:
                 if error.refusal != "mutation_not_admitted":
                     raise
-                break  # the switch has begun since it was looked at
+                break  # Compaction began switching epochs after the last check.
             number += 1
             done += 3
         return done / (time.perf_counter() - start_s)
@@ -225,42 +225,43 @@ def bench_compaction(parent: str, jobs: int) -> None:
     start_s = time.perf_counter()
     thread.start()
 
-    def watch() -> bool:
+    def should_stop() -> bool:
         return not thread.is_alive() or not journal.accepts_writes
 
     first, closed_s = number, 0.0
     while thread.is_alive():
-        append_for(0.5, watch)
+        append_for(0.5, should_stop)
         closed = time.perf_counter()
         while thread.is_alive() and not journal.accepts_writes:
             time.sleep(0.001)
             closed_s = time.perf_counter() - closed
     thread.join()
-    took = time.perf_counter() - start_s
-    during = (number - first) * 3 / took
+    elapsed = time.perf_counter() - start_s
+    during = (number - first) * 3 / elapsed
     print(
-        f"compaction of {jobs:,} finished jobs: {took:.1f} s; appends {during:,.0f}/s beside {before:,.0f}/s: {during / before:.2f} (goal 0.5); "
-        f"refused for {1000 * closed_s:.0f} ms"
+        f"compaction of {jobs:,} finished jobs: {elapsed:.1f} s; appends {during:,.0f}/s, "
+        f"baseline {before:,.0f}/s, ratio {during / before:.2f} (target 0.5); "
+        f"writes rejected for {1000 * closed_s:.0f} ms"
     )
-    held = len(journal.state.jobs)
-    grown = peak_growth(lambda: compact(journal, now_ms=2000, retention=INFINITY))
+    job_count = len(journal.state.jobs)
+    growth = peak_growth(lambda: compact(journal, now_ms=2000, retention=INFINITY))
     print(
-        f"  a compaction alone takes {grown / held:,.0f} bytes of memory a job at its peak, {grown / 1e6:.1f} MB in all"
+        f"  peak memory of compaction: {growth / job_count:,.0f} bytes per job, {growth / 1e6:.1f} MB in total"
     )
     path = journal.path
     journal.close()
     start_s = time.perf_counter()
     with acquire(path) as ownership:
         recovered = recover(ownership)
-    took = time.perf_counter() - start_s
+    elapsed = time.perf_counter() - start_s
     print(
-        f"recovery after it, {recovered.records:,} records, most of them snapshots: {recovered.records / took:,.0f}/s (goal 25,000)"
+        f"recovery of {recovered.records:,} compacted records: {recovered.records / elapsed:,.0f}/s (target 25,000)"
     )
     recovered.close()
 
 
 def peak_growth(work: Callable[[], object]) -> int:
-    """How far the resident memory rises while ``work`` runs, sampled."""
+    """Run ``work`` and return the largest sampled increase in resident memory, in bytes."""
     before = peak = rss_bytes()
     stop = threading.Event()
 
@@ -283,14 +284,14 @@ def rss_bytes() -> int:
 
 
 def bench_million(parent: str) -> None:
-    """A million finished jobs: opened from their mutations, compacted, opened from their snapshots."""
+    """Time opening a store of a million finished jobs, before and after compaction."""
     journal = new_store(parent, "million", durability="write", writer="inline")
     for start in range(0, MILLION, 21):
         last = min(start + 21, MILLION)
-        journal.append([event for n in range(start, last) for event in life(n, n + 1, 1000)])
+        journal.append([event for n in range(start, last) for event in job_events(n, n + 1, 1000)])
     path = journal.path
     journal.close()
-    for what in ("mutations", "snapshots"):
+    for record_type in ("mutations", "snapshots"):
         gc.collect()
         before, cpu, start_s = rss_bytes(), time.process_time(), time.perf_counter()
         journal = open_journal(
@@ -298,16 +299,17 @@ def bench_million(parent: str) -> None:
             JournalOptions(validated_filesystem=True, durability="write", writer="inline"),
             progress=show_progress,
         )
-        took, cpu = time.perf_counter() - start_s, time.process_time() - cpu
-        held = (rss_bytes() - before) / len(journal.state.jobs)
+        elapsed, cpu = time.perf_counter() - start_s, time.process_time() - cpu
+        bytes_per_job = (rss_bytes() - before) / len(journal.state.jobs)
         print(
-            f"\nopened as {journal.recovered.records:,} {what}: {took:.1f} s (goal 60), {cpu:.1f} of CPU; {held:.0f} bytes a job"
+            f"\nopened {journal.recovered.records:,} {record_type}: {elapsed:.1f} s (target 60), "
+            f"{cpu:.1f} s of CPU, {bytes_per_job:.0f} bytes per job"
         )
-        if what == "mutations":
+        if record_type == "mutations":
             start_s = time.perf_counter()
-            grown = peak_growth(partial(compact, journal, now_ms=2000, retention=INFINITY))
+            growth = peak_growth(partial(compact, journal, now_ms=2000, retention=INFINITY))
             print(
-                f"  compacted in {time.perf_counter() - start_s:.1f} s with {grown / MILLION:.0f} bytes a kept job"
+                f"  compacted in {time.perf_counter() - start_s:.1f} s with {growth / MILLION:.0f} bytes per kept job"
             )
         journal.close()
 
@@ -317,37 +319,42 @@ def show_progress(records: int, done: int, total: int) -> None:
 
 
 def bench_memory(jobs: int) -> None:
-    class Nowhere:
-        """Nothing is read back here."""
+    class NullReader:
+        """A placeholder record reader. This benchmark never reads records back."""
 
         definition = columns = None
 
-    state = StoreState(Nowhere())  # type: ignore[arg-type]
+    state = StoreState(NullReader())  # type: ignore[arg-type]
     for number in range(jobs):
-        for event in life(number, state.next_order, 1000):
+        for event in job_events(number, state.next_order, 1000):
             state.apply(event, (1 << 30) + number)
     size = sum(sys.getsizeof(k) + sys.getsizeof(v) for k, v in state.jobs.items()) + sys.getsizeof(state.jobs)
-    print(f"  state alone: {size / jobs:,.0f} bytes a finished job")
+    print(f"  state alone: {size / jobs:,.0f} bytes per finished job")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("what", nargs="*", default=["append", "sync", "recovery"])
-    parser.add_argument("--dir", default=None)
+    parser.add_argument(
+        "benchmarks",
+        nargs="*",
+        default=["append", "sync", "recovery"],
+        help="any of append, sync, recovery, compaction and million (default: the first three)",
+    )
+    parser.add_argument("--dir", default=None, help="a directory on the disk to measure")
     parser.add_argument("--jobs", type=int, default=20_000)
     options = parser.parse_args()
     parent = os.path.realpath(options.dir or tempfile.mkdtemp(prefix="belay-bench-"))
     os.makedirs(parent, exist_ok=True)
     try:
-        if "append" in options.what:
+        if "append" in options.benchmarks:
             bench_append(parent, options.jobs)
-        if "sync" in options.what:
+        if "sync" in options.benchmarks:
             bench_sync(parent)
-        if "compaction" in options.what:
+        if "compaction" in options.benchmarks:
             bench_compaction(parent, options.jobs)
-        if "million" in options.what:
+        if "million" in options.benchmarks:
             bench_million(parent)
-        if "recovery" in options.what:
+        if "recovery" in options.benchmarks:
             bench_recovery(parent, options.jobs)
             bench_memory(options.jobs)
     finally:

@@ -1,10 +1,10 @@
-"""Coverage-guided fuzzing of every decoder: refuse, or give back the same bytes.
+"""Fuzz the journal's decoders. Each must reject its input or decode it without loss.
 
-    python -m soak.bench.journal_fuzz [DECODER] [CORPUS …] [-max_total_time=60] [libFuzzer options]
+    python -m soak.bench.journal_fuzz [DECODER] [CORPUS ...] [-max_total_time=60] [libFuzzer options]
 
-DECODER is one of ``record segment value events current manifest marker catalog`` (default:
-all, picked by the input's first byte). Needs ``pip install atheris``. Bounded runs belong in
-CI, long ones are run by hand; a crash is written to the working directory by libFuzzer.
+DECODER is record, segment, value, events, current, manifest, marker or catalog. If it is omitted, the first
+byte of each input selects the decoder. This requires the atheris package. libFuzzer saves failing inputs in
+the working directory.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ MEMORY_BASE, MEMORY_FACTOR = 2_000_000, 400
 
 
 def record(data: bytes) -> None:
-    found = decode_record(data)
-    if not isinstance(found, IncompleteRecord):
-        assert encode_record(found.record) == data[: found.size]
+    decoded = decode_record(data)
+    if not isinstance(decoded, IncompleteRecord):
+        assert encode_record(decoded.record) == data[: decoded.size]
 
 
 def segment(data: bytes) -> None:
@@ -69,31 +69,31 @@ def events(data: bytes) -> None:
     if number < 6:
         assert encode_event_v1(decode_event_v1(number + 1, 1, data[1:])) == data[1:]
         return
-    place, kind, schema = PAIRS[number - 6]
-    assert encode_payload(decode_payload(kind, schema, data[1:], place)) == (kind, schema, data[1:])  # type: ignore[arg-type]
+    section, kind, schema = PAIRS[number - 6]
+    assert encode_payload(decode_payload(kind, schema, data[1:], section)) == (kind, schema, data[1:])  # type: ignore[arg-type]
 
 
 def current(data: bytes) -> None:
-    for whole in (data, append_crc(data)):
+    for candidate in (data, append_crc(data)):
         try:
-            assert encode_current(decode_current(whole)) == whole
+            assert encode_current(decode_current(candidate)) == candidate
         except JournalError:
             continue
 
 
 def marker(data: bytes) -> None:
-    for whole in (data, append_crc(data)):
+    for candidate in (data, append_crc(data)):
         try:
-            assert encode_marker(decode_marker(whole)) == whole
+            assert encode_marker(decode_marker(candidate)) == candidate
         except JournalError:
             continue
 
 
 def manifest(data: bytes) -> None:
     head = b"TAYM\x01\x00\x00\x00" + len(data).to_bytes(4)
-    for whole in (data, append_crc(head + data)):
+    for candidate in (data, append_crc(head + data)):
         try:
-            assert encode_manifest(decode_manifest(whole)) == whole
+            assert encode_manifest(decode_manifest(candidate)) == candidate
         except JournalError:
             continue
 
@@ -114,7 +114,7 @@ def check(decode: Callable[[bytes], Any], data: bytes) -> None:
     with contextlib.suppress(JournalError):
         decode(data)
     peak = tracemalloc.get_traced_memory()[1] - before
-    assert peak < MEMORY_BASE + MEMORY_FACTOR * len(data), f"{peak} bytes for an input of {len(data)}"
+    assert peak < MEMORY_BASE + MEMORY_FACTOR * len(data), f"Decoding {len(data)} bytes allocated {peak}."
 
 
 def main() -> None:
@@ -122,16 +122,16 @@ def main() -> None:
     chosen = DECODERS.get(arguments[1]) if len(arguments) > 1 else None
     if chosen is not None:
         del arguments[1]
-    every = list(DECODERS.values())
+    decoders = list(DECODERS.values())
 
-    def one(data: bytes) -> None:
+    def fuzz(data: bytes) -> None:
         if chosen is not None:
             check(chosen, data)
         elif data:
-            check(every[data[0] % len(every)], data[1:])
+            check(decoders[data[0] % len(decoders)], data[1:])
 
     tracemalloc.start()
-    atheris.Setup(arguments, one)
+    atheris.Setup(arguments, fuzz)
     atheris.Fuzz()
 
 

@@ -1,7 +1,4 @@
-"""How long an idle worker takes from an enqueueing to the start of its job.
-
-Run: ``python -m soak.bench.latency [--jobs 200] --notify auto|off``.
-"""
+"""Measure the time from enqueuing a job to its start on an idle worker."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ from soak.bench.site import add_postgres_option, bench_site, start_worker
 
 
 def measure(dsn: str, jobs: int) -> list[float]:
-    """Milliseconds of each job, by the job's own clock on this machine."""
+    """Return the latency of each job in milliseconds."""
     from soak.bench.jobs import started
 
     with psycopg.connect(dsn, autocommit=True) as connection:
@@ -26,7 +23,7 @@ def measure(dsn: str, jobs: int) -> list[float]:
         _await_ready(dsn)
         for _ in range(jobs):
             started.enqueue(sent_at=time.time())
-            time.sleep(random.uniform(0.1, 0.7))  # past the hot cadence: the worker is idle again
+            time.sleep(random.uniform(0.1, 0.7))  # Let the worker return to its idle polling rate.
         return _results(dsn, jobs)
     finally:
         worker.terminate()
@@ -50,25 +47,25 @@ def _results(dsn: str, count: int, kind: str = "started") -> list[float]:
             if len(rows) >= count:
                 return [float(result) * 1000 for (result,) in rows if result is not None]
             time.sleep(0.1)
-    raise AssertionError(f"{len(rows)} of {count} jobs ended")
+    raise AssertionError(f"Only {len(rows)} of {count} jobs succeeded within 60 s.")
 
 
 def raw_commits(dsn: str, count: int = 50) -> list[float]:
-    """Milliseconds of a bare insert, each committed: the machine's own speed in this run."""
-    taken = []
+    """Return the durations of committed single-row inserts in milliseconds, as a baseline."""
+    durations = []
     with psycopg.connect(dsn, autocommit=True) as connection:
         for number in range(count):
             before = time.perf_counter()
             connection.execute("INSERT INTO belay_signals (scope, name) VALUES ('raw', %s)", [str(number)])
-            taken.append((time.perf_counter() - before) * 1000)
-            time.sleep(0.05)  # like the measured calls: one at a time, not a stream
-    return taken
+            durations.append((time.perf_counter() - before) * 1000)
+            time.sleep(0.05)  # Space out the inserts, like the measured jobs.
+    return durations
 
 
-def report(label: str, taken: list[float]) -> None:
-    taken.sort()
-    p99 = taken[min(len(taken) - 1, int(len(taken) * 0.99))]
-    print(f"{label}: p50 {statistics.median(taken):.1f} ms, p99 {p99:.1f} ms, max {taken[-1]:.1f} ms")
+def report(label: str, durations: list[float]) -> None:
+    durations.sort()
+    p99 = durations[min(len(durations) - 1, int(len(durations) * 0.99))]
+    print(f"{label}: p50 {statistics.median(durations):.1f} ms, p99 {p99:.1f} ms, max {durations[-1]:.1f} ms")
 
 
 def main() -> None:
@@ -76,15 +73,17 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=200)
     parser.add_argument("--notify", choices=("auto", "off"), required=True)
     add_postgres_option(parser)
-    given = parser.parse_args()
-    options = {"QUEUES": {"bench": 10}, "NOTIFY": given.notify}
-    with bench_site(f"belay_bench_latency_{given.notify}", options, force=given.postgres) as dsn:
+    args = parser.parse_args()
+    options = {"QUEUES": {"bench": 10}, "NOTIFY": args.notify}
+    with bench_site(f"belay_bench_latency_{args.notify}", options, force=args.postgres) as dsn:
         raw = raw_commits(dsn)
         report("raw insert of one row, committed", raw)
-        taken = measure(dsn, given.jobs)
-        report(f"enqueue to start, NOTIFY {given.notify}", taken)
-        # The way from call to start has two commits: the enqueueing's and the claim's.
-        print(f"p50 to two raw commits: {statistics.median(taken) / statistics.median(raw) / 2:.2f}")
+        durations = measure(dsn, args.jobs)
+        report(f"enqueue to start, NOTIFY {args.notify}", durations)
+        # A job needs two commits before it starts: the insert and the claim.
+        print(
+            f"p50 relative to two raw commits: {statistics.median(durations) / statistics.median(raw) / 2:.2f}"
+        )
 
 
 if __name__ == "__main__":

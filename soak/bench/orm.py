@@ -10,7 +10,7 @@ from statistics import median
 
 import psycopg
 
-from soak.bench.site import add_postgres_option, bench_site, drained_s
+from soak.bench.site import add_postgres_option, bench_site, time_drain
 
 ROWS = 100
 
@@ -20,9 +20,9 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=3000)
     parser.add_argument("--rounds", type=int, default=5)
     add_postgres_option(parser)
-    given = parser.parse_args()
+    args = parser.parse_args()
     with (
-        bench_site("belay_bench_orm", {"QUEUES": {"bench": 10}}, force=given.postgres) as dsn,
+        bench_site("belay_bench_orm", {"QUEUES": {"bench": 10}}, force=args.postgres) as dsn,
         psycopg.connect(dsn, autocommit=True) as database,
     ):
         from django.db import connection
@@ -40,14 +40,14 @@ def main() -> None:
             "a new connection per job": (jobs.increment_unmanaged, {"max_age": 0}),
         }
         rates: dict[str, list[float]] = {name: [] for name in variants}
-        for _ in range(given.rounds):
+        for _ in range(args.rounds):
             for name, (job, arguments) in variants.items():
                 database.execute("TRUNCATE belay_jobs")
-                job.enqueue_many([{"pk": n % ROWS, **arguments} for n in range(given.jobs)])
-                rates[name].append(given.jobs / drained_s(dsn, given.jobs, concurrency=10))
+                job.enqueue_many([{"pk": n % ROWS, **arguments} for n in range(args.jobs)])
+                rates[name].append(args.jobs / time_drain(dsn, args.jobs, concurrency=10))
     baseline = median(next(iter(rates.values())))
-    for name, seen in rates.items():
-        print(f"{name}: median {median(seen):,.0f} jobs/s, ratio {median(seen) / baseline:.2f}")
+    for name, samples in rates.items():
+        print(f"{name}: median {median(samples):,.0f} jobs/s, ratio {median(samples) / baseline:.2f}")
 
 
 if __name__ == "__main__":

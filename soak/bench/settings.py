@@ -1,9 +1,9 @@
-"""Django settings of the worker benches; the database comes from the environment."""
+"""Django settings for the benchmarks. Environment variables supply the database and the BELAY setting."""
 
 import json
 import os
 
-SECRET_KEY = "for benches only"
+SECRET_KEY = "for benchmarks only"
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = {"default": json.loads(os.environ["BELAY_BENCH_DATABASE"])}

@@ -1,7 +1,6 @@
-"""How fast awaiting jobs are signalled one by one and end, beside the raw rate of commits in one run.
+"""Measure how fast awaiting jobs finish when they are signaled one at a time.
 
-Run: ``python -m soak.bench.signals [--jobs 10000] [--processes 2]``. The aim: at least 1,500 a second with
-two processes, from the first signal to the last end.
+The target is 1,500 jobs per second, from the first signal until the last job finishes.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ CONCURRENCY = 100
 
 
 def raw_rate(dsn: str, count: int = 3_000) -> float:
-    """Single-row upserts a second, each in a transaction of its own over one connection."""
+    """Return the committed single-row inserts per second over one connection."""
     with psycopg.connect(dsn, autocommit=True) as connection:
         before = time.perf_counter()
         for number in range(count):
@@ -39,7 +38,7 @@ def await_states(dsn: str, state: str, count: int, timeout_s: float = 300) -> No
             if row == (count,):
                 return
             time.sleep(0.05)
-    raise AssertionError(f"not {count} jobs are {state}: {row}")
+    raise AssertionError(f"Expected {count} {state} jobs, got {row}.")
 
 
 def main() -> None:
@@ -47,38 +46,38 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=10_000)
     parser.add_argument("--processes", type=int, default=2)
     add_postgres_option(parser)
-    given = parser.parse_args()
+    args = parser.parse_args()
     options = {"QUEUES": {"bench": CONCURRENCY}, "LEASE_TTL": 30}
-    with bench_site("belay_bench_signals", options, force=given.postgres) as dsn:
+    with bench_site("belay_bench_signals", options, force=args.postgres) as dsn:
         from django_belay import client
         from soak.bench.jobs import awaits
 
         raw = raw_rate(dsn)
-        ids = awaits.enqueue_many([{}] * given.jobs).ids
+        ids = awaits.enqueue_many([{}] * args.jobs).ids
         worker = start_worker(
             "--queue",
             f"bench={CONCURRENCY}",
             "--concurrency",
             str(CONCURRENCY),
             "--processes",
-            str(given.processes),
+            str(args.processes),
         )
         try:
-            await_states(dsn, "awaiting", given.jobs)
+            await_states(dsn, "awaiting", args.jobs)
             before = time.perf_counter()
             for number, job_id in enumerate(ids):
                 client.signal(job_id, "go", number)
             sent = time.perf_counter() - before
-            await_states(dsn, "succeeded", given.jobs)
+            await_states(dsn, "succeeded", args.jobs)
             done = time.perf_counter() - before
         finally:
             worker.terminate()
             worker.wait(timeout=60)
         load = ", ".join(f"{part:.1f}" for part in os.getloadavg())
-        print(f"raw upserts, one a commit: {raw:,.0f}/s (load {load})")
+        print(f"raw inserts, one per commit: {raw:,.0f}/s (load {load})")
         print(
-            f"{given.jobs:,} jobs, {given.processes} processes: sent {given.jobs / sent:,.0f}/s, "
-            f"signalled until ended {given.jobs / done:,.0f}/s, {given.jobs / done / raw:.2f} of the raw rate"
+            f"{args.jobs:,} jobs (processes: {args.processes}): signaled {args.jobs / sent:,.0f}/s, "
+            f"finished {args.jobs / done:,.0f}/s, {args.jobs / done / raw:.2f} of the raw rate"
         )
 
 

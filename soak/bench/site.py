@@ -1,4 +1,4 @@
-"""A database and a worker for the benches."""
+"""Database and worker setup for the benchmarks."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def add_postgres_option(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--postgres", choices=SOURCES, help="the PostgreSQL to use")
+    parser.add_argument("--postgres", choices=SOURCES, help="the PostgreSQL server to use")
 
 
 @contextmanager
 def bench_site(
     name: str, options: Mapping[str, Any], *, force: str | None = None, settings: str = "soak.bench.settings"
 ) -> Iterator[str]:
-    """Django set up on a fresh migrated database, dropped at the end; yields its connection string."""
+    """Set up Django with a temporary, migrated database and yield its connection string."""
     with find_postgres(force) as server, fresh_database(server, name) as database:
         os.environ["DJANGO_SETTINGS_MODULE"] = settings
         os.environ["BELAY_BENCH_DATABASE"] = json.dumps(database.django_settings())
@@ -47,7 +47,7 @@ def bench_site(
 
 
 def start_worker(*arguments: str) -> subprocess.Popen[bytes]:
-    """``manage.py belay_worker`` as a process of its own."""
+    """Start ``belay_worker`` in a subprocess."""
     return subprocess.Popen(
         [sys.executable, "-m", "django", "belay_worker", *arguments],
         cwd=ROOT,
@@ -55,8 +55,8 @@ def start_worker(*arguments: str) -> subprocess.Popen[bytes]:
     )
 
 
-def drained_s(dsn: str, expected: int, *, concurrency: int = 100, processes: int = 1) -> float:
-    """Seconds from the first start to the last end of what is enqueued, so many jobs in all."""
+def time_drain(dsn: str, expected: int, *, concurrency: int = 100, processes: int = 1) -> float:
+    """Run all enqueued jobs, and return the seconds from the first start to the last finish."""
     with psycopg.connect(dsn, autocommit=True) as connection:
         connection.execute("VACUUM ANALYZE belay_jobs")
     limits = ["--queue", f"bench={concurrency}", "--concurrency", str(concurrency)]

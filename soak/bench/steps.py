@@ -1,6 +1,6 @@
-"""How many steps a second one process journals, beside the raw rate of one commit a step in the same run.
+"""Compare the rate at which a worker process records steps with raw SQL that commits each step.
 
-Run: ``python -m soak.bench.steps [--jobs 1000] [--steps 10] [--concurrency 100]``. The aim: 3,000 a second.
+The target is 3,000 steps per second.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ import time
 
 import psycopg
 
-from soak.bench.site import add_postgres_option, bench_site, drained_s
+from soak.bench.site import add_postgres_option, bench_site, time_drain
 
-# What a step must do at least: one row written through its job's row, in a commit of its own.
+# The minimum work for a step: lock the job's row, insert one row and commit.
 RAW_STEP = """
     INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)
     SELECT j.id, %s, %s, '0', 0, 0, now() FROM belay_jobs AS j WHERE j.id = %s FOR KEY SHARE
@@ -23,7 +23,7 @@ RAW_CONNECTIONS = 20
 
 
 def raw_rate(dsn: str, jobs: int, steps: int) -> float:
-    """Steps a second of prepared single commits over as many connections as a worker's pool has at most."""
+    """Return the steps per second of prepared, individually committed inserts on parallel connections."""
     from soak.bench.jobs import noop
 
     ids = noop.enqueue_many([{}] * jobs).ids
@@ -48,14 +48,14 @@ def raw_rate(dsn: str, jobs: int, steps: int) -> float:
 
 
 def worker_rate(dsn: str, jobs: int, count: int, concurrency: int) -> float:
-    """Steps a second of one child, from the first claim to the last ack."""
+    """Return the steps per second of one worker process, from the first claim to the last ack."""
     from soak.bench.jobs import steps
 
     steps.enqueue_many([{"count": count}] * jobs)
-    took_s = drained_s(dsn, jobs, concurrency=concurrency)
+    elapsed_s = time_drain(dsn, jobs, concurrency=concurrency)
     with psycopg.connect(dsn, autocommit=True) as connection:
         connection.execute("TRUNCATE belay_jobs, belay_steps")
-    return jobs * count / took_s
+    return jobs * count / elapsed_s
 
 
 def main() -> None:
@@ -64,18 +64,18 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=10)
     parser.add_argument("--concurrency", type=int, default=100)
     add_postgres_option(parser)
-    given = parser.parse_args()
-    options = {"QUEUES": {"bench": given.concurrency}, "LEASE_TTL": 30}
-    with bench_site("belay_bench_steps", options, force=given.postgres) as dsn:
-        raw = raw_rate(dsn, given.jobs, given.steps)
+    args = parser.parse_args()
+    options = {"QUEUES": {"bench": args.concurrency}, "LEASE_TTL": 30}
+    with bench_site("belay_bench_steps", options, force=args.postgres) as dsn:
+        raw = raw_rate(dsn, args.jobs, args.steps)
         load = os.getloadavg()[0]
         print(
-            f"raw, a commit a step over {RAW_CONNECTIONS} connections: {raw:,.0f} steps/s (load {load:.1f})"
+            f"raw, one commit per step over {RAW_CONNECTIONS} connections: {raw:,.0f} steps/s (load {load:.1f})"
         )
         for _ in range(2):
-            rate = worker_rate(dsn, given.jobs, given.steps, given.concurrency)
+            rate = worker_rate(dsn, args.jobs, args.steps, args.concurrency)
             print(
-                f"{given.jobs:,} jobs of {given.steps} steps, one process, concurrency {given.concurrency}: "
+                f"{args.jobs:,} jobs of {args.steps} steps, one process, concurrency {args.concurrency}: "
                 f"{rate:,.0f} steps/s, {rate / raw:.2f} of the raw rate"
             )
 

@@ -1,7 +1,6 @@
-"""What a workflow costs a job beside as many independent jobs, in several shapes and sizes, in one run.
+"""Compare the time to run workflows of several shapes with the time to run as many independent jobs.
 
-Run: ``python -m soak.bench.workflows [--counts 1000 10000] [--shapes chains layers …]``. The aim is under 3
-times the time of independent jobs, at 10,000 members as at 1,000: no term grows with the square of the members.
+The target is a ratio below 3 at every count. A ratio that grows with the count indicates a superlinear cost.
 """
 
 from __future__ import annotations
@@ -11,10 +10,10 @@ import os
 import time
 from collections.abc import Callable, Mapping
 
-from soak.bench.children import empty
-from soak.bench.site import add_postgres_option, bench_site, drained_s
+from soak.bench.children import truncate_tables
+from soak.bench.site import add_postgres_option, bench_site, time_drain
 
-#: Members and their deps, by name.
+#: Maps each member's name to the names of its dependencies.
 Shape = Mapping[str, list[str]]
 
 CHAIN = 10
@@ -23,28 +22,28 @@ DEPS = 3
 
 
 def chains(count: int) -> Shape:
-    """As many chains of ten as there is room for."""
+    """Return independent chains of ten members."""
     return {f"m{n}": [] if n % CHAIN == 0 else [f"m{n - 1}"] for n in range(count)}
 
 
 def layers(count: int) -> Shape:
-    """Layers of a hundred, each member after three of the layer above."""
-    return {f"m{n}": _above(n) for n in range(count)}
+    """Return layers of 100 members, each of which depends on three members of the previous layer."""
+    return {f"m{n}": _layer_dependencies(n) for n in range(count)}
 
 
-def _above(n: int) -> list[str]:
-    layer, place = divmod(n, WIDTH)
-    return [f"m{(layer - 1) * WIDTH + (place + shift) % WIDTH}" for shift in range(DEPS)] if layer else []
+def _layer_dependencies(n: int) -> list[str]:
+    layer, index = divmod(n, WIDTH)
+    return [f"m{(layer - 1) * WIDTH + (index + shift) % WIDTH}" for shift in range(DEPS)] if layer else []
 
 
 def fan(count: int) -> Shape:
-    """One, then all the others, then one after them: a fan-out with its fan-in."""
+    """Return a workflow that fans out from its first member and joins at its last."""
     middle = [f"m{n}" for n in range(1, count - 1)]
     return {"m0": [], **{name: ["m0"] for name in middle}, "last": middle}
 
 
 def pairs(count: int) -> Shape:
-    """Every second member after the one before it: most ends have a dependent, most members are held."""
+    """Return independent chains of two members, so that half of the members start in the held state."""
     half = count // 2
     return {**{f"a{n}": [] for n in range(half)}, **{f"b{n}": [f"a{n}"] for n in range(half)}}
 
@@ -59,7 +58,7 @@ NAMES = [*SHAPES, "batch"]
 
 
 def enqueue_workflow(shape: Shape) -> float:
-    """Seconds to insert it."""
+    """Enqueue a workflow and return the elapsed seconds."""
     from django_belay import workflows
     from soak.bench.jobs import child
 
@@ -72,7 +71,7 @@ def enqueue_workflow(shape: Shape) -> float:
 
 
 def enqueue_batch(count: int) -> float:
-    """Seconds to insert a batch of so many jobs, the one on completion among them."""
+    """Enqueue a batch of ``count`` jobs, including its callback, and return the elapsed seconds."""
     from django_belay import Batch
     from soak.bench.jobs import noop
 
@@ -93,23 +92,23 @@ def main() -> None:
     parser.add_argument("--shapes", nargs="*", choices=NAMES, default=NAMES)
     parser.add_argument("--processes", type=int, default=1)
     add_postgres_option(parser)
-    given = parser.parse_args()
+    args = parser.parse_args()
     options = {"QUEUES": {"bench": 100}, "LEASE_TTL": 30}
-    with bench_site("belay_bench_workflows", options, force=given.postgres) as dsn:
+    with bench_site("belay_bench_workflows", options, force=args.postgres) as dsn:
         from soak.bench.jobs import child
 
-        for count in given.counts:
-            empty(dsn)
+        for count in args.counts:
+            truncate_tables(dsn)
             child.enqueue_many({"n": n} for n in range(count))
-            alone = drained_s(dsn, count, processes=given.processes)
-            print(f"{count:,} independent jobs {alone:.2f} s")
-            for name in given.shapes:
-                empty(dsn)
+            baseline_s = time_drain(dsn, count, processes=args.processes)
+            print(f"{count:,} independent jobs {baseline_s:.2f} s")
+            for name in args.shapes:
+                truncate_tables(dsn)
                 inserted = enqueue(name, count)
-                took = drained_s(dsn, count, processes=given.processes)
+                elapsed = time_drain(dsn, count, processes=args.processes)
                 print(
-                    f"{count:,} members, {name}: inserted in {inserted:.2f} s, drained in {took:.2f} s, "
-                    f"{took / count * 1000:.2f} ms a job, {took / alone:.2f} times "
+                    f"{count:,} members, {name}: inserted in {inserted:.2f} s, drained in {elapsed:.2f} s, "
+                    f"{elapsed / count * 1000:.2f} ms per job, ratio {elapsed / baseline_s:.2f} "
                     f"(load {os.getloadavg()[0]:.1f})",
                     flush=True,
                 )

@@ -1,5 +1,4 @@
-"""The soak's driver: puts jobs in, and judges what came of them.
+"""The soak test's driver, which inserts jobs and checks their outcomes.
 
-It knows the wire contract alone: tables, columns, values. Nothing here imports the SDK that it judges,
-so that workers in any language can run against it.
+It depends only on the wire contract and never imports django_belay, so it can test workers in any language.
 """

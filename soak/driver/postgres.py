@@ -1,7 +1,8 @@
-"""The driver's way into PostgreSQL: the contract's statements, written down from its text.
+"""The PostgreSQL driver, implemented in SQL from the wire contract.
 
-The tables are there already. Beside them stand ``soak_effects``, ``soak_ledger``, and what triggers note that no SDK may
-do: ``soak_leases``, claims of jobs that were running, and ``soak_releases``, members let go before their dependencies.
+The belay_* tables must already exist. The driver adds ``soak_ledger`` for inserted jobs and ``soak_effects``
+for executions. Triggers record two contract violations: claims of running jobs in ``soak_leases``, and
+workflow members that became ready too early in ``soak_releases``.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from uuid import uuid4
 import psycopg
 from psycopg.types.json import Jsonb
 
-from .rows import Effect, Entry, Found, Job, NewJob, Step
+from .rows import Effect, Job, LedgerEntry, NewJob, Snapshot, Step
 from .waves import CRON_KIND, CRON_NAME
 
 T = TypeVar("T")
@@ -65,11 +66,11 @@ ON CONFLICT DO NOTHING RETURNING id
 """
 
 
-class PostgresDoor:
-    """Puts jobs and signals in, and reads everything back. Waits out restarts of the server.
+class PostgresDriver:
+    """Insert jobs and signals and read the results, retrying while the server restarts.
 
     Args:
-        dsn: A connection string to the server itself, past every proxy.
+        dsn: A connection string that bypasses any proxy.
     """
 
     def __init__(self, dsn: str) -> None:
@@ -77,9 +78,9 @@ class PostgresDoor:
         self._connection: psycopg.Connection[Any] | None = None
 
     def prepare(self) -> None:
-        """Make the soak's own tables, and the schedule."""
-        self._do(lambda connection: connection.execute(_TABLES))  # type: ignore[call-overload]
-        self._do(
+        """Create the soak test's tables and schedule."""
+        self._retry(lambda connection: connection.execute(_TABLES))  # type: ignore[call-overload]
+        self._retry(
             lambda connection: connection.execute(
                 "INSERT INTO belay_crons (name, expression, worker, input, opts, paused, updated_at)"
                 " VALUES (%s, '* * * * *', %s, '{}', '{\"max_attempts\": 5}', false, %s)",
@@ -88,13 +89,13 @@ class PostgresDoor:
         )
 
     def insert(self, jobs: Sequence[NewJob]) -> list[int]:
-        """The ids of the rows that were inserted, which are in the ledger with them."""
+        """Insert jobs with their ledger entries, and return the IDs of those that were not duplicates."""
         batch = uuid4()
 
         def work(connection: psycopg.Connection[Any]) -> list[int]:
-            found = connection.execute("SELECT job_id FROM soak_ledger WHERE batch = %s ORDER BY 1", (batch,))
-            ids = [row[0] for row in found]
-            if ids:  # committed, but the answer was lost
+            rows = connection.execute("SELECT job_id FROM soak_ledger WHERE batch = %s ORDER BY 1", (batch,))
+            ids = [row[0] for row in rows]
+            if ids:  # An earlier try committed, but its response was lost.
                 return ids
             with connection.transaction():
                 for job in jobs:
@@ -106,7 +107,7 @@ class PostgresDoor:
                     connection.execute("INSERT INTO soak_ledger VALUES (%s, %s, %s, %s)", entry)
             return ids
 
-        return self._do(work)
+        return self._retry(work)
 
     def signal(self, job_id: int, name: str, payload: Any) -> None:
         """Deliver a signal to a job's own scope (§8.1)."""
@@ -127,55 +128,50 @@ class PostgresDoor:
                     (_now(), scope, name),
                 )
 
-        self._do(work)
+        self._retry(work)
 
     def stop_schedule(self) -> None:
-        """No more slots: what is there is to end."""
-        self._do(
+        self._retry(
             lambda connection: connection.execute(
                 "UPDATE belay_crons SET paused = true, updated_at = %s WHERE name = %s", (_now(), CRON_NAME)
             )
         )
 
-    def count_open(self) -> int:
-        """Jobs that have not ended."""
+    def count_unfinished(self) -> int:
         return int(
-            self._do(
+            self._retry(
                 lambda connection: connection.execute(
                     "SELECT count(*) FROM belay_jobs WHERE state IN ('ready', 'running', 'awaiting', 'held', 'paused')"
                 ).fetchone()
             )[0]
         )
 
-    def cut_connections(self, share: float, chance: Callable[[], float]) -> int:
-        """End a share of all other backends; how many."""
+    def cut_connections(self, share: float, rng: Callable[[], float]) -> int:
+        """Terminate a random share of the database's other connections, and return their number."""
 
         def work(connection: psycopg.Connection[Any]) -> int:
             rows = connection.execute(
                 "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
             ).fetchall()
-            chosen = [pid for (pid,) in rows if chance() < share]
+            chosen = [pid for (pid,) in rows if rng() < share]
             connection.execute("SELECT pg_terminate_backend(pid) FROM unnest(%s::int[]) AS pid", (chosen,))
             return len(chosen)
 
-        return self._do(work)
+        return self._retry(work)
 
-    def load(self) -> Found:
-        """Everything that is there."""
-        return self._do(_load)
+    def load(self) -> Snapshot:
+        return self._retry(_load)
 
     def version(self) -> str:
-        """The server's."""
-        return str(self._do(lambda connection: connection.execute("SHOW server_version").fetchone())[0])
+        return str(self._retry(lambda connection: connection.execute("SHOW server_version").fetchone())[0])
 
     def close(self) -> None:
-        """Hang up."""
         if self._connection is not None:
             self._connection.close()
 
-    def _do(self, work: Callable[[psycopg.Connection[Any]], T], *, for_s: float = 120.0) -> T:
-        """Do it, once the server answers."""
-        deadline = time.monotonic() + for_s
+    def _retry(self, work: Callable[[psycopg.Connection[Any]], T], *, timeout_s: float = 120.0) -> T:
+        """Call ``work`` with a connection, reconnecting and retrying on operational errors."""
+        deadline = time.monotonic() + timeout_s
         while True:
             try:
                 if self._connection is None or self._connection.closed:
@@ -210,7 +206,7 @@ def _values(job: NewJob) -> dict[str, Any]:
     }
 
 
-def _load(connection: psycopg.Connection[Any]) -> Found:
+def _load(connection: psycopg.Connection[Any]) -> Snapshot:
     columns = (
         "id, kind, state, attempt, max_attempts, result, errors, workflow_id, wf_name, wf_deps, parent_id,"
         " unique_key, cron_slot::text, spent_usd_micros, budget_usd_micros"
@@ -224,11 +220,13 @@ def _load(connection: psycopg.Connection[Any]) -> Found:
     ledger = connection.execute("SELECT job_id, kind, expected FROM soak_ledger").fetchall()
     leases = connection.execute("SELECT job_id, was, now FROM soak_leases").fetchall()
     releases = connection.execute("SELECT job_id, dep, state FROM soak_releases").fetchall()
-    return Found(
+    return Snapshot(
         jobs={row[0]: Job(**dict(zip(names, row, strict=True))) for row in jobs},
         steps=[Step(*row) for row in steps],
         effects=[Effect(*row) for row in effects],
-        ledger=[Entry(*row) for row in ledger],
-        leases=[f"job {job_id} went from {was} to {now} while it ran" for job_id, was, now in leases],
-        releases=[f"job {job_id} was let go while {dep!r} was {state}" for job_id, dep, state in releases],
+        ledger=[LedgerEntry(*row) for row in ledger],
+        leases=[
+            f"the lease of running job {job_id} changed from {old} to {new}" for job_id, old, new in leases
+        ],
+        releases=[f"job {job_id} became ready while {dep!r} was {state}" for job_id, dep, state in releases],
     )

@@ -1,4 +1,4 @@
-"""What the checks look at: the rows of the wire tables, and what the soak's own code noted beside them."""
+"""The data that the checks examine: rows of the contract's tables and the soak test's own records."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ TERMINAL: Final = frozenset({"succeeded", "failed", "cancelled"})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewJob:
-    """A row to insert (§5.1), and what is to come of it.
+    """A job to insert (§5.1).
 
     Attributes:
-        expected: For the ledger.
+        expected: The expected result, which is stored in the ledger.
     """
 
     kind: str
@@ -30,7 +30,7 @@ class NewJob:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """Of a row of ``belay_jobs`` what the checks need."""
+    """The columns of ``belay_jobs`` that the checks use."""
 
     id: int
     kind: str
@@ -51,7 +51,7 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Of a row of ``belay_steps``."""
+    """The columns of ``belay_steps`` that the checks use."""
 
     job_id: int
     name: str
@@ -60,10 +60,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """The body of a step, or a job, was begun; in the order in which it was noted.
-
-    ``lease`` is whose run it was then, where that is known.
-    """
+    """A record that a step or job started executing. ``lease`` is the lease holder at that time, if known."""
 
     job_id: int
     step: str
@@ -72,8 +69,8 @@ class Effect:
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
-    """A job that the driver put in, and what it must end as."""
+class LedgerEntry:
+    """A job that the driver inserted, with its expected result."""
 
     job_id: int
     kind: str
@@ -81,19 +78,20 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Found:
-    """Everything, read once nothing moves any more.
+class Snapshot:
+    """The stored data at the end of a run.
 
     Attributes:
-        leases: Jobs that changed hands while they ran, as text.
-        releases: Members of workflows that were let go before a dependency had succeeded, as text.
-        kills: Processes that were killed meanwhile.
+        effects: The executions, in the order in which they were recorded.
+        leases: A message for each running job whose lease holder changed.
+        releases: A message for each workflow member that became ready before a dependency succeeded.
+        kills: The number of kills during the run.
     """
 
     jobs: dict[int, Job]
     steps: list[Step]
     effects: list[Effect]
-    ledger: list[Entry]
+    ledger: list[LedgerEntry]
     leases: list[str]
     releases: list[str]
     kills: int = 0

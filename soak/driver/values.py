@@ -1,4 +1,4 @@
-"""Results as the contract stores them (§2): JSON, or Erlang's external term format behind the byte 131."""
+"""Decode stored results (§2), which are JSON or, if the first byte is 131, Erlang's external term format."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ _ATOMS: Final = {b"nil": None, b"true": True, b"false": False}
 
 
 def read_value(data: bytes | None) -> Any:
-    """The value of an envelope; ``None`` where there is none."""
+    """Decode a stored value, or return ``None`` if the column is NULL."""
     if data is None:
         return None
     if data[:1] != bytes([ETF]):
         return json.loads(data)
     value, rest = _term(data[1:])
     if rest:
-        raise ValueError(f"{len(rest)} bytes behind the term")
+        raise ValueError(f"Unexpected data of length {len(rest)} after the Erlang term.")
     return value
 
 
 def _term(data: bytes) -> tuple[Any, bytes]:
-    """One term and what follows it: those that the soak's results are made of."""
+    """Decode one term and return it with the remaining bytes. Supports only the types in soak results."""
     tag, data = data[0], data[1:]
     if tag == 97:  # small integer
         return data[0], data[1:]
@@ -46,19 +46,19 @@ def _term(data: bytes) -> tuple[Any, bytes]:
     if tag == 107:  # a list of small integers, written as bytes
         size = int.from_bytes(data[:2])
         return list(data[2 : 2 + size]), data[2 + size :]
-    if tag == 108:  # list, with its tail behind it
+    if tag == 108:  # list, followed by its tail
         items, data = _terms(int.from_bytes(data[:4]), data[4:])
         _, data = _term(data)
         return items, data
     if tag == 116:  # map
         cells, data = _terms(2 * int.from_bytes(data[:4]), data[4:])
         return dict(zip(cells[::2], cells[1::2], strict=True)), data
-    raise ValueError(f"a term of type {tag} is none of the soak's")
+    raise ValueError(f"Unsupported Erlang term type {tag}.")
 
 
 def _terms(count: int, data: bytes) -> tuple[list[Any], bytes]:
-    found = []
+    values = []
     for _ in range(count):
         value, data = _term(data)
-        found.append(value)
-    return found, data
+        values.append(value)
+    return values, data

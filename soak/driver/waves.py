@@ -1,4 +1,7 @@
-"""The eight kinds of the contract's soak (§10): each wave has one job of each, but for the schedule."""
+"""Generate the contract's soak workload (§10) in waves.
+
+A wave has jobs of every kind except child jobs and scheduled jobs, which the workers create.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +16,10 @@ SIGNAL: Final = "go"
 BUDGET_MICROS: Final = 500_000
 
 
-def wave(number: int, chance: random.Random) -> list[list[NewJob]]:
-    """The jobs of one wave; each list is one statement."""
-    n, k, failures = chance.randrange(1, 100), chance.randrange(1, 6), chance.randrange(3)
-    values = [chance.randrange(1, 1000) for _ in range(chance.randrange(1, 6))]
+def make_wave(number: int, rng: random.Random) -> list[list[NewJob]]:
+    """Return the jobs of one wave, grouped by the transaction that inserts them."""
+    n, k, failures = rng.randrange(1, 100), rng.randrange(1, 6), rng.randrange(3)
+    values = [rng.randrange(1, 1000) for _ in range(rng.randrange(1, 6))]
     return [
         [
             NewJob(
@@ -41,7 +44,7 @@ def wave(number: int, chance: random.Random) -> list[list[NewJob]]:
             )
             for name, deps in (("a", ()), ("b", ("a",)), ("c", ("b",)))
         ],
-        # Four times the same key: one of them is the job.
+        # These four jobs share a unique key, so only one should be inserted.
         [
             NewJob(
                 kind="Soak.Uni", queue="default", max_attempts=15, unique_key=f"soak-uni-{number}", expected=1,
@@ -50,6 +53,6 @@ def wave(number: int, chance: random.Random) -> list[list[NewJob]]:
     ]  # fmt: skip
 
 
-def payload_of(number: int) -> dict[str, int]:
-    """What the awaiting job of a wave is sent."""
+def signal_payload(number: int) -> dict[str, int]:
+    """Return the signal payload for the awaiting job of a wave."""
     return {"wave": number}

@@ -1,4 +1,1 @@
-"""This project's worker for the soak: the eight kinds, and settings from the environment.
-
-Another SDK's worker takes its place by ``SOAK_WORKER``; it gets the same environment.
-"""
+"""The Django app for the soak test's default worker. Set ``SOAK_WORKER`` to use a different worker."""

@@ -1,4 +1,4 @@
-"""``python -m soak.worker``: a belay_worker with the soak's kinds."""
+"""Run ``belay_worker`` with the soak test's jobs and settings."""
 
 import os
 import sys

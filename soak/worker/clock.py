@@ -1,4 +1,4 @@
-"""A clock that is off, as that of a machine without NTP."""
+"""Simulate a host whose clock is not synchronized."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from datetime import UTC, datetime, timedelta
 
 
 class SkewedClock:
-    """The machine's time and ``SOAK_SKEW_S`` seconds."""
+    """A clock that adds ``SOAK_SKEW_S`` seconds to the system time."""
 
     def __init__(self) -> None:
-        self._off = timedelta(seconds=float(os.environ.get("SOAK_SKEW_S", "0")))
+        self._skew = timedelta(seconds=float(os.environ.get("SOAK_SKEW_S", "0")))
 
     def now(self) -> datetime:
-        return datetime.now(UTC) + self._off
+        return datetime.now(UTC) + self._skew

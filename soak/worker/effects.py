@@ -1,4 +1,4 @@
-"""Notes that a body was begun: what the checks count. A note is there before the body does anything."""
+"""Record the start of each step or job execution, so that the checks can count repeats."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from uuid import uuid4
 
 from django.db import OperationalError, close_old_connections, connection
 
-#: A restart of the server is no fault of the step.
-PATIENCE_S = 60.0
-# The note of a commit whose answer was lost is there already.
+#: How long to retry, so that a server restart does not fail the step.
+RETRY_TIMEOUT_S = 60.0
+# The tag prevents a duplicate row if a commit succeeded but its response was lost.
 _INSERT = """
 INSERT INTO soak_effects (job_id, step, attempt, tag)
 SELECT %(job_id)s, %(step)s, %(attempt)s, %(tag)s
@@ -19,8 +19,8 @@ SELECT %(job_id)s, %(step)s, %(attempt)s, %(tag)s
 """
 
 
-def note(job_id: int, step: str, attempt: int) -> None:
-    """A row of ``soak_effects``, or a line of the file that ``SOAK_EFFECTS`` names."""
+def record_effect(job_id: int, step: str, attempt: int) -> None:
+    """Record an execution in the ``SOAK_EFFECTS`` file, if set, or else in the ``soak_effects`` table."""
     if path := os.environ.get("SOAK_EFFECTS"):
         line = json.dumps([job_id, step, attempt]).encode() + b"\n"
         fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
@@ -30,7 +30,7 @@ def note(job_id: int, step: str, attempt: int) -> None:
             os.close(fd)
         return
     tag = uuid4().hex
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + RETRY_TIMEOUT_S
     while True:
         try:
             with connection.cursor() as cursor:

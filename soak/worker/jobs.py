@@ -1,4 +1,4 @@
-"""The eight kinds of the contract's soak (§10)."""
+"""The eight job kinds of the wire contract's soak test (§10)."""
 
 from __future__ import annotations
 
@@ -9,32 +9,32 @@ from typing import Any
 from django_belay import Cost, job
 from django_belay.engine.context.sync_context import JobContext
 
-from .effects import note
+from .effects import record_effect
 
-#: A query on a connection that is half open for ever has no end of its own.
+#: Without a job timeout, a query on a half-open connection could block forever.
 TIMEOUT_S = 20
 
 
-class Wanted(Exception):
-    """The failure that the input asks for."""
+class PlannedFailure(Exception):
+    """A deliberate failure requested by the job's input."""
 
 
 @job(kind="Soak.Step", queue="default", max_attempts=15, backoff=[1.0], timeout=TIMEOUT_S)
 def step(ctx: JobContext, n: int, k: int, f: int) -> int:
     def body(i: int) -> int:
-        note(ctx.id, f"s{i}", ctx.attempt)
+        record_effect(ctx.id, f"s{i}", ctx.attempt)
         time.sleep(random.uniform(0.005, 0.03))
         return n + i
 
     total = ctx.step("s1", body, 1)
     if ctx.attempt <= f:
-        raise Wanted(f"attempt {ctx.attempt} of {f} that fail")
+        raise PlannedFailure(f"Planned failure {ctx.attempt} of {f}.")
     return total + sum(ctx.step(f"s{i}", body, i) for i in range(2, k + 1))
 
 
 @job(kind="Soak.Child", queue="children", max_attempts=15, backoff=[1.0], timeout=TIMEOUT_S)
 def child(ctx: JobContext, v: int) -> int:
-    note(ctx.id, "child", ctx.attempt)
+    record_effect(ctx.id, "child", ctx.attempt)
     return 2 * v
 
 
@@ -45,13 +45,13 @@ def parent(ctx: JobContext, vs: list[int]) -> list[Any]:
 
 @job(kind="Soak.FlowStep", queue="flow", max_attempts=15, backoff=[1.0], timeout=TIMEOUT_S)
 def flow_step(ctx: JobContext) -> None:
-    note(ctx.id, str(ctx.job.wf_name), ctx.attempt)
+    record_effect(ctx.id, str(ctx.job.wf_name), ctx.attempt)
 
 
 @job(kind="Soak.Awaiter", queue="default", max_attempts=50, backoff=[1.0], timeout=TIMEOUT_S)
 def awaiter(ctx: JobContext) -> dict[str, Any]:
     def body() -> int:
-        note(ctx.id, "pre", ctx.attempt)
+        record_effect(ctx.id, "pre", ctx.attempt)
         return 1
 
     pre = ctx.step("pre", body)
@@ -61,14 +61,14 @@ def awaiter(ctx: JobContext) -> dict[str, Any]:
 @job(kind="Soak.Budget", queue="default", max_attempts=3, backoff=[1.0], timeout=TIMEOUT_S)
 def budget(ctx: JobContext) -> None:
     for number in range(1, 6):
-        ctx.step(f"b{number}", note, ctx.id, f"b{number}", ctx.attempt, cost=Cost(usd="0.20"))
+        ctx.step(f"b{number}", record_effect, ctx.id, f"b{number}", ctx.attempt, cost=Cost(usd="0.20"))
 
 
 @job(kind="Soak.Uni", queue="default", max_attempts=15, backoff=[1.0], timeout=TIMEOUT_S)
 def uni(ctx: JobContext) -> None:
-    note(ctx.id, "uni", ctx.attempt)
+    record_effect(ctx.id, "uni", ctx.attempt)
 
 
 @job(kind="Soak.Cron", queue="default", max_attempts=5, backoff=[1.0], timeout=TIMEOUT_S)
 def cron(ctx: JobContext) -> None:
-    note(ctx.id, "cron", ctx.attempt)
+    record_effect(ctx.id, "cron", ctx.attempt)

@@ -1,7 +1,6 @@
-"""Django settings of the soak's workers.
+"""Django settings for the soak test's workers.
 
-``DATABASE_URL`` names the database; without it ``SOAK_JOURNAL`` names a journal's directory. ``SOAK_SKEW_S`` sets
-the worker's clock off.
+They use the PostgreSQL database in ``DATABASE_URL`` if that is set, or else the journal in ``SOAK_JOURNAL``.
 """
 
 import os
@@ -21,21 +20,21 @@ BELAY: dict[str, Any] = {
     "SYNC_INTERVAL": 1,
     "CRON_INTERVAL": 5,
     "SHUTDOWN_GRACE": 5,
-    # The checks want to see every job.
+    # Disable pruning, because the checks need every job.
     "RETENTION": {"succeeded": None, "failed": None, "cancelled": None},
     "CLOCK": "soak.worker.clock.SkewedClock",
 }
 if url := os.environ.get("DATABASE_URL"):
-    found = conninfo_to_dict(url)
-    named = {key.upper(): str(found.pop(key, "")) for key in ("host", "port", "user", "password")}
+    parameters = conninfo_to_dict(url)
+    credentials = {key.upper(): str(parameters.pop(key, "")) for key in ("host", "port", "user", "password")}
     DATABASES: dict[str, dict[str, Any]] = {
         "default": {
             "ENGINE": "django.db.backends.postgresql",
-            "NAME": found.pop("dbname", "postgres"),
-            "OPTIONS": {"connect_timeout": 5, **found},
+            "NAME": parameters.pop("dbname", "postgres"),
+            "OPTIONS": {"connect_timeout": 5, **parameters},
             "CONN_MAX_AGE": None,
             "CONN_HEALTH_CHECKS": True,
-            **named,
+            **credentials,
         }
     }
 else:

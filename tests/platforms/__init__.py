@@ -1,4 +1,4 @@
-"""What stands around a worker in production: poolers, failovers, other versions, servers in need.
+"""Tests with connection poolers, failover, server limits and older PostgreSQL versions.
 
-Not in pytest's default run: needs Debian's pgbouncer and postgresql-15 beside the embedded servers.
+They are not part of the default run. Some need Debian's pgbouncer and postgresql-15 packages.
 """

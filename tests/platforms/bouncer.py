@@ -1,4 +1,4 @@
-"""A PgBouncer in transaction mode before a server."""
+"""Run PgBouncer in transaction mode in front of a test server."""
 
 from __future__ import annotations
 
@@ -13,27 +13,26 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from django_belay.testing.embedded import Account, Cluster
 from tests.integration.workers import eventually
 
-#: Fewer than the clients have connections, so that transactions change places.
+#: Fewer than the number of client connections, so that clients must share server connections.
 SERVER_CONNECTIONS: Final = 4
 
 
-def find_program() -> str:
-    """Debian's package puts it where only root looks."""
-    return shutil.which("pgbouncer") or "/usr/sbin/pgbouncer"
+def find_program() -> str | None:
+    """Return the path of PgBouncer. Debian installs it in a directory that is only on root's PATH."""
+    return shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")
 
 
-def keeps_track_of_statements() -> bool:
-    """Whether prepared statements work through it: from 1.21 on."""
-    said = subprocess.run([find_program(), "--version"], capture_output=True, text=True, check=True).stdout
-    major, minor = said.split()[1].split(".")[:2]
+def supports_prepared_statements(program: str) -> bool:
+    output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
+    major, minor = output.split()[1].split(".")[:2]
     return (int(major), int(minor)) >= (1, 21)
 
 
 class Bouncer:
-    """Runs until it is closed."""
+    """A PgBouncer process."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        program = find_program()
+    def __init__(self, program: str, cluster: Cluster) -> None:
+        self._program = program
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.port: int = free.getsockname()[1]
         self._file = cluster.base / "pgbouncer.ini"
@@ -43,12 +42,12 @@ class Bouncer:
             [program, str(self._file)],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            **_as(cluster.account),
+            **_user_arguments(cluster.account),
         )
-        eventually(self._answers, what=self._log)
+        eventually(self._is_listening, what=self._log)
 
     def point_at(self, cluster: Cluster) -> None:
-        """Write which server stands behind it."""
+        """Write a configuration that forwards to ``cluster``. A running PgBouncer then needs a RELOAD."""
         server = conninfo_to_dict(cluster.dsn)
         self._file.write_text(f"""\
 [databases]
@@ -62,17 +61,17 @@ auth_type = any
 admin_users = postgres
 default_pool_size = {SERVER_CONNECTIONS}
 max_client_conn = 200
-{"max_prepared_statements = 200" if keeps_track_of_statements() else ""}
+{"max_prepared_statements = 200" if supports_prepared_statements(self._program) else ""}
 server_login_retry = 1
 logfile = {self._log}
 """)
         self._file.chmod(0o644)
 
-    def dsn(self, of: str) -> str:
-        """The way to a database through it."""
-        return make_conninfo(of, host="127.0.0.1", port=str(self.port))
+    def dsn(self, direct_dsn: str) -> str:
+        """Return a connection string for the same database through PgBouncer."""
+        return make_conninfo(direct_dsn, host="127.0.0.1", port=str(self.port))
 
-    def _answers(self) -> bool:
+    def _is_listening(self) -> bool:
         try:
             socket.create_connection(("127.0.0.1", self.port)).close()
         except OSError:
@@ -80,17 +79,17 @@ logfile = {self._log}
         return True
 
     def command(self, text: str) -> None:
-        """Of its console: RELOAD, PAUSE, RESUME, KILL."""
+        """Run an admin console command, such as RELOAD."""
         dsn = make_conninfo(host="127.0.0.1", port=str(self.port), dbname="pgbouncer", user="postgres")
         with psycopg.connect(dsn, autocommit=True) as connection:
             connection.execute(text.encode())
 
     def close(self) -> None:
-        """At once: newer ones wait for their clients on SIGTERM."""
+        """Kill PgBouncer. After SIGTERM, newer versions would wait for their clients."""
         self.process.kill()
         self.process.wait()
 
 
-def _as(account: Account) -> dict[str, object]:
-    """It refuses to run as root, too."""
+def _user_arguments(account: Account) -> dict[str, object]:
+    """Return the ``Popen`` arguments to run as ``account``, because PgBouncer cannot run as root."""
     return {"user": account.uid, "group": account.gid, "extra_groups": []} if account.is_other_user else {}

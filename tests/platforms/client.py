@@ -1,4 +1,4 @@
-"""``python -m tests.platforms.client``: threads that enqueue, signal and wait for results, as web processes do."""
+"""A script that enqueues jobs, signals them and waits for results from several threads, like a web server."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ THREADS = 8
 ROUNDS = 4
 
 
-def ask(number: int) -> int:
-    """Some jobs, one after the other; how many gave what they should."""
+def run_jobs(number: int) -> int:
+    """Run several rounds of jobs and return the number of correct results."""
     from django.db import connection, transaction
 
     from soak.worker.jobs import awaiter, step
 
-    right = 0
+    correct = 0
     try:
         for round_ in range(ROUNDS):
             with transaction.atomic():
                 first = step.enqueue(n=number, k=2, f=0)
                 second = awaiter.enqueue()
             second.signal("go", {"wave": round_})
-            right += first.result(timeout=60) == 2 * number + 3
-            right += second.result(timeout=60) == {"wave": round_, "pre": 1}
+            correct += first.result(timeout=60) == 2 * number + 3
+            correct += second.result(timeout=60) == {"wave": round_, "pre": 1}
     finally:
         connection.close()
-    return right
+    return correct
 
 
 if __name__ == "__main__":
     django.setup()
     with ThreadPoolExecutor(THREADS) as pool:
-        right = sum(pool.map(ask, range(THREADS)))
-    print(f"{right} of {2 * THREADS * ROUNDS}")
+        correct = sum(pool.map(run_jobs, range(THREADS)))
+    print(f"{correct} of {2 * THREADS * ROUNDS}")

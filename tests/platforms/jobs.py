@@ -1,4 +1,4 @@
-"""A job that a server in a hurry does not like."""
+"""A job that triggers the server's ``idle_in_transaction_session_timeout``."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import time
 from django.db import connection
 
 from django_belay import job
-from soak.worker.effects import note
+from soak.worker.effects import record_effect
 
 
 @job(kind="Platforms.Idles", queue="default", backoff=[0.1])
 def idles(ctx, seconds: float) -> int:
-    """Leaves a transaction idle on its first attempt."""
+    """Leave a transaction idle during the first attempt."""
 
     def body() -> int:
-        note(ctx.id, "inside", ctx.attempt)
+        record_effect(ctx.id, "inside", ctx.attempt)
         if ctx.attempt == 1:
             time.sleep(seconds)
         with connection.cursor() as cursor:

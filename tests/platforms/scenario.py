@@ -1,4 +1,4 @@
-"""A database, workers on it, and jobs of all kinds that have to come through whatever befalls it."""
+"""Run the soak test's jobs and checks with real workers on a test database."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ import psycopg
 from psycopg.conninfo import make_conninfo
 
 from soak.driver import checks
-from soak.driver.postgres import PostgresDoor
+from soak.driver.postgres import PostgresDriver
 from soak.driver.rows import NewJob
-from soak.driver.waves import CRON_NAME, SIGNAL, payload_of, wave
-from tests.integration.workers import ROOT, Worker, eventually
+from soak.driver.waves import CRON_NAME, SIGNAL, make_wave, signal_payload
+from tests.integration.workers import Worker, eventually
+from tests.prerequisites import ROOT
 
 SETTINGS: Final = "tests.platforms.settings"
-CHILDREN_AT_ONCE: Final = 2
-#: A lease outlasts every fault here: no job has a reason to run again.
+CHILD_CONCURRENCY: Final = 2
+#: The lease outlasts every fault in these tests, so no step should run twice.
 OPTIONS: Final[Mapping[str, Any]] = {
     "QUEUES": {
         "default": 20,
-        "children": {"limit": 20, "global_limit": CHILDREN_AT_ONCE},
+        "children": {"limit": 20, "global_limit": CHILD_CONCURRENCY},
         "flow": 10,
     },
     "LEASE_TTL": 30,
@@ -35,27 +36,27 @@ OPTIONS: Final[Mapping[str, Any]] = {
 }
 
 
-class Scene:
-    """Waves of the soak's eight kinds on one database, and the soak's checks at the end.
+class Scenario:
+    """A database with workers that run waves of soak jobs.
 
     Args:
-        dsn: Names the database itself, past every pooler.
-        path: For the workers' logs.
+        dsn: A connection string that bypasses any pooler.
+        path: The directory for worker logs.
     """
 
     def __init__(self, dsn: str, path: Path) -> None:
         self.dsn = dsn
         self._path = path
-        self._door = PostgresDoor(dsn)
-        self._chance = random.Random(7)
+        self._driver = PostgresDriver(dsn)
+        self._rng = random.Random(7)
         self._waves = 0
         self._awaiting: dict[int, int] = {}
         self.workers: list[Worker] = []
 
     def prepare(self) -> None:
-        """Make the tables, and a schedule with a slot that was missed."""
+        """Create the tables and a schedule with a missed slot, so that the schedule fires immediately."""
         self.run("django", "belay_migrate")
-        self._door.prepare()
+        self._driver.prepare()
         with self.connect() as connection:
             connection.execute("UPDATE belay_crons SET updated_at = now() - interval '2 hours'")
             connection.execute(
@@ -64,26 +65,29 @@ class Scene:
             )
 
     def run(self, module: str, *arguments: str, through: str | None = None) -> str:
-        """What a module says that works on the database, and ends well."""
+        """Run a Python module against the database, assert that it succeeds, and return its output."""
         environment = {
             **os.environ,
             "DATABASE_URL": through or self.dsn,
             "DJANGO_SETTINGS_MODULE": SETTINGS,
         }
         command = [sys.executable, "-m", module, *arguments]
-        done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        result = subprocess.run(
+            command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False
+        )
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def connect(self) -> psycopg.Connection[Any]:
-        """A connection past every pooler, in autocommit."""
+        """Open a direct connection in autocommit mode."""
         return psycopg.connect(self.dsn, autocommit=True)
 
     def start_worker(self, through: str | None = None, *, options: Mapping[str, Any] | None = None) -> Worker:
-        """A worker that reaches the database ``through`` a connection string, and works already.
+        """Start a worker and wait until it is ready.
 
         Args:
-            options: Of the storage.
+            through: A connection string to use instead of the direct connection.
+            options: The storage options.
         """
         belay = {**OPTIONS, "STORAGE": {"OPTIONS": dict(options or {})}}
         environment = {
@@ -96,38 +100,38 @@ class Scene:
         worker.await_log("is ready")
         return worker
 
-    def put_in(self, waves: int = 1) -> None:
-        """Jobs that run steps, have children, wait for signals, follow each other, are unique, spend budgets."""
+    def insert_waves(self, waves: int = 1) -> None:
+        """Insert jobs that use steps, child jobs, signals, workflows, unique keys and budgets."""
         for _ in range(waves):
             self._waves += 1
-            for jobs in wave(self._waves, self._chance):
-                for job, job_id in zip(jobs, self._door.insert(jobs), strict=False):
+            for jobs in make_wave(self._waves, self._rng):
+                for job, job_id in zip(jobs, self._driver.insert(jobs), strict=False):
                     if job.kind == "Soak.Awaiter":
                         self._awaiting[job_id] = self._waves
 
     def enqueue(self, kind: str, **input_: Any) -> int:
-        """One more job, that has to succeed."""
+        """Insert an additional job that is expected to succeed."""
         job = NewJob(kind=kind, queue="default", max_attempts=5, input=input_, expected=None)
-        return self._door.insert([job])[0]
+        return self._driver.insert([job])[0]
 
-    def has_ended(self, count: int = 1) -> bool:
-        """Whether so many jobs have."""
+    def has_finished(self, count: int = 1) -> bool:
+        """Return whether at least ``count`` jobs have finished."""
         with self.connect() as connection:
             row = connection.execute(
                 "SELECT count(*) FROM belay_jobs WHERE finished_at IS NOT NULL"
             ).fetchone()
         return row is not None and row[0] >= count
 
-    def assert_all_is_well(self, *, timeout_s: float = 60.0) -> None:
-        """Everything ends, by the workers that were there all the time, with nothing lost or done twice."""
+    def assert_completes(self, *, timeout_s: float = 60.0) -> None:
+        """Assert that all jobs finish correctly, no step runs twice and no worker process restarts."""
         for job_id, number in self._awaiting.items():
-            self._door.signal(job_id, SIGNAL, payload_of(number))
+            self._driver.signal(job_id, SIGNAL, signal_payload(number))
         eventually(self._has_fired, what="the missed slot")
-        self._door.stop_schedule()
-        eventually(self._is_quiet, timeout_s=timeout_s, what=self._describe)
-        found = self._door.load()
-        assert list(checks.told(checks.judge(found))) == []
-        assert not checks.ran_again(found)
+        self._driver.stop_schedule()
+        eventually(self._is_drained, timeout_s=timeout_s, what=self._describe)
+        snapshot = self._driver.load()
+        assert list(checks.describe_violations(checks.run_checks(snapshot))) == []
+        assert not checks.count_repeats(snapshot)
         for worker in self.workers:
             assert worker.process.poll() is None, worker.log
             assert worker.log.count("is ready") == 1, worker.log
@@ -139,15 +143,15 @@ class Scene:
                 is not None
             )
 
-    def _is_quiet(self) -> bool:
-        """Whether nothing is open; looks at the limit of all workers on the way."""
+    def _is_drained(self) -> bool:
+        """Return whether all jobs have finished. Also assert that global concurrency is within its limit."""
         with self.connect() as connection:
             row = connection.execute(
                 "SELECT count(*) FROM belay_jobs WHERE queue = 'children' AND state = 'running'"
             ).fetchone()
         assert row is not None
-        assert row[0] <= CHILDREN_AT_ONCE
-        return self._door.count_open() == 0
+        assert row[0] <= CHILD_CONCURRENCY
+        return self._driver.count_unfinished() == 0
 
     def _describe(self) -> str:
         with self.connect() as connection:
@@ -157,20 +161,19 @@ class Scene:
         return "\n".join([*map(str, rows), *(worker.log[-3000:] for worker in self.workers)])
 
     def close(self) -> None:
-        """End what runs."""
         for worker in self.workers:
             worker.end()
-        self._door.close()
+        self._driver.close()
 
 
 @contextmanager
-def scene_on(dsn: str, path: Path, name: str) -> Iterator[Scene]:
-    """A scene on a fresh database of a server."""
+def create_scenario(dsn: str, path: Path, name: str) -> Iterator[Scenario]:
+    """Create a database on the server and yield a scenario that uses it."""
     with psycopg.connect(dsn, autocommit=True) as connection:
         connection.execute(f'CREATE DATABASE "{name}"'.encode())
-    scene = Scene(make_conninfo(dsn, dbname=name), path)
+    scenario = Scenario(make_conninfo(dsn, dbname=name), path)
     try:
-        scene.prepare()
-        yield scene
+        scenario.prepare()
+        yield scenario
     finally:
-        scene.close()
+        scenario.close()

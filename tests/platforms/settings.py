@@ -1,4 +1,4 @@
-"""The soak's worker with a log that tells of recoveries; what a test wants otherwise comes from the environment."""
+"""The soak worker's settings, with INFO logging and per-test overrides from the environment."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""A primary that is lost, and one that is a primary no more (field lessons 1 to 9)."""
+"""Workers recover when the primary server crashes or becomes read-only."""
 
 from __future__ import annotations
 
@@ -14,58 +14,65 @@ from psycopg.conninfo import make_conninfo
 from django_belay.testing.embedded import Cluster, start_cluster
 from tests.integration.workers import eventually
 from tests.platforms.bouncer import Bouncer
-from tests.platforms.scenario import Scene, scene_on
+from tests.platforms.scenario import Scenario, create_scenario
 
 
 @pytest.fixture
 def pair() -> Iterator[tuple[Cluster, Cluster]]:
-    """A primary whose commits wait for its standby."""
+    """Start a primary and a synchronous standby."""
     primary = start_cluster()
     standby = start_cluster(copy_of=primary.dsn)
     with psycopg.connect(primary.dsn, autocommit=True) as connection:
         connection.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
         connection.execute("SELECT pg_reload_conf()")
+        query = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
+        eventually(lambda: connection.execute(query).fetchone(), what="synchronous replication")
     yield primary, standby
     standby.stop()
     primary.stop()
 
 
-def test_a_promoted_standby_takes_over(pair: tuple[Cluster, Cluster], tmp_path: Path) -> None:
-    """One worker is told both addresses, another goes through a pooler that is pointed at the new primary."""
+def test_workers_switch_to_promoted_standby(
+    pgbouncer_path: str, pair: tuple[Cluster, Cluster], tmp_path: Path
+) -> None:
+    """One worker has both hosts in its connection string. The other uses a pooler that is reconfigured."""
     primary, standby = pair
     both = make_conninfo(
         primary.dsn, host=f"{primary.base},{standby.base}", target_session_attrs="read-write"
     )
-    bouncer = Bouncer(primary)
+    bouncer = Bouncer(pgbouncer_path, primary)
     try:
-        with scene_on(both, tmp_path, "scene") as scene:
-            workers = [scene.start_worker(), scene.start_worker(bouncer.dsn(primary.dsn + " dbname=scene"))]
-            scene.put_in(3)
-            eventually(scene.has_ended)
+        with create_scenario(both, tmp_path, "scenario") as scenario:
+            workers = [
+                scenario.start_worker(),
+                scenario.start_worker(bouncer.dsn(primary.dsn + " dbname=scenario")),
+            ]
+            scenario.insert_waves(3)
+            eventually(scenario.has_finished)
             crash(primary)
-            # Behind the pooler a claim may just wait there, and its worker has nothing to say yet.
-            workers[0].await_log("no claims until the storage answers")
+            # Only the direct worker is certain to log the outage. PgBouncer may queue the other's claim.
+            workers[0].await_log("Storage is unavailable; paused claiming jobs")
             standby.promote()
             bouncer.point_at(standby)
             bouncer.command("RELOAD")
-            scene.put_in(3)
-            scene.assert_all_is_well()
+            scenario.insert_waves(3)
+            scenario.assert_completes()
     finally:
         bouncer.close()
 
 
 def crash(cluster: Cluster) -> None:
-    """No farewell, no checkpoint."""
+    """Stop the server immediately, without a checkpoint."""
     pid = cluster.find_pid()
     assert pid is not None
     os.kill(pid, signal.SIGQUIT)
-    eventually(lambda: cluster.find_pid() is None, what="the end of the primary")
+    eventually(lambda: cluster.find_pid() is None, what="the primary to exit")
 
 
-def test_connections_that_stay_read_only_are_given_up(scene: Scene) -> None:
-    """As after a failover that leaves them open, or when a provider lifts the ban that a full disk had brought."""
-    worker = scene.start_worker()
-    with scene.connect() as connection:
+def test_read_only_connections_are_replaced(scenario: Scenario) -> None:
+    """Connections can stay read-only after a failover or after a provider lifts a full-disk restriction."""
+    worker = scenario.start_worker()
+    with scenario.connect() as connection:
         name = connection.info.dbname
         connection.execute(f'ALTER DATABASE "{name}" SET default_transaction_read_only = on'.encode())
         connection.execute(
@@ -74,5 +81,5 @@ def test_connections_that_stay_read_only_are_given_up(scene: Scene) -> None:
         )
         worker.await_log("read-only transaction")
         connection.execute(f'ALTER DATABASE "{name}" RESET default_transaction_read_only'.encode())
-    scene.put_in(2)
-    scene.assert_all_is_well()
+    scenario.insert_waves(2)
+    scenario.assert_completes()

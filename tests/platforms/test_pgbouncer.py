@@ -1,41 +1,53 @@
-"""Workers and clients behind PgBouncer in transaction mode (field lessons 13 and 14)."""
+"""Workers and clients behind PgBouncer in transaction mode."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.platforms.bouncer import Bouncer, keeps_track_of_statements
-from tests.platforms.scenario import Scene
+from tests.integration.workers import eventually
+from tests.platforms.bouncer import Bouncer, supports_prepared_statements
+from tests.platforms.scenario import Scenario
+
+NOT_PREPARED = "Prepared statements are disabled because a connection pooler was detected."
+NOT_LISTENING = "The connection goes through a pooler, which may not deliver notifications."
 
 
-def test_without_a_word_about_it_in_the_settings(scene: Scene, bouncer: Bouncer) -> None:
-    through = bouncer.dsn(scene.dsn)
-    assert "up to date" in scene.run("django", "belay_migrate", through=through)
-    workers = [scene.start_worker(through) for _ in range(2)]
-    scene.put_in(3)
-    assert scene.run("tests.platforms.client", through=through) == "64 of 64\n"
-    scene.assert_all_is_well()
+def test_pooler_is_detected_with_default_settings(scenario: Scenario, bouncer: Bouncer) -> None:
+    through = bouncer.dsn(scenario.dsn)
+    assert "up to date" in scenario.run("django", "belay_migrate", through=through)
+    workers = [scenario.start_worker(through) for _ in range(2)]
+    scenario.insert_waves(3)
+    assert scenario.run("tests.platforms.client", through=through) == "64 of 64\n"
+    scenario.assert_completes()
     for worker in workers:
-        assert "statements are not prepared" in worker.log
-        assert worker.log.count("a pooler answers in PostgreSQL's place") == 1
+        assert NOT_PREPARED in worker.log
+        assert worker.log.count(NOT_LISTENING) == 1
 
 
-def test_listening_past_it(scene: Scene, bouncer: Bouncer) -> None:
-    options = {"listen_dsn": scene.dsn, "prepare": False}
-    worker = scene.start_worker(bouncer.dsn(scene.dsn), options=options)
-    scene.put_in(2)
-    with scene.connect() as connection:
-        found = connection.execute(
-            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'belay listen'"
+def test_listen_dsn_bypasses_pooler(scenario: Scenario, bouncer: Bouncer) -> None:
+    options = {"listen_dsn": scenario.dsn, "prepare": False}
+    worker = scenario.start_worker(bouncer.dsn(scenario.dsn), options=options)
+    scenario.insert_waves(2)
+    with scenario.connect() as connection:
+        query = (
+            "SELECT count(*) FROM pg_stat_activity"
+            " WHERE application_name = 'belay listen' AND datname = current_database()"
         )
-        assert found.fetchone() == (1,)
-    scene.assert_all_is_well()
-    assert "a pooler answers" not in worker.log
+        eventually(lambda: connection.execute(query).fetchone() == (1,), what="one LISTEN connection")
+    scenario.assert_completes()
+    assert NOT_LISTENING not in worker.log
 
 
-@pytest.mark.skipif(not keeps_track_of_statements(), reason="this PgBouncer is older than 1.21")
-def test_prepared_statements_that_it_keeps_track_of(scene: Scene, bouncer: Bouncer) -> None:
-    for _ in range(2):
-        scene.start_worker(bouncer.dsn(scene.dsn), options={"prepare": "always"})
-    scene.put_in(3)
-    scene.assert_all_is_well()
+def test_prepared_statements_work_through_pooler(
+    pgbouncer_path: str, scenario: Scenario, bouncer: Bouncer
+) -> None:
+    if not supports_prepared_statements(pgbouncer_path):
+        # Skip even under --require-tools: CI uses Debian's older version if it cannot build PgBouncer.
+        pytest.skip("Prepared statements need PgBouncer 1.21 or later.")
+    workers = [
+        scenario.start_worker(bouncer.dsn(scenario.dsn), options={"prepare": "always"}) for _ in range(2)
+    ]
+    scenario.insert_waves(3)
+    scenario.assert_completes()
+    for worker in workers:
+        assert NOT_PREPARED not in worker.log

@@ -1,4 +1,4 @@
-"""Servers that end what takes long, and such that have no room (field lessons 2 and 7)."""
+"""Workers recover from server-side timeouts and a full disk."""
 
 from __future__ import annotations
 
@@ -9,26 +9,29 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from django_belay.testing.embedded import Cluster
-from tests.platforms.scenario import Scene
+from tests.platforms.scenario import Scenario
 
 DISK_MB = 24
 
 
-def test_a_server_with_little_patience(scene: Scene) -> None:
-    """It ends statements that wait for a lock, sessions that idle, and transactions that do."""
-    with scene.connect() as connection:
+def test_worker_survives_server_timeouts(scenario: Scenario) -> None:
+    with scenario.connect() as connection:
         for name in ("statement_timeout", "idle_session_timeout", "idle_in_transaction_session_timeout"):
             connection.execute(f"ALTER DATABASE \"{connection.info.dbname}\" SET {name} = '400ms'".encode())
-        worker = scene.start_worker()
-        scene.enqueue("Platforms.Idles", seconds=1.0)
-        scene.put_in(2)
+        worker = scenario.start_worker()
+        scenario.enqueue("Platforms.Idles", seconds=1.0)
+        scenario.insert_waves(2)
         with connection.transaction():
             connection.execute("LOCK TABLE belay_jobs IN ACCESS EXCLUSIVE MODE")
             worker.await_log("canceling statement due to statement timeout")
-    scene.put_in(2)
-    scene.assert_all_is_well()
+    # Keep the timeouts for the worker, but not for the test's own queries, which a busy machine can delay.
+    timeouts_off = "-c statement_timeout=0 -c idle_session_timeout=0"
+    scenario.dsn = make_conninfo(scenario.dsn, options=timeouts_off)
+    scenario.insert_waves(2)
+    scenario.assert_completes()
 
 
 @pytest.fixture
@@ -39,26 +42,26 @@ def small_disk(cluster: Cluster) -> Iterator[Path]:
     command = ["mount", "-t", "tmpfs", "-o", options, "belay-small", str(path)]
     if subprocess.run(command, capture_output=True, check=False).returncode:
         path.rmdir()
-        pytest.skip("this machine lets nobody mount a small disk")
+        pytest.skip("Mounting a tmpfs is not permitted.")
     yield path
     subprocess.run(["umount", "--lazy", str(path)], check=True)
 
 
-def test_a_full_disk(scene: Scene, small_disk: Path) -> None:
-    with scene.connect() as connection:
+def test_worker_survives_full_disk(scenario: Scenario, small_disk: Path) -> None:
+    with scenario.connect() as connection:
         connection.execute(f"CREATE TABLESPACE small LOCATION '{small_disk}'".encode())
         connection.execute(
             f'ALTER DATABASE "{connection.info.dbname}" SET default_tablespace = small'.encode()
         )
         for table in ("belay_jobs", "belay_steps"):
             connection.execute(f"ALTER TABLE {table} SET TABLESPACE small".encode())
-    scene.put_in(6)
+    scenario.insert_waves(6)
     fill(small_disk / "filler")
-    worker = scene.start_worker()
+    worker = scenario.start_worker()
     worker.await_log("No space left on device")
     (small_disk / "filler").unlink()
-    scene.put_in(2)
-    scene.assert_all_is_well()
+    scenario.insert_waves(2)
+    scenario.assert_completes()
 
 
 def fill(path: Path) -> None:

@@ -1,4 +1,4 @@
-"""A transaction that stays open keeps vacuum from removing what has ended (field lesson 44)."""
+"""Claims remain usable while a long transaction prevents vacuum from removing dead rows."""
 
 from __future__ import annotations
 
@@ -8,45 +8,45 @@ from typing import Any
 import psycopg
 
 from django_belay.storage.postgres.statements import statement
-from tests.platforms.scenario import Scene
+from tests.platforms.scenario import Scenario
 
-DEAD = 20_000
+DEAD_ROWS = 20_000
 
 
-def test_claims_pass_the_dead_rows_behind_an_old_snapshot_once(scene: Scene) -> None:
-    with scene.connect() as old, scene.connect() as connection:
+def test_claim_cost_is_bounded_while_vacuum_is_blocked(scenario: Scenario) -> None:
+    with scenario.connect() as old, scenario.connect() as connection:
         old.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         old.execute("SELECT count(*) FROM belay_jobs")
-        load(connection)
-        before = pages_of_a_claim(connection)
-        end(connection)
+        insert_jobs(connection)
+        before = count_claim_pages(connection)
+        finish_jobs(connection)
         connection.execute("VACUUM belay_jobs")
-        # A page holds many rows, and each is looked at for the queue alone.
-        assert pages_of_a_claim(connection) - before < DEAD / 10
-        scene.start_worker()
-        scene.put_in(2)
+        # Each page holds many dead rows, and the claim should scan them only once.
+        assert count_claim_pages(connection) - before < DEAD_ROWS / 10
+        scenario.start_worker()
+        scenario.insert_waves(2)
         connection.execute("DELETE FROM belay_jobs WHERE kind = 'dead'")
-        scene.assert_all_is_well()
+        scenario.assert_completes()
 
 
-def load(connection: psycopg.Connection[Any]) -> None:
+def insert_jobs(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, ready_at, inserted_at)"
         " SELECT 'dead', 'dead', now() - make_interval(secs => n), now() FROM generate_series(1, %s) AS n",
-        (DEAD + 200,),
+        (DEAD_ROWS + 200,),
     )
     connection.execute("ANALYZE belay_jobs")
 
 
-def end(connection: psycopg.Connection[Any]) -> None:
+def finish_jobs(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "UPDATE belay_jobs SET state = 'succeeded', finished_at = now() WHERE id IN"
         " (SELECT id FROM belay_jobs WHERE kind = 'dead' ORDER BY ready_at LIMIT %s)",
-        (DEAD,),
+        (DEAD_ROWS,),
     )
 
 
-def pages_of_a_claim(connection: psycopg.Connection[Any]) -> int:
+def count_claim_pages(connection: psycopg.Connection[Any]) -> int:
     now = datetime.now(UTC)
     params = {
         "queues": ["dead"], "takes": [100], "limited": [], "lease_until": now, "leased_by": "n:1:1", "now": now,

@@ -1,4 +1,4 @@
-"""The older versions of PostgreSQL that are supported; all other tests run on the newest."""
+"""Smoke tests for older PostgreSQL versions. All other tests use the newest version."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from django_belay.testing.embedded import Cluster, start_cluster
-from tests.integration.workers import ROOT
-from tests.platforms.scenario import scene_on
+from django_belay.testing.embedded import Cluster, ClusterError, find_installation, start_cluster
+from tests.platforms.scenario import create_scenario
+from tests.prerequisites import ROOT, missing_tool
 
-#: Where versions differ: DDL, plans, locks.
-CHOSEN = (
+#: Tests of the areas in which versions differ: DDL, query plans and locking.
+VERSION_SENSITIVE_TESTS = (
     "tests/integration/storage/test_schema.py",
     "tests/behaviour/postgres/test_claim_plan.py",
     "tests/behaviour/storage/test_claim.py",
@@ -25,23 +25,27 @@ CHOSEN = (
 
 @pytest.fixture(params=[15, 16])
 def older(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    try:
+        find_installation(request.param)
+    except ClusterError as error:
+        missing_tool(request.config, str(error))
     cluster = start_cluster(major=request.param)
     yield cluster
     cluster.stop()
 
 
-def test_jobs_of_all_kinds_and_the_schemas_and_claims_own_tests(older: Cluster, tmp_path: Path) -> None:
-    with scene_on(older.dsn, tmp_path, "scene") as scene:
-        scene.start_worker()
-        scene.put_in(3)
-        scene.assert_all_is_well()
+def test_worker_and_storage_on_older_version(older: Cluster, tmp_path: Path) -> None:
+    with create_scenario(older.dsn, tmp_path, "scenario") as scenario:
+        scenario.start_worker()
+        scenario.insert_waves(3)
+        scenario.assert_completes()
     command = [sys.executable, "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider", "--postgres=url"]
-    done = subprocess.run(
-        [*command, "-k", "not journal and not recovering and not remote", *CHOSEN],
+    result = subprocess.run(
+        [*command, "-k", "not journal and not recovering and not remote", *VERSION_SENSITIVE_TESTS],
         cwd=ROOT,
         env={**os.environ, "BELAY_TEST_DATABASE_URL": older.dsn},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stdout[-5000:]
+    assert result.returncode == 0, result.stdout[-5000:]

@@ -1,4 +1,4 @@
-"""The soak's checks find what they are there for: each is shown rows with one thing wrong."""
+"""Each soak check detects the kind of invalid data that it is meant to detect."""
 
 from __future__ import annotations
 
@@ -11,126 +11,129 @@ from typing import Any
 
 import pytest
 
-from soak.driver.checks import LOST, judge
-from soak.driver.rows import Effect, Entry, Found, Job, NewJob, Step
-from soak.driver.waves import CRON_KIND, wave
+from soak.driver.checks import LEASE_EXPIRED, run_checks
+from soak.driver.rows import Effect, Job, LedgerEntry, NewJob, Snapshot, Step
+from soak.driver.waves import CRON_KIND, make_wave
 
 
-def found() -> Found:
-    """Two waves that went well, and a slot of the schedule."""
-    ids, all_ = count(1), Found(jobs={}, steps=[], effects=[], ledger=[], leases=[], releases=[])
+def valid_snapshot() -> Snapshot:
+    """Return the data of two correctly processed waves and one scheduled job."""
+    ids, snapshot = count(1), Snapshot(jobs={}, steps=[], effects=[], ledger=[], leases=[], releases=[])
 
-    def put(job: NewJob, **given: Any) -> Job:
+    def add_job(job: NewJob, **overrides: Any) -> Job:
         row = Job(
             **{
                 "id": next(ids), "kind": job.kind, "state": "succeeded", "attempt": 1, "errors": [],
                 "max_attempts": job.max_attempts, "result": json.dumps(job.expected).encode(),
                 "workflow_id": job.workflow_id, "wf_name": job.wf_name, "wf_deps": list(job.wf_deps),
                 "parent_id": None, "unique_key": job.unique_key, "cron_slot": None, "spent_usd_micros": 0,
-                "budget_usd_micros": job.budget_usd_micros, **given,
+                "budget_usd_micros": job.budget_usd_micros, **overrides,
             }
         )  # fmt: skip
-        all_.jobs[row.id] = row
-        all_.effects.append(Effect(row.id, "body", 1))
+        snapshot.jobs[row.id] = row
+        snapshot.effects.append(Effect(row.id, "body", 1))
         return row
 
     for number in (1, 2):
-        for jobs in wave(number, random.Random(number)):
-            for job in dict.fromkeys(job.kind + str(job.wf_name) for job in jobs):
-                new = next(one for one in jobs if one.kind + str(one.wf_name) == job)
-                row = put(new)
-                all_.ledger.append(Entry(row.id, row.kind, new.expected))
+        for jobs in make_wave(number, random.Random(number)):
+            for new in {(job.kind, job.wf_name): job for job in jobs}.values():
+                row = add_job(new)
+                snapshot.ledger.append(LedgerEntry(row.id, row.kind, new.expected))
                 if row.kind == "Soak.Parent":
-                    for place, value in enumerate(new.expected):
+                    for index, value in enumerate(new.expected):
                         child = NewJob(kind="Soak.Child", queue="children", max_attempts=15, expected=value)
-                        put(child, parent_id=row.id, unique_key=f"{row.id}/{place}")
+                        add_job(child, parent_id=row.id, unique_key=f"{row.id}/{index}")
                 elif row.kind == "Soak.Step":
-                    all_.steps.append(Step(row.id, "s1", 0))
+                    snapshot.steps.append(Step(row.id, "s1", 0))
                 elif row.kind == "Soak.Budget":
-                    all_.steps.extend(Step(row.id, f"b{n}", 200_000) for n in (1, 2, 3))
+                    snapshot.steps.extend(Step(row.id, f"b{n}", 200_000) for n in (1, 2, 3))
                     errors = [{"error": "budget_exceeded"}]
-                    all_.jobs[row.id] = replace(row, state="failed", errors=errors, spent_usd_micros=600_000)
-    put(NewJob(kind=CRON_KIND, queue="default", max_attempts=5, expected=None), cron_slot="12:00")
-    return all_
+                    snapshot.jobs[row.id] = replace(
+                        row, state="failed", errors=errors, spent_usd_micros=600_000
+                    )
+    add_job(NewJob(kind=CRON_KIND, queue="default", max_attempts=5, expected=None), cron_slot="12:00")
+    return snapshot
 
 
-def change(kind: str, **fields: Any) -> Callable[[Found], object]:
-    """Another value in the row of the first job of a kind."""
+def change(kind: str, **fields: Any) -> Callable[[Snapshot], object]:
+    """Return a function that changes the first job of a kind."""
 
-    def apply(found: Found) -> None:
-        job = next(job for job in found.jobs.values() if job.kind == kind)
-        found.jobs[job.id] = replace(job, **fields)
-
-    return apply
-
-
-def lose(kind: str) -> Callable[[Found], object]:
-    return lambda found: found.jobs.pop(next(job.id for job in found.jobs.values() if job.kind == kind))
-
-
-def again(kind: str) -> Callable[[Found], object]:
-    """The first job of a kind is there twice."""
-
-    def apply(found: Found) -> None:
-        job = next(job for job in found.jobs.values() if job.kind == kind)
-        found.jobs[10_000] = replace(job, id=10_000)
+    def apply(snapshot: Snapshot) -> None:
+        job = next(job for job in snapshot.jobs.values() if job.kind == kind)
+        snapshot.jobs[job.id] = replace(job, **fields)
 
     return apply
 
 
-def unseen(kind: str) -> Callable[[Found], object]:
-    """Jobs of a kind that ended well without having run."""
-    return lambda found: found.effects.__setitem__(
-        slice(None), [one for one in found.effects if found.jobs[one.job_id].kind != kind]
+def remove(kind: str) -> Callable[[Snapshot], object]:
+    return lambda snapshot: snapshot.jobs.pop(
+        next(job.id for job in snapshot.jobs.values() if job.kind == kind)
     )
 
 
-def test_nothing_is_wrong_with_what_went_well() -> None:
-    verdicts = judge(found())
-    assert [verdict.faults for verdict in verdicts if not verdict.is_good] == []
+def duplicate(kind: str) -> Callable[[Snapshot], object]:
+    """Return a function that duplicates the first job of a kind."""
+
+    def apply(snapshot: Snapshot) -> None:
+        job = next(job for job in snapshot.jobs.values() if job.kind == kind)
+        snapshot.jobs[10_000] = replace(job, id=10_000)
+
+    return apply
+
+
+def remove_effects(kind: str) -> Callable[[Snapshot], object]:
+    """Return a function that removes the recorded executions of all jobs of a kind."""
+    return lambda snapshot: snapshot.effects.__setitem__(
+        slice(None), [effect for effect in snapshot.effects if snapshot.jobs[effect.job_id].kind != kind]
+    )
+
+
+def test_valid_data_passes() -> None:
+    results = run_checks(valid_snapshot())
+    assert [result.violations for result in results if not result.passed] == []
 
 
 @pytest.mark.parametrize(
-    ("check", "spoil"),
+    ("check", "corrupt"),
     [
         ("quiescence", change("Soak.Child", state="awaiting")),
-        ("lost-jobs", lose("Soak.Awaiter")),
+        ("lost-jobs", remove("Soak.Awaiter")),
         ("step", change("Soak.Step", result=b"0")),
         ("step", change("Soak.Step", result=b"\x83?")),
-        ("step", lambda found: found.steps.append(found.steps[0])),
+        ("step", lambda snapshot: snapshot.steps.append(snapshot.steps[0])),
         ("parent", change("Soak.Parent", result=None)),
         ("await", change("Soak.Awaiter", state="failed")),
         ("flow", change("Soak.FlowStep", state="cancelled")),
-        ("flow-order", lambda found: found.effects.reverse()),
-        ("flow-order", unseen("Soak.FlowStep")),
-        ("uni", again("Soak.Uni")),
+        ("flow-order", lambda snapshot: snapshot.effects.reverse()),
+        ("flow-order", remove_effects("Soak.FlowStep")),
+        ("uni", duplicate("Soak.Uni")),
         ("uni", change("Soak.Uni", unique_key=None)),
         ("budget", change("Soak.Budget", errors=[])),
-        ("budget", change("Soak.Budget", state="succeeded", errors=[{"error": LOST}] * 3)),
+        ("budget", change("Soak.Budget", state="succeeded", errors=[{"error": LEASE_EXPIRED}] * 3)),
         ("attempts", change("Soak.Step", attempt=16)),
-        ("spawn-idempotency", again("Soak.Child")),
-        ("cron-dedup", again(CRON_KIND)),
-        ("duplicate-rate", lambda found: found.effects.extend(found.effects * 20)),
+        ("spawn-idempotency", duplicate("Soak.Child")),
+        ("cron-dedup", duplicate(CRON_KIND)),
+        ("duplicate-rate", lambda snapshot: snapshot.effects.extend(snapshot.effects * 20)),
         ("spend", change("Soak.Budget", spent_usd_micros=0)),
         ("settlement", change("Soak.FlowStep", state="held")),
-        ("leases", lambda found: found.leases.append("job 1 went from one to another")),
-        ("releases", lambda found: found.releases.append("job 2 was let go while 'a' was running")),
+        ("leases", lambda snapshot: snapshot.leases.append("the lease of running job 1 changed")),
+        ("releases", lambda snapshot: snapshot.releases.append("job 2 became ready while 'a' was running")),
         ("no-failure", change("Soak.Child", state="failed")),
     ],
 )
-def test_each_notices_what_it_is_there_for(check: str, spoil: Callable[[Found], object]) -> None:
-    spoilt = found()
-    spoil(spoilt)
-    assert check in [verdict.name for verdict in judge(spoilt) if not verdict.is_good]
+def test_check_detects_violation(check: str, corrupt: Callable[[Snapshot], object]) -> None:
+    snapshot = valid_snapshot()
+    corrupt(snapshot)
+    assert check in [result.name for result in run_checks(snapshot) if not result.passed]
 
 
-def test_a_job_that_is_gone_hides_no_other_fault() -> None:
-    spoilt = found()
-    spoilt.effects.extend(spoilt.effects)
-    lose("Soak.Step")(spoilt)
-    assert "lost-jobs" in [verdict.name for verdict in judge(spoilt) if not verdict.is_good]
+def test_missing_job_does_not_crash_other_checks() -> None:
+    snapshot = valid_snapshot()
+    snapshot.effects.extend(snapshot.effects)
+    remove("Soak.Step")(snapshot)
+    assert [result.name for result in run_checks(snapshot) if not result.passed] == ["lost-jobs"]
 
 
-def test_where_nothing_was_looked_at_nothing_is_good() -> None:
-    nothing = Found(jobs={}, steps=[], effects=[], ledger=[], leases=[], releases=[])
-    assert not any(verdict.is_good for verdict in judge(nothing))
+def test_checks_fail_without_data() -> None:
+    empty = Snapshot(jobs={}, steps=[], effects=[], ledger=[], leases=[], releases=[])
+    assert not any(result.passed for result in run_checks(empty))

@@ -1,4 +1,4 @@
-"""The test of load finds what grows, and takes no run for a proof that could not show it."""
+"""The load test detects growing metrics and rejects inconclusive runs."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ from dataclasses import replace
 
 import pytest
 
-from soak.load import Sample, grown
+from soak.load import Sample, check_stability
 
-STEADY = Sample(at_s=0, done=100, backlog=0, claim_ms=5, connections=9, child_mib=50, most_mib=60)
+STEADY = Sample(at_s=0, done=100, backlog=0, claim_ms=5, connections=9, median_mib=50, max_mib=60)
 RUN = [STEADY] * 20
 
 
-def test_what_stays_as_it_is_is_good() -> None:
-    assert grown(RUN) == []
+def test_stable_run_passes() -> None:
+    assert check_stability(RUN) == []
 
 
 @pytest.mark.parametrize(
-    ("samples", "said"),
+    ("samples", "message"),
     [
-        ([*RUN, *[replace(STEADY, child_mib=60)] * 8], "memory went from 50.0 to 60.0"),
-        ([*RUN, *[replace(STEADY, claim_ms=50)] * 8], "claim went from 5.0 to 50.0"),
-        ([*RUN, replace(STEADY, done=0)], "no job ended"),
-        (RUN[:5], "5 samples show no growth"),
+        ([*RUN, *[replace(STEADY, median_mib=60)] * 8], "memory metric grew from 50.0 to 60.0"),
+        ([*RUN, *[replace(STEADY, claim_ms=50)] * 8], "claim metric grew from 5.0 to 50.0"),
+        ([*RUN, replace(STEADY, done=0)], "No job finished"),
+        (RUN[:5], "Too few samples (5)"),
     ],
 )
-def test_what_is_not_is_said(samples: list[Sample], said: str) -> None:
-    assert [fault for fault in grown(samples) if said in fault]
+def test_unstable_or_inconclusive_run_fails(samples: list[Sample], message: str) -> None:
+    assert [violation for violation in check_stability(samples) if message in violation]

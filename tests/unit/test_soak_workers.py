@@ -1,4 +1,4 @@
-"""The soak's crew kills what it started, and nothing else."""
+"""Tests for the soak test's worker management."""
 
 from __future__ import annotations
 
@@ -8,30 +8,30 @@ from pathlib import Path
 
 import pytest
 
-from soak.workers import Crew, split
+from soak.workers import WorkerPool, split_commands
 
 
-def test_a_group_that_has_ended_is_killed_no_more(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After some thousand processes its number is another's."""
-    crew = Crew("true", 1, environment={}, logs=tmp_path, chance=random.Random(1), skew_s=0)
-    while crew.starts < 3:
-        crew.tend()
+def test_exited_process_groups_are_not_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An unrelated process may have reused the group's ID."""
+    workers = WorkerPool("true", 1, environment={}, logs=tmp_path, rng=random.Random(1), skew_s=0)
+    while workers.starts < 3:
+        workers.restart_exited()
     killed: list[int] = []
     kill_group = os.killpg
 
-    def note(group: int, number: int) -> None:
+    def record_kill(group: int, number: int) -> None:
         killed.append(group)
         kill_group(group, number)
 
-    monkeypatch.setattr(os, "killpg", note)
-    crew.kill_all()
+    monkeypatch.setattr(os, "killpg", record_kill)
+    workers.kill_all()
     assert len(killed) == 1
 
 
-def test_workers_of_two_sdks_are_two_commands() -> None:
-    """One command that starts both would leave one behind each time it is killed."""
-    assert split("mix run worker.exs") == [["mix", "run", "worker.exs"]]
-    assert split("mix run 'a;b' ; python -m soak.worker --queue flow;") == [
+def test_semicolons_separate_worker_commands() -> None:
+    """Each worker needs its own command, because killing a shared wrapper would leave a worker running."""
+    assert split_commands("mix run worker.exs") == [["mix", "run", "worker.exs"]]
+    assert split_commands("mix run 'a;b' ; python -m soak.worker --queue flow;") == [
         ["mix", "run", "a;b"],
         ["python", "-m", "soak.worker", "--queue", "flow"],
     ]
