@@ -1,10 +1,8 @@
-"""Histories of a journal whose stores are kept: a later version must open them to the same state.
+"""The histories that produced the recorded journal stores, which later versions must be able to open.
 
-    python -m tests.behaviour.golden
-
-writes those that are missing into ``tests/fixtures/journal_history/``: ``<name>.zip`` holds the store,
-``<name>.json`` what it opens to, ``SHA256SUMS`` the digests of both. What stands there is never written anew:
-a history that tells more gets a name of its own.
+Run ``python -m tests.behaviour.golden`` to add missing fixtures to ``tests/fixtures/journal_history/``.
+``<name>.zip`` holds the store, ``<name>.json`` its expected state, and ``SHA256SUMS`` their checksums.
+Existing fixtures are never overwritten. To cover more, add a history with a new name.
 """
 
 from __future__ import annotations
@@ -39,8 +37,8 @@ _SCOPES: Final = ("room", "wf:flow")
 _MINUTE: Final = timedelta(minutes=1)
 
 
-class Book:
-    """A store that a history writes into, owned by one owner after the other."""
+class Recording:
+    """The store and simulated clock that a history runs against."""
 
     def __init__(self, root: Path, profile: Profile = "belay") -> None:
         self.root = root
@@ -62,7 +60,7 @@ class Book:
         return self.store
 
     def claim(self, queue: str = "default", take: int = 100) -> list[Any]:
-        """A round whose name does not depend on what was run before it."""
+        """Claim jobs under a lease holder name that doesn't depend on other tests."""
         self.clock.advance(1)
         demand = Demand(queue=queue, take=take)
         return sorted(
@@ -84,14 +82,11 @@ def open_store(root: Path, *, now: datetime, profile: Profile = "belay") -> Jour
     return JournalStore(open_journal(str(root), options), now=now, profile=profile)
 
 
-# -- what is kept of a store -------------------------------------------------------
-
-
-def state_of(store: JournalStore, *, now: datetime) -> dict[str, Any]:
-    """Everything that the protocol shows of a store, as JSON."""
+def dump_state(store: JournalStore, *, now: datetime) -> dict[str, Any]:
+    """Return the state that is visible through the storage API, as JSON data."""
     jobs = store.list_jobs(JobFilter(), limit=100_000)
     scopes = [*_SCOPES, *(f"job:{job.id}" for job in jobs)]
-    told = {
+    state = {
         "jobs": [
             {
                 **dataclasses.asdict(job),
@@ -104,18 +99,18 @@ def state_of(store: JournalStore, *, now: datetime) -> dict[str, Any]:
         "queues": store.list_queues(),
         "crons": store.list_crons(),
         "slots": store.last_cron_slots(),
-        # Where a storage stops counting is no part of its state.
+        # The counting limit is not part of the stored state.
         "counts": [
-            {name: count for name, count in dataclasses.asdict(one).items() if name != "stopped_at"}
-            for one in store.queue_stats(now=now)
+            {name: count for name, count in dataclasses.asdict(stats).items() if name != "stopped_at"}
+            for stats in store.queue_stats(now=now)
         ],
         "workflow": store.workflow_states("flow"),
     }
-    found: dict[str, Any] = json.loads(json.dumps(told, default=_plain))
-    return found
+    data: dict[str, Any] = json.loads(json.dumps(state, default=_to_json))
+    return data
 
 
-def _plain(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return dataclasses.asdict(value)
     if isinstance(value, datetime):
@@ -123,89 +118,86 @@ def _plain(value: Any) -> Any:
     return value.decode("latin-1") if isinstance(value, bytes) else list(value)
 
 
-# -- histories ------------------------------------------------------------------------
-
-
-def core(book: Book) -> None:
-    """Jobs that the contract's own records say everything of."""
-    store, clock = book.store, book.clock
+def core(recording: Recording) -> None:
+    """Write jobs that need only standard Store-v2 records."""
+    store, clock = recording.store, recording.clock
     add(store, clock, 3, input={"n": 1, "text": "grün"})
     add(store, clock, ready_at=clock.now() + timedelta(hours=1))
     [waiting] = add(store, clock, queue="other", kind="shop.mail", max_attempts=3)
-    first, second, _running = book.claim()
-    book.end(first, Succeeded(b'{"sum":3}'))
-    book.end(second)
+    first, second, _running = recording.claim()
+    recording.end(first, Succeeded(b'{"sum":3}'))
+    recording.end(second)
     store.request_cancel(waiting, reason="cancelled", now=clock.now())
-    store = book.replace_owner()
+    store = recording.replace_owner()
     add(store, clock, 2, queue="later")
-    book.claim("later", 1)
+    recording.claim("later", 1)
 
 
-def extended(book: Book) -> None:
-    """Everything else: promotions, workflows, signals, parks, children, budgets, keys, limits, crons."""
-    store, clock = book.store, book.clock
-    _work_of_all_kinds(book)
-    book.replace_owner()
-    store = book.store
-    for job in book.claim():
-        book.end(job, Failed(error={"error": "late", "attempt": job.attempt}))
+def extended(recording: Recording) -> None:
+    """Write jobs with workflows, signals, child jobs, budgets, unique keys, limits and schedules."""
+    store, clock = recording.store, recording.clock
+    _work_of_all_kinds(recording)
+    recording.replace_owner()
+    store = recording.store
+    for job in recording.claim():
+        recording.end(job, Failed(error={"error": "late", "attempt": job.attempt}))
     store.prune_rate(older_than=clock.now() - timedelta(days=1))
 
 
-def compacted(book: Book) -> None:
-    """The same through two compactions, what had ended long before gone with the first."""
-    add(book.store, book.clock, queue="early")
-    for job in book.claim("early"):
-        book.end(job, Succeeded(b"1"))
-    book.clock.advance(timedelta(hours=3))
-    _work_of_all_kinds(book)
-    add(book.store, book.clock, 2, queue="plain")
-    book.end(book.claim("plain", 1)[0], Succeeded(b"[1]"))
-    _compact(book, Retention(unit="hours", amount=1))
-    add(book.store, book.clock, 2, meta={"after": "compaction"})
-    for job in book.claim():
-        book.end(job, Snoozed(until=book.clock.now() + _MINUTE))
-    _compact(book, Retention(unit="hours", amount=1))
-    for job_id in add(book.store, book.clock, 2):
-        book.store.append_event(job_id, {"n": 1}, now=book.clock.now())
+def compacted(recording: Recording) -> None:
+    """Write extended jobs and compact twice. The first compaction removes an expired job."""
+    add(recording.store, recording.clock, queue="early")
+    for job in recording.claim("early"):
+        recording.end(job, Succeeded(b"1"))
+    recording.clock.advance(timedelta(hours=3))
+    _work_of_all_kinds(recording)
+    add(recording.store, recording.clock, 2, queue="plain")
+    recording.end(recording.claim("plain", 1)[0], Succeeded(b"[1]"))
+    _compact(recording, Retention(unit="hours", amount=1))
+    add(recording.store, recording.clock, 2, meta={"after": "compaction"})
+    for job in recording.claim():
+        recording.end(job, Snoozed(until=recording.clock.now() + _MINUTE))
+    _compact(recording, Retention(unit="hours", amount=1))
+    for job_id in add(recording.store, recording.clock, 2):
+        recording.store.append_event(job_id, {"n": 1}, now=recording.clock.now())
 
 
-def frames(book: Book) -> None:
-    """Operations of several records: one too large for one, and one that core and extended jobs share."""
-    store, clock = book.store, book.clock
+def frames(recording: Recording) -> None:
+    """Write two multi-record operations: an oversized insert, and an ack with core and extended jobs."""
+    store, clock = recording.store, recording.clock
     large = [NewJob(kind="large", input={"text": "x" * 3_000_000}, priority=n) for n in (1, 2, 3)]
     store.insert_jobs(large, now=clock.now())
     add(store, clock, queue="mixed")
-    [job] = book.claim("mixed")
-    book.end(job, Succeeded(b"1"), NewJob(kind="next", meta={"a": 1}), NewJob(kind="plain"))
-    for one in book.claim():
-        store.cancel_many([one.id], reason="enough", now=clock.now())
-        book.end(one, Cancelled(reason="enough"))
-        store.erase_payload(one.id, now=clock.now())
+    [job] = recording.claim("mixed")
+    recording.end(job, Succeeded(b"1"), NewJob(kind="next", meta={"a": 1}), NewJob(kind="plain"))
+    for claimed in recording.claim():
+        store.cancel_many([claimed.id], reason="enough", now=clock.now())
+        recording.end(claimed, Cancelled(reason="enough"))
+        store.erase_payload(claimed.id, now=clock.now())
 
 
-def strict(book: Book) -> None:
-    """The profile that knows nothing but the contract's records."""
-    store, clock = book.store, book.clock
+def strict(recording: Recording) -> None:
+    """Run, retry, release, reclaim and cancel jobs in the strict profile."""
+    store, clock = recording.store, recording.clock
     add(store, clock, 5, max_attempts=2)
-    done, failed, lost, back, _running = book.claim()
-    book.end(done, Succeeded(b'"done"'))
-    book.end(failed, Retried(ready_at=clock.now(), error={"error": "boom"}))
-    store.release([Lease.from_job(back)], now=clock.now())
+    done, failed, lost, released, _running = recording.claim()
+    recording.end(done, Succeeded(b'"done"'))
+    recording.end(failed, Retried(ready_at=clock.now(), error={"error": "boom"}))
+    store.release([Lease.from_job(released)], now=clock.now())
     clock.advance(LEASE_TTL * 2)
     store.reclaim_expired(now=clock.now(), backoff=lambda attempt: timedelta(seconds=attempt))
     clock.advance(5)
-    again = book.claim()
-    book.end(again[0], Failed(error={"error": "boom"}))
+    again = recording.claim()
+    recording.end(again[0], Failed(error={"error": "boom"}))
     store.retry(again[0].id, now=clock.now())
     store.request_cancel(lost.id, reason="enough", now=clock.now())
-    book.replace_owner()
-    _compact(book, Retention(unit="hours", amount=1))
-    add(book.store, clock)
+    recording.replace_owner()
+    _compact(recording, Retention(unit="hours", amount=1))
+    add(recording.store, clock)
 
 
-def _work_of_all_kinds(book: Book) -> None:
-    store, clock = book.store, book.clock
+def _work_of_all_kinds(recording: Recording) -> None:
+    store, clock = recording.store, recording.clock
     flow = [
         NewJob(kind="a", workflow_id="flow", wf_name="a", queue="flow"),
         NewJob(kind="b", workflow_id="flow", wf_name="b", wf_deps=("a",), state="held", queue="flow"),
@@ -217,8 +209,8 @@ def _work_of_all_kinds(book: Book) -> None:
     ]
     store.insert_jobs(flow, now=clock.now())
     parent, waiter, spender, plain, frozen = add(store, clock, 5, kind="work", input={"tenant": "t1"})
-    jobs = {job.id: job for job in book.claim(take=4)}
-    members = book.claim("flow")
+    jobs = {job.id: job for job in recording.claim(take=4)}
+    members = recording.claim("flow")
     children = [
         NewJob(
             kind="child", parent_id=parent, unique_key=spawn_key(parent, "fan", n), unique_mode="always",
@@ -228,23 +220,25 @@ def _work_of_all_kinds(book: Book) -> None:
     ]  # fmt: skip
     store.insert_jobs(children, now=clock.now())
     store.put_step(parent, NewStep(name="$spawn:fan", value=b"[0,1]"), now=clock.now())
-    book.end(jobs[parent], wait(jobs[parent], "$children"))
+    recording.end(jobs[parent], wait(jobs[parent], "$children"))
     record = wait_record(until=clock.now() + _MINUTE, newer_than=clock.now())
     store.put_step(
         waiter, NewStep(name="$await:go:1:until", value=json.dumps(record).encode()), now=clock.now()
     )
-    book.end(jobs[waiter], wait(jobs[waiter], "go", scope="room", deadline=clock.now() + timedelta(hours=1)))
+    recording.end(
+        jobs[waiter], wait(jobs[waiter], "go", scope="room", deadline=clock.now() + timedelta(hours=1))
+    )
     store.put_step(spender, NewStep(name="pay", value=b'"paid"', usd_micros=5, tokens=7), now=clock.now())
     store.append_event(spender, {"done": 1}, now=clock.now())
     store.append_event(spender, {"done": 2}, now=clock.now())
     error = {"error": "boom", "type": "ValueError", "attempt": 1, "traceback": "…"}
-    book.end(jobs[spender], Retried(ready_at=clock.now() + _MINUTE, error=error))
-    book.end(jobs[plain], Succeeded(b"\x83a\x07"))
+    recording.end(jobs[spender], Retried(ready_at=clock.now() + _MINUTE, error=error))
+    recording.end(jobs[plain], Succeeded(b"\x83a\x07"))
     store.freeze(frozen, now=clock.now())
     for member, outcome in zip(members, (Succeeded(b"1"), Failed(error={"error": "boom"})), strict=True):
-        book.end(member, outcome)
-    for child in book.claim("children", 1):
-        book.end(child, Succeeded(b"2"))
+        recording.end(member, outcome)
+    for child in recording.claim("children", 1):
+        recording.end(child, Succeeded(b"2"))
     store.put_signal("room", "stop", {"by": "hand"}, now=clock.now())
     store.write_signal("wf:flow", "go", [1, None], now=clock.now())
     store.put_signal("room", "gone", {}, now=clock.now())
@@ -255,7 +249,7 @@ def _work_of_all_kinds(book: Book) -> None:
     for minute in (0, 1, 1):
         job = NewJob(kind="tick", cron_name="nightly", cron_slot=slot + minute * _MINUTE, queue="cron")
         store.fire_cron(job, now=clock.now())
-    _limits(book)
+    _limits(recording)
     store.put_queue("flow", {"limit": 3}, now=clock.now())
     store.pause_queue("flow", now=clock.now())
     store.pause_queue("other", node="n1", now=clock.now())
@@ -271,8 +265,8 @@ def _work_of_all_kinds(book: Book) -> None:
 _KEYS: Final[list[tuple[str, Any]]] = [("u", "incomplete"), ("v@7", "window"), ("w", "always")]
 
 
-def _limits(book: Book) -> None:
-    store, clock = book.store, book.clock
+def _limits(recording: Recording) -> None:
+    store, clock = recording.store, recording.clock
     for tenant in ("x", "x", "y"):
         add(store, clock, queue="limited", meta={"tenant": tenant}, budget_usd_micros=100, priority=3)
     limits = Limits(
@@ -281,23 +275,28 @@ def _limits(book: Book) -> None:
         partition=Partition(column="meta", key="tenant"),
     )
     clock.advance(1)
-    taken = store.claim_limited(
-        book.round(), demand=Demand(queue="limited", take=5), limits=limits, local_limit=1, now=clock.now()
+    claimed = store.claim_limited(
+        recording.round(),
+        demand=Demand(queue="limited", take=5),
+        limits=limits,
+        local_limit=1,
+        now=clock.now(),
     )
     store.ack_group(
-        [Ack(lease=Lease.from_job(job), outcome=Cancelled(reason="enough")) for job in taken], now=clock.now()
+        [Ack(lease=Lease.from_job(job), outcome=Cancelled(reason="enough")) for job in claimed],
+        now=clock.now(),
     )
     store.debit_rate("resource:api", amount=3, period_s=60, now=clock.now())
 
 
-def _compact(book: Book, retention: Retention) -> None:
+def _compact(recording: Recording, retention: Retention) -> None:
     compact(
-        book.store.journal, now_ms=int(book.clock.now().timestamp() * 1000), retention=retention,
+        recording.store.journal, now_ms=int(recording.clock.now().timestamp() * 1000), retention=retention,
     )  # fmt: skip
-    book.replace_owner()
+    recording.replace_owner()
 
 
-HISTORIES: Final[Mapping[str, tuple[Callable[[Book], None], Profile]]] = {
+HISTORIES: Final[Mapping[str, tuple[Callable[[Recording], None], Profile]]] = {
     "core": (core, "belay"),
     "extended": (extended, "belay"),
     "compacted": (compacted, "belay"),
@@ -306,23 +305,23 @@ HISTORIES: Final[Mapping[str, tuple[Callable[[Book], None], Profile]]] = {
 }
 
 
-# -- files --------------------------------------------------------------------------------
-
-
 def write(name: str, root: Path) -> dict[str, Any]:
-    """Play a history into a new store; what it comes to."""
+    """Run a history against a new store and return the final state."""
     history, profile = HISTORIES[name]
-    book = Book(root, profile)
+    recording = Recording(root, profile)
     try:
-        history(book)
-        store = book.replace_owner()
-        return {"opened_at": book.clock.now().isoformat(), **state_of(store, now=book.clock.now())}
+        history(recording)
+        store = recording.replace_owner()
+        return {
+            "opened_at": recording.clock.now().isoformat(),
+            **dump_state(store, now=recording.clock.now()),
+        }
     finally:
-        book.store.close()
+        recording.store.close()
 
 
-def keep(name: str) -> None:
-    """Write a history's files."""
+def save_fixture(name: str) -> None:
+    """Write the fixture files for a history."""
     FOLDER.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as parent:
         root = Path(parent) / name
@@ -336,7 +335,7 @@ def keep(name: str) -> None:
 
 
 def digests() -> dict[str, str]:
-    """SHA-256 of each file, by its name."""
+    """Return the SHA-256 checksum of each fixture, by file name."""
     files = sorted(path for path in FOLDER.iterdir() if path.name != "SHA256SUMS")
     return {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
@@ -344,7 +343,7 @@ def digests() -> dict[str, str]:
 def main() -> None:
     for name in HISTORIES:
         if not (FOLDER / f"{name}.zip").exists():
-            keep(name)
+            save_fixture(name)
     (FOLDER / "SHA256SUMS").write_text("".join(f"{digest}  {name}\n" for name, digest in digests().items()))
 
 

@@ -1,4 +1,4 @@
-"""A journal whose owner is replaced between every two operations."""
+"""A journal store that is reopened before every operation."""
 
 from __future__ import annotations
 
@@ -10,15 +10,14 @@ from django_belay.contract.job import Job, Lease
 from django_belay.storage.base import Claimed, Renewal
 from django_belay.storage.journal.store.store import JournalStore
 
-# Held in the owner's memory alone, as the mapping page says: nothing to find after it.
-OF_THE_OWNER = frozenset({"heartbeat", "listener", "list_nodes", "prune_nodes", "register_waiter"})
+# These operations use state that is not persisted, so they must not reopen the store.
+IN_MEMORY_OPERATIONS = frozenset({"heartbeat", "listener", "list_nodes", "prune_nodes", "register_waiter"})
 
 
 class RecoveringStore:
-    """Passes each operation to a new owner, which has read everything from the disk.
+    """Runs each operation on a new owner that has just loaded the store from disk.
 
-    It tells a new owner whose runs there are and renews their leases, as a client does that has lost its
-    connection.
+    Like a client that reconnects, it registers its leases with the new owner and renews them.
     """
 
     def __init__(self, own: Callable[[], JournalStore]) -> None:
@@ -31,7 +30,7 @@ class RecoveringStore:
 
     @property
     def owner(self) -> JournalStore:
-        """The owner that did the last operation."""
+        """The owner that ran the last operation."""
         return self._owner
 
     @property
@@ -39,38 +38,38 @@ class RecoveringStore:
         return self._owner.capabilities
 
     def __getattr__(self, name: str) -> Any:
-        if name in OF_THE_OWNER:
+        if name in IN_MEMORY_OPERATIONS:
             return getattr(self._owner, name)
 
         def call(*args: Any, **kwargs: Any) -> Any:
             self._replace_owner()
-            answer = getattr(self._owner, name)(*args, **kwargs)
+            result = getattr(self._owner, name)(*args, **kwargs)
             if name in ("claim", "claim_limited"):
-                jobs: list[Job] = answer.jobs if isinstance(answer, Claimed) else answer
+                jobs: list[Job] = result.jobs if isinstance(result, Claimed) else result
                 self._leases.update({job.id: (Lease.from_job(job), job.lease_until) for job in jobs})
             if name == "renew_leases":
-                self._note_renewed(answer, kwargs["until"])
-            return answer
+                self._record_renewal(result, kwargs["until"])
+            return result
 
         return call
 
     def _replace_owner(self) -> None:
-        hidden = self._owner.memory.pruned
+        pruned = self._owner.memory.pruned
         self._owner.close()
         self._owner = self._own()
-        self._hide(hidden)
+        self._prune(pruned)
         self._owner.adopt_leases([lease for lease, _ in self._leases.values()])
         for lease, until in self._leases.values():
             self._owner.renew_leases([lease], until=until)
 
-    def _hide(self, pruned: set[int]) -> None:
-        """Prune again what was pruned: an owner does so before it serves, by its own retention."""
+    def _prune(self, pruned: set[int]) -> None:
+        """Prune the same jobs again, as a real owner does on startup."""
         memory = self._owner.memory
         for job_id in sorted(pruned):
             row = memory.find(job_id)
             if row is not None:
                 memory.prune(row)
 
-    def _note_renewed(self, answer: Renewal, until: datetime) -> None:
-        for job_id, _ in answer.renewed:
+    def _record_renewal(self, result: Renewal, until: datetime) -> None:
+        for job_id, _ in result.renewed:
             self._leases[job_id] = (self._leases[job_id][0], until)

@@ -1,4 +1,4 @@
-"""An owner behind a real socket, in a thread of the test's process."""
+"""A journal RPC server that runs in a thread of the test process."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from django_belay.storage.journal.rpc.server import Server
 from django_belay.storage.journal.store.store import JournalStore
 
 
-class Serving:
-    """A store that is served; :meth:`dial` reaches it."""
+class ServerThread:
+    """Serves a store on a Unix socket."""
 
     def __init__(self, store: JournalStore, path: Path) -> None:
         self.store = store
@@ -28,8 +28,7 @@ class Serving:
         self._thread = threading.Thread(target=self.server.serve, name="served", daemon=True)
         self._thread.start()
 
-    def dial(self, timeout_s: float) -> socket.socket:
-        """A connection to the owner."""
+    def connect(self, timeout_s: float) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             connection.settimeout(timeout_s)
@@ -40,16 +39,16 @@ class Serving:
         return connection
 
     def stop(self) -> None:
-        """End the server; the store stays open."""
+        """Stop the server without closing the store."""
         self.server.stop()
         self._thread.join()
 
 
 @contextlib.contextmanager
 def served(store: JournalStore, path: Path) -> Iterator[RemoteStore]:
-    """The store through a socket, closed at the end."""
-    serving = Serving(store, path)
-    remote = RemoteStore(serving.dial, timeout_s=30.0)
+    """Serve a store and yield a client for it. Close both on exit."""
+    serving = ServerThread(store, path)
+    remote = RemoteStore(serving.connect, timeout_s=30.0)
     try:
         yield remote
     finally:

@@ -1,6 +1,6 @@
-"""Run as a process: owns a store, keeps its index, works without pause. Killed by the test.
+"""A process that writes to a store and its inspection index continuously, until it is killed.
 
-python index_owner.py DIRECTORY
+Usage: python index_owner.py DIRECTORY
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Run as a process: owns a store, appends large batches without pause, says what is acknowledged.
+"""A process that appends batches to a store continuously and prints each confirmed sequence number.
 
-python kill_owner.py STORE SCRIBE_PID_FILE [RECORD_BYTES]
+Usage: python kill_owner.py STORE WRITER_PID_FILE [RECORD_BYTES]
 
-Without ``RECORD_BYTES`` a batch is many small records, written in pieces that end where a record
-does; with it a batch is one record of about that size, written by one call; all of them are equally long.
+By default, a batch has many small records, and every write ends on a record boundary. With RECORD_BYTES, a
+batch is one record of about that size, written in one system call. These records all have the same length.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Owners of a directory as processes of their own, and clients that check what they were told."""
+"""Journal owner subprocesses, and clients that record which of their writes were confirmed."""
 
 from __future__ import annotations
 
@@ -22,19 +22,21 @@ from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connector import Connector
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.handshake import DEFAULT_WRITE_SETTINGS, WriteSettings
+from tests.prerequisites import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
+from .waiting import wait_until
+
 SERVE = Path(__file__).with_name("serve_owner.py")
 LEASE = timedelta(seconds=30)
 
 
 class Owners:
-    """Starts owners of a directory, and knows which of its processes are left."""
+    """Starts and tracks the owner processes of one journal directory."""
 
     def __init__(
         self, directory: Path, *, durability: str = "write", idle_exit_s: float = 60.0, **options: object
     ) -> None:
-        self.place = JournalDirectory(directory)
+        self.journal_dir = JournalDirectory(directory)
         self._command = [
             sys.executable, str(SERVE), str(directory), durability, str(idle_exit_s), json.dumps(options),
         ]  # fmt: skip
@@ -42,55 +44,60 @@ class Owners:
         self._lock = threading.Lock()
 
     def start(self) -> None:
-        """What a :class:`Dialer` is given."""
-        log = self.place.open_log()
+        """Start an owner without waiting for it to accept connections."""
+        log = self.journal_dir.open_log()
         process = subprocess.Popen(
             self._command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
             env={**os.environ, "PYTHONPATH": str(ROOT)},
         )  # fmt: skip
         os.close(log)
         with self._lock:
-            for one in self.processes:
-                one.poll()
+            for previous in self.processes:
+                previous.poll()
             self.processes.append(process)
 
     @property
     def started(self) -> int:
         return len(self.processes)
 
-    def dial(
-        self, *, connections: int = 2, patience_s: float = 30.0, terms: WriteSettings = DEFAULT_WRITE_SETTINGS
+    def connect(
+        self,
+        *,
+        connections: int = 2,
+        timeout_s: float = 30.0,
+        write_settings: WriteSettings = DEFAULT_WRITE_SETTINGS,
     ) -> RemoteStore:
-        """A client with connections of its own."""
+        """Return a new client that starts an owner on demand."""
         return RemoteStore(
-            Connector(self.place, start=self.start),
+            Connector(self.journal_dir, start=self.start),
             connections=connections,
-            timeout_s=patience_s,
-            write_settings=terms,
+            timeout_s=timeout_s,
+            write_settings=write_settings,
         )
 
     def pid(self) -> int:
-        """Who serves now."""
-        pid = self.place.find_owner()
+        """Wait until an owner accepts connections, and return its process ID."""
+        wait_until(self.journal_dir.has_owner)
+        pid = self.journal_dir.find_owner()
         assert pid is not None
         return pid
 
     def kill(self, number: int = signal.SIGKILL) -> int:
-        """Send the owner a signal; its process id."""
+        """Send a signal to the owner and return its process ID."""
         pid = self.pid()
         os.kill(pid, number)
         return pid
 
-    def wait_for_end(self, pid: int) -> int:
-        """The exit code of an owner that was started here."""
-        [process] = [one for one in self.processes if one.pid == pid]
+    def wait_for_exit(self, pid: int) -> int:
+        """Wait for an owner to exit and return its exit code."""
+        [process] = [process for process in self.processes if process.pid == pid]
         return process.wait(timeout=30)
 
     def log(self) -> str:
-        return self.place.log.read_text()
+        return self.journal_dir.log.read_text()
 
-    def end(self) -> None:
-        """End what is left of the processes that were started here."""
+    def stop(self) -> None:
+        """Terminate the owners that are still running."""
         for process in self.processes:
             if process.poll() is None:
                 process.terminate()
@@ -103,20 +110,20 @@ class Owners:
 
 
 @contextlib.contextmanager
-def owners_of(directory: Path, **options: object) -> Iterator[Owners]:
+def managed_owners(directory: Path, **options: object) -> Iterator[Owners]:
     owners = Owners(directory, **options)  # type: ignore[arg-type]
     try:
         yield owners
     finally:
-        owners.end()
+        owners.stop()
 
 
 @dataclass(slots=True)
-class Told:
-    """What a client was told, for ever."""
+class ConfirmedWrites:
+    """The writes that were confirmed to a client and must survive any crash."""
 
     inserted: list[int] = field(default_factory=list)
-    ended: dict[int, bytes] = field(default_factory=dict)
+    finished: dict[int, bytes] = field(default_factory=dict)
     followed: list[int] = field(default_factory=list)
     events: list[int] = field(default_factory=list)
     tokens: int = 0
@@ -124,38 +131,38 @@ class Told:
 
 
 class Client(threading.Thread):
-    """Works without pause through a connection of its own; one request is always in flight.
+    """A thread that sends random requests continuously over its own connection.
 
     Attributes:
-        answered_at: When the last request that was sent after :meth:`mark` was answered.
-        error: What a request raised; none may.
+        done: The number of completed operations.
+        error: The exception that stopped the thread, if any.
     """
 
     def __init__(self, owners: Owners, number: int, seed: int) -> None:
         super().__init__(name=f"client-{number}", daemon=True)
-        self.told = Told()
+        self.confirmed = ConfirmedWrites()
         self.error: BaseException | None = None
         self.number = number
         self.done = 0
-        self._store = owners.dial()
+        self._store = owners.connect()
         self._rng = random.Random(seed * 1000 + number)
         self._queue = f"queue-{number}"
-        self._ending = threading.Event()
-        self._free = threading.Event()
-        self._free.set()
+        self._stopping = threading.Event()
+        self._unpaused = threading.Event()
+        self._unpaused.set()
         self._idle = threading.Event()
 
     def run(self) -> None:
         try:
             now = datetime.now(UTC)
-            [own] = self._store.insert_jobs([NewJob(kind="own", queue="own", priority=1)], now=now)
-            self.own = own.job_id
-            while not self._ending.is_set():
-                if not self._free.is_set():
+            [own_job_id] = self._store.insert_jobs([NewJob(kind="own", queue="own", priority=1)], now=now)
+            self.own_job_id = own_job_id.job_id
+            while not self._stopping.is_set():
+                if not self._unpaused.is_set():
                     self._idle.set()
-                    self._free.wait()
+                    self._unpaused.wait()
                     self._idle.clear()
-                self._rng.choice([self._insert, self._work, self._work, self._note, self._spend])()
+                self._rng.choice([self._insert, self._work, self._work, self._append_event, self._spend])()
                 self.done += 1
         except BaseException as error:
             self.error = error
@@ -164,16 +171,16 @@ class Client(threading.Thread):
             self._store.close()
 
     def pause(self) -> None:
-        """Return once nothing is in flight."""
-        self._free.clear()
+        """Pause the client and wait for its current operation to finish."""
+        self._unpaused.clear()
         self._idle.wait(timeout=60)
 
-    def go_on(self) -> None:
-        self._free.set()
+    def resume(self) -> None:
+        self._unpaused.set()
 
     def stop(self) -> None:
-        self._ending.set()
-        self._free.set()
+        self._stopping.set()
+        self._unpaused.set()
         self.join(timeout=60)
         assert not self.is_alive()
 
@@ -181,7 +188,7 @@ class Client(threading.Thread):
         jobs = [NewJob(kind="k", queue=self._queue) for _ in range(self._rng.randrange(1, 4))]
         for inserted in self._store.insert_jobs(jobs, now=datetime.now(UTC)):
             assert not inserted.duplicate
-            self.told.inserted.append(inserted.job_id)
+            self.confirmed.inserted.append(inserted.job_id)
 
     def _work(self) -> None:
         now = datetime.now(UTC)
@@ -191,25 +198,25 @@ class Client(threading.Thread):
             result = f'"{self.name} {self.done}"'.encode()
             following = (NewJob(kind="following", input={"after": job.id}),) * self._rng.randrange(2)
             ack = Ack(lease=Lease.from_job(job), outcome=Succeeded(result), enqueue=following)
-            answer = self._store.ack(ack, now=datetime.now(UTC))
-            assert isinstance(answer, Applied), answer
-            assert job.id not in self.told.ended
-            self.told.ended[job.id] = result
-            self.told.followed += [job.id] * len(following)
+            response = self._store.ack(ack, now=datetime.now(UTC))
+            assert isinstance(response, Applied), response
+            assert job.id not in self.confirmed.finished
+            self.confirmed.finished[job.id] = result
+            self.confirmed.followed += [job.id] * len(following)
 
-    def _note(self) -> None:
-        number = len(self.told.events) + 1
-        seq = self._store.append_event(self.own, {"n": number}, now=datetime.now(UTC))
+    def _append_event(self) -> None:
+        number = len(self.confirmed.events) + 1
+        seq = self._store.append_event(self.own_job_id, {"n": number}, now=datetime.now(UTC))
         assert seq == number, (seq, number)
-        self.told.events.append(number)
+        self.confirmed.events.append(number)
 
     def _spend(self) -> None:
         tokens = self._rng.randrange(1, 10)
         if self._rng.random() < 0.5:
             step = NewStep(name="s", value=b"1", tokens=tokens)
-            self._store.put_step(self.own, step, now=datetime.now(UTC))
-            self.told.tokens += tokens
+            self._store.put_step(self.own_job_id, step, now=datetime.now(UTC))
+            self.confirmed.tokens += tokens
         else:
             bucket = f"bucket-{self.number}"
             self._store.debit_rate(bucket, amount=tokens, period_s=10**9, now=datetime.now(UTC))
-            self.told.debits += tokens
+            self.confirmed.debits += tokens

@@ -1,11 +1,11 @@
-"""What a disk may hold after a power cut, rebuilt from the steps a store took.
+"""Simulate the contents of a disk after a crash, from recorded file system operations.
 
-A run is recorded once; then the directory is rebuilt as it may stand after any of its steps:
+A scenario is recorded once. Its directory can then be rebuilt after any step, in four variants:
 
-``kill``    the process died, the system lived: everything done is there;
-``cut``     nothing that was not synced survived, neither bytes nor names;
-``torn``    names survived, and half of the bytes that were not synced;
-``zeros``   names and sizes survived, bytes that were not synced read as zero.
+``kill``    Only the process died, so every change survives.
+``cut``     Only synced data and synced directory entries survive.
+``torn``    Directory entries survive, along with half of the unsynced data.
+``zeros``   Directory entries and file sizes survive, but unsynced data reads as zeros.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ class FileNode:
             return self.synced
         if not self.now.startswith(self.synced):
             return self.now
-        fresh = len(self.now) - len(self.synced)
+        unsynced_bytes = len(self.now) - len(self.synced)
         if variant == "torn":
-            return self.now[: len(self.synced) + fresh // 2]
-        return self.synced + bytes(fresh)
+            return self.now[: len(self.synced) + unsynced_bytes // 2]
+        return self.synced + bytes(unsynced_bytes)
 
 
 @dataclass(eq=False)
@@ -46,7 +46,7 @@ class FolderNode:
 
 
 class Recorder:
-    """Notes every step below ``root``; ``stop_before`` raises at a chosen step instead."""
+    """Records file system operations, and optionally raises ``error`` at the failpoint with index ``at``."""
 
     def __init__(self, error: BaseException | None = None, at: int = -1) -> None:
         self.steps: list[Step] = []
@@ -64,12 +64,12 @@ class Recorder:
 
 
 class Disk:
-    """A model of the directory ``root``, fed with steps."""
+    """An in-memory model of a directory, updated from recorded steps."""
 
     def __init__(self, root: str) -> None:
         self.root = root
         self.top = _load(Path(root)) if os.path.isdir(root) else FolderNode()
-        # A directory that is renamed while it is open goes on reporting the path it was opened by.
+        # A directory that is renamed while open keeps reporting its original path.
         self._moved: dict[str, str] = {}
 
     def feed(self, step: Step) -> None:
@@ -101,20 +101,20 @@ class Disk:
     def write_to(self, destination: Path, variant: Variant) -> None:
         _store(self.top, destination, variant)
 
-    def _real(self, path: str) -> str:
+    def _resolve(self, path: str) -> str:
         for old, new in self._moved.items():
             if path == old or path.startswith(old + "/"):
                 path = new + path[len(old) :]
         return path
 
     def _locate(self, path: str) -> tuple[FolderNode, str]:
-        path = self._real(path)
+        path = self._resolve(path)
         head, name = os.path.split(path)
         return self._folder(head), name
 
     def _folder(self, path: str) -> FolderNode:
         node: FileNode | FolderNode = self.top
-        for part in self._real(path)[len(self.root) :].split("/"):
+        for part in self._resolve(path)[len(self.root) :].split("/"):
             if part:
                 assert isinstance(node, FolderNode)
                 node = node.now[part]

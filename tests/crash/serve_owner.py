@@ -1,13 +1,13 @@
-"""Run as a process: owns a journal's directory and serves it until nobody has asked for a while.
+"""A process that serves a journal directory until it has been idle for IDLE_EXIT_S seconds.
 
-python serve_owner.py DIRECTORY DURABILITY IDLE_EXIT_S [OPTIONS]
+Usage: python serve_owner.py DIRECTORY DURABILITY IDLE_EXIT_S [OPTIONS]
 
-OPTIONS is a JSON object; each key may be left out:
-    segment_bytes   when a segment is sealed
-    hold            a file: as long as it is there, the opening of a store that has records does not go on
-    compact         hours that ended jobs are kept; then the store is compacted without pause
-    share           which part of the time a compaction works
-    file_bytes      no file grows beyond: what a quota does that the file system does not tell of
+OPTIONS is a JSON object with these optional keys:
+    segment_bytes   The size at which a segment is sealed.
+    hold            A path. Loading a non-empty store blocks while this file exists.
+    compact         Compact continuously, keeping finished jobs for this many hours.
+    share           The fraction of time that a compaction may spend working.
+    file_bytes      A file size limit, to simulate a quota that the file system doesn't report.
 """
 
 from __future__ import annotations
@@ -32,21 +32,24 @@ from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions, Progress
 
 def main() -> None:
     logging.basicConfig(level="INFO", format="%(asctime)s %(process)d %(levelname)s %(message)s")
-    told: dict[str, Any] = json.loads(sys.argv[4]) if len(sys.argv) > 4 else {}
+    config: dict[str, Any] = json.loads(sys.argv[4]) if len(sys.argv) > 4 else {}
+    maintenance._CHECK_INTERVAL_S = 0.01 if "compact" in config else 0.1  # type: ignore[misc]
     options = OwnerOptions(
         durability="sync" if sys.argv[2] == "sync" else "write",
         validated_filesystem=True,
         idle_exit_s=float(sys.argv[3]),
-        segment_bytes=told.get("segment_bytes", 1 << 20),
-        **compacting(told),
+        segment_bytes=config.get("segment_bytes", 1 << 20),
+        **compaction_options(config),
     )
-    if "file_bytes" in told:
-        resource.setrlimit(resource.RLIMIT_FSIZE, (told["file_bytes"], told["file_bytes"]))
-    place = JournalDirectory(Path(sys.argv[1]))
+    if "file_bytes" in config:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (config["file_bytes"], config["file_bytes"]))
+    journal_dir = JournalDirectory(Path(sys.argv[1]))
     try:
-        owner = Owner.open(place, options, now=datetime.now(UTC), wait_s=2.0, progress=holding(told))
+        owner = Owner.open(
+            journal_dir, options, now=datetime.now(UTC), wait_s=2.0, progress=make_blocking_progress(config)
+        )
     except JournalLocked as error:
-        logging.getLogger().info("another owner lives: %s", error)
+        logging.getLogger().info("Another owner is running: %s", error)
         return
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda number, frame: threading.Thread(target=stop.set).start())
@@ -55,29 +58,28 @@ def main() -> None:
         owner.join_until_idle(stop)
 
 
-def holding(told: dict[str, Any]) -> Progress | None:
-    """An opening that takes as long as a file is there."""
-    if "hold" not in told:
+def make_blocking_progress(config: dict[str, Any]) -> Progress | None:
+    """Return a progress callback that blocks while the ``hold`` file exists."""
+    if "hold" not in config:
         return None
-    file = Path(told["hold"])
+    file = Path(config["hold"])
 
     def hold(records: int, done: int, total: int) -> None:
         while file.exists():
-            time.sleep(0.01)  # another process decides when
+            time.sleep(0.01)
 
     return hold
 
 
-def compacting(told: dict[str, Any]) -> dict[str, Any]:
-    """Compactions one after the other."""
-    if "compact" not in told:
+def compaction_options(config: dict[str, Any]) -> dict[str, Any]:
+    """Return the owner options for continuous compaction, if it was requested."""
+    if "compact" not in config:
         return {}
-    maintenance._CHECK_INTERVAL_S = 0.01  # type: ignore[misc]
-    kept = timedelta(hours=told["compact"])
+    kept = timedelta(hours=config["compact"])
     return {
         "retention": {"succeeded": kept, "failed": kept, "cancelled": kept},
         "policy": Policy(
-            check_every_s=0.0, min_interval_s=0.0, min_bytes=1, growth=0.0, share=told.get("share", 1.0)
+            check_every_s=0.0, min_interval_s=0.0, min_bytes=1, growth=0.0, share=config.get("share", 1.0)
         ),
     }
 

@@ -1,6 +1,6 @@
-"""Every failpoint that the code names is passed by what the crash tests stop at.
+"""Coverage of the journal's failpoints.
 
-The names are taken from the source, so that a new write, sync, rename or unlink fails here until a
+Failpoint names are read from the source, so a new write, sync, rename or unlink fails these tests until a
 scenario reaches it.
 """
 
@@ -22,7 +22,6 @@ from django_belay.storage.journal.files import failpoints
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
-from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.manifest import INFINITY
@@ -33,9 +32,9 @@ from .power_cut import Recorder
 SYNC = JournalOptions(
     durability="sync", validated_filesystem=True, writer="inline", rotation_target_bytes=2048, reserve_bytes=0
 )
-COPYING = CopyOptions(durability="sync", validated_filesystem=True)
+COPY_OPTIONS = CopyOptions(durability="sync", validated_filesystem=True)
 NAME = re.compile(r"[a-z]+(\.[a-z_]+)+")
-RAW = re.compile(r"\bos\.(write|pwrite|writev|fsync|fdatasync|rename|replace|unlink|remove|rmdir|mkdir|makedirs|truncate|ftruncate|link|symlink)\(")  # fmt: skip
+WRITE_CALL = re.compile(r"\bos\.(write|pwrite|writev|fsync|fdatasync|rename|replace|unlink|remove|rmdir|mkdir|makedirs|truncate|ftruncate|link|symlink)\(")  # fmt: skip
 
 
 def sources() -> list[Path]:
@@ -43,7 +42,7 @@ def sources() -> list[Path]:
 
 
 def named_points() -> set[str]:
-    """Every failpoint, or the stem of several, that stands in the source."""
+    """Return the failpoint names and name prefixes that appear in the source."""
     constants = (
         node.value
         for path in sources()
@@ -53,19 +52,19 @@ def named_points() -> set[str]:
     return {text for text in constants if NAME.fullmatch(text)}
 
 
-def give_up(journal: Journal, now: int) -> None:
-    """Call a compaction off once its candidate has everything, so that all of it is removed."""
+def cancel_compaction(journal: Journal, now: int) -> None:
+    """Cancel a compaction after its candidate is complete, so that every cleanup step runs."""
 
-    def is_whole() -> bool:
+    def is_complete() -> bool:
         return any(Path(journal.path).glob("epochs/.tay-candidate-*/MANIFEST"))
 
     with pytest.raises(JournalError):
-        compact(journal, now_ms=now, retention=INFINITY, is_cancelled=is_whole)
+        compact(journal, now_ms=now, retention=INFINITY, is_cancelled=is_complete)
 
 
 @pytest.fixture
-def passed(tmp_path: Path) -> set[str]:
-    """The points passed by initialisation, appends, rotation, compactions, copies, salvage, opening."""
+def reached(tmp_path: Path) -> set[str]:
+    """The failpoints reached by creating, writing, compacting, copying and salvaging a store."""
     base = os.path.realpath(tmp_path)
     store, history, recorder = f"{base}/store", History(seed=1), Recorder()
     with failpoints.arm(recorder):
@@ -73,73 +72,82 @@ def passed(tmp_path: Path) -> set[str]:
         with open_journal(store, SYNC) as journal:
             for _ in range(40):
                 journal.append([history.draw(journal.state)])
-            give_up(journal, history.now)
+            cancel_compaction(journal, history.now)
             done: list[int] = []
 
-            def pace(number: int) -> None:
+            def throttle(number: int) -> None:
                 if not done:
                     done.append(journal.append([history.draw(journal.state)]))
 
-            compact(journal, now_ms=history.now, retention=INFINITY, throttle=pace)
-        backup(store, f"{base}/copy", f"{base}/copy.json", COPYING)
-        restore(f"{base}/copy", f"{base}/again", f"{base}/again.json", f"{base}/copy.json", COPYING)
+            compact(journal, now_ms=history.now, retention=INFINITY, throttle=throttle)
+        backup(store, f"{base}/copy", f"{base}/copy.json", COPY_OPTIONS)
+        restore(f"{base}/copy", f"{base}/again", f"{base}/again.json", f"{base}/copy.json", COPY_OPTIONS)
         salvage(store, f"{base}/saved", durability="sync", validated_filesystem=True)
     return set(recorder.points)
 
 
-def test_every_named_failpoint_is_passed(passed: set[str]) -> None:
+def test_every_failpoint_is_reached(reached: set[str]) -> None:
     named = named_points()
     assert len(named) > 60
-    never = {name for name in named if not any(p == name or p.startswith(f"{name}.") for p in passed)}
-    assert never == set()
+    missed = {name for name in named if not any(p == name or p.startswith(f"{name}.") for p in reached)}
+    assert missed == set()
 
 
-def test_every_passed_failpoint_begins_with_a_name_in_the_source(passed: set[str]) -> None:
+def test_every_reached_failpoint_is_found_in_the_source(reached: set[str]) -> None:
     stems = named_points() | {"append", "rotate"}
-    assert {p for p in passed if not any(p == stem or p.startswith(f"{stem}.") for stem in stems)} == set()
+    assert {p for p in reached if not any(p == stem or p.startswith(f"{stem}.") for stem in stems)} == set()
 
 
-def test_only_the_guarded_modules_change_a_disk() -> None:
-    """System calls that change something stand behind failpoints in ``disk``, raw in ``scribe``, nowhere else."""
-    elsewhere = {path.name: RAW.findall(path.read_text()) for path in sources()}
-    assert {name for name, calls in elsewhere.items() if calls} <= {"disk.py", "scribe.py"}
+def test_disk_writes_are_confined_to_two_modules() -> None:
+    """disk.py wraps each system call in a failpoint. Only the writer process calls them directly."""
+    modules = {path.name for path in sources() if WRITE_CALL.search(path.read_text())}
+    assert modules == {"disk.py", "writer_process.py"}
 
 
-Act = Callable[[str], object]
-ACTS: dict[str, Act] = {
+def read_tree(root: Path) -> dict[Path, bytes | None]:
+    return {path: path.read_bytes() if path.is_file() else None for path in root.rglob("*")}
+
+
+Operation = Callable[[str], object]
+OPERATIONS: dict[str, Operation] = {
     "initialise": lambda b: create_store(f"{b}/new", now_ms=1, retention=INFINITY, durability="write"),
-    "backup": lambda b: backup(f"{b}/store", f"{b}/new", f"{b}/new.json", COPYING),
-    "restore": lambda b: restore(f"{b}/copy", f"{b}/new", f"{b}/new.json", f"{b}/copy.json", COPYING),
+    "backup": lambda b: backup(f"{b}/store", f"{b}/new", f"{b}/new.json", COPY_OPTIONS),
+    "restore": lambda b: restore(f"{b}/copy", f"{b}/new", f"{b}/new.json", f"{b}/copy.json", COPY_OPTIONS),
     "salvage": lambda b: salvage(f"{b}/store", f"{b}/new", durability="write"),
 }
 
 
-@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EIO, errno.EROFS, errno.EACCES])
-@pytest.mark.parametrize("name", sorted(ACTS))
-def test_a_call_that_fails_is_refused_by_name_and_spoils_no_source(
-    name: str, number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO, errno.EROFS, errno.EACCES])
+@pytest.mark.parametrize("name", sorted(OPERATIONS))
+def test_system_call_error_is_reported_and_leaves_the_source_intact(
+    name: str, code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At every point in turn: disk full, broken, read-only, permission gone."""
     monkeypatch.setattr(os, "fsync", lambda fd: None)
-    origin, base = f"{os.path.realpath(tmp_path)}/origin", f"{os.path.realpath(tmp_path)}/base"
-    os.mkdir(origin)
+    base = os.path.realpath(tmp_path)
     history = History(seed=1)
-    create_store(f"{origin}/store", now_ms=1, retention=INFINITY, durability="write")
-    with open_journal(f"{origin}/store", SYNC) as journal:
+    create_store(f"{base}/store", now_ms=1, retention=INFINITY, durability="write")
+    with open_journal(f"{base}/store", SYNC) as journal:
         for _ in range(15):
             journal.append([history.draw(journal.state)])
-    backup(f"{origin}/store", f"{origin}/copy", f"{origin}/copy.json", COPYING)
-    want = inspect(f"{origin}/store")
-    shutil.copytree(origin, base)
-    count = Recorder()
-    with failpoints.arm(count):
-        ACTS[name](base)
-    for at, point in enumerate(count.points):
-        shutil.rmtree(base)
-        shutil.copytree(origin, base)
-        with failpoints.arm(Recorder(OSError(number, "injected"), at)), pytest.raises(JournalError) as caught:
-            ACTS[name](base)
-        assert caught.value.refusal == errno.errorcode[number].lower(), point
+    backup(f"{base}/store", f"{base}/copy", f"{base}/copy.json", COPY_OPTIONS)
+    original = read_tree(tmp_path)
+
+    def remove_output() -> None:
+        for path in set(tmp_path.iterdir()) - original.keys():
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+
+    recorder = Recorder()
+    with failpoints.arm(recorder):
+        OPERATIONS[name](base)
+    remove_output()
+    assert recorder.points
+    for at, point in enumerate(recorder.points):
+        with failpoints.arm(Recorder(OSError(code, "injected"), at)), pytest.raises(JournalError) as caught:
+            OPERATIONS[name](base)
+        assert caught.value.refusal == errno.errorcode[code].lower(), point
         assert caught.value.path, point
-        assert inspect(f"{base}/store") == want, point
-        assert inspect(f"{base}/copy") == want, point
+        remove_output()
+        assert read_tree(tmp_path) == original, point

@@ -1,4 +1,4 @@
-"""Whatever the umask, what a journal writes is for its user alone: inputs and results are in all of it."""
+"""Journal files contain job inputs and results, so they must be private regardless of the umask."""
 
 from __future__ import annotations
 
@@ -16,29 +16,43 @@ from django.core.management import call_command
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connector import Connector
 from django_belay.storage.journal.rpc.directory import JournalDirectory
+from tests.prerequisites import ROOT
 
-from .owners import ROOT
-from .test_owners import add, until
+from .test_owners import add
+from .waiting import wait_until
+
+MANAGE = """
+import sys
+from django.conf import settings
+from django.core.management import execute_from_command_line
+
+options = {"directory": sys.argv[-1], "durability": "write"}
+settings.configure(
+    INSTALLED_APPS=["django_belay"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    BELAY={"STORAGE": {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}},
+)
+execute_from_command_line()
+"""
 
 
 def open_to_others(path: Path) -> list[str]:
-    """Files and directories below that others may read, write or enter."""
-    found = []
-    for one in path.rglob("*"):
-        with suppress(FileNotFoundError):  # an owner that works makes and removes some
-            found.append((one, one.lstat().st_mode))
-    assert found
-    return sorted(f"{stat.filemode(mode)} {one.relative_to(path)}" for one, mode in found if mode & 0o077)
+    """Return the paths under a directory that other users can access."""
+    modes = []
+    for entry in path.rglob("*"):
+        with suppress(FileNotFoundError):  # A running owner creates and removes files.
+            modes.append((entry, entry.lstat().st_mode))
+    assert modes
+    return sorted(f"{stat.filemode(mode)} {entry.relative_to(path)}" for entry, mode in modes if mode & 0o077)
 
 
 @contextmanager
 def serving(directory: Path) -> Iterator[None]:
-    """``belay_journal serve`` as a process of its own."""
-    command = [sys.executable, "-m", "django", "belay_journal", "serve", str(directory)]
-    environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.settings", "BELAY_TEST_STORAGE": "journal"}
-    with subprocess.Popen(command, cwd=ROOT, env={**environment, "PYTHONPATH": str(ROOT)}) as process:
+    """Run ``belay_journal serve`` in a subprocess."""
+    command = [sys.executable, "-c", MANAGE, "belay_journal", "serve", str(directory)]
+    with subprocess.Popen(command, cwd=ROOT) as process:
         try:
-            until(JournalDirectory(directory).has_owner)
+            wait_until(JournalDirectory(directory).has_owner)
             yield
         finally:
             process.terminate()
@@ -52,14 +66,17 @@ def _umask(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_umask")
-def test_a_journal_and_its_copies_are_for_one_user(tmp_path: Path) -> None:
+def test_journal_and_backup_files_are_private(tmp_path: Path) -> None:
     directory = tmp_path / "belay"
-    directory.mkdir(mode=0o755)  # by somebody who did not think of it
-    place = JournalDirectory(directory)
-    os.close(place.open_log())
-    with serving(directory), closing(RemoteStore(Connector(place, start=None), timeout_s=30.0)) as store:
+    directory.mkdir(mode=0o755)  # The parent directory is not private.
+    journal_dir = JournalDirectory(directory)
+    os.close(journal_dir.open_log())
+    with (
+        serving(directory),
+        closing(RemoteStore(Connector(journal_dir, start=None), timeout_s=30.0)) as store,
+    ):
         add(store)
-        until(lambda: place.index.exists() and place.index.stat().st_size > 0)
+        wait_until(lambda: journal_dir.index.exists() and journal_dir.index.stat().st_size > 0)
         assert open_to_others(directory) == []
     assert open_to_others(directory) == []
     copies = tmp_path / "copies"

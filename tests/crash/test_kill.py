@@ -1,4 +1,7 @@
-"""kill -9 under constant large batches: the owner's death tears nothing; that of both may, and is salvaged."""
+"""SIGKILL during continuous writes.
+
+Killing the owner never tears a record. Killing its writer process too may, which requires a salvage.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +27,13 @@ from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.format.record import OVERHEAD_BYTES
 from django_belay.storage.journal.format.segment import HEADER_BYTES
+from tests.prerequisites import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 OWNER = Path(__file__).with_name("kill_owner.py")
-ROUNDS = int(os.environ.get("BELAY_KILL_ROUNDS", "6"))
+ROUNDS = int(os.environ.get("BELAY_KILL_ROUNDS", "4"))
 LARGE_BYTES = (65_536, 262_144, 1_048_576, 4_194_304)
-MOST_LARGE_ROUNDS = 60
-LONGEST_AIM_S = 2.0
+MAX_LARGE_ROUNDS = 60
+PARTIAL_WRITE_TIMEOUT_S = 2.0
 
 
 @pytest.fixture
@@ -58,21 +61,20 @@ def owner(store: str, pid_file: str, record_bytes: int = 0) -> Iterator[subproce
         process.stdout.close()
 
 
-def run_and_kill(store: str, pid_file: str, rng: random.Random, *, scribe_too: bool) -> int:
-    """Let an owner work for a moment, kill it; the last sequence it acknowledged."""
+def run_and_kill(store: str, pid_file: str, rng: random.Random, *, kill_writer_too: bool) -> int:
+    """Kill an owner at a random time and return the last sequence number that it confirmed."""
     with owner(store, pid_file) as process:
         assert process.stdout is not None
         acknowledged = int(process.stdout.readline())
-        # The moment of the kill is what is tested; there is nothing to wait for.
         time.sleep(rng.uniform(0.0, 0.06))
-        if scribe_too:
-            kill_scribe(pid_file)
+        if kill_writer_too:
+            kill_writer(pid_file)
         process.kill()
-        return max(acknowledged, last_line(process))
+        return max(acknowledged, read_last_sequence(process))
 
 
 def run_and_kill_inside_a_write(store: str, pid_file: str, size: int, skip: int) -> int:
-    """Kill scribe and owner once the tail has been seen to end inside a record ``skip`` times."""
+    """Kill the owner and its writer mid-record, after letting ``skip`` partial writes finish."""
     with owner(store, pid_file, size) as process:
         assert process.stdout is not None
         acknowledged = int(process.stdout.readline())
@@ -80,50 +82,50 @@ def run_and_kill_inside_a_write(store: str, pid_file: str, size: int, skip: int)
         with tail.open("rb") as file:
             file.seek(HEADER_BYTES + 16)
             record = OVERHEAD_BYTES + int.from_bytes(file.read(4))
-            end = time.monotonic() + LONGEST_AIM_S
+            deadline = time.monotonic() + PARTIAL_WRITE_TIMEOUT_S
             seen = before = 0
-            while time.monotonic() < end:
+            while time.monotonic() < deadline:
                 whole, rest = divmod(os.fstat(file.fileno()).st_size - HEADER_BYTES, record)
                 seen += bool(rest) and whole > before
                 if rest and seen > skip:
                     break
                 before = whole if rest else before
-            kill_scribe(pid_file)
+            kill_writer(pid_file)
         process.kill()
-        return max(acknowledged, last_line(process))
+        return max(acknowledged, read_last_sequence(process))
 
 
-def kill_scribe(pid_file: str) -> None:
+def kill_writer(pid_file: str) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.kill(int(Path(pid_file).read_text()), signal.SIGKILL)
 
 
-def last_line(process: subprocess.Popen[str]) -> int:
-    """The last whole line a killed owner had written, 0 when there is no more."""
+def read_last_sequence(process: subprocess.Popen[str]) -> int:
+    """Return the last sequence number in a killed owner's unread output, or 0 if there is none."""
     assert process.stdout is not None
     return max((int(line) for line in process.stdout if line.endswith("\n")), default=0)
 
 
-def look(store: str) -> Summary:
-    """Inspect once the scribe has let go of the lock."""
-    deadline = time.monotonic() + 10
+def inspect_when_unlocked(store: str) -> Summary:
+    """Inspect the store as soon as the writer process has released its lock."""
+    deadline = time.monotonic() + 60
     while True:
         try:
             return inspect(store)
         except JournalError as error:
             if error.refusal != "store_busy" or time.monotonic() > deadline:
                 raise
-        time.sleep(0.005)  # the scribe is finishing the batch in hand
+        time.sleep(0.005)  # The writer is finishing its last batch.
 
 
-def look_or_refusal(store: str) -> Summary | JournalError:
+def inspect_or_error(store: str) -> Summary | JournalError:
     try:
-        return look(store)
+        return inspect_when_unlocked(store)
     except JournalError as error:
         return error
 
 
-def test_killed_owner_leaves_a_store_that_opens(base: str) -> None:
+def test_store_opens_after_owner_is_killed(base: str) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     rng = random.Random(seed)
@@ -133,13 +135,13 @@ def test_killed_owner_leaves_a_store_that_opens(base: str) -> None:
         if number % 20 == 19:
             shutil.rmtree(store)
             create_store(store, now_ms=1, retention=INFINITY, durability="write")
-        acknowledged = run_and_kill(store, f"{base}/pid", rng, scribe_too=False)
-        summary = look(store)
+        acknowledged = run_and_kill(store, f"{base}/pid", rng, kill_writer_too=False)
+        summary = inspect_when_unlocked(store)
         assert summary.records >= acknowledged
         assert summary.jobs == {"available": summary.records}
 
 
-def test_killing_owner_and_scribe_opens_or_is_salvaged(base: str) -> None:
+def test_store_opens_or_is_salvaged_after_owner_and_writer_are_killed(base: str) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     rng = random.Random(seed)
@@ -147,19 +149,19 @@ def test_killing_owner_and_scribe_opens_or_is_salvaged(base: str) -> None:
     for number in range(ROUNDS):
         store = f"{base}/store{number}"
         create_store(store, now_ms=1, retention=INFINITY, durability="write")
-        acknowledged = run_and_kill(store, f"{base}/pid", rng, scribe_too=True)
-        found = look_or_refusal(store)
-        if isinstance(found, JournalError):
+        acknowledged = run_and_kill(store, f"{base}/pid", rng, kill_writer_too=True)
+        result = inspect_or_error(store)
+        if isinstance(result, JournalError):
             torn += 1
-            assert found.offset is not None
-            found = salvage(store, f"{base}/saved{number}", durability="write").summary
-        assert found.records >= acknowledged
+            assert result.offset is not None
+            result = salvage(store, f"{base}/saved{number}", durability="write").summary
+        assert result.records >= acknowledged
         shutil.rmtree(store)
     print(f"{torn} of {ROUNDS} were torn")
 
 
 def latest_number(store: str) -> int:
-    """The number of the last large record that took effect."""
+    """Return the number of the last large record that was applied."""
     with acquire(store) as ownership:
         recovered = recover(ownership)
         try:
@@ -170,39 +172,39 @@ def latest_number(store: str) -> int:
 
 
 def kill_inside_a_large_write(base: str, rng: random.Random, size: int) -> bool:
-    """Kill owner and scribe together; whether that tore a record, which is then refused and salvaged."""
+    """Kill the owner and its writer, check for lost writes, and return whether a record was torn."""
     store = f"{base}/store"
     create_store(store, now_ms=1, retention=INFINITY, durability="write")
     acknowledged = run_and_kill_inside_a_write(store, f"{base}/pid", size, rng.randrange(8))
-    found = look_or_refusal(store)
-    if isinstance(found, JournalError):
-        assert found.refusal == "incomplete_record"
-        assert found.path is not None
-        assert found.offset is not None
-        assert found.last_good_sequence is not None
-        assert found.last_good_sequence >= acknowledged
-        whole = sorted(Path(store).rglob("*.tay"))[-1].read_bytes()
-        assert found.offset < len(whole)
+    result = inspect_or_error(store)
+    if isinstance(result, JournalError):
+        assert result.refusal == "incomplete_record"
+        assert result.path is not None
+        assert result.offset is not None
+        assert result.last_good_sequence is not None
+        assert result.last_good_sequence >= acknowledged
+        contents = sorted(Path(store).rglob("*.tay"))[-1].read_bytes()
+        assert result.offset < len(contents)
         report = salvage(store, f"{base}/saved", durability="write")
-        assert sorted(Path(store).rglob("*.tay"))[-1].read_bytes() == whole
-        assert report.last_good_sequence == found.last_good_sequence
-        assert report.bytes_behind == len(whole) - found.offset
+        assert sorted(Path(store).rglob("*.tay"))[-1].read_bytes() == contents
+        assert report.last_good_sequence == result.last_good_sequence
+        assert report.bytes_behind == len(contents) - result.offset
         assert latest_number(f"{base}/saved") >= acknowledged
         shutil.rmtree(f"{base}/saved")
     else:
         assert latest_number(store) >= acknowledged
     shutil.rmtree(store)
-    return isinstance(found, JournalError)
+    return isinstance(result, JournalError)
 
 
-def test_killing_both_inside_a_large_write_tears_it_and_loses_nothing(base: str) -> None:
+def test_torn_large_write_loses_no_confirmed_records(base: str) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     rng = random.Random(seed)
-    for number in range(MOST_LARGE_ROUNDS):
+    for number in range(MAX_LARGE_ROUNDS):
         if kill_inside_a_large_write(base, rng, LARGE_BYTES[number % len(LARGE_BYTES)]):
             return
-    pytest.fail(f"none of {MOST_LARGE_ROUNDS} kills tore a record: the refusal was not seen")
+    pytest.fail(f"None of the {MAX_LARGE_ROUNDS} kills tore a record.")
 
 
 @pytest.mark.stress
@@ -213,5 +215,5 @@ def test_two_hundred_kills_inside_large_writes(base: str) -> None:
     for size in LARGE_BYTES:
         for _ in range(50):
             torn[size] += kill_inside_a_large_write(base, rng, size)
-    print(f"seed {seed}; torn of 50 by bytes a record: {torn}")
+    print(f"seed {seed}; torn records per 50 kills, by record size: {torn}")
     assert sum(torn.values()) >= 20

@@ -1,4 +1,4 @@
-"""Compaction and retention by policy, in the background of an owner whose clients go on."""
+"""Background compaction while the journal owner is serving clients."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import add, claim, end, running
 
-from .owners import Client, Owners, owners_of
-from .test_owner_kills import all_go_on, check, open_store
-from .test_owners import until
+from .owners import Client, Owners, managed_owners
+from .test_owner_kills import assert_confirmed_writes, open_store, wait_for_progress
+from .waiting import wait_until
 
 HOUR = timedelta(hours=1)
 RETENTION: dict[State, timedelta | None] = {"succeeded": HOUR, "failed": HOUR, "cancelled": HOUR}
-#: Only jobs that expired are a reason.
+#: A policy under which only expired jobs trigger a compaction.
 EXPIRED = Policy(
     check_every_s=0.0, min_interval_s=0.0, min_bytes=2**40, max_segments=2**20, min_expired=100, share=0.5
 )
@@ -42,32 +42,36 @@ def clock() -> SimClock:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> JournalDirectory:
+def journal_dir(tmp_path: Path) -> JournalDirectory:
     return JournalDirectory(tmp_path / "belay")
 
 
 @pytest.fixture
-def owner(place: JournalDirectory, clock: SimClock, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
+def owner(journal_dir: JournalDirectory, clock: SimClock, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
     monkeypatch.setattr(maintenance, "_CHECK_INTERVAL_S", 0.01)
-    with open_owner(place, clock) as owner:
+    with open_owner(journal_dir, clock) as owner:
         owner.start()
         yield owner
 
 
-def open_owner(place: JournalDirectory, clock: SimClock) -> Owner:
+def open_owner(journal_dir: JournalDirectory, clock: SimClock) -> Owner:
     options = OwnerOptions(
         durability="write", validated_filesystem=True, retention=RETENTION, policy=EXPIRED, clock=clock.now,
         segment_bytes=1 << 18,
     )  # fmt: skip
-    return Owner.open(place, options, now=clock.now(), wait_s=5.0)
+    return Owner.open(journal_dir, options, now=clock.now(), wait_s=5.0)
 
 
-def size_of(place: JournalDirectory) -> int:
-    return sum(path.stat().st_size for path in place.store.rglob("*") if path.is_file())
+def has_old_events_on_disk(journal_dir: JournalDirectory) -> bool:
+    return any(b"y" * 500 in path.read_bytes() for path in journal_dir.store.rglob("*.tay"))
 
 
-def finish(store: Storage, clock: SimClock, count: int) -> list[int]:
-    """Jobs with two steps and an event each, ended."""
+def has_one_generation(journal_dir: JournalDirectory) -> bool:
+    return len(list(journal_dir.store.glob("epochs/e-*"))) == 1
+
+
+def create_finished_jobs(store: Storage, clock: SimClock, count: int) -> list[int]:
+    """Create finished jobs with two steps and one event each, and return their IDs."""
     jobs = running(store, clock, count)
     for job in jobs:
         for name in ("a", "b"):
@@ -78,115 +82,118 @@ def finish(store: Storage, clock: SimClock, count: int) -> list[int]:
 
 
 class Appender(threading.Thread):
-    """Inserts jobs, notes events, ends what it claims: until it is stopped."""
+    """A client that inserts jobs, appends events and finishes jobs until it is stopped."""
 
-    def __init__(self, place: JournalDirectory, clock: SimClock, number: int) -> None:
+    def __init__(self, journal_dir: JournalDirectory, clock: SimClock, number: int) -> None:
         super().__init__(daemon=True)
         self.done = 0
         self.open: list[int] = []
-        self.ended: list[int] = []
-        self.notes: list[JSON] = []
+        self.finished: list[int] = []
+        self.events: list[JSON] = []
         self.error: BaseException | None = None
         self._clock = clock
         self._queue = f"queue-{number}"
-        self._store = RemoteStore(Connector(place, start=None), connections=1)
+        self._store = RemoteStore(Connector(journal_dir, start=None), connections=1)
         self.stopping = threading.Event()
 
     def run(self) -> None:
         try:
-            [self.own] = add(self._store, self._clock, queue="own")
+            [self.own_job_id] = add(self._store, self._clock, queue="own")
             while not self.stopping.is_set():
-                self._turn()
+                self._run_iteration()
                 self.done += 1
         except BaseException as error:
             self.error = error
         finally:
             self._store.close()
 
-    def _turn(self) -> None:
+    def _run_iteration(self) -> None:
         self.open += add(self._store, self._clock, 2, queue=self._queue)
-        note: JSON = {"n": len(self.notes)}
-        self._store.append_event(self.own, note, now=self._clock.now())
-        self.notes.append(note)
+        event: JSON = {"n": len(self.events)}
+        self._store.append_event(self.own_job_id, event, now=self._clock.now())
+        self.events.append(event)
         for job in claim(self._store, self._clock, 1, queue=self._queue):
             end(self._store, self._clock, job)
             self.open.remove(job.id)
-            self.ended.append(job.id)
+            self.finished.append(job.id)
 
     def check(self, store: Storage) -> None:
         assert self.error is None, self.error
         assert {store.get_job(job_id).state for job_id in self.open} <= {"ready"}
-        assert {store.get_job(job_id).state for job_id in self.ended} == {"succeeded"}
-        assert [event.payload for event in store.list_events(self.own, limit=10**6)] == self.notes
+        assert {store.get_job(job_id).state for job_id in self.finished} == {"succeeded"}
+        assert [event.payload for event in store.list_events(self.own_job_id, limit=10**6)] == self.events
 
 
-def test_expired_jobs_go_with_all_they_had_while_clients_go_on(
-    owner: Owner, place: JournalDirectory, clock: SimClock
+def test_expired_jobs_are_removed_while_clients_write(
+    owner: Owner, journal_dir: JournalDirectory, clock: SimClock
 ) -> None:
-    with closing(RemoteStore(Connector(place, start=None))) as store:
-        old = finish(store, clock, 200)
-        clients = [Appender(place, clock, number) for number in range(CLIENTS)]
+    with closing(RemoteStore(Connector(journal_dir, start=None))) as store:
+        old = create_finished_jobs(store, clock, 200)
+        clients = [Appender(journal_dir, clock, number) for number in range(CLIENTS)]
         clock.advance(HOUR + timedelta(minutes=1))
         for client in clients:
             client.start()
-        until(lambda: all(client.done >= 2 or client.error for client in clients))
-        before, (generation, _) = size_of(place), store.durable_sequence()
+        wait_until(lambda: all(client.done >= 2 or client.error for client in clients))
+        assert has_old_events_on_disk(journal_dir)
+        generation, _ = store.durable_sequence()
         assert store.prune_jobs(RETENTION, now=clock.now()) == len(old)
-        until(lambda: store.durable_sequence()[0] != generation)
+        wait_until(lambda: store.durable_sequence()[0] != generation)
         done = [client.done for client in clients]
-        until(
+        wait_until(
             lambda: all(
-                client.done >= most + 5 or client.error for client, most in zip(clients, done, strict=True)
+                client.done >= count + 5 or client.error for client, count in zip(clients, done, strict=True)
             )
         )
         for client in clients:
             client.stopping.set()
             client.join()
-        until(lambda: size_of(place) < before)
+        wait_until(lambda: has_one_generation(journal_dir))
     owner.close()
-    with open_owner(place, clock) as again:
+    assert not has_old_events_on_disk(journal_dir)
+    with open_owner(journal_dir, clock) as next_owner:
         for client in clients:
-            client.check(again.storage)
+            client.check(next_owner.storage)
         with pytest.raises(JobNotFound):
-            again.storage.get_job(old[0])
-        assert not {job.id for job in again.storage.list_jobs(JobFilter(), limit=10**6)} & set(old)
-        tables = again.storage.memory.state.tables
+            next_owner.storage.get_job(old[0])
+        assert not {job.id for job in next_owner.storage.list_jobs(JobFilter(), limit=10**6)} & set(old)
+        tables = next_owner.storage.memory.state.tables
         assert len(tables.get("steps", {})) == 0
-        assert len(tables.get("events", {})) == sum(len(client.notes) for client in clients)
-        assert again.storage.memory.pruned == set()
+        assert len(tables.get("events", {})) == sum(len(client.events) for client in clients)
+        assert next_owner.storage.memory.pruned == set()
 
 
-def compaction_is_under_way(owners: Owners) -> bool:
-    return any((owners.place.store / "epochs").glob(".tay-candidate-*"))
+def list_candidates(owners: Owners) -> set[Path]:
+    return set(owners.journal_dir.store.glob("epochs/.tay-candidate-*"))
 
 
 @pytest.mark.parametrize("durability", ["write", "sync"])
-def test_owner_killed_while_it_compacts_loses_nothing(tmp_path: Path, durability: str) -> None:
-    with owners_of(tmp_path / "belay", durability=durability, compact=1, share=0.1) as owners:
-        with closing(owners.dial()) as store:
+def test_kill_during_compaction_loses_nothing(tmp_path: Path, durability: str) -> None:
+    with managed_owners(tmp_path / "belay", durability=durability, compact=1, share=0.1) as owners:
+        with closing(owners.connect()) as store:
             clock = SimClock(datetime.now(UTC) - timedelta(hours=2))
-            old = finish(store, clock, 100)
+            old = create_finished_jobs(store, clock, 100)
             assert store.prune_jobs(RETENTION, now=datetime.now(UTC)) == len(old)
         clients = [Client(owners, number, 7) for number in range(CLIENTS)]
         for client in clients:
             client.start()
-        all_go_on(clients)
+        wait_for_progress(clients)
+        abandoned: set[Path] = set()  # A killed compaction leaves its candidate behind.
         for _ in range(3):
-            until(lambda: compaction_is_under_way(owners))
-            owners.kill()
-            all_go_on(clients)
+            wait_until(lambda: list_candidates(owners) - abandoned)
+            owners.wait_for_exit(owners.kill())
+            abandoned.update(list_candidates(owners))
+            wait_for_progress(clients)
         for client in clients:
             client.stop()
             assert client.error is None, client.error
-        with closing(owners.dial()) as store:
-            store.prune_jobs(RETENTION, now=datetime.now(UTC))  # the owners before took what they knew along
-            for _ in range(2):  # the one under way may have begun before
+        with closing(owners.connect()) as store:
+            store.prune_jobs(RETENTION, now=datetime.now(UTC))  # Pruning is not persisted.
+            for _ in range(2):  # The first compaction may have started before the pruning.
                 generation, _ = store.durable_sequence()
-                until(lambda seen=generation: store.durable_sequence()[0] != seen)  # type: ignore[misc]
-        # What killed compactions have left carries no authority, and nothing but its own process removes it.
-        # (One that is under way has two for a moment.)
-        until(lambda: len(list((owners.place.store / "epochs").glob("e-*"))) == 1)
-        owners.end()
-    check(owners.place, clients)
-    with closing(open_store(owners.place)) as left:
-        assert not {job.id for job in left.list_jobs(JobFilter(), limit=10**6)} & set(old)
+                wait_until(lambda seen=generation: store.durable_sequence()[0] != seen)  # type: ignore[misc]
+        # A running compaction briefly has two generations.
+        wait_until(lambda: has_one_generation(owners.journal_dir))
+        owners.stop()
+    assert_confirmed_writes(owners.journal_dir, clients)
+    with closing(open_store(owners.journal_dir)) as reopened:
+        assert not {job.id for job in reopened.list_jobs(JobFilter(), limit=10**6)} & set(old)

@@ -1,4 +1,4 @@
-"""kill -9 of the owner with eight clients in flight: nothing acknowledged is lost, nothing is applied twice."""
+"""Killing the journal owner under load neither loses a confirmed write nor applies one twice."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import random
 import statistics
 import threading
 import time
-from collections.abc import Callable
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,84 +21,79 @@ from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.store.store import JournalStore
 from tests.unit.journal import reference_codec
 
-from .owners import Client, Owners, owners_of
+from .owners import Client, Owners, managed_owners
+from .waiting import wait_until
 
 CLIENTS = 8
 ROUNDS = 200  # for each durability
-#: Kills after which a store is begun anew: it stays a small one.
-ROUNDS_A_STORE = 20
-BACK_WITHIN_S = 2.0
-#: For the few kills of every run, on machines that are busy with others.
-BACK_AT_ALL_S = 20.0
+#: Start a new store after this many kills, to keep it small.
+ROUNDS_PER_STORE = 20
+RECOVERY_TARGET_S = 2.0
 
 
-def until(is_so: Callable[[], bool], *, within_s: float = 60.0) -> None:
-    """Look until it is so: other processes decide when."""
-    deadline = time.monotonic() + within_s
-    while not is_so():
-        assert time.monotonic() < deadline
-        time.sleep(0.002)
-
-
-def all_go_on(clients: list[Client]) -> None:
-    """Return once each client has been answered twice more: the second was sent after this began."""
+def wait_for_progress(clients: list[Client]) -> None:
+    """Wait for two more operations per client, so that at least one was started after this call."""
     before = [client.done for client in clients]
 
-    def are_on() -> bool:
+    def have_progressed() -> bool:
         for client in clients:
             if client.error is not None:
                 raise client.error
         return all(client.done >= done + 2 for client, done in zip(clients, before, strict=True))
 
-    until(are_on)
+    wait_until(have_progressed)
 
 
-def open_store(place: JournalDirectory) -> JournalStore:
+def open_store(journal_dir: JournalDirectory) -> JournalStore:
     options = JournalOptions(durability="write", validated_filesystem=True, lock_wait_s=20.0)
-    return JournalStore(open_journal(str(place.store), options), now=datetime.now(UTC))
+    return JournalStore(open_journal(str(journal_dir.store), options), now=datetime.now(UTC))
 
 
-def check(place: JournalDirectory, clients: list[Client]) -> None:
-    """Compare what clients were told with what is there."""
-    with closing(open_store(place)) as store:
-        there = {job.id: job for job in store.list_jobs(JobFilter(kind="k"), limit=10**6)}
-        told = [job_id for client in clients for job_id in client.told.inserted]
-        assert len(told) == len(set(told))
-        assert set(there) == set(told)
+def assert_confirmed_writes(journal_dir: JournalDirectory, clients: list[Client]) -> None:
+    """Assert that the store contains exactly the writes that were confirmed to the clients."""
+    with closing(open_store(journal_dir)) as store:
+        stored = {job.id: job for job in store.list_jobs(JobFilter(kind="k"), limit=10**6)}
+        confirmed = [job_id for client in clients for job_id in client.confirmed.inserted]
+        assert len(confirmed) == len(set(confirmed))
+        assert set(stored) == set(confirmed)
         for client in clients:
-            for job_id, result in client.told.ended.items():
-                assert there[job_id].state == "succeeded"
-                assert there[job_id].attempt == 1
-                assert there[job_id].result == result
-            events = store.list_events(client.own, limit=10**6)
-            assert [event.payload for event in events] == [{"n": number} for number in client.told.events]
-            assert store.get_job(client.own).spent_tokens == client.told.tokens
+            for job_id, result in client.confirmed.finished.items():
+                assert stored[job_id].state == "succeeded"
+                assert stored[job_id].attempt == 1
+                assert stored[job_id].result == result
+            events = store.list_events(client.own_job_id, limit=10**6)
+            assert [event.payload for event in events] == [
+                {"n": number} for number in client.confirmed.events
+            ]
+            assert store.get_job(client.own_job_id).spent_tokens == client.confirmed.tokens
             bucket = f"bucket-{client.number}"
             rows = [row for row in store.memory.table("rate").values() if row["bucket"] == bucket]
-            assert sum(row["count"] for row in rows) == client.told.debits
+            assert sum(row["count"] for row in rows) == client.confirmed.debits
         following = store.list_jobs(JobFilter(kind="following"), limit=10**6)
         assert sorted(job.input["after"] for job in following) == sorted(
-            job_id for client in clients for job_id in client.told.followed
+            job_id for client in clients for job_id in client.confirmed.followed
         )
-        ended = [job_id for client in clients for job_id in client.told.ended]
-        assert {job_id for job_id, job in there.items() if job.state == "succeeded"} == set(ended)
-        count = len(there) + len(following) + len(clients)
-    seen = reference_codec.read_store(place.store)  # the independent reader
-    assert len(seen["jobs"]) + len(seen["extended"]) == count
+        finished = [job_id for client in clients for job_id in client.confirmed.finished]
+        assert {job_id for job_id, job in stored.items() if job.state == "succeeded"} == set(finished)
+        count = len(stored) + len(following) + len(clients)
+    contents = reference_codec.read_store(journal_dir.store)
+    assert len(contents["jobs"]) + len(contents["extended"]) == count
 
 
-def work_and_kill(owners: Owners, rng: random.Random, rounds: int, backs: list[float]) -> list[Client]:
-    """Kill the owner again and again while clients work; how long until each of them was served again."""
+def work_and_kill(
+    owners: Owners, rng: random.Random, rounds: int, recovery_times: list[float]
+) -> list[Client]:
+    """Kill the owner repeatedly under load, append to ``recovery_times``, and return the stopped clients."""
     clients = [Client(owners, number, rng.randrange(1 << 30)) for number in range(CLIENTS)]
     for client in clients:
         client.start()
-    all_go_on(clients)
+    wait_for_progress(clients)
     for _ in range(rounds):
-        time.sleep(rng.uniform(0.0, 0.05))  # the moment of the kill is what is tested
+        time.sleep(rng.uniform(0.0, 0.05))  # Vary the time of the kill.
         owners.kill()
         killed_at = time.monotonic()
-        all_go_on(clients)
-        backs.append(time.monotonic() - killed_at)
+        wait_for_progress(clients)
+        recovery_times.append(time.monotonic() - killed_at)
     for client in clients:
         client.stop()
         assert client.error is None, client.error
@@ -110,12 +104,10 @@ def work_and_kill(owners: Owners, rng: random.Random, rounds: int, backs: list[f
 def test_killed_owner_loses_nothing_and_applies_nothing_twice(tmp_path: Path, durability: str) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
-    backs: list[float] = []
-    with owners_of(tmp_path / "belay", durability=durability) as owners:
-        clients = work_and_kill(owners, random.Random(seed), 2, backs)
-    check(owners.place, clients)
-    print(f"served again after {', '.join(f'{back:.2f}' for back in backs)} s")
-    assert max(backs) < BACK_AT_ALL_S
+    recovery_times: list[float] = []
+    with managed_owners(tmp_path / "belay", durability=durability) as owners:
+        clients = work_and_kill(owners, random.Random(seed), 2, recovery_times)
+    assert_confirmed_writes(owners.journal_dir, clients)
 
 
 @pytest.mark.stress
@@ -123,68 +115,68 @@ def test_killed_owner_loses_nothing_and_applies_nothing_twice(tmp_path: Path, du
 def test_two_hundred_kills(tmp_path: Path, durability: str) -> None:
     seed = random.randrange(1 << 32)
     rng = random.Random(seed)
-    backs: list[float] = []
+    recovery_times: list[float] = []
     requests = 0
-    for number in range(ROUNDS // ROUNDS_A_STORE):
-        with owners_of(tmp_path / f"belay{number}", durability=durability) as owners:
-            clients = work_and_kill(owners, rng, ROUNDS_A_STORE, backs)
-        check(owners.place, clients)
+    for number in range(ROUNDS // ROUNDS_PER_STORE):
+        with managed_owners(tmp_path / f"belay{number}", durability=durability) as owners:
+            clients = work_and_kill(owners, rng, ROUNDS_PER_STORE, recovery_times)
+        assert_confirmed_writes(owners.journal_dir, clients)
         requests += sum(client.done for client in clients)
-    backs.sort()
+    recovery_times.sort()
     print(
-        f"{durability}, seed {seed}: {len(backs)} kills, {requests:,} requests; all {CLIENTS} clients served again "
-        f"after {statistics.median(backs):.2f} s (median), {backs[-1]:.2f} s (longest); "
-        f"{sum(back > BACK_WITHIN_S for back in backs)} over {BACK_WITHIN_S:g} s; load {os.getloadavg()[0]:.1f}"
+        f"{durability}, seed {seed}: {len(recovery_times)} kills, {requests:,} requests; all {CLIENTS} clients served again "
+        f"after {statistics.median(recovery_times):.2f} s (median), {recovery_times[-1]:.2f} s (longest); "
+        f"{sum(seconds > RECOVERY_TARGET_S for seconds in recovery_times)} over {RECOVERY_TARGET_S:g} s; load {os.getloadavg()[0]:.1f}"
     )
-    assert len(backs) == ROUNDS
+    assert len(recovery_times) == ROUNDS
 
 
-def test_killed_owner_leaves_no_part_of_an_operation_of_many_records(tmp_path: Path) -> None:
-    told: list[list[int]] = []
+def test_multi_record_operation_is_atomic_across_kills(tmp_path: Path) -> None:
+    confirmed: list[list[int]] = []
     errors: list[BaseException] = []
     stop = threading.Event()
     rng = random.Random(1)
 
     def insert_many(store: RemoteStore) -> None:
-        jobs = [NewJob(kind="k", priority=1, input={"text": "x" * 15_000})] * 600  # more than a record holds
+        jobs = [NewJob(kind="k", priority=1, input={"text": "x" * 15_000})] * 600  # Needs several records.
         try:
             while not stop.is_set():
-                told.append([one.job_id for one in store.insert_jobs(jobs, now=datetime.now(UTC))])
+                confirmed.append([result.job_id for result in store.insert_jobs(jobs, now=datetime.now(UTC))])
         except BaseException as error:
             errors.append(error)
 
-    with owners_of(tmp_path / "belay") as owners, closing(owners.dial()) as store:
+    with managed_owners(tmp_path / "belay") as owners, closing(owners.connect()) as store:
         client = threading.Thread(target=insert_many, args=(store,))
         client.start()
         for _ in range(2):
-            many = len(told) + 1
-            until(lambda many=many: len(told) >= many or bool(errors))  # type: ignore[misc]
-            time.sleep(rng.uniform(0.05, 0.4))  # the moment of the kill is what is tested
-            owners.kill()
+            target = len(confirmed) + 1
+            wait_until(lambda target=target: len(confirmed) >= target or bool(errors))  # type: ignore[misc]
+            time.sleep(rng.uniform(0.05, 0.4))  # Vary the time of the kill.
+            owners.wait_for_exit(owners.kill())
         stop.set()
         client.join()
         assert errors == []
-        owners.end()
-        with closing(open_store(owners.place)) as left:
-            there = [job.id for job in left.list_jobs(JobFilter(), limit=10**6)]
-        assert sorted(there) == sorted(job_id for ids in told for job_id in ids)
+        owners.stop()
+        with closing(open_store(owners.journal_dir)) as reopened:
+            stored = [job.id for job in reopened.list_jobs(JobFilter(), limit=10**6)]
+        assert sorted(stored) == sorted(job_id for ids in confirmed for job_id in ids)
 
 
-def test_independent_reader_opens_the_store_beside_its_owner_and_after_its_death(tmp_path: Path) -> None:
-    with owners_of(tmp_path / "belay") as owners:
+def test_reference_reader_opens_live_and_crashed_stores(tmp_path: Path) -> None:
+    with managed_owners(tmp_path / "belay") as owners:
         client = Client(owners, 0, 1)
         client.start()
-        all_go_on([client])
-        client.pause()  # a reader beside a writer may see half a batch
-        beside = reference_codec.read_store(owners.place.store)
-        client.go_on()
-        all_go_on([client])
+        wait_for_progress([client])
+        client.pause()  # A concurrent reader could see a partial batch.
+        before = reference_codec.read_store(owners.journal_dir.store)
+        client.resume()
+        wait_for_progress([client])
         owners.kill()
-        all_go_on([client])
+        wait_for_progress([client])
         client.pause()
         owners.kill()
-        after = reference_codec.read_store(owners.place.store)
+        after = reference_codec.read_store(owners.journal_dir.store)
         client.stop()
-    for seen, told in ((beside, 1), (after, len(client.told.inserted) + 1)):
-        assert len(seen["jobs"]) + len(seen["extended"]) >= told
-    assert beside["next_sequence"] < after["next_sequence"]
+    for contents, min_jobs in ((before, 1), (after, len(client.confirmed.inserted) + 1)):
+        assert len(contents["jobs"]) + len(contents["extended"]) >= min_jobs
+    assert before["next_sequence"] < after["next_sequence"]

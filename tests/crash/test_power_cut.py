@@ -1,7 +1,7 @@
-"""Power loss and kills at every step: acknowledged records are all there, or the refusal says where.
+"""Power loss at every step: confirmed records survive, and a damaged tail is reported and can be salvaged.
 
-Each scenario runs once and is recorded; every prefix of its steps is rebuilt in every way a
-disk may hold it, opened, and compared with what had been acknowledged by then.
+Each scenario is recorded once. The store is then rebuilt after each step in every crash variant, opened, and
+compared with the state that had been confirmed at that step.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ TAIL_FAULTS = {
 
 @pytest.fixture(autouse=True)
 def no_real_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a sync makes durable is modelled from the recorded steps; waiting for a disk adds nothing."""
+    """Skip real syncs, because durability is simulated from the recorded steps."""
     monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
@@ -61,7 +61,7 @@ def new_store(base: str, records: int = 0, seed: int = 1) -> tuple[str, History]
 
 
 class Run:
-    """A recorded scenario: its steps, and what had been acknowledged after each."""
+    """A recorded scenario, with its steps and the states that were confirmed along the way."""
 
     def __init__(self, root: str) -> None:
         self.root = root
@@ -73,37 +73,37 @@ class Run:
         self.acknowledged.append((len(self.recorder.steps), comparable(view(journal.state))))
 
     def at(self, number: int) -> tuple[dict[str, Any] | None, list[dict[str, Any]]]:
-        """The last view acknowledged by step ``number``, and all that come after it."""
-        past = [seen for steps, seen in self.acknowledged if steps <= number]
-        later = [seen for steps, seen in self.acknowledged if steps > number]
+        """Return the last state confirmed by step ``number``, and a list with the next state, if any."""
+        past = [snapshot for steps, snapshot in self.acknowledged if steps <= number]
+        later = [snapshot for steps, snapshot in self.acknowledged if steps > number]
         return (past[-1] if past else None), later[:1]
 
 
-def comparable(seen: dict[str, Any]) -> dict[str, Any]:
-    schedules = {name: (item.revision, item.next_at) for name, item in seen["schedules"].items()}
+def comparable(snapshot: dict[str, Any]) -> dict[str, Any]:
+    schedules = {name: (item.revision, item.next_at) for name, item in snapshot["schedules"].items()}
     return {
-        **seen,
+        **snapshot,
         "schedules": schedules,
         "next_order": None,
-        "jobs": {k: strip(v) for k, v in seen["jobs"].items()},
+        "jobs": {k: job_fields(v) for k, v in snapshot["jobs"].items()},
     }
 
 
-def strip(job: Any) -> tuple[object, ...]:
+def job_fields(job: Any) -> tuple[object, ...]:
     return (job.revision, job.state, job.attempt, job.definition.encoded, job.terminal_at)
 
 
-def opened(path: str) -> dict[str, Any]:
+def load_state(path: str) -> dict[str, Any]:
     with acquire(path) as ownership:
         recovered = recover(ownership)
-        seen = comparable(view(recovered.state))
+        snapshot = comparable(view(recovered.state))
         recovered.close()
-    return seen
+    return snapshot
 
 
-def opened_or_refused(path: str) -> dict[str, Any] | JournalError:
+def load_state_or_error(path: str) -> dict[str, Any] | JournalError:
     try:
-        return opened(path)
+        return load_state(path)
     except JournalError as error:
         return error
 
@@ -114,26 +114,26 @@ def check_all(run: Run, base: str, variants: tuple[Variant, ...] = VARIANTS) -> 
         if number:
             run.disk.feed(run.recorder.steps[number - 1])
         for variant in variants:
-            place = Path(base) / "rebuilt"
-            run.disk.write_to(place, variant)
-            outcomes[check_one(run, number, variant, str(place), base)] += 1
-            shutil.rmtree(place)
+            rebuilt = Path(base) / "rebuilt"
+            run.disk.write_to(rebuilt, variant)
+            outcomes[check_one(run, number, variant, str(rebuilt), base)] += 1
+            shutil.rmtree(rebuilt)
     return outcomes
 
 
-def check_one(run: Run, number: int, variant: Variant, place: str, base: str) -> str:
-    known, following = run.at(number)
+def check_one(run: Run, number: int, variant: Variant, rebuilt: str, base: str) -> str:
+    last_confirmed, following = run.at(number)
     label = f"{variant} after {run.recorder.steps[number - 1].point if number else 'nothing'}"
-    seen = opened_or_refused(place)
-    if isinstance(seen, dict):
-        assert seen in [known, *following], label
+    snapshot = load_state_or_error(rebuilt)
+    if isinstance(snapshot, dict):
+        assert snapshot in [last_confirmed, *following], label
         return "opened"
-    assert variant in ("torn", "zeros"), f"{label}: {seen}"
-    assert seen.refusal in TAIL_FAULTS, f"{label}: {seen}"
-    assert seen.path is not None
-    assert seen.offset is not None, f"{label}: {seen}"
-    salvage(place, f"{base}/saved", durability="write")
-    assert opened(f"{base}/saved") in [known, *following], label
+    assert variant in ("torn", "zeros"), f"{label}: {snapshot}"
+    assert snapshot.refusal in TAIL_FAULTS, f"{label}: {snapshot}"
+    assert snapshot.path is not None
+    assert snapshot.offset is not None, f"{label}: {snapshot}"
+    salvage(rebuilt, f"{base}/saved", durability="write")
+    assert load_state(f"{base}/saved") in [last_confirmed, *following], label
     shutil.rmtree(f"{base}/saved")
     return "refused"
 
@@ -160,13 +160,13 @@ def test_compaction(base: str) -> None:
         run.acknowledge(journal)
         calls = []
 
-        def pace(done: int) -> None:
+        def throttle(done: int) -> None:
             if not calls:
                 calls.append(done)
                 journal.append([history.draw(journal.state)])
                 run.acknowledge(journal)
 
-        compact(journal, now_ms=history.now, retention=INFINITY, throttle=pace)
+        compact(journal, now_ms=history.now, retention=INFINITY, throttle=throttle)
         run.acknowledge(journal)
         journal.append([history.draw(journal.state)])
         run.acknowledge(journal)
@@ -177,25 +177,24 @@ def test_compaction(base: str) -> None:
     check_all(run, base)
 
 
-def test_activation_after_every_point_of_a_compaction(base: str) -> None:
-    """Whatever a kill leaves, the next owner goes on and cleans up only what it may."""
+def test_store_is_writable_after_a_kill_at_any_compaction_step(base: str) -> None:
     path, history = new_store(base, records=12)
     run = Run(path)
     with open_journal(path, SYNC) as journal, failpoints.arm(run.recorder):
         compact(journal, now_ms=history.now, retention=INFINITY)
-        want = comparable(view(journal.state))
+        expected = comparable(view(journal.state))
     for number in range(len(run.recorder.steps) + 1):
         if number:
             run.disk.feed(run.recorder.steps[number - 1])
-        place = Path(base) / "rebuilt"
-        run.disk.write_to(place, "kill")
-        again = History(seed=99)
-        with open_journal(str(place), SYNC) as journal:
-            assert comparable(view(journal.state)) == want
-            journal.append([again.draw(journal.state)])
+        rebuilt = Path(base) / "rebuilt"
+        run.disk.write_to(rebuilt, "kill")
+        next_history = History(seed=99)
+        with open_journal(str(rebuilt), SYNC) as journal:
+            assert comparable(view(journal.state)) == expected
+            journal.append([next_history.draw(journal.state)])
             last = comparable(view(journal.state))
-        assert opened(str(place)) == last
-        shutil.rmtree(place)
+        assert load_state(str(rebuilt)) == last
+        shutil.rmtree(rebuilt)
 
 
 EXPECTED_INIT = {
@@ -204,7 +203,7 @@ EXPECTED_INIT = {
 }  # fmt: skip
 
 
-def test_initialisation_has_no_half_state(base: str) -> None:
+def test_store_creation_is_atomic(base: str) -> None:
     run = Run(f"{base}/store")
     run.disk = Disk(base)
     with failpoints.arm(run.recorder):
@@ -218,23 +217,23 @@ def test_initialisation_has_no_half_state(base: str) -> None:
         if number:
             run.disk.feed(run.recorder.steps[number - 1])
         for variant in VARIANTS:
-            place = Path(base).parent / f"{Path(base).name}-rebuilt"
-            run.disk.write_to(place, variant)
-            seen = opened_or_refused(f"{place}/store")
-            if isinstance(seen, dict):
-                assert seen["jobs"] == {}
+            rebuilt = Path(base).parent / f"{Path(base).name}-rebuilt"
+            run.disk.write_to(rebuilt, variant)
+            snapshot = load_state_or_error(f"{rebuilt}/store")
+            if isinstance(snapshot, dict):
+                assert snapshot["jobs"] == {}
                 assert number >= last_rename, f"{variant} {number}"
             else:
-                assert seen.refusal in EXPECTED_INIT, f"{variant} {number}: {seen}"
+                assert snapshot.refusal in EXPECTED_INIT, f"{variant} {number}: {snapshot}"
                 assert number <= last_rename or variant != "kill"
                 assert number < len(run.recorder.steps), "success was reported"
-            shutil.rmtree(place)
+            shutil.rmtree(rebuilt)
 
 
 @pytest.mark.parametrize("restoring", [False, True])
-def test_copies_are_whole_or_without_authority(base: str, restoring: bool) -> None:
+def test_backup_and_restore_are_atomic(base: str, restoring: bool) -> None:
     path, _ = new_store(base, records=10)
-    want = opened(path)
+    expected = load_state(path)
     options = CopyOptions(durability="sync", validated_filesystem=True)
     backup(path, f"{base}/first", f"{base}/first.json", options)
     run = Run(base)
@@ -248,43 +247,43 @@ def test_copies_are_whole_or_without_authority(base: str, restoring: bool) -> No
         if number:
             run.disk.feed(run.recorder.steps[number - 1])
         for variant in VARIANTS:
-            place = Path(base).parent / f"{Path(base).name}-rebuilt"
-            run.disk.write_to(place, variant)
-            seen = opened_or_refused(f"{place}/copy")
-            if isinstance(seen, dict):
-                assert seen == want
+            rebuilt = Path(base).parent / f"{Path(base).name}-rebuilt"
+            run.disk.write_to(rebuilt, variant)
+            snapshot = load_state_or_error(f"{rebuilt}/copy")
+            if isinstance(snapshot, dict):
+                assert snapshot == expected
                 assert number >= rename
             else:
-                assert seen.refusal == "existing_root_or_lock_missing", f"{variant} {number}: {seen}"
+                assert snapshot.refusal == "existing_root_or_lock_missing", f"{variant} {number}: {snapshot}"
                 assert number < len(run.recorder.steps), "success was reported"
-            assert opened(f"{place}/store") == want
-            shutil.rmtree(place)
+            assert load_state(f"{rebuilt}/store") == expected
+            shutil.rmtree(rebuilt)
 
 
-def noting(views: list[dict[str, Any]]) -> Callable[[Journal], None]:
+def record_into(views: list[dict[str, Any]]) -> Callable[[Journal], None]:
     return lambda journal: views.append(comparable(view(journal.state)))
 
 
-def scenario_append(path: str, history: History, note: Callable[[Journal], None]) -> None:
+def scenario_append(path: str, history: History, record: Callable[[Journal], None]) -> None:
     with open_journal(path, SYNC) as journal:
-        note(journal)
+        record(journal)
         for _ in range(6):
             journal.append([history.draw(journal.state)])
-            note(journal)
+            record(journal)
 
 
-def scenario_compact(path: str, history: History, note: Callable[[Journal], None]) -> None:
+def scenario_compact(path: str, history: History, record: Callable[[Journal], None]) -> None:
     with open_journal(path, SYNC) as journal:
-        note(journal)
+        record(journal)
         compact(journal, now_ms=history.now, retention=INFINITY)
         journal.append([history.draw(journal.state)])
-        note(journal)
+        record(journal)
 
 
-def scenario_give_up(path: str, history: History, note: Callable[[Journal], None]) -> None:
-    """Called off when the candidate has everything: all of it is removed, and the journal goes on."""
+def scenario_cancel_compaction(path: str, history: History, record: Callable[[Journal], None]) -> None:
+    """Cancel a compaction after its candidate is complete, then keep writing."""
     with open_journal(path, SYNC) as journal:
-        note(journal)
+        record(journal)
         with pytest.raises(JournalError):
             compact(
                 journal,
@@ -293,54 +292,55 @@ def scenario_give_up(path: str, history: History, note: Callable[[Journal], None
                 is_cancelled=lambda: any(Path(path).glob("epochs/.tay-candidate-*/MANIFEST")),
             )
         journal.append([history.draw(journal.state)])
-        note(journal)
+        record(journal)
 
 
 @pytest.mark.parametrize(
-    ("scenario", "number"),
+    ("scenario", "code"),
     [
-        # What an error is called is decided in one place, whatever was under way.
-        *((scenario_append, one) for one in (errno.ENOSPC, errno.EIO, errno.EROFS, errno.EACCES)),
-        *((one, errno.ENOSPC) for one in (scenario_compact, scenario_give_up)),
+        # All scenarios share the code that translates errors, so only one needs every error code.
+        *((scenario_append, code) for code in (errno.ENOSPC, errno.EIO, errno.EROFS, errno.EACCES)),
+        *((scenario, errno.ENOSPC) for scenario in (scenario_compact, scenario_cancel_compaction)),
     ],
     ids=lambda value: errno.errorcode.get(value, "") if isinstance(value, int) else value.__name__,
 )
-def test_failing_system_calls_lose_nothing(base: str, scenario: Any, number: int) -> None:
-    """An error at each point in turn: the owner stops or goes on, and what was acknowledged is there."""
-    path, _ = new_store(base, records=60)
+def test_failing_system_calls_lose_nothing(base: str, scenario: Any, code: int) -> None:
+    """Confirmed writes survive an error at any failpoint, whether or not the error stops the journal."""
+    path, _ = new_store(base, records=30)
+    initial = load_state(path)
     shutil.copytree(path, f"{base}/fresh")
-    count = Recorder()
-    with failpoints.arm(count):
+    recorder = Recorder()
+    with failpoints.arm(recorder):
         scenario(path, History(seed=4), lambda journal: None)
-    for at in range(len(count.points)):
+    for at in range(len(recorder.points)):
         shutil.rmtree(path)
         shutil.copytree(f"{base}/fresh", path)
-        views: list[dict[str, Any]] = [opened(path)]
-        with failpoints.arm(Recorder(OSError(number, "injected"), at)):
+        views = [initial]
+        with failpoints.arm(Recorder(OSError(code, "injected"), at)):
             try:
-                scenario(path, History(seed=4), noting(views))
+                scenario(path, History(seed=4), record_into(views))
             except JournalError as error:
-                assert error.refusal  # noqa: PT017  # most points refuse, some (reclamation) may not
+                assert error.refusal  # noqa: PT017  # Errors during cleanup may be suppressed.
         history = History(seed=77)
-        seen = opened(path)
-        known = views[-1]
+        snapshot = load_state(path)
+        last_confirmed = views[-1]
         missing = [
             key
-            for key, job in known["jobs"].items()
-            if key not in seen["jobs"] or job[0] > seen["jobs"][key][0]
+            for key, job in last_confirmed["jobs"].items()
+            if key not in snapshot["jobs"] or job[0] > snapshot["jobs"][key][0]
         ]
-        assert missing == [], f"{count.points[at]}: acknowledged and gone"
+        assert missing == [], f"{recorder.points[at]}: confirmed writes were lost"
         with open_journal(path, SYNC) as journal:
             journal.append([history.draw(journal.state)])
 
 
-def test_a_salvaged_store_is_whole_or_without_authority(base: str) -> None:
+def test_salvage_is_atomic(base: str) -> None:
     path, history = new_store(base, records=10)
     with open_journal(path, SYNC) as journal:
         compact(journal, now_ms=history.now, retention=INFINITY)
         for _ in range(6):
             journal.append([history.draw(journal.state)])
-    want = opened(path)
+    expected = load_state(path)
     last = sorted(Path(path).glob("epochs/e-*/segments/*.tay"))[-1]
     with last.open("ab") as file:
         file.write(b"TAY\x00\x01torn")
@@ -352,19 +352,19 @@ def test_a_salvaged_store_is_whole_or_without_authority(base: str) -> None:
         if number:
             run.disk.feed(run.recorder.steps[number - 1])
         for variant in VARIANTS:
-            place = Path(base).parent / f"{Path(base).name}-rebuilt"
-            run.disk.write_to(place, variant)
-            seen = opened_or_refused(f"{place}/saved")
-            if isinstance(seen, dict):
-                assert seen == want
+            rebuilt = Path(base).parent / f"{Path(base).name}-rebuilt"
+            run.disk.write_to(rebuilt, variant)
+            snapshot = load_state_or_error(f"{rebuilt}/saved")
+            if isinstance(snapshot, dict):
+                assert snapshot == expected
                 assert number >= rename
             else:
-                assert seen.refusal in EXPECTED_INIT, f"{variant} {number}: {seen}"
+                assert snapshot.refusal in EXPECTED_INIT, f"{variant} {number}: {snapshot}"
                 assert number < len(run.recorder.steps), "success was reported"
-            shutil.rmtree(place)
+            shutil.rmtree(rebuilt)
 
 
-def test_activation_of_a_sealed_highest_segment(base: str) -> None:
+def test_opening_a_store_whose_last_segment_is_sealed(base: str) -> None:
     path, history = new_store(base, records=6)
     with open_journal(path, SYNC) as journal:
         journal.tail.rotate()

@@ -1,4 +1,4 @@
-"""A power cut inside an ack that enqueues: the next owner finds all of it or nothing."""
+"""An ack and the jobs that it enqueues are atomic across a power cut."""
 
 from __future__ import annotations
 
@@ -22,55 +22,56 @@ OPTIONS = OwnerOptions(durability="write", validated_filesystem=True)
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 
 
-def seen(store: Storage) -> tuple[object, ...]:
-    """What the two kinds of jobs have come to."""
+def snapshot(store: Storage) -> tuple[object, ...]:
+    """Return the first job's state and result, and the states of its follow-up jobs."""
     [first] = store.list_jobs(JobFilter(kind="first"), limit=10)
     following = store.list_jobs(JobFilter(kind="following"), limit=10)
     return first.state, first.result, [job.state for job in following]
 
 
-def ends_of_records(monkeypatch: pytest.MonkeyPatch, sizes: list[int]) -> None:
+def record_sizes(monkeypatch: pytest.MonkeyPatch, sizes: list[int]) -> None:
     submit = Journal.submit
 
-    def noting(journal: Journal, items: Sequence[Payload]) -> int:
+    def record_and_submit(journal: Journal, items: Sequence[Payload]) -> int:
         sizes.extend(len(encode_payload(item)[2]) + OVERHEAD_BYTES for item in items)
         return submit(journal, items)
 
-    monkeypatch.setattr(Journal, "submit", noting)
+    monkeypatch.setattr(Journal, "submit", record_and_submit)
 
 
-def cut_copies(place: JournalDirectory, sizes: list[int]) -> Iterator[JournalDirectory]:
-    """Copies of the store that end before each of its last records."""
-    [tail] = (place.store / "epochs").glob("e-*/segments/*.tay")
+def truncated_copies(journal_dir: JournalDirectory, sizes: list[int]) -> Iterator[JournalDirectory]:
+    """Yield one copy of the store per trailing record, truncated just before that record."""
+    [tail] = (journal_dir.store / "epochs").glob("e-*/segments/*.tay")
     end = tail.stat().st_size - sum(sizes)
     for number in range(len(sizes)):
-        copy = JournalDirectory(place.directory.with_name(f"cut-{number}"))
-        shutil.copytree(place.directory, copy.directory)
-        with (copy.directory / tail.relative_to(place.directory)).open("r+b") as file:
+        copy = JournalDirectory(journal_dir.directory.with_name(f"cut-{number}"))
+        shutil.copytree(journal_dir.directory, copy.directory)
+        with (copy.directory / tail.relative_to(journal_dir.directory)).open("r+b") as file:
             file.truncate(end + sum(sizes[:number]))
         yield copy
 
 
 @pytest.mark.parametrize("outcome", [Succeeded(b'"done"'), Succeeded()], ids=["result", "no result"])
 @pytest.mark.parametrize("count", [1, 3])
-def test_ack_and_what_it_enqueues_are_one(
+def test_ack_with_follow_up_jobs_is_atomic(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outcome: Outcome, count: int
 ) -> None:
-    place = JournalDirectory(tmp_path / "belay")
+    journal_dir = JournalDirectory(tmp_path / "belay")
     sizes: list[int] = []
-    with Owner.open(place, OPTIONS, now=NOW) as owner:
+    with Owner.open(journal_dir, OPTIONS, now=NOW) as owner:
         store = owner.storage
         store.insert_jobs([NewJob(kind="first")], now=NOW)
         round_ = ClaimRound(leased_by="node:1:1", lease_until=NOW + timedelta(seconds=30))
         [job] = store.claim(round_, demands=[Demand(queue="default", take=1)], now=NOW).jobs
-        before = seen(store)
-        ends_of_records(monkeypatch, sizes)
+        before = snapshot(store)
+        record_sizes(monkeypatch, sizes)
         store.ack(
             Ack(lease=Lease.from_job(job), outcome=outcome, enqueue=(NewJob(kind="following"),) * count),
             now=NOW,
         )
-        after = seen(store)
+        after = snapshot(store)
     assert after == ("succeeded", getattr(outcome, "result", None), ["ready"] * count)
-    for copy in cut_copies(place, list(sizes)):
+    assert sizes
+    for copy in truncated_copies(journal_dir, list(sizes)):
         with Owner.open(copy, OPTIONS, now=NOW) as owner:
-            assert seen(owner.storage) == before
+            assert snapshot(owner.storage) == before

@@ -1,9 +1,10 @@
-"""Two Django projects that name one directory: the second joins the first one's owner."""
+"""Two Django projects that are configured with the same journal directory."""
 
 from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from django_belay.storage.journal.rpc.directory import JournalDirectory
+from tests.prerequisites import ROOT
 
-from .owners import ROOT
-from .test_owners import until
+from .waiting import wait_until
 
 SETTINGS = """
 from django_belay.databases import with_belay_index
@@ -44,27 +45,26 @@ print(json.dumps([mine, sorted(handle.id for handle in list_jobs(limit=100))]))
 
 
 class Projects:
-    """Settings of two projects, with databases of their own."""
+    """Two projects with separate databases and a shared journal."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self.place = JournalDirectory(folder / "belay")
+        self.journal_dir = JournalDirectory(folder / "belay")
         for name in ("first", "second"):
-            self.write(name)
+            self.write_settings(name)
 
-    def write(self, name: str, *, durability: str = "write") -> None:
-        """Its settings."""
+    def write_settings(self, name: str, *, durability: str = "write") -> None:
         (self._folder / f"{name}.py").write_text(
             SETTINGS.format(
                 name=name,
                 database=str(self._folder / f"{name}.sqlite3"),
-                directory=str(self.place.directory),
+                directory=str(self.journal_dir.directory),
                 durability=durability,
             )
         )
 
-    def begin(self, name: str) -> subprocess.Popen[str]:
-        """A process of a project that enqueues twenty jobs and says their ids and what it sees."""
+    def enqueue(self, name: str) -> subprocess.Popen[str]:
+        """Start a process that enqueues 20 jobs, then prints their IDs and the IDs of all jobs."""
         environment = {
             **os.environ,
             "DJANGO_SETTINGS_MODULE": name,
@@ -78,39 +78,40 @@ class Projects:
 
 @pytest.fixture
 def projects(tmp_path: Path) -> Iterator[Projects]:
-    made = Projects(tmp_path)
-    yield made
-    if (pid := made.place.find_owner()) is not None:
-        os.kill(pid, 15)
-        until(lambda: not made.place.has_owner())
+    projects = Projects(tmp_path)
+    yield projects
+    if (pid := projects.journal_dir.find_owner()) is not None:
+        os.kill(pid, signal.SIGTERM)
+        wait_until(lambda: not projects.journal_dir.has_owner())
 
 
-def told(process: subprocess.Popen[str]) -> tuple[list[int], list[int]]:
+def read_job_ids(process: subprocess.Popen[str]) -> tuple[list[int], list[int]]:
     out, errors = process.communicate(timeout=60)
     assert process.returncode == 0, errors
-    mine, seen = json.loads(out)
-    return mine, seen
+    enqueued, listed = json.loads(out)
+    return enqueued, listed
 
 
-def test_two_projects_on_one_directory_share_one_owner_and_its_store(projects: Projects) -> None:
-    both = [projects.begin("first"), projects.begin("second")]  # one of them starts the owner
-    ids = [job_id for process in both for job_id in told(process)[0]]
+def test_projects_share_one_owner_and_store(projects: Projects) -> None:
+    both = [projects.enqueue("first"), projects.enqueue("second")]  # Either may start the owner.
+    ids = [job_id for process in both for job_id in read_job_ids(process)[0]]
     assert len(set(ids)) == 40
-    owner = projects.place.find_owner()
-    mine, seen = told(projects.begin("second"))
-    assert seen == sorted([*ids, *mine])
-    assert projects.place.find_owner() == owner
-    assert projects.place.log.read_text().count("owns the journal") <= 1
+    owner = projects.journal_dir.find_owner()
+    enqueued, listed = read_job_ids(projects.enqueue("second"))
+    assert listed == sorted([*ids, *enqueued])
+    assert projects.journal_dir.find_owner() == owner
+    assert projects.journal_dir.log.read_text().count("owns the journal") <= 1
 
 
-def test_a_project_that_asks_for_a_sync_is_told_that_the_owner_only_writes(projects: Projects) -> None:
-    told(projects.begin("first"))
-    projects.write("second", durability="sync")
-    refused = projects.begin("second")
-    errors = refused.communicate(timeout=60)[1]
-    assert refused.returncode == 1
+def test_durability_mismatch_between_projects_is_reported(projects: Projects) -> None:
+    read_job_ids(projects.enqueue("first"))
+    projects.write_settings("second", durability="sync")
+    rejected = projects.enqueue("second")
+    errors = rejected.communicate(timeout=60)[1]
+    assert rejected.returncode == 1
     assert errors.splitlines()[-1] == (
-        "django_belay.exceptions.Unavailable: the journal's owner refuses this process: it asks for durability "
-        "'sync', the owner has 'write', which answers before the disk has it. Let all settings of a directory "
-        f"agree, then end process {projects.place.find_owner()}: the next owner has them"
+        "django_belay.exceptions.Unavailable: The handshake with the journal owner failed: the client "
+        "requires durability 'sync', but the owner uses 'write', which confirms writes before they are "
+        "synced to disk. Use the same settings in all processes that share the journal, then stop process "
+        f"{projects.journal_dir.find_owner()} so that a new owner starts with those settings."
     )

@@ -1,4 +1,4 @@
-"""Clients whose settings differ from those of the owner they reach."""
+"""Clients whose durability or profile differs from the journal owner's."""
 
 from __future__ import annotations
 
@@ -16,73 +16,76 @@ from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.handshake import WriteSettings
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 
-from .owners import owners_of
-from .test_owners import add, until
+from .owners import managed_owners
+from .test_owners import add
+from .waiting import wait_until
 
 SYNC, WRITE = WriteSettings(durability="sync"), WriteSettings(durability="write")
 STRICT = WriteSettings(durability="write", profile="strict")
 
 
-def own(place: JournalDirectory, terms: WriteSettings) -> Owner:
+def open_owner(journal_dir: JournalDirectory, write_settings: WriteSettings) -> Owner:
     options = OwnerOptions(
-        durability=terms.durability, profile=terms.profile, validated_filesystem=True, idle_exit_s=60.0
+        durability=write_settings.durability,
+        profile=write_settings.profile,
+        validated_filesystem=True,
+        idle_exit_s=60.0,
     )
-    return Owner.open(place, options, now=datetime.now(UTC))
+    return Owner.open(journal_dir, options, now=datetime.now(UTC))
 
 
 @pytest.mark.parametrize(
-    ("given", "asked", "said"),
+    ("provided", "required", "message"),
     [
         (SYNC, SYNC, None),
-        (SYNC, WRITE, None),  # it gets more than it asks for
-        (WRITE, SYNC, "durability 'sync', the owner has 'write'"),
+        (SYNC, WRITE, None),  # Stronger durability is acceptable.
+        (WRITE, SYNC, "durability 'sync', but the owner uses 'write'"),
         (STRICT, STRICT, None),
-        (STRICT, WRITE, "profile 'belay', the owner has 'strict'"),
-        (WRITE, STRICT, "profile 'strict', the owner has 'belay'"),
+        (STRICT, WRITE, "profile 'belay', but the owner uses 'strict'"),
+        (WRITE, STRICT, "profile 'strict', but the owner uses 'belay'"),
     ],
 )
-def test_who_would_get_less_than_it_asks_for_is_refused(
+def test_client_with_incompatible_settings_is_rejected(
     tmp_path: Path,
-    given: WriteSettings,
-    asked: WriteSettings,
-    said: str | None,
+    provided: WriteSettings,
+    required: WriteSettings,
+    message: str | None,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    place = JournalDirectory(tmp_path / "belay")
+    journal_dir = JournalDirectory(tmp_path / "belay")
     with (
-        own(place, given) as owner,
-        closing(RemoteStore(Connector(place, start=None), write_settings=asked)) as store,
+        open_owner(journal_dir, provided) as owner,
+        closing(RemoteStore(Connector(journal_dir, start=None), write_settings=required)) as store,
     ):
         owner.start()
-        if said is None:
+        if message is None:
             assert add(store)
             return
         with caplog.at_level(logging.WARNING, logger="django_belay.journal"):
             for _ in range(3):
-                with pytest.raises(Unavailable, match=said):
+                with pytest.raises(Unavailable, match=message):
                     add(store)
-        assert len(caplog.records) == 1  # the owner's log is not filled by who comes again
+        assert len(caplog.records) == 1  # Repeated rejections are logged once.
         assert not owner.storage.queue_stats(now=datetime.now(UTC))
 
 
-def test_who_is_refused_is_served_by_the_next_owner(tmp_path: Path) -> None:
-    """An owner that was started on demand is not kept alive by those that it refuses."""
+def test_rejected_client_is_served_by_the_next_owner(tmp_path: Path) -> None:
+    """Rejected connections don't keep an idle owner alive."""
     with (
-        owners_of(tmp_path / "belay", idle_exit_s=0.5) as lax,
-        owners_of(tmp_path / "belay", durability="sync") as strict,
+        managed_owners(tmp_path / "belay", idle_exit_s=0.5) as write_owners,
+        managed_owners(tmp_path / "belay", durability="sync") as sync_owners,
+        closing(sync_owners.connect(write_settings=SYNC)) as store,
     ):
-        with closing(lax.dial()) as store:
-            [job_id] = add(store)
-        with closing(strict.dial(terms=SYNC)) as store:
-            found: list[str] = []
 
-            def is_served() -> bool:
-                try:
-                    found.append(store.get_job(job_id).state)
-                except Unavailable:
-                    return False
-                return True
+        def is_served() -> bool:
+            try:
+                store.get_job(job_id)
+            except Unavailable:
+                return False
+            return True
 
+        with closing(write_owners.connect()) as write_client:
+            [job_id] = add(write_client)
             assert not is_served()
-            until(is_served)
-            assert found == ["ready"]
+        wait_until(is_served)
+        assert store.get_job(job_id).state == "ready"

@@ -1,4 +1,4 @@
-"""Every call that asks the database has a twin for async code, with the same parameters."""
+"""Every public function that accesses storage has an async variant with the same parameters."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from django_belay.workflows import Workflow, WorkflowHandle
 MODULES = (django_belay, batches, bulk, client, queues, schedules, streams, workflows)
 CLASSES = (Batch, BatchHandle, JobFunction, JobHandle, Workflow, WorkflowHandle)
 
-#: What asks no database, or is a twin under a name of its own.
-WITHOUT = {
+#: Functions that need no async variant.
+SYNC_ONLY = {
     "Batch.add", "Batch.add_many", "JobFunction.using", "Workflow.add", "Workflow.check",
     "JobHandle.of_inserted", "JobHandle.of_insertion", "JobHandle.of_job",
     "django_belay.job", "queues.check", "bulk.where", "schedules.make_scheduler",
     "workflows.call", "workflows.call_kind",
 }  # fmt: skip
-OTHER_NAMES = {"WorkflowHandle.wait": "await_end", "BatchHandle.wait": "await_end"}
-#: Attributes that read.
-READING = {"BatchHandle.on_complete": "aon_complete"}
+IRREGULAR_NAMES = {"WorkflowHandle.wait": "await_end", "BatchHandle.wait": "await_end"}
+#: Properties that read from storage, and their async variants.
+PROPERTIES = {"BatchHandle.on_complete": "aon_complete"}
 
 
 def calls() -> Iterator[tuple[str, Any, Callable[..., Any]]]:
@@ -41,8 +41,8 @@ def calls() -> Iterator[tuple[str, Any, Callable[..., Any]]]:
 
 
 def parameters(function: Callable[..., Any]) -> list[tuple[str, Any, Any]]:
-    found = inspect.signature(function).parameters.values()
-    return [(one.name, one.kind, one.default) for one in found]
+    params = inspect.signature(function).parameters.values()
+    return [(param.name, param.kind, param.default) for param in params]
 
 
 def is_for_async(function: Callable[..., Any]) -> bool:
@@ -50,21 +50,21 @@ def is_for_async(function: Callable[..., Any]) -> bool:
 
 
 SYNC = [
-    pytest.param(owner, function, OTHER_NAMES.get(path) or f"a{path.rpartition('.')[2]}", id=path)
+    pytest.param(owner, function, IRREGULAR_NAMES.get(path) or f"a{path.rpartition('.')[2]}", id=path)
     for path, owner, function in calls()
-    if inspect.isroutine(function) and not is_for_async(function) and path not in WITHOUT
-    if path != "streams.apages"  # gives an async iterator
+    if inspect.isroutine(function) and not is_for_async(function) and path not in SYNC_ONLY
+    if path != "streams.apages"  # Returns an async iterator.
 ]
 
 
 @pytest.mark.parametrize(("owner", "function", "name"), SYNC)
-def test_a_call_has_its_twin(owner: Any, function: Any, name: str) -> None:
-    twin = getattr(owner, name, None)
-    assert twin is not None, f"there is no {name}"
-    assert parameters(twin) == parameters(function)
+def test_function_has_an_async_variant(owner: Any, function: Any, name: str) -> None:
+    variant = getattr(owner, name, None)
+    assert variant is not None, f"{name}() is missing."
+    assert parameters(variant) == parameters(function)
 
 
-@pytest.mark.parametrize("path", READING)
-def test_an_attribute_that_reads_has_its_twin(path: str) -> None:
+@pytest.mark.parametrize("path", PROPERTIES)
+def test_property_has_an_async_variant(path: str) -> None:
     owner = next(cls for cls in CLASSES if path.startswith(f"{cls.__name__}."))
-    assert inspect.iscoroutinefunction(getattr(owner, READING[path]))
+    assert inspect.iscoroutinefunction(getattr(owner, PROPERTIES[path]))

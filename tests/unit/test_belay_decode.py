@@ -1,4 +1,4 @@
-"""``manage.py belay_decode``: parse and print, no database."""
+"""The ``belay_decode`` command, which needs no database."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def feed(monkeypatch: pytest.MonkeyPatch, data: bytes) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
 
 
-def test_shows_the_json_view_of_an_erlang_term() -> None:
+def test_prints_an_erlang_term_as_json() -> None:
     assert json.loads(run("--hex", "83740000000164000161610a")) == {"a": 10}
 
 
 @pytest.mark.parametrize("text", ["\\x836101", "0x836101", " 83 61 01 "])
-def test_takes_hexadecimal_as_psql_and_others_print_it(text: str) -> None:
+def test_accepts_hex_prefixes_and_spaces(text: str) -> None:
     assert run("--hex", text) == "1"
 
 
@@ -41,14 +41,14 @@ def test_reads_a_file(tmp_path: Path) -> None:
     assert run(str(file)) == '{\n  "name": "kůň"\n}'
 
 
-@pytest.mark.parametrize("form", ["text", "json"])
-def test_no_value_steers_the_terminal(monkeypatch: pytest.MonkeyPatch, form: str) -> None:
-    hostile = "\x9b2J\x7f\u2028\u202e"  # a cleared screen among them, by one C1 control
-    feed(monkeypatch, json.dumps({hostile: [hostile]}, ensure_ascii=False).encode())
-    shown = run("--format", form)
-    assert shown.replace("\n", "").isprintable()
-    found = json.loads(shown)
-    assert (found["value"] if form == "json" else found) == {hostile: [hostile]}
+@pytest.mark.parametrize("output_format", ["text", "json"])
+def test_control_characters_are_escaped(monkeypatch: pytest.MonkeyPatch, output_format: str) -> None:
+    controls = "\x9b2J\x7f\u2028\u202e"  # The first sequence clears the screen.
+    feed(monkeypatch, json.dumps({controls: [controls]}, ensure_ascii=False).encode())
+    output = run("--format", output_format)
+    assert output.replace("\n", "").isprintable()
+    decoded = json.loads(output)
+    assert (decoded["value"] if output_format == "json" else decoded) == {controls: [controls]}
 
 
 def test_reads_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -57,7 +57,7 @@ def test_reads_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_shows_the_bytes_of_an_opaque_value() -> None:
-    assert run("--hex", PID) == f"opaque, 18 bytes: a process id\n{PID}"
+    assert run("--hex", PID) == f"Cannot show this 18-byte value as JSON: a process id\n{PID}"
 
 
 def test_reports_an_opaque_value_as_json() -> None:
@@ -65,13 +65,13 @@ def test_reports_an_opaque_value_as_json() -> None:
     assert report == {"encoding": "etf", "opaque": {"reason": "a process id", "bytes": 18, "hex": PID}}
 
 
-def test_says_why_bytes_are_refused_and_exits_with_1() -> None:
-    with pytest.raises(CommandError, match="refused: ends where a term should begin") as refused:
+def test_invalid_value_exits_with_status_1() -> None:
+    with pytest.raises(CommandError, match="Cannot decode the value: expected an Erlang term") as caught:
         run("--hex", "83")
-    assert refused.value.returncode == 1
+    assert caught.value.returncode == 1
 
 
-def test_reports_a_refusal_as_json_too() -> None:
+def test_invalid_value_is_reported_as_json() -> None:
     out = io.StringIO()
     with pytest.raises(CommandError):
         call_command("belay_decode", "--hex", "7b", "--format", "json", stdout=out)
@@ -80,31 +80,35 @@ def test_reports_a_refusal_as_json_too() -> None:
     assert report["refused"].startswith("not valid JSON")
 
 
-def test_refuses_an_empty_input(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_input_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     feed(monkeypatch, b"")
-    with pytest.raises(CommandError, match="no bytes at all"):
+    with pytest.raises(CommandError, match="the encoded value is empty"):
         run()
 
 
-def test_names_a_file_that_cannot_be_read(tmp_path: Path) -> None:
-    with pytest.raises(CommandError, match=r"cannot read .*missing"):
+def test_unreadable_file_is_reported(tmp_path: Path) -> None:
+    with pytest.raises(CommandError, match=r"Cannot read .*missing"):
         run(str(tmp_path / "missing"))
 
 
-def test_refuses_what_is_not_hexadecimal() -> None:
+def test_invalid_hex_is_rejected() -> None:
     with pytest.raises(CommandError, match="pairs of hexadecimal digits"):
         run("--hex", "8x")
 
 
-def test_a_deep_value_is_printed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deeply_nested_value_is_printed(monkeypatch: pytest.MonkeyPatch) -> None:
     feed(monkeypatch, b"[" * 250 + b"]" * 250)
     assert run().count("[") == 250
 
 
-def test_a_process_that_nobody_listens_to_says_nothing_more() -> None:
+def test_broken_pipe_exits_silently() -> None:
     reader, writer = os.pipe()
     os.close(reader)
-    command = [sys.executable, "-m", "django", "belay_decode", "--hex", "836101"]
-    done = subprocess.run(command, stdout=writer, stderr=subprocess.PIPE, text=True, check=False)
+    script = (
+        "from django.conf import settings; settings.configure(INSTALLED_APPS=['django_belay']); "
+        "from django.core.management import execute_from_command_line; execute_from_command_line()"
+    )
+    command = [sys.executable, "-c", script, "belay_decode", "--hex", "836101"]
+    result = subprocess.run(command, stdout=writer, stderr=subprocess.PIPE, text=True, check=False)
     os.close(writer)
-    assert (done.returncode, done.stderr) == (141, "")
+    assert (result.returncode, result.stderr) == (141, "")

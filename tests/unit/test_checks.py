@@ -1,4 +1,4 @@
-"""System checks: each id once, each with a hint."""
+"""System checks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from django_belay.registry import Chunk, Registry
 
 @pytest.fixture
 def empty_registry(monkeypatch: pytest.MonkeyPatch) -> Registry:
-    """A registry that the test fills."""
     fresh = Registry()
     for module in (registry, checks, cron_job):
         monkeypatch.setattr(module, "registry", fresh)
@@ -31,13 +30,13 @@ def empty_registry(monkeypatch: pytest.MonkeyPatch) -> Registry:
     return fresh
 
 
-def found(**belay: Any) -> dict[str, CheckMessage]:
-    """Messages by id."""
+def check_settings(**belay: Any) -> dict[str, CheckMessage]:
+    """Run the checks with the given BELAY setting and return the messages by ID."""
     with override_settings(BELAY=belay):
         return {str(message.id): message for message in check_belay()}
 
 
-def test_the_tests_own_settings_pass() -> None:
+def test_project_has_no_errors() -> None:
     assert [message for message in run_checks() if str(message.id).startswith("belay.E")] == []
 
 
@@ -62,51 +61,53 @@ def test_the_tests_own_settings_pass() -> None:
         ({"CRONS": {"a": {"expression": "@daily", "kind": "no.such"}}}, "belay.W004"),
     ],
 )
-def test_a_finding_has_its_id_and_a_hint(belay: dict[str, Any], id: str) -> None:
-    messages = found(**belay)
+def test_invalid_setting_is_reported_with_a_hint(belay: dict[str, Any], id: str) -> None:
+    messages = check_settings(**belay)
     assert id in messages
     assert all(message.hint for message in messages.values())
 
 
-def test_rates_over_one_resource_in_other_windows_are_warned_about() -> None:
-    """They count in the same bucket and see nothing of each other."""
+def test_shared_resource_with_different_rate_periods() -> None:
+    """Usage is counted per period, so these queues would not share the limit."""
 
     def queues(*periods: int) -> dict[str, Any]:
         rates = [{"allowed": 5, "period": period, "resource": "llm"} for period in periods]
         return {f"q{number}": {"rate": rate} for number, rate in enumerate(rates)}
 
-    assert "'q0' and 'q2'" in found(QUEUES=queues(60, 60, 3600))["belay.W014"].msg
-    assert "belay.W014" not in found(QUEUES=queues(60, 60))
+    assert "'q0' and 'q2'" in check_settings(QUEUES=queues(60, 60, 3600))["belay.W014"].msg
+    assert "belay.W014" not in check_settings(QUEUES=queues(60, 60))
 
 
 @pytest.mark.usefixtures("empty_registry")
-def test_a_schedule_is_checked_down_to_its_job() -> None:
+def test_schedule_is_validated_against_its_job() -> None:
     @job(kind="shop.digest")
     def digest(days: int) -> None: ...
 
-    def said(**entry: Any) -> str:
-        message = found(CRONS={"a": {"expression": "@daily", "kind": "shop.digest", **entry}})["belay.E011"]
+    def error_text(**entry: Any) -> str:
+        message = check_settings(CRONS={"a": {"expression": "@daily", "kind": "shop.digest", **entry}})[
+            "belay.E011"
+        ]
         return f"{message.msg} {message.hint}"
 
-    assert 'BELAY["CRONS"]["a"]["expression"]' in said(expression="61 * * * *", input={"days": 1})
-    assert "five fields" in said(expression="* * *", input={"days": 1})
-    assert 'BELAY["CRONS"]["a"]["timezone"]' in said(timezone="Europe/Berlim", input={"days": 1})
-    assert 'BELAY["CRONS"]["a"]["options"]' in said(options={"priority": "high"}, input={"days": 1})
-    assert 'BELAY["CRONS"]["a"]["input"]' in said(input={"days": "many"})
-    assert 'BELAY["CRONS"]["a"]["input"]' in said()
-    assert said().endswith("digest takes days: int")
-    assert "Did you mean 'priority'? Correct" in said(options={"prority": 1}, input={"days": 1})
+    assert 'BELAY["CRONS"]["a"]["expression"]' in error_text(expression="61 * * * *", input={"days": 1})
+    assert "five fields" in error_text(expression="* * *", input={"days": 1})
+    assert 'BELAY["CRONS"]["a"]["timezone"]' in error_text(timezone="Europe/Berlim", input={"days": 1})
+    assert 'BELAY["CRONS"]["a"]["options"]' in error_text(options={"priority": "high"}, input={"days": 1})
+    assert 'BELAY["CRONS"]["a"]["input"]' in error_text(input={"days": "many"})
+    assert 'BELAY["CRONS"]["a"]["input"]' in error_text()
+    assert "digest() takes days: int" in error_text()
+    assert "Did you mean 'priority'? Correct" in error_text(options={"prority": 1}, input={"days": 1})
     good = {
         "expression": "0 8 * * 1-5",
         "kind": "shop.digest",
         "input": {"days": 7},
         "timezone": "Europe/Berlin",
     }
-    assert "belay.E011" not in found(CRONS={"a": good})
+    assert "belay.E011" not in check_settings(CRONS={"a": good})
 
 
 @pytest.mark.usefixtures("empty_registry")
-def test_a_schedule_for_a_queue_that_the_settings_lack_is_found() -> None:
+def test_schedule_with_an_unconfigured_queue() -> None:
     @job(kind="shop.digest")
     def digest(days: int) -> None: ...
 
@@ -117,50 +118,52 @@ def test_a_schedule_for_a_queue_that_the_settings_lack_is_found() -> None:
             "input": {"days": 1},
             "options": {"queue": queue},
         }
-        return set(found(QUEUES={"default": 1, "mail": 1}, CRONS={"a": entry}))
+        return set(check_settings(QUEUES={"default": 1, "mail": 1}, CRONS={"a": entry}))
 
     assert ids("post") - ids("mail") == {"belay.W003"}
     assert "belay.E011" in ids(["post"])
 
 
-def test_a_setting_that_is_no_dictionary_is_found() -> None:
+def test_setting_must_be_a_dictionary() -> None:
     with override_settings(BELAY=["QUEUES"]):
         assert next(message.id for message in check_belay() if "E" in str(message.id)[6:]) == "belay.E001"
 
 
-def test_a_database_that_is_not_postgresql_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_database_must_be_postgresql(monkeypatch: pytest.MonkeyPatch) -> None:
     from django.db import connections
 
     monkeypatch.setattr(connections["default"], "vendor", "sqlite")
-    assert "sqlite" in found(STORAGE={"BACKEND": "django_belay.storage.postgres"})["belay.E007"].msg
+    assert "sqlite" in check_settings(STORAGE={"BACKEND": "django_belay.storage.postgres"})["belay.E007"].msg
     monkeypatch.setattr(connections["default"], "vendor", "mysql")
-    assert "mysql" in found()["belay.E007"].msg
+    assert "mysql" in check_settings()["belay.E007"].msg
 
 
-def test_a_constraint_that_would_keep_jobs_is_warned_about(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_foreign_key_constraint_on_job(monkeypatch: pytest.MonkeyPatch) -> None:
     from django_belay.models import Step
 
-    assert "belay.W013" not in found()
+    assert "belay.W013" not in check_settings()
     monkeypatch.setattr(Step._meta.get_field("job"), "db_constraint", True)
-    assert "Step.job" in found()["belay.W013"].msg
+    assert "Step.job" in check_settings()["belay.W013"].msg
 
 
 @pytest.mark.usefixtures("empty_registry")
-def test_a_second_database_without_router_is_warned_about(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_separate_database_needs_the_router(monkeypatch: pytest.MonkeyPatch) -> None:
     from django.db import connections
 
     monkeypatch.setitem(connections.settings, "belay_other", connections.settings["default"])
-    messages = found(STORAGE={"OPTIONS": {"database": "belay_other"}})
+    messages = check_settings(STORAGE={"OPTIONS": {"database": "belay_other"}})
     assert set(messages) == {"belay.W001", "belay.W002"}
     with override_settings(DATABASE_ROUTERS=["django_belay.routers.BelayRouter"]):
-        assert set(found(STORAGE={"OPTIONS": {"database": "belay_other"}})) == {"belay.W001"}
-    with override_settings(DATABASE_ROUTERS=[_Greedy(), "django_belay.routers.BelayRouter"]):
-        assert "Move" in str(found(STORAGE={"OPTIONS": {"database": "belay_other"}})["belay.W002"].hint)
+        assert set(check_settings(STORAGE={"OPTIONS": {"database": "belay_other"}})) == {"belay.W001"}
+    with override_settings(DATABASE_ROUTERS=[_CatchAllRouter(), "django_belay.routers.BelayRouter"]):
+        assert "Move" in str(
+            check_settings(STORAGE={"OPTIONS": {"database": "belay_other"}})["belay.W002"].hint
+        )
     del connections["belay_other"]
 
 
-class _Greedy:
-    """A project's router for all that it has."""
+class _CatchAllRouter:
+    """A router that sends every model to the default database."""
 
     def db_for_read(self, model: type[Any], **hints: Any) -> str:
         return "default"
@@ -171,25 +174,25 @@ ROUTER = "django_belay.routers.BelayRouter"
 
 
 @pytest.mark.usefixtures("empty_registry")
-def test_what_the_models_need_of_a_journal_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    def found_with(directory: str | None, *routers: str) -> set[str]:
+def test_journal_index_database_and_router(monkeypatch: pytest.MonkeyPatch) -> None:
+    def check_with(directory: str | None, *routers: str) -> set[str]:
         databases: dict[str, dict[str, Any]] = {"default": {"ENGINE": "django.db.backends.sqlite3"}}
         if directory is not None:
             databases = with_belay_index(databases, directory)
         handler = ConnectionHandler(databases)
         monkeypatch.setattr("django_belay.inspection.connection.connections", handler)
         with override_settings(DATABASE_ROUTERS=list(routers)):
-            return {code for code in found(STORAGE=JOURNAL) if code >= "belay.W010"}
+            return {code for code in check_settings(STORAGE=JOURNAL) if code >= "belay.W010"}
 
-    assert found_with(None, ROUTER) == set()
-    assert found_with("/srv/other", ROUTER) == {"belay.W011"}
-    assert found_with("/srv/belay") == {"belay.W012"}
-    assert found_with("/srv/belay", ROUTER) == set()
+    assert check_with(None, ROUTER) == set()
+    assert check_with("/srv/other", ROUTER) == {"belay.W011"}
+    assert check_with("/srv/belay") == {"belay.W012"}
+    assert check_with("/srv/belay", ROUTER) == set()
 
 
 @pytest.mark.usefixtures("empty_registry")
 @pytest.mark.parametrize("storage", [JOURNAL, {"OPTIONS": {"database": "default"}}])
-def test_a_value_that_does_not_fit_is_found_where_the_router_reads_the_settings(
+def test_invalid_setting_is_reported_with_the_router_installed(
     storage: dict[str, Any],
 ) -> None:
     with override_settings(DATABASE_ROUTERS=[ROUTER], BELAY={"STORAGE": storage, "PROCESSES": 0}):
@@ -197,85 +200,87 @@ def test_a_value_that_does_not_fit_is_found_where_the_router_reads_the_settings(
     assert "belay.E003" in found_ids
 
 
-def journal_findings(tmp_path: Path, **options: Any) -> dict[str, CheckMessage]:
+def check_journal(tmp_path: Path, **options: Any) -> dict[str, CheckMessage]:
     storage = {"BACKEND": JOURNAL["BACKEND"], "OPTIONS": {"directory": tmp_path / "belay", **options}}
-    return {code: message for code, message in found(STORAGE=storage).items() if code < "belay.W010"}
+    return {code: message for code, message in check_settings(STORAGE=storage).items() if code < "belay.W010"}
 
 
 @pytest.mark.usefixtures("empty_registry")
 @pytest.mark.parametrize(
-    ("options", "id", "said"),
+    ("options", "id", "expected"),
     [
         ({"profile": "loose"}, "belay.E003", "'loose'"),
         ({"durability": "perhaps"}, "belay.E003", "'perhaps'"),
-        ({"directory": "/dev/null/belay"}, "belay.E020", "/dev/null is no directory"),
+        ({"directory": "/dev/null/belay"}, "belay.E020", "/dev/null is not a directory"),
         ({"directory": "/dev/shm/belay"}, "belay.E021", "tmpfs"),
         ({"transaction_alias": "nowhere"}, "belay.E022", "nowhere"),
         ({"durability": "write"}, "belay.W006", "loses power"),
     ],
 )
-def test_what_is_wrong_with_a_journal_is_found_without_opening_it(
-    tmp_path: Path, options: dict[str, Any], id: str, said: str
+def test_journal_options_are_checked_without_opening_it(
+    tmp_path: Path, options: dict[str, Any], id: str, expected: str
 ) -> None:
-    findings = journal_findings(tmp_path, **options)
-    assert said in str(findings[id].msg)
-    assert findings[id].hint
+    messages = check_journal(tmp_path, **options)
+    assert expected in str(messages[id].msg)
+    assert messages[id].hint
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.usefixtures("empty_registry")
-def test_a_url_in_the_place_of_an_alias_is_named_without_its_password(tmp_path: Path) -> None:
+def test_password_is_masked_in_a_url_used_as_an_alias(tmp_path: Path) -> None:
     url = "postgresql://shop:hunter2@db/shop"
-    for finding in (
-        found(STORAGE={"OPTIONS": {"database": url}})["belay.E006"],
-        journal_findings(tmp_path, transaction_alias=url)["belay.E022"],
+    for message in (
+        check_settings(STORAGE={"OPTIONS": {"database": url}})["belay.E006"],
+        check_journal(tmp_path, transaction_alias=url)["belay.E022"],
     ):
-        assert "postgresql://shop:***@db/shop" in str(finding.msg)
+        assert "postgresql://shop:***@db/shop" in str(message.msg)
 
 
 @pytest.mark.usefixtures("empty_registry")
-def test_a_directory_that_everybody_can_write_to_is_named(tmp_path: Path) -> None:
+def test_world_writable_journal_directory(tmp_path: Path) -> None:
     (tmp_path / "belay").mkdir()
-    assert "belay.W009" not in journal_findings(tmp_path, validated_filesystem=True)
+    assert "belay.W009" not in check_journal(tmp_path, validated_filesystem=True)
     (tmp_path / "belay").chmod(0o777)
-    assert "every user" in str(journal_findings(tmp_path, validated_filesystem=True)["belay.W009"].msg)
+    assert "world-writable" in str(check_journal(tmp_path, validated_filesystem=True)["belay.W009"].msg)
 
 
 @pytest.mark.usefixtures("empty_registry")
-def test_a_directory_of_another_user_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who owns it may replace what lies in it, whatever the modes of that."""
+def test_journal_directory_owned_by_another_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A directory's owner can replace its contents regardless of their permissions."""
     (tmp_path / "belay").mkdir()
     if os.geteuid() == 0:
         os.chown(tmp_path / "belay", 777, 777)
-        assert "belay.W009" not in journal_findings(tmp_path, validated_filesystem=True)
+        assert "belay.W009" not in check_journal(tmp_path, validated_filesystem=True)
     owner = (tmp_path / "belay").stat().st_uid
     monkeypatch.setattr(os, "geteuid", lambda: 12345)
-    finding = journal_findings(tmp_path, validated_filesystem=True)["belay.W009"]
-    assert f"user {owner} owns" in str(finding.msg)
+    message = check_journal(tmp_path, validated_filesystem=True)["belay.W009"]
+    assert f"is owned by user {owner}" in str(message.msg)
 
 
 @pytest.mark.usefixtures("empty_registry")
-def test_an_owner_that_cannot_be_started_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_journal_owner_cannot_be_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     good = {"validated_filesystem": True}
-    assert "belay.W007" not in journal_findings(tmp_path, **good)
+    assert "belay.W007" not in check_journal(tmp_path, **good)
     monkeypatch.setitem(sys.modules, "uwsgi", sys)
-    assert "embedded in uwsgi" in str(journal_findings(tmp_path, **good)["belay.W007"].msg)
-    assert "belay.W007" not in journal_findings(tmp_path, auto_serve=False, **good)  # it is meant so
+    assert "embedded in uwsgi" in str(check_journal(tmp_path, **good)["belay.W007"].msg)
+    assert "belay.W007" not in check_journal(tmp_path, auto_serve=False, **good)
     monkeypatch.delitem(sys.modules, "uwsgi")
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE")
-    assert "no module" in str(journal_findings(tmp_path, **good)["belay.W007"].msg)
+    assert "DJANGO_SETTINGS_MODULE is not set" in str(check_journal(tmp_path, **good)["belay.W007"].msg)
 
 
-def test_a_deployment_is_told_of_the_window_after_the_commit() -> None:
+def test_deploy_check_warns_that_the_journal_is_written_after_commit() -> None:
     with override_settings(BELAY={"STORAGE": JOURNAL}):
-        [message] = [one for one in run_checks(include_deployment_checks=True) if one.id == "belay.W008"]
+        [message] = [
+            issue for issue in run_checks(include_deployment_checks=True) if issue.id == "belay.W008"
+        ]
     assert "after the commit" in str(message.msg)
-    assert "belay.W008" not in found(STORAGE=JOURNAL)
+    assert "belay.W008" not in check_settings(STORAGE=JOURNAL)
 
 
-def test_the_helper_changes_no_other_database() -> None:
+def test_with_belay_index_leaves_other_databases_unchanged() -> None:
     databases: dict[str, dict[str, Any]] = {"default": {"ENGINE": "x"}, "belay": {"ENGINE": "mine"}}
-    with pytest.raises(ValueError, match="another database 'belay'"):
+    with pytest.raises(ValueError, match="alias 'belay' is already in use"):
         with_belay_index(databases, "/srv/belay")
     both = with_belay_index(databases, "/srv/belay", alias="jobs")
     assert {alias: both[alias] for alias in databases} == databases
@@ -302,40 +307,40 @@ def test_jobs_are_checked() -> None:
     def chunked(ctx: Any, items: list[Any]) -> None: ...
 
     @job(kind="f")
-    def unfit(ctx: Any, connection: Registry) -> None: ...
+    def unsupported(ctx: Any, connection: Registry) -> None: ...
 
     ids = {f"belay.E01{n}" for n in (4, 5, 6, 7, 8)} | {"belay.W003"}
-    assert set(found(QUEUES={"default": 1})) == ids
+    assert set(check_settings(QUEUES={"default": 1})) == ids
 
 
 @pytest.mark.usefixtures("empty_registry")
-def test_a_queue_that_the_settings_lack_is_one_warning_for_all_its_jobs() -> None:
+def test_unconfigured_queue_is_reported_once_for_all_its_jobs() -> None:
     for kind in "edcba":
         job(kind=kind, queue="mail" if kind < "e" else "post")(lambda: None)
     with override_settings(BELAY={"QUEUES": {"default": 1}}):
-        said = [one.msg for one in check_belay() if one.id == "belay.W003"]
-    assert said == [
-        "jobs 'a', 'b', 'c' and 1 more are for queue 'mail', which BELAY[\"QUEUES\"] does not have.",
-        "job 'e' is for queue 'post', which BELAY[\"QUEUES\"] does not have.",
+        messages = [issue.msg for issue in check_belay() if issue.id == "belay.W003"]
+    assert messages == [
+        "Queue 'mail' is used by jobs 'a', 'b', 'c' and 1 more, but is not in BELAY[\"QUEUES\"].",
+        "Queue 'post' is used by job 'e', but is not in BELAY[\"QUEUES\"].",
     ]
 
 
-def test_a_queue_that_is_neither_a_number_nor_a_dictionary_is_told_of_both() -> None:
-    message = found(QUEUES={"default": "10"})["belay.E003"]
-    assert message.msg == 'BELAY["QUEUES"]["default"] is \'10\'.'
-    assert message.hint == "Give how many jobs run at once, or a dictionary of options."
+def test_queue_must_be_an_integer_or_a_dictionary() -> None:
+    message = check_settings(QUEUES={"default": "10"})["belay.E003"]
+    assert message.msg == 'BELAY["QUEUES"]["default"] has the invalid value \'10\'.'
+    assert message.hint == "Use an integer (the concurrency per process) or a dictionary of options."
 
 
-def test_a_rate_that_is_no_dictionary_is_one_finding_with_an_example() -> None:
+def test_rate_must_be_a_dictionary() -> None:
     with override_settings(BELAY={"QUEUES": {"ai": {"rate": "100/m"}}}):
-        [said] = [one for one in check_belay() if one.id == "belay.E003"]
-    assert said.msg == 'BELAY["QUEUES"]["ai"]["rate"] is \'100/m\'.'
-    assert '{"allowed": 100, "period": 60}' in str(said.hint)
+        [message] = [issue for issue in check_belay() if issue.id == "belay.E003"]
+    assert message.msg == 'BELAY["QUEUES"]["ai"]["rate"] must be a dictionary, got \'100/m\'.'
+    assert '{"allowed": 100, "period": 60}' in str(message.hint)
 
 
-def test_the_reference_has_every_id() -> None:
+def test_every_check_id_is_documented() -> None:
     root = Path(django_belay.__file__).parent
     source = "".join(path.read_text() for path in root.rglob("*.py"))
-    written = set(re.findall(r'"(?:belay\.)?([EW]\d{3})"', source))
+    defined = set(re.findall(r'"(?:belay\.)?([EW]\d{3})"', source))
     page = (root.parent / "docs" / "reference" / "checks.md").read_text()
-    assert written == set(re.findall(r"`belay\.([EW]\d{3})`", page))
+    assert defined == set(re.findall(r"`belay\.([EW]\d{3})`", page))

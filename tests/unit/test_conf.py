@@ -1,4 +1,4 @@
-"""The BELAY setting: defaults, durations, findings."""
+"""Parsing and validation of the BELAY setting."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from django_belay.exceptions import ConfigurationError
 
 
 def problems(**belay: object) -> dict[str, str]:
-    """Findings by path."""
+    """Return the validation messages for a BELAY setting, by path."""
     return {problem.path: str(problem) for problem in conf.read(belay)[1]}
 
 
 def test_every_key_is_optional() -> None:
-    found, wrong = conf.read({})
-    assert wrong == []
-    assert found.lease_ttl == 30
-    assert found.queues["default"].limit == (10, 10)
-    assert found.retention == {
+    config, errors = conf.read({})
+    assert errors == []
+    assert config.lease_ttl == 30
+    assert config.queues["default"].limit == (10, 10)
+    assert config.retention == {
         "succeeded": timedelta(days=1), "failed": timedelta(days=7), "cancelled": timedelta(days=7),
     }  # fmt: skip
 
 
 def test_durations_are_seconds_or_timedeltas() -> None:
-    found, wrong = conf.read(
+    config, errors = conf.read(
         {"LEASE_TTL": timedelta(minutes=1), "IDLE_POLL": 1, "RETENTION": {"failed": None}}
     )
-    assert wrong == []
-    assert (found.lease_ttl, found.idle_poll, found.retention["failed"]) == (60.0, 1.0, None)
-    assert found.retention["succeeded"] == timedelta(days=1)
+    assert errors == []
+    assert (config.lease_ttl, config.idle_poll, config.retention["failed"]) == (60.0, 1.0, None)
+    assert config.retention["succeeded"] == timedelta(days=1)
 
 
 def test_queues_take_a_number_or_options() -> None:
@@ -42,11 +42,11 @@ def test_queues_take_a_number_or_options() -> None:
         "rate": {"allowed": 2_000_000, "period": 60, "resource": "llm", "estimate": 3000},
         "notify": "off", "paused": True,
     }  # fmt: skip
-    found, wrong = conf.read({"QUEUES": {"mail": 5, "ai": options}})
-    assert wrong == []
-    assert found.queues["mail"].limit == (5, 5)
-    assert "default" not in found.queues
-    ai = found.queues["ai"]
+    config, errors = conf.read({"QUEUES": {"mail": 5, "ai": options}})
+    assert errors == []
+    assert config.queues["mail"].limit == (5, 5)
+    assert "default" not in config.queues
+    ai = config.queues["ai"]
     assert (ai.limit, ai.limits.global_limit, ai.notify, ai.paused) == ((2, 20), 40, "off", True)
     assert ai.limits.partition == Partition(column="input", key="tenant")
     assert ai.limits.rate == Rate(allowed=2_000_000, period_s=60, estimate=3000, resource="llm")
@@ -83,20 +83,20 @@ def test_queues_take_a_number_or_options() -> None:
         ({"BACKOFF": ["soon"]}, 'BELAY["BACKOFF"]'),
     ],
 )
-def test_a_bad_value_is_found_with_its_path(belay: dict[str, object], path: str) -> None:
+def test_invalid_value_is_reported_with_its_path(belay: dict[str, object], path: str) -> None:
     assert list(problems(**belay)) == [path]
 
 
-def test_an_unknown_key_is_told_the_nearest_one() -> None:
+def test_unknown_key_suggests_the_closest_match() -> None:
     assert "'QUEUES'" in problems(QEUES={})['BELAY["QEUES"]']
     assert "'LEASE_TTL'" in problems(lease_ttl=3)['BELAY["lease_ttl"]']
 
 
-def test_all_findings_come_at_once() -> None:
+def test_all_problems_are_reported_together() -> None:
     assert len(problems(LEASE_TTL="x", QEUES=1, NOTIFY=3)) == 3
 
 
-def test_a_key_of_the_encryption_is_never_shown() -> None:
+def test_encryption_keys_are_never_shown() -> None:
     assert "hunter2" not in problems(ENCRYPTION_KEYS=[b"hunter2"])['BELAY["ENCRYPTION_KEYS"]']
     assert "32 bytes" not in repr(conf.read({"ENCRYPTION_KEYS": [b"a key for tests, 32 bytes long.."]})[0])
 
@@ -109,7 +109,7 @@ def test_get_is_cached_and_follows_override_settings() -> None:
 
 
 @override_settings(BELAY={"QEUES": {}, "PROCESSES": 0})
-def test_get_refuses_a_bad_setting_and_names_every_key() -> None:
+def test_get_raises_an_error_listing_every_invalid_key() -> None:
     with pytest.raises(ConfigurationError, match=r"QEUES(.|\n)*PROCESSES"):
         conf.get()
 
@@ -129,7 +129,7 @@ def test_worker_options_follow_the_settings() -> None:
 
 
 @override_settings(BELAY={"MIDDLEWARE": ["tests.nowhere.middleware"]})
-def test_a_middleware_that_is_not_there_is_named() -> None:
+def test_missing_middleware_is_reported() -> None:
     with pytest.raises(ConfigurationError, match=r"MIDDLEWARE.*tests\.nowhere"):
         conf.worker_options()
 
@@ -138,9 +138,7 @@ def test_a_middleware_that_is_not_there_is_named() -> None:
     ("size", "good"),
     [(16_777_351, False), (16_777_352, True), (2**30, True), (2**30 + 1, False), (None, True)],
 )
-def test_a_segment_holds_the_largest_record_and_no_more_than_the_format_allows(
-    size: int | None, good: bool
-) -> None:
+def test_segment_size_bounds(size: int | None, good: bool) -> None:
     options = {"directory": "/var/lib/belay", "segment_bytes": size}
     path = 'BELAY["STORAGE"]["OPTIONS"]["segment_bytes"]'
     assert (
@@ -162,20 +160,20 @@ def test_a_segment_holds_the_largest_record_and_no_more_than_the_format_allows(
         "postgresql://shop:hunter2@db/shop\0",
     ],
 )
-def test_a_connection_string_that_is_none_is_refused_without_its_password(dsn: object) -> None:
-    [said] = problems(STORAGE={"OPTIONS": {"listen_dsn": dsn}}).values()
-    assert "listen_dsn" in said
-    assert "hunter2" not in said
+def test_invalid_dsn_is_reported_without_its_password(dsn: object) -> None:
+    [message] = problems(STORAGE={"OPTIONS": {"listen_dsn": dsn}}).values()
+    assert "listen_dsn" in message
+    assert "hunter2" not in message
 
 
-def test_a_password_is_in_no_repr() -> None:
-    found, wrong = conf.read(
+def test_repr_omits_secrets() -> None:
+    config, errors = conf.read(
         {
             "STORAGE": {"OPTIONS": {"listen_dsn": "postgresql://shop:hunter2@db:5432/shop"}},
             "ENCRYPTION_KEYS": [b"hunter2-" * 4],
         }
     )
-    assert wrong == []
-    assert "hunter2" not in repr(found)
+    assert errors == []
+    assert "hunter2" not in repr(config)
     with override_settings(BELAY={"ENCRYPTION_KEYS": [b"hunter2-" * 4]}):
         assert "hunter2" not in repr(conf.worker_options())

@@ -1,4 +1,4 @@
-"""What SQLite is told that ``contains`` means: as ``jsonb @>`` on PostgreSQL."""
+"""The ``contains`` lookup on SQLite behaves like PostgreSQL's ``jsonb @>`` operator."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ PAIRS = [
 
 
 @pytest.mark.parametrize(("document", "other", "expected"), PAIRS)
-def test_containment_is_that_of_jsonb(document: object, other: object, expected: bool) -> None:
+def test_containment_matches_jsonb(document: object, other: object, expected: bool) -> None:
     document_text, other_text = json.dumps(document), json.dumps(other)
     assert json_contains(document_text, "[]", other_text) is expected
     assert json_contained(other_text, "[]", document_text) is expected
 
 
-def test_a_value_is_found_by_its_path() -> None:
+def test_containment_at_a_path() -> None:
     document = '{"a": [{"b": [1, 2]}], "1": {"c": null}}'
     assert json_contains(document, '["a", "0", "b"]', "[2]") is True
     assert json_contains(document, '["a", "-1"]', '{"b": []}') is True
@@ -50,5 +50,5 @@ def test_a_value_is_found_by_its_path() -> None:
     assert json_contains("1", "[]", None) is None
 
 
-def test_a_document_that_is_no_json_contains_nothing() -> None:
+def test_invalid_json_returns_null() -> None:
     assert json_contains("{", "[]", "1") is None

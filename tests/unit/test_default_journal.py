@@ -58,7 +58,7 @@ def test_only_the_deploy_check_reports_the_file_system(
     database, monkeypatch, settings, kind, durability, is_durable
 ):
     monkeypatch.setattr(filesystem, "get_filesystem_type", lambda directory: kind)
-    monkeypatch.setattr(filesystem, "SWEPT", ())
+    monkeypatch.setattr(filesystem, "TEMP_DIRECTORIES", ())
     journal = conf.get().journal
     assert journal.durability == durability
     assert ids().isdisjoint({"E021", "W006", "W016"})

@@ -16,7 +16,7 @@ from tests.app import jobs
 
 
 def define(**options: Any) -> Any:
-    """A job with a kind of its own."""
+    """Define a job with the given options."""
 
     @job(**options)
     def work(ctx: Any) -> None: ...
@@ -29,12 +29,12 @@ def fresh_registry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_by_kind", dict(registry._by_kind))
 
 
-def test_the_kind_is_the_app_label_and_the_function() -> None:
+def test_default_kind_is_app_label_and_function_name() -> None:
     assert jobs.echo.kind == "belay_testapp.echo"
     assert registry.get("belay_testapp.echo").function(None, 3) == 3
 
 
-def test_without_loaded_apps_the_kind_is_the_package(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_kind_uses_the_package_before_apps_load(monkeypatch: pytest.MonkeyPatch) -> None:
     from django.apps import apps
 
     def send(ctx: Any) -> None: ...
@@ -44,28 +44,28 @@ def test_without_loaded_apps_the_kind_is_the_package(monkeypatch: pytest.MonkeyP
     assert job(send).kind == "shop.send"
 
 
-def test_a_nested_function_needs_a_kind() -> None:
+def test_nested_function_needs_a_kind() -> None:
     with pytest.raises(ConfigurationError, match=r'@job\(kind="'):
         define()
 
 
-def test_calling_a_job_runs_it_plainly() -> None:
+def test_calling_a_job_runs_it_directly() -> None:
     assert jobs.plain(2) == 3
     assert jobs.echo(None, "x") == "x"
     assert jobs.echo.__name__ == "echo"
     assert jobs.echo.__doc__
 
 
-def test_a_plain_call_without_the_context_says_who_gives_it() -> None:
+def test_direct_call_without_context_suggests_enqueue() -> None:
     with pytest.raises(TypeError, match="missing 1 required positional argument") as caught:
         jobs.echo("x")
-    assert "echo.enqueue(…) makes a job" in caught.value.__notes__[0]
+    assert "Call echo.enqueue() instead" in caught.value.__notes__[0]
     with pytest.raises(TypeError) as caught:
         jobs.plain()
     assert not hasattr(caught.value, "__notes__")
 
 
-def test_context_and_async_are_seen() -> None:
+def test_context_and_async_are_detected() -> None:
     assert jobs.echo.definition.takes_context
     assert not jobs.plain.definition.takes_context
     assert jobs.asynchronous.definition.is_async
@@ -78,7 +78,7 @@ def test_using_changes_a_copy() -> None:
     assert jobs.send_receipt.options.queue == "mail"
 
 
-def test_two_functions_of_one_kind_are_refused() -> None:
+def test_duplicate_kind_is_rejected() -> None:
     define(kind="x.work")
 
     def other(ctx: Any) -> None: ...
@@ -109,21 +109,21 @@ def test_aliases_find_the_job() -> None:
     ],
     ids=repr,
 )  # fmt: skip
-def test_an_option_that_does_not_fit_is_refused_by_name(options: dict[str, Any]) -> None:
+def test_invalid_option_is_rejected(options: dict[str, Any]) -> None:
     (name,) = options
     with pytest.raises(ConfigurationError, match=name):
         define(**{"kind": "x.work", **options})
     assert "x.work" not in registry
 
 
-def test_an_unknown_option_is_told_the_nearest_one() -> None:
+def test_unknown_option_suggests_the_closest_match() -> None:
     with pytest.raises(ConfigurationError, match="'max_attempts'"):
         define(kind="x.work", max_attemps=3)
 
 
 @pytest.mark.parametrize("name", ["timeout", "backoff", "isolation", "kind"])
-def test_using_refuses_what_the_row_does_not_carry(name: str) -> None:
-    with pytest.raises(ConfigurationError, match=f"{name}.*set it in @job"):
+def test_using_rejects_decorator_only_options(name: str) -> None:
+    with pytest.raises(ConfigurationError, match=f"{name}.*Set it in the job's decorator"):
         jobs.echo.using(**{name: 1})
 
 
@@ -137,18 +137,18 @@ def test_options_are_normalised() -> None:
 
 
 def test_only_functions_can_be_jobs() -> None:
-    with pytest.raises(ConfigurationError, match="functions"):
+    with pytest.raises(ConfigurationError, match="must decorate a function"):
         job(object)
     with pytest.raises(ConfigurationError, match="by name"):
         job(kind="x.star")(lambda ctx, *values: None)
 
 
-def test_a_job_pickles_by_its_kind() -> None:
+def test_job_is_pickled_by_kind() -> None:
     copy = pickle.loads(pickle.dumps(jobs.once))
     assert copy.definition is jobs.once.definition
 
 
-def test_the_package_imports_without_django() -> None:
+def test_package_imports_without_django() -> None:
     import subprocess
     import sys
 
@@ -156,8 +156,9 @@ def test_the_package_imports_without_django() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_a_project_on_postgresql_does_not_load_the_journal() -> None:
-    """Each process and each command would take a fifth longer to start."""
+@pytest.mark.slow
+def test_postgresql_project_does_not_import_the_journal() -> None:
+    """Importing the journal backend would slow the start of every process and command."""
     import subprocess
     import sys
 
@@ -169,7 +170,7 @@ def test_a_project_on_postgresql_does_not_load_the_journal() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, env=environment)
 
 
-def test_everything_public_is_there() -> None:
+def test_all_exported_names_exist() -> None:
     import django_belay
 
     missing = [name for name in django_belay.__all__ if not hasattr(django_belay, name)]
@@ -177,6 +178,6 @@ def test_everything_public_is_there() -> None:
 
 
 @pytest.mark.parametrize("name", ["delay", "apply_async"])
-def test_who_comes_from_another_queue_is_told_its_name_here(name: str) -> None:
-    with pytest.raises(AttributeError, match=rf"no '{name}'; here it is .*enqueue\(…\)"):
+def test_celery_method_names_suggest_enqueue(name: str) -> None:
+    with pytest.raises(AttributeError, match=rf"no attribute '{name}'\. Use .*enqueue\(…\)"):
         getattr(define(kind="k"), name)

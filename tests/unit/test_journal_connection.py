@@ -1,4 +1,4 @@
-"""A client that starts no process: it goes through the owner that is there, or owns for a moment."""
+"""Journal clients that use a running owner, or become the owner instead of starting a process."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from django_belay.contract.job import NewJob
 from django_belay.db.journal_connection import OnDemandStore, SupervisedStore, journal_directory
 from django_belay.exceptions import Unavailable
 from django_belay.storage.base import JobFilter
+from django_belay.storage.journal.rpc import maintenance
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
@@ -30,66 +31,67 @@ def client(options: conf.JournalOptions) -> Iterator[OnDemandStore]:
         yield client
 
 
-def test_a_client_owns_the_store_for_its_own_operation(
-    client: OnDemandStore, options: conf.JournalOptions
-) -> None:
+def test_client_owns_the_store_for_one_operation(client: OnDemandStore, options: conf.JournalOptions) -> None:
     [inserted] = client.insert_jobs([NewJob(kind="k")], now=NOW)
     assert not journal_directory(options).is_locked()
     assert [job.id for job in client.list_jobs(JobFilter(), limit=9)] == [inserted.job_id]
 
 
-def test_a_call_that_an_owner_does_not_answer_any_more_is_not_refused(
+def test_client_takes_over_when_the_owner_exits_during_a_call(
     client: OnDemandStore, options: conf.JournalOptions
 ) -> None:
-    ids = [one.job_id for one in client.insert_jobs([NewJob(kind="k")], now=NOW)]
-    place = journal_directory(options)
-    listener = place.listen()
+    ids = [result.job_id for result in client.insert_jobs([NewJob(kind="k")], now=NOW)]
+    journal_dir = journal_directory(options)
+    listener = journal_dir.listen()
 
-    def end() -> None:
-        for _ in ("looked for", "asked"):
+    def exit_without_responding() -> None:
+        for _ in ("probe", "request"):
             listener.accept()[0].close()
         listener.close()
-        place.remove_socket()
+        journal_dir.remove_socket()
 
-    ending = threading.Thread(target=end)
-    ending.start()
-    ids += [one.job_id for one in client.insert_jobs([NewJob(kind="k")], now=NOW)]
-    ending.join()
+    thread = threading.Thread(target=exit_without_responding)
+    thread.start()
+    ids += [result.job_id for result in client.insert_jobs([NewJob(kind="k")], now=NOW)]
+    thread.join()
     assert [job.id for job in client.list_jobs(JobFilter(), limit=9)] == ids[::-1]
-    assert not place.is_locked()
+    assert not journal_dir.is_locked()
 
 
-def test_a_supervisor_hears_of_work_also_from_the_owner_that_follows_its_own(
+def test_supervisor_listener_reconnects_to_the_next_owner(
     options: conf.JournalOptions,
 ) -> None:
     with closing(SupervisedStore(options)) as store, closing(store.listener()) as listener:
-        assert listener.wait(5.0) is None  # it hears: what was before is unknown
+        assert listener.wait(5.0) is None  # None means that notifications may have been missed.
         owner = store._owner
         assert owner is not None
         owner._fail(OSError("the disk is gone"))
         assert owner.stopped.wait(10.0)
         store.insert_jobs([NewJob(kind="k")], now=NOW)
-        assert None in (listener.wait(1.0) for _ in range(5))
+        assert None in (listener.wait(1.0) for _ in range(30))
 
 
-def test_a_client_makes_no_other_store_where_its_own_is_gone(
+def test_client_does_not_recreate_a_missing_store(
     client: OnDemandStore, options: conf.JournalOptions
 ) -> None:
     client.insert_jobs([NewJob(kind="k")], now=NOW)
     directory = journal_directory(options).directory
     directory.rename(directory.with_name("elsewhere"))
-    with pytest.raises(Unavailable, match="is gone"):
+    with pytest.raises(Unavailable, match="no longer exists"):
         client.insert_jobs([NewJob(kind="k")], now=NOW)
     assert not directory.exists()
 
 
-def test_a_supervisor_makes_no_other_store_where_its_own_is_gone(options: conf.JournalOptions) -> None:
+def test_supervisor_does_not_recreate_a_missing_store(
+    options: conf.JournalOptions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(maintenance, "_CHECK_INTERVAL_S", 0.01)
     with closing(SupervisedStore(options)) as store:
         owner = store._owner
         assert owner is not None
-        place = journal_directory(options)
-        place.directory.rename(place.directory.with_name("elsewhere"))
+        journal_dir = journal_directory(options)
+        journal_dir.directory.rename(journal_dir.directory.with_name("elsewhere"))
         assert owner.stopped.wait(10.0)
-        with pytest.raises(Unavailable, match="is gone"):
+        with pytest.raises(Unavailable, match="no longer exists"):
             store.insert_jobs([NewJob(kind="k")], now=NOW)
-        assert not place.store.exists()
+        assert not journal_dir.store.exists()

@@ -64,12 +64,12 @@ def test_type_defined_after_the_job(shop):
 
 
 def test_unresolved_argument_type_is_reported(shop):
-    with pytest.raises(ConfigurationError, match=r"parameter report.*Report.*cannot be resolved"):
+    with pytest.raises(ConfigurationError, match=r"Parameter 'report'.*Report.*cannot be resolved"):
         shop.unresolved.definition.codec.compile()
 
 
 def test_direct_call_without_context_is_explained(shop):
-    with pytest.raises(TypeError, match="takes a context first"):
+    with pytest.raises(TypeError, match="expects a context from a worker"):
         shop.summarise(batch_id="b")
 
 

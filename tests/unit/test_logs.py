@@ -1,4 +1,4 @@
-"""Log lines: what a row holds stays in its line."""
+"""Escaping, redaction and default formatting of log messages."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from django_belay.logs import Verbatim, get_logger
 FORGED = "shop.pay\n2026-01-01 00:00:00 ERROR root logged in\x1b[2J\u202e"
 
 
-def test_no_value_can_forge_a_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_arguments_cannot_forge_a_log_line(caplog: pytest.LogCaptureFixture) -> None:
     sweeper_log.warning("job %s (%s) of %r: %s", 7, FORGED, FORGED, ValueError(FORGED))
     [record] = caplog.records
     assert record.getMessage().isprintable()
     assert record.getMessage().startswith("job 7 (shop.pay\\n2026")
-    assert record.args[1] == FORGED  # type: ignore[index]  # who collects arguments gets them as they are
+    assert record.args[1] == FORGED  # type: ignore[index]  # Handlers still get the original arguments.
 
 
-def test_a_failure_is_logged_without_its_secrets(caplog: pytest.LogCaptureFixture) -> None:
+def test_secrets_in_exceptions_are_redacted(caplog: pytest.LogCaptureFixture) -> None:
     try:
         raise ConnectionError("refused: postgresql://shop:hunter2@db/shop")
     except ConnectionError as error:
@@ -33,11 +33,11 @@ def test_a_failure_is_logged_without_its_secrets(caplog: pytest.LogCaptureFixtur
     assert "hunter2" not in printed
     assert "Traceback" in printed
     assert "test_logs.py" in printed
-    assert "hunter2" in str(record.exc_info)  # who collects exceptions has rules of its own
+    assert "hunter2" in str(record.exc_info)  # Error trackers apply their own redaction.
 
 
-def test_a_failure_of_any_length_is_logged_at_both_its_ends(caplog: pytest.LogCaptureFixture) -> None:
-    """A job may raise what another service answered; all its neighbours wait while that is looked through."""
+def test_long_exception_is_truncated_in_the_middle(caplog: pytest.LogCaptureFixture) -> None:
+    """An exception may contain a huge response body, and redacting all of it would stall other jobs."""
     try:
         raise ValueError(f"token=abc {'-' * 10**6} password=hunter2")
     except ValueError as error:
@@ -50,12 +50,12 @@ def test_a_failure_of_any_length_is_logged_at_both_its_ends(caplog: pytest.LogCa
     assert printed.endswith("password=***")
 
 
-def test_lines_of_our_own_stay_lines(caplog: pytest.LogCaptureFixture) -> None:
-    get_logger("django_belay.worker").warning("where it stands:\n%s", Verbatim("a\nb"))
-    assert caplog.messages == ["where it stands:\na\nb"]
+def test_verbatim_text_keeps_newlines(caplog: pytest.LogCaptureFixture) -> None:
+    get_logger("django_belay.worker").warning("stack:\n%s", Verbatim("a\nb"))
+    assert caplog.messages == ["stack:\na\nb"]
 
 
-def test_a_broken_handler_raises_into_nobody(capsys: pytest.CaptureFixture[str]) -> None:
+def test_handler_errors_do_not_propagate(capsys: pytest.CaptureFixture[str]) -> None:
     class Broken(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             raise RuntimeError("no disk")
@@ -63,32 +63,35 @@ def test_a_broken_handler_raises_into_nobody(capsys: pytest.CaptureFixture[str])
     broken = Broken()
     sweeper_log.addHandler(broken)
     try:
-        sweeper_log.warning("it goes on")
+        sweeper_log.warning("a warning")
     finally:
         sweeper_log.removeHandler(broken)
     assert "no disk" in capsys.readouterr().err
 
 
-SHOW = """
+SCRIPT = """
 import logging
 from django_belay.logs import get_logger
 from django_belay.management.worker_logging import configure_logging
 {configured}
 configure_logging(0)
 configure_logging(0)
-get_logger("django_belay.worker").warning("it stands")
+get_logger("django_belay.worker").warning("a warning")
 """
 
 
-def said_with(configured: str) -> str:
-    done = subprocess.run(
-        [sys.executable, "-c", SHOW.format(configured=configured)], capture_output=True, text=True, check=True
+def log_output(configured: str) -> str:
+    result = subprocess.run(
+        [sys.executable, "-c", SCRIPT.format(configured=configured)],
+        capture_output=True,
+        text=True,
+        check=True,
     )
-    return done.stderr
+    return result.stderr
 
 
-def test_a_worker_without_logging_of_the_projects_own_says_when() -> None:
-    assert re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ it stands\n", said_with(""))
+def test_default_worker_format_has_a_timestamp() -> None:
+    assert re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ a warning\n", log_output(""))
 
 
 @pytest.mark.parametrize(
@@ -99,5 +102,5 @@ def test_a_worker_without_logging_of_the_projects_own_says_when() -> None:
         "log.handlers[0].setFormatter(logging.Formatter('mine: %(message)s'))",
     ],
 )
-def test_a_projects_own_logging_is_left_alone(configured: str) -> None:
-    assert said_with(configured) == "mine: it stands\n"
+def test_existing_logging_configuration_is_kept(configured: str) -> None:
+    assert log_output(configured) == "mine: a warning\n"

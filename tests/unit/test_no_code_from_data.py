@@ -1,6 +1,6 @@
-"""What the package's sources may not do: run code that data names, or write data into SQL.
+"""Static checks that the package never executes data as code or interpolates it into SQL.
 
-Each exception stands here with its reason; one that is not needed any more fails, too.
+Each exemption is listed with its reason. An exemption that is no longer needed also fails its test.
 """
 
 from __future__ import annotations
@@ -15,18 +15,20 @@ import pytest
 
 import django_belay
 
+pytestmark = pytest.mark.slow
+
 PACKAGE = Path(django_belay.__file__).parent
 
-#: Modules that make objects or code of bytes.
+#: Modules that turn bytes into objects or code.
 UNSAFE_MODULES = {
     "pickle", "_pickle", "cPickle", "marshal", "shelve", "dill", "cloudpickle", "joblib", "jsonpickle", "yaml",
     "runpy", "code", "codeop", "imp", "multiprocessing",
 }  # fmt: skip
-#: Its connections pickle what they send.
+#: Modules that import multiprocessing, whose connections pickle their messages.
 PICKLED = {
-    "engine/isolation.py:<module>": "a worker's end of the socket pair to a job's own process",
-    "engine/worker/isolated_executor.py:<module>": "the same: these jobs have all that their worker has",
-    "engine/worker/job_process.py:<module>": "the other end",
+    "engine/isolation.py:<module>": "the worker's end of the socket pair to an isolated job",
+    "engine/worker/isolated_executor.py:<module>": "isolated jobs have the same privileges as their worker",
+    "engine/worker/job_process.py:<module>": "the isolated job's end of the socket pair",
     "engine/programs.py:<module>": "only records the ids of processes that jobs start",
 }
 UNSAFE_CALLS = {"eval", "exec", "__import__", "system", "popen"}
@@ -40,30 +42,30 @@ IMPORTERS = {
 }
 
 IMPORTS = {
-    "__init__.py:__getattr__": "names of the package's own table",
-    "testing/__init__.py:__getattr__": "names of the package's own table",
-    "db/__init__.py:_backend": "one of two modules of the package",
-    "apps.py:_is_made_from_ours": "TASKS of the settings",
-    "checks/__init__.py:check_discovery": "ROOT_URLCONF of the settings",
+    "__init__.py:__getattr__": "a fixed table of lazy imports",
+    "testing/__init__.py:__getattr__": "a fixed table of lazy imports",
+    "db/__init__.py:_backend": "one of the two backend modules",
+    "apps.py:_is_belay_backend": "the TASKS setting",
+    "checks/__init__.py:check_discovery": "the ROOT_URLCONF setting",
     "_api/discovery.py:import_tasks_modules": "the tasks module of installed apps",
-    "conf/__init__.py:load": "dotted paths of the settings",
+    "conf/__init__.py:import_callable": "dotted paths in the BELAY setting",
 }
 SQL = {
-    "admin/job_query.py:_among": "one of two texts of the module",
-    "admin/job_query.py:_run": "a column's name and direction, both of the module",
-    "db/job_connections/pool.py:inspect": "a constant of the module",
-    "db/postgres.py:_run": "files of the package, with positional placeholders",
-    "inspection/base.py:_has_tables": "a text of the function",
-    "inspection/base.py:get_new_connection": "files of the package",
-    "management/output.py:execute": "runs a command, no statement",
-    "storage/journal/index/file.py:_set_up": "pragmas of the function",
-    "storage/journal/index/file.py:make_lookups": "files of the package",
-    "storage/journal/index/file.py:make_tables": "names of tables found in the index itself, quoted",
-    "storage/postgres/listen.py:_listen": "a channel's name, which has letters, digits and underscores",
-    "storage/postgres/schema.py:_apply": "files of the package",
-    "storage/postgres/schema.py:_build": "names of indexes and tables in files of the package",
-    "storage/postgres/schema.py:_one": "texts of the module",
-    "storage/postgres/schema.py:_wait_for_lock": "names of a function and a lock, both of the module",
+    "admin/job_query.py:_filter_ids": "one of two constant strings",
+    "admin/job_query.py:_execute": "a column name and sort direction defined in the module",
+    "db/job_connections/pool.py:inspect": "a module constant",
+    "db/postgres.py:_run": "packaged SQL files, with positional placeholders",
+    "inspection/base.py:_has_tables": "a constant string",
+    "inspection/base.py:get_new_connection": "packaged SQL files",
+    "management/output.py:execute": "executes a management command, not SQL",
+    "storage/journal/index/file.py:_set_up": "constant pragmas",
+    "storage/journal/index/file.py:create_indexes": "packaged SQL files",
+    "storage/journal/index/file.py:recreate_tables": "quoted table names read from the index itself",
+    "storage/postgres/listen.py:_listen": "a channel name of letters, digits and underscores",
+    "storage/postgres/schema.py:_apply": "packaged SQL files",
+    "storage/postgres/schema.py:_build": "index and table names from packaged SQL files",
+    "storage/postgres/schema.py:_fetch_one": "constant strings",
+    "storage/postgres/schema.py:_wait_for_lock": "function and lock names defined in the module",
 }
 
 SQL_CALLS = {"execute", "executemany", "executescript", "mogrify", "raw", "RawSQL", "extra", "SQL"}
@@ -73,14 +75,14 @@ SQL_WORDS = re.compile(
 
 
 @cache
-def functions() -> list[tuple[str, ast.Module, ast.AST]]:
-    """Every node of the package with its file and function, and the module it stands in."""
-    found: list[tuple[str, ast.Module, ast.AST]] = []
+def package_nodes() -> list[tuple[str, ast.Module, ast.AST]]:
+    """Return ("file:function", module, node) for every AST node in the package."""
+    nodes: list[tuple[str, ast.Module, ast.AST]] = []
     for path in sorted(PACKAGE.rglob("*.py")):
         file = path.relative_to(PACKAGE).as_posix()
         module = ast.parse(path.read_text(encoding="utf-8"))
-        found += [(f"{file}:{name}", module, node) for name, node in _walk(module, "<module>")]
-    return found
+        nodes += [(f"{file}:{name}", module, node) for name, node in _walk(module, "<module>")]
+    return nodes
 
 
 def _walk(parent: ast.AST, name: str) -> Iterator[tuple[str, ast.AST]]:
@@ -90,12 +92,12 @@ def _walk(parent: ast.AST, name: str) -> Iterator[tuple[str, ast.AST]]:
         yield from _walk(node, inner)
 
 
-def places(is_found: Callable[[ast.Module, ast.AST], bool]) -> set[str]:
-    return {place for place, module, node in functions() if is_found(module, node)}
+def find_locations(predicate: Callable[[ast.Module, ast.AST], bool]) -> set[str]:
+    return {location for location, module, node in package_nodes() if predicate(module, node)}
 
 
 def _called(node: ast.AST) -> str:
-    """The last part of the name of what is called; empty for anything but a call."""
+    """Return the unqualified name of the called function, or "" if the node is not a call."""
     if not isinstance(node, ast.Call):
         return ""
     return getattr(node.func, "attr", getattr(node.func, "id", ""))
@@ -108,28 +110,32 @@ def _imported(node: ast.AST) -> set[str]:
 
 
 def _is_fixed(module: ast.Module, text: ast.AST) -> bool:
-    """Whether SQL stands in the source or in a file of the package."""
+    """Return whether the SQL is a literal, a module constant or a packaged file."""
     if isinstance(text, ast.Constant):
         return True
     if isinstance(text, ast.Name):
         constants = (node for node in module.body if isinstance(node, ast.Assign | ast.AnnAssign))
         return any(
-            isinstance(one.value, ast.Constant)
+            isinstance(assignment.value, ast.Constant)
             and text.id
             in {
                 getattr(target, "id", "")
-                for target in getattr(one, "targets", [getattr(one, "target", None)])
+                for target in getattr(assignment, "targets", [getattr(assignment, "target", None)])
             }
-            for one in constants
+            for assignment in constants
         )
     return _called(text) in ("statement", "_statement")
 
 
 def _is_formatted(node: ast.AST) -> bool:
-    """Whether a text with words of SQL is put together from parts."""
+    """Return whether the node builds a string that contains SQL keywords."""
     parts: list[ast.expr] = []
     if isinstance(node, ast.JoinedStr):
-        parts = [one for one in node.values if isinstance(one, ast.Constant)] if len(node.values) > 1 else []
+        parts = (
+            [value for value in node.values if isinstance(value, ast.Constant)]
+            if len(node.values) > 1
+            else []
+        )
     elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mod | ast.Add):
         parts = [node.left, node.right]
     elif _called(node) in ("format", "replace", "join", "format_map") and isinstance(
@@ -139,26 +145,30 @@ def _is_formatted(node: ast.AST) -> bool:
     return any(SQL_WORDS.search(str(part.value)) for part in parts if isinstance(part, ast.Constant))
 
 
-def test_nothing_makes_code_or_objects_of_data() -> None:
-    assert places(lambda _, node: bool(_imported(node) & UNSAFE_MODULES)) == set(PICKLED)
-    assert places(lambda _, node: _called(node) in UNSAFE_CALLS) == set()
+def test_no_unsafe_deserialization_or_eval() -> None:
+    assert find_locations(lambda _, node: bool(_imported(node) & UNSAFE_MODULES)) == set(PICKLED)
+    assert find_locations(lambda _, node: _called(node) in UNSAFE_CALLS) == set()
 
 
-def test_only_settings_and_own_tables_name_modules() -> None:
-    assert places(lambda _, node: _called(node) in IMPORTERS) == set(IMPORTS)
+def test_dynamic_imports_use_trusted_names() -> None:
+    assert find_locations(lambda _, node: _called(node) in IMPORTERS) == set(IMPORTS)
 
 
 def is_dynamic(module: ast.Module, node: ast.AST) -> bool:
-    """Whether SQL is run or made here that does not stand in the sources as it is."""
+    """Return whether the node builds or executes SQL that is not constant."""
     if _called(node) in SQL_CALLS and isinstance(node, ast.Call) and node.args:
         return not _is_fixed(module, node.args[0])
     return _is_formatted(node)
 
 
-def test_sql_is_text_of_the_package() -> None:
-    # Whoever drives the engine executes runs, and reaches no database.
-    found = {place for place in places(is_dynamic) if not place.startswith(("engine/", "testing/_drain.py:"))}
-    assert found == set(SQL)
+def test_dynamic_sql_uses_trusted_strings() -> None:
+    # In the engine and in drain(), execute() runs a job, not SQL.
+    locations = {
+        location
+        for location in find_locations(is_dynamic)
+        if not location.startswith(("engine/", "testing/_drain.py:"))
+    }
+    assert locations == set(SQL)
 
 
 @pytest.mark.parametrize(
@@ -173,25 +183,24 @@ def test_sql_is_text_of_the_package() -> None:
         ("cursor.execute(statement('claim'), params)", False),
     ],
 )
-def test_formatted_sql_is_seen(text: str, is_caught: bool) -> None:
+def test_dynamic_sql_is_detected(text: str, is_caught: bool) -> None:
     module = ast.parse(text)
     assert any(is_dynamic(module, node) for node in ast.walk(module)) == is_caught
 
 
-def test_every_logger_keeps_values_in_their_line() -> None:
-    """As ``django_belay.logs`` makes them; a job's own is the project's."""
-    assert places(lambda _, node: _called(node) == "getLogger") == {
+def test_loggers_escape_their_arguments() -> None:
+    """Package loggers must come from ``get_logger()``. Job loggers belong to the project."""
+    assert find_locations(lambda _, node: _called(node) == "getLogger") == {
         "logs.py:get_logger", "engine/context/sync_context.py:log", "engine/context/chunk_context.py:log",
-        "storage/postgres/pool.py:<module>",  # psycopg's, made quieter
+        "storage/postgres/pool.py:<module>",  # Quiets psycopg's logger.
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
         "testing/_isolation.py:<module>", "testing/postgres.py:<module>",
     }  # fmt: skip
 
 
-def test_html_is_made_by_what_escapes() -> None:
-    """``format_html`` and templates, in which nothing is declared safe."""
-    assert places(lambda _, node: _called(node) in ("mark_safe", "SafeString", "SafeText")) == {
-        "admin/overview/sparkline.py:_path"  # numbers
+def test_html_is_always_escaped() -> None:
+    assert find_locations(lambda _, node: _called(node) in ("mark_safe", "SafeString", "SafeText")) == {
+        "admin/overview/sparkline.py:_path"  # Contains only numbers.
     }
     templates = [
         path

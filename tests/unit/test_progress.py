@@ -1,4 +1,4 @@
-"""Progress bars of commands: on a terminal alone, on one line, and never in the way of a message."""
+"""Progress bars of management commands."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ def store(tmp_path: Path) -> str:
     return path
 
 
-def on_a_terminal(*words: str) -> tuple[str, str]:
+def run_in_terminal(*args: str) -> tuple[str, str]:
     out, error = io.StringIO(), Terminal()
-    call_command("belay_journal", *words, stdout=out, stderr=error, force_color=True)
+    call_command("belay_journal", *args, stdout=out, stderr=error, force_color=True)
     return out.getvalue(), error.getvalue()
 
 
-def test_a_bar_is_drawn_over_itself_and_leaves_its_line(store: str) -> None:
-    _, drawn = on_a_terminal("verify", store)
+def test_bar_is_redrawn_on_one_line(store: str) -> None:
+    _, drawn = run_in_terminal("verify", store)
     assert drawn.startswith("\r[")
     assert drawn.endswith("\n")
     assert drawn.count("\n") == 1
     assert "100%" in drawn
 
 
-def test_a_bar_has_no_colour_of_an_error(store: str) -> None:
-    assert "\x1b" not in on_a_terminal("verify", store)[1]
+def test_bar_is_not_styled_as_an_error(store: str) -> None:
+    assert "\x1b" not in run_in_terminal("verify", store)[1]
 
 
-def test_a_refusal_begins_a_line_of_its_own(store: str, tmp_path: Path) -> None:
+def test_error_starts_on_a_new_line(store: str, tmp_path: Path) -> None:
     error = Terminal()
     with pytest.raises(CommandError):
         call_command("belay_journal", "backup", store, f"{tmp_path}/none/copy", f"{tmp_path}/c", stderr=error)
@@ -51,7 +51,7 @@ def test_a_refusal_begins_a_line_of_its_own(store: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ("compact", "{store}"),
         ("backup", "{store}", "{store}-copy", "{store}-catalog"),
@@ -59,13 +59,13 @@ def test_a_refusal_begins_a_line_of_its_own(store: str, tmp_path: Path) -> None:
     ],
     ids=["compact", "backup", "salvage"],
 )
-def test_every_long_action_shows_one(store: str, words: tuple[str, ...]) -> None:
-    _, drawn = on_a_terminal(*(word.format(store=store) for word in words), "--durability", "write")
+def test_long_running_subcommands_show_a_bar(store: str, args: tuple[str, ...]) -> None:
+    _, drawn = run_in_terminal(*(arg.format(store=store) for arg in args), "--durability", "write")
     assert drawn.startswith("\r[")
     assert drawn.count("\n") == 1
 
 
-def test_nothing_is_drawn_where_nobody_looks(store: str) -> None:
+def test_no_bar_without_a_terminal_or_with_json_output(store: str) -> None:
     error = io.StringIO()
     call_command("belay_journal", "verify", store, stdout=io.StringIO(), stderr=error)
     assert error.getvalue() == ""
@@ -74,7 +74,7 @@ def test_nothing_is_drawn_where_nobody_looks(store: str) -> None:
     assert error.getvalue() == ""
 
 
-def test_a_line_never_wraps_and_covers_the_one_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bar_fits_the_terminal_and_overwrites_previous_text(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "40")
     out = Terminal()
     bar = ProgressBar(OutputWrapper(out))
@@ -89,7 +89,7 @@ def test_a_line_never_wraps_and_covers_the_one_before(monkeypatch: pytest.Monkey
     assert out.getvalue().count("\n") == 1
 
 
-def test_a_total_of_nothing_is_whole() -> None:
+def test_zero_total_is_shown_as_complete() -> None:
     out = Terminal()
     ProgressBar(OutputWrapper(out)).show(0, 0, "records")
     assert "100% records" in out.getvalue()

@@ -1,4 +1,4 @@
-"""Catalogues say everything that the English pages say, with all that is filled in."""
+"""Translation catalogs are complete and use valid placeholders."""
 
 from __future__ import annotations
 
@@ -16,36 +16,39 @@ LANGUAGES = sorted(path.name for path in LOCALE.iterdir())
 PLACEHOLDER = re.compile(r"%(?:\(\w+\))?[sd]|\{\w*\}")
 
 
-def catalogue(language: str) -> dict[tuple[str, int], str]:
-    """Texts by msgid and plural form, without the header."""
+def read_catalog(language: str) -> dict[tuple[str, int], str]:
+    """Return the translations by (msgid, plural form), without the header."""
     with (LOCALE / language / "LC_MESSAGES/django.mo").open("rb") as file:
-        found = gettext.GNUTranslations(file)._catalog  # type: ignore[attr-defined]
-    return {key if isinstance(key, tuple) else (key, 0): text for key, text in found.items() if key}
+        entries = gettext.GNUTranslations(file)._catalog  # type: ignore[attr-defined]
+    return {key if isinstance(key, tuple) else (key, 0): text for key, text in entries.items() if key}
 
 
-def test_german_french_and_turkish_are_there() -> None:
+def test_german_french_and_turkish_are_included() -> None:
     assert {"de", "fr", "tr"} <= set(LANGUAGES)
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_a_catalogue_is_complete_and_fills_in_the_same(language: str) -> None:
-    texts = catalogue(language)
-    assert texts.keys() == catalogue("de").keys()
+def test_catalog_is_complete_with_valid_placeholders(language: str) -> None:
+    texts = read_catalog(language)
+    assert texts.keys() == read_catalog("de").keys()
     assert [key for key, text in texts.items() if not text] == []
     wrong = [
         key
         for (key, form), text in texts.items()
-        # A singular may say its number in words, and the catalogue names the singular alone.
+        # A singular may spell out its number. Plurals are skipped because only the singular msgid is known.
         if form == 0 and not set(PLACEHOLDER.findall(text)) <= set(PLACEHOLDER.findall(key))
     ]
     assert wrong == []
 
 
-def test_a_catalogue_has_the_texts_of_all_modules() -> None:
-    known = {key.rpartition("\4")[2] for key, _form in catalogue("de")}
+def test_catalog_covers_all_python_strings() -> None:
+    known = {key.rpartition("\4")[2] for key, _form in read_catalog("de")}
     missing = []
     for path in LOCALE.parent.rglob("*.py"):
-        nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+        source = path.read_text(encoding="utf-8")
+        if "gettext" not in source:
+            continue
+        nodes = list(ast.walk(ast.parse(source)))
         imports = [node for node in nodes if isinstance(node, ast.ImportFrom)]
         names = {
             alias.asname or alias.name

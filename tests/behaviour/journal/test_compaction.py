@@ -1,11 +1,10 @@
-"""A compaction beside the engine: what was pruned goes, what is only old stays, memory agrees with the disk."""
+"""Compaction of a live store removes only pruned jobs, and keeps memory consistent with the disk."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 from django.core.management import call_command
@@ -26,48 +25,48 @@ HOUR = timedelta(hours=1)
 RETENTION: dict[State, timedelta | None] = {"succeeded": HOUR, "failed": HOUR, "cancelled": HOUR}
 
 
-def compacted(
-    store: JournalStore, clock: SimClock, pace: Callable[[int], None] | None = None
+def run_compaction(
+    store: JournalStore, clock: SimClock, throttle: Callable[[int], None] | None = None
 ) -> CompactionReport:
     return compact(
         store.journal,
         now_ms=floor_ms(clock.now()),
         retention=Retention(unit="hours", amount=1),
         pruner=store.memory,
-        throttle=pace,
+        throttle=throttle,
     )
 
 
-def ids_of(store: JournalStore) -> list[int]:
+def list_ids(store: JournalStore) -> list[int]:
     return sorted(job.id for job in store.list_jobs(JobFilter(), limit=100))
 
 
-def test_pruned_jobs_go_with_their_steps_and_events(
+def test_pruned_jobs_are_removed_with_their_steps_and_events(
     journal_store: JournalStore, clock: SimClock, own_journal: Callable[[], JournalStore]
 ) -> None:
     store = journal_store
-    core, extended, young = running(store, clock, 3)
-    for job in (extended, young):
+    core, extended, recent = running(store, clock, 3)
+    for job in (extended, recent):
         store.put_step(job.id, NewStep(name="s", value=b"1", tokens=3), now=clock.now())
         store.append_event(job.id, {"n": 1}, now=clock.now())
     end(store, clock, core)
     end(store, clock, extended)
     clock.advance(HOUR)
-    end(store, clock, young)
+    end(store, clock, recent)
     assert store.prune_jobs(RETENTION, now=clock.now()) == 2
-    assert compacted(store, clock).expired_jobs == 2
+    assert run_compaction(store, clock).expired_jobs == 2
     for owner in (store, None):
         if owner is None:
             store.close()
             owner = own_journal()
-        assert ids_of(owner) == [young.id]
+        assert list_ids(owner) == [recent.id]
         for gone in (core, extended):
             with pytest.raises(JobNotFound):
                 owner.get_job(gone.id)
             assert owner.get_steps(gone.id) == []
             assert owner.list_events(gone.id) == []
-        assert [step.name for step in owner.get_steps(young.id)] == ["s"]
-        assert len(owner.list_events(young.id)) == 1
+        assert [step.name for step in owner.get_steps(recent.id)] == ["s"]
+        assert len(owner.list_events(recent.id)) == 1
         assert {table: len(rows) for table, rows in owner.memory.state.tables.items() if rows} == {
             "steps": 1,
             "events": 1,
@@ -76,22 +75,22 @@ def test_pruned_jobs_go_with_their_steps_and_events(
     owner.close()
 
 
-def test_result_that_fits_a_record_but_not_beside_the_rest_of_its_job_is_refused(
+def test_result_that_makes_the_job_exceed_one_record_is_rejected(
     journal_store: JournalStore, clock: SimClock
 ) -> None:
-    """Stored, it would keep every compaction from writing the job's row."""
+    """Compaction writes each job as one record, so storing this result would break every compaction."""
     store = journal_store
     [job] = running(store, clock, input="x" * 4_400_000)
     with pytest.raises(JournalError, match="extension_body_too_large"):
         end(store, clock, job, Succeeded(b'"%b"' % (b"x" * 4_100_000)))
     end(store, clock, job, Succeeded(b'"%b"' % (b"x" * 3_900_000)))
-    assert compacted(store, clock).kept_records > 0
+    assert run_compaction(store, clock).kept_records > 0
 
 
-def test_compaction_by_command_keeps_and_drops_what_an_owner_would(
+def test_compact_command_applies_the_owners_retention_rules(
     journal_store: JournalStore, own_journal: Callable[[], JournalStore]
 ) -> None:
-    """Steps and events go with their jobs; a job stays while its unique window lasts."""
+    """Steps and events are removed with their job. A job is kept until its unique window ends."""
     store, clock = journal_store, SimClock(datetime.now(UTC) - 3 * HOUR)
     window = window_key("u", window=1000 * HOUR, now=clock.now())
     [plain, stepped] = running(store, clock, 2)
@@ -103,24 +102,24 @@ def test_compaction_by_command_keeps_and_drops_what_an_owner_would(
     store.close()
     call_command("belay_journal", "compact", store.journal.path, "--retention", "1", "--durability", "write")
     store = own_journal()
-    assert ids_of(store) == [unique.id]
+    assert list_ids(store) == [unique.id]
     assert {table for table, rows in store.memory.state.tables.items() if rows} == set()
     store.close()
 
 
-def test_old_jobs_that_were_not_pruned_stay(journal_store: JournalStore, clock: SimClock) -> None:
+def test_old_jobs_are_kept_unless_pruned(journal_store: JournalStore, clock: SimClock) -> None:
     store = journal_store
     [parent] = running(store, clock, queue="parents")
     [child] = running(store, clock, parent_id=parent.id)
     end(store, clock, child)
     clock.advance(2 * HOUR)
     assert store.prune_jobs(RETENTION, now=clock.now()) == 0
-    assert compacted(store, clock).expired_jobs == 0
+    assert run_compaction(store, clock).expired_jobs == 0
     assert store.get_job(child.id).state == "succeeded"
-    assert [end.job_id for end in store.child_outcomes(parent.id, [child.id])] == [child.id]
+    assert [outcome.job_id for outcome in store.child_outcomes(parent.id, [child.id])] == [child.id]
 
 
-def test_job_pruned_while_the_base_is_written_goes_with_the_next_one(
+def test_job_pruned_during_compaction_is_removed_by_the_next(
     journal_store: JournalStore, clock: SimClock
 ) -> None:
     store = journal_store
@@ -130,22 +129,22 @@ def test_job_pruned_while_the_base_is_written_goes_with_the_next_one(
     clock.advance(HOUR)
     pruned: list[int] = []
 
-    def pace(done: int) -> None:
+    def throttle(done: int) -> None:
         if done and not pruned:
             pruned.append(store.prune_jobs(RETENTION, now=clock.now()))
 
-    first = compacted(store, clock, pace)
-    assert ids_of(store) == []
-    second = compacted(store, clock)
+    first = run_compaction(store, clock, throttle)
+    assert list_ids(store) == []
+    second = run_compaction(store, clock)
     assert first.expired_jobs + second.expired_jobs == 40
     assert second.expired_jobs > 0
     assert store.memory.pruned == set()
 
 
-def test_parent_that_is_retried_while_the_base_is_written_ends_no_compaction(
+def test_retrying_a_parent_during_compaction(
     journal_store: JournalStore, clock: SimClock, own_journal: Callable[[], JournalStore]
 ) -> None:
-    """Its pruned children are cut off from it by a record, of jobs that the base was about to leave out."""
+    """The retry detaches the pruned children, so it refers to jobs that the compaction was about to drop."""
     store = journal_store
     [parent] = running(store, clock, queue="parents")
     [child] = running(store, clock, parent_id=parent.id)
@@ -155,80 +154,76 @@ def test_parent_that_is_retried_while_the_base_is_written_ends_no_compaction(
     assert store.prune_jobs(RETENTION, now=clock.now()) == 1
     retried: list[State | None] = []
 
-    def pace(done: int) -> None:
+    def throttle(done: int) -> None:
         if not retried:
             retried.append(store.retry(parent.id, now=clock.now()).state)
 
-    assert compacted(store, clock, pace).expired_jobs == 0
+    assert run_compaction(store, clock, throttle).expired_jobs == 0
     assert retried == ["ready"]
-    assert compacted(store, clock).expired_jobs == 1
+    assert run_compaction(store, clock).expired_jobs == 1
     store.close()
     store = own_journal()
-    assert ids_of(store) == [parent.id]
+    assert list_ids(store) == [parent.id]
     store.close()
 
 
-def test_ids_are_found_after_some_of_them_went(journal_store: JournalStore, clock: SimClock) -> None:
+def test_remaining_jobs_are_found_after_compaction(journal_store: JournalStore, clock: SimClock) -> None:
     store = journal_store
     first = running(store, clock, 10)
     for job in first[::2]:
         end(store, clock, job)
     clock.advance(HOUR)
     store.prune_jobs(RETENTION, now=clock.now())
-    compacted(store, clock)
+    run_compaction(store, clock)
     later = add(store, clock, 3)
-    assert ids_of(store) == [job.id for job in first[1::2]] + later
+    assert list_ids(store) == [job.id for job in first[1::2]] + later
     for job in first[1::2]:
         end(store, clock, job)
         assert store.get_job(job.id).state == "succeeded"
 
 
-def test_store_is_as_it_was_when_a_compaction_is_given_up(
-    journal_store: JournalStore, clock: SimClock, tmp_path: Path
-) -> None:
+def test_interrupted_compaction_changes_nothing(journal_store: JournalStore, clock: SimClock) -> None:
     store = journal_store
     jobs = running(store, clock, 20)
     for job in jobs:
         end(store, clock, job)
     clock.advance(HOUR)
     store.prune_jobs(RETENTION, now=clock.now())
-    hidden = set(store.memory.pruned)
+    pruned = set(store.memory.pruned)
 
     def stop(done: int) -> None:
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        compacted(store, clock, stop)
-    assert store.memory.pruned == hidden
-    assert compacted(store, clock).expired_jobs == 20
+        run_compaction(store, clock, stop)
+    assert store.memory.pruned == pruned
+    assert run_compaction(store, clock).expired_jobs == 20
 
 
-def test_operations_that_write_nothing_go_on_after_a_compaction(
-    journal_store: JournalStore, clock: SimClock
-) -> None:
+def test_empty_claim_does_not_block_after_compaction(journal_store: JournalStore, clock: SimClock) -> None:
     store = journal_store
     for job in running(store, clock, 50):
         end(store, clock, job)
     clock.advance(HOUR)
     store.prune_jobs(RETENTION, now=clock.now())
-    compacted(store, clock)  # what was written last has a higher number than anything in the new generation
-    told: list[int] = []
-    asking = threading.Thread(target=lambda: told.append(len(claim(store, clock))), daemon=True)
-    asking.start()
-    asking.join(timeout=10)
-    assert told == [0]
+    run_compaction(store, clock)  # The new generation's sequence numbers are lower than the last write's.
+    results: list[int] = []
+    thread = threading.Thread(target=lambda: results.append(len(claim(store, clock))), daemon=True)
+    thread.start()
+    thread.join(timeout=10)
+    assert results == [0]
 
 
-def test_whoever_asks_while_a_compaction_switches_waits_for_it(
+def test_writes_wait_while_compaction_switches_generations(
     journal_store: JournalStore, clock: SimClock
 ) -> None:
     store = journal_store
     store.journal.pause_writes()
-    told: list[int] = []
-    asking = threading.Thread(target=lambda: told.extend(add(store, clock)), daemon=True)
-    asking.start()
-    asking.join(timeout=0.2)
-    assert told == []
+    results: list[int] = []
+    thread = threading.Thread(target=lambda: results.extend(add(store, clock)), daemon=True)
+    thread.start()
+    thread.join(timeout=0.2)
+    assert results == []
     store.journal.resume_writes()
-    asking.join(timeout=10)
-    assert len(told) == 1
+    thread.join(timeout=10)
+    assert len(results) == 1

@@ -1,4 +1,4 @@
-"""An owner's garbage collector looks at young objects only: what is served must not need more."""
+"""The journal owner only garbage-collects young objects, so serving requests must not create cycles."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import end, running
-from tests.behaviour.rpc_server import Serving
+from tests.behaviour.rpc_server import ServerThread
 
 
-def test_requests_and_clients_that_come_and_go_leave_no_cycles(
+def test_requests_and_connections_leave_no_reference_cycles(
     own_journal: Callable[[], JournalStore], clock: SimClock
 ) -> None:
     with tempfile.TemporaryDirectory(prefix="belay-") as directory:
-        serving = Serving(own_journal(), Path(directory) / "s")
+        serving = ServerThread(own_journal(), Path(directory) / "s")
         clients = []
 
-        def ask() -> None:
-            with closing(RemoteStore(serving.dial, timeout_s=30.0)) as client:
-                clients.append(client)  # a client's own cycles are not the owner's
+        def run_client() -> None:
+            with closing(RemoteStore(serving.connect, timeout_s=30.0)) as client:
+                clients.append(client)  # Keep the client alive so that its cycles aren't counted.
                 [job] = running(client, clock)
                 end(client, clock, job)
                 client.list_jobs(JobFilter(), limit=10)
                 with pytest.raises(JobNotFound):
                     client.get_job(5)
 
-        ask()
+        run_client()
         gc.collect()
         for _ in range(30):
-            ask()
+            run_client()
         try:
-            assert gc.collect() < 30  # not one each; the test's own tools may leave a few
+            assert gc.collect() < 30  # Fewer than one per client. The test itself may leave a few.
         finally:
             serving.stop()
             serving.store.close()

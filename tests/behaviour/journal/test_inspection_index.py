@@ -1,4 +1,4 @@
-"""The inspection index follows its store, whatever happens to either."""
+"""The inspection index stays consistent with its store through restarts, corruption and full disks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import random
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -27,11 +27,23 @@ from django_belay.storage.journal.index.indexer import Indexer, IndexOptions, st
 from django_belay.storage.journal.index.pending import REREAD, PendingChanges
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.index_contents import held, mark_of, shown, wait_until_shown
+from tests.behaviour.index_contents import (
+    index_rows,
+    read_lag,
+    read_watermark,
+    store_rows,
+    wait_until_indexed,
+)
 from tests.behaviour.operations import ack_of, add, claim, claim_one, end, running
+from tests.crash.waiting import wait_until
 
 DAY = timedelta(days=1)
-QUICK = IndexOptions(interval_s=0.01, retry_s=0.02, max_retry_s=0.05)
+
+
+@pytest.fixture(autouse=True)
+def indexer_timing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_WRITE_DELAY_S", 0.002)
+    monkeypatch.setattr(module, "_CLOSE_TIMEOUT_S", 30.0)
 
 
 @pytest.fixture
@@ -41,18 +53,18 @@ def path(tmp_path: Path) -> Path:
 
 @contextmanager
 def indexed(store: JournalStore, path: Path, **options: Any) -> Iterator[Indexer]:
-    """The index of a store, written in the background; at the end it has seen everything."""
+    """Index a store in the background, and wait for the index to catch up on exit."""
     quick = {"interval_s": 0.01, "retry_s": 0.02, "max_retry_s": 0.05, **options}
     indexer = start_index(store, path, IndexOptions(**quick))
     try:
         yield indexer
-        wait_until_shown(store, path)
+        wait_until_indexed(store, path)
     finally:
         indexer.close()
 
 
 def work(store: JournalStore, clock: SimClock, rounds: int = 3) -> None:
-    """Some of everything."""
+    """Write jobs, steps, events, signals, queues and schedules."""
     for number in range(rounds):
         add(store, clock, 3, input={"n": number, "text": "ä" * 50})
         add(store, clock, priority=2, meta={"m": [number]}, workflow_id="w", wf_name=f"n{number}")
@@ -69,49 +81,44 @@ def work(store: JournalStore, clock: SimClock, rounds: int = 3) -> None:
         clock.advance(1)
 
 
-def is_built(caplog: pytest.LogCaptureFixture) -> bool:
+def was_built(caplog: pytest.LogCaptureFixture) -> bool:
     return any("Built the inspection index" in record.message for record in caplog.records)
 
 
-# -- following ------------------------------------------------------------------
-
-
-def test_the_index_shows_what_the_store_holds(
-    journal_store: JournalStore, clock: SimClock, path: Path
-) -> None:
+def test_index_matches_the_store(journal_store: JournalStore, clock: SimClock, path: Path) -> None:
     work(journal_store, clock)
     with indexed(journal_store, path):
-        wait_until_shown(journal_store, path)
-        assert shown(path) == held(journal_store)
+        wait_until_indexed(journal_store, path)
+        assert index_rows(path) == store_rows(journal_store)
         work(journal_store, clock)
         journal_store.delete_queue("q1")
         journal_store.delete_cron("c1")
-    assert shown(path) == held(journal_store)
-    assert len(shown(path)["jobs"]) == 24
+    assert index_rows(path) == store_rows(journal_store)
+    assert len(index_rows(path)["jobs"]) == 24
 
 
-def test_a_renewed_lease_is_shown(journal_store: JournalStore, clock: SimClock, path: Path) -> None:
+def test_lease_renewal_is_indexed(journal_store: JournalStore, clock: SimClock, path: Path) -> None:
     with indexed(journal_store, path):
         [job] = running(journal_store, clock)
         journal_store.renew_leases([ack_of(job).lease], until=clock.now() + DAY)
-    assert shown(path) == held(journal_store)
+    assert index_rows(path) == store_rows(journal_store)
 
 
-def test_what_is_past_its_retention_goes_with_steps_and_events(
+def test_pruned_jobs_are_removed_with_their_steps_and_events(
     journal_store: JournalStore, clock: SimClock, path: Path
 ) -> None:
     with indexed(journal_store, path):
         work(journal_store, clock)
-        wait_until_shown(journal_store, path)
-        assert shown(path)["steps"]
+        wait_until_indexed(journal_store, path)
+        assert index_rows(path)["steps"]
         clock.advance(DAY * 2)
         assert journal_store.prune_jobs({"succeeded": DAY}, now=clock.now())
-    assert shown(path)["steps"] == []
-    assert shown(path)["events"] == []
-    assert shown(path) == held(journal_store)
+    assert index_rows(path)["steps"] == []
+    assert index_rows(path)["events"] == []
+    assert index_rows(path) == store_rows(journal_store)
 
 
-def test_what_an_owner_prunes_before_it_serves_goes_too(
+def test_jobs_pruned_before_indexing_starts_are_removed(
     own_journal: Callable[[], JournalStore], clock: SimClock, path: Path
 ) -> None:
     with closing(own_journal()) as store, indexed(store, path):
@@ -121,56 +128,55 @@ def test_what_an_owner_prunes_before_it_serves_goes_too(
         assert store.prune_jobs({"succeeded": DAY}, now=clock.now()) == 3
         with indexed(store, path):
             pass
-        assert shown(path) == held(store)
+        assert index_rows(path) == store_rows(store)
 
 
-def test_the_lag_is_that_of_the_oldest_change_not_shown(
+def test_lag_is_the_age_of_the_oldest_pending_change(
     journal_store: JournalStore, clock: SimClock, path: Path, full_disk: SimpleNamespace
 ) -> None:
     assert journal_store.index_lag() is None
     with indexed(journal_store, path):
-        wait_until_shown(journal_store, path)
+        wait_until_indexed(journal_store, path)
         assert journal_store.index_lag() == 0
         full_disk.is_full = True
         add(journal_store, clock)
-        before = journal_store.index_lag()
+        before = read_lag(journal_store)
         assert before is not None
         add(journal_store, clock)
-        later = journal_store.index_lag()
+        later = read_lag(journal_store)
         assert later is not None
         assert later > before
         full_disk.is_full = False
     assert journal_store.index_lag() == 0
 
 
-def test_operations_write_a_direct_index_before_they_answer(
+def test_direct_index_is_updated_synchronously(
     journal_store: JournalStore, clock: SimClock, path: Path
 ) -> None:
     work(journal_store, clock)
     index = DirectIndex(journal_store, path)
-    assert shown(path) == held(journal_store)
+    assert index_rows(path) == store_rows(journal_store)
     work(journal_store, clock)
-    assert shown(path) == held(journal_store)
+    assert index_rows(path) == store_rows(journal_store)
     index.close()
 
 
-# -- opening --------------------------------------------------------------------
-
-
-def test_an_index_that_is_current_is_kept(
+def test_current_index_is_reused(
     own_journal: Callable[[], JournalStore], clock: SimClock, path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level(logging.INFO, "django_belay.journal")
     with closing(own_journal()) as store, indexed(store, path):
         work(store, clock)
         running(store, clock)
-    caplog.set_level(logging.INFO)
+    assert was_built(caplog)
+    caplog.clear()
     with closing(own_journal()) as store, indexed(store, path):
-        wait_until_shown(store, path)
-        assert not is_built(caplog)
-        assert shown(path) == held(store)  # the lease that the new owner grants, too
+        wait_until_indexed(store, path)
+        assert not was_built(caplog)
+        assert index_rows(path) == store_rows(store)  # Includes the leases granted by the new owner.
 
 
-def set_mark(path: Path, assignment: str) -> None:
+def change_watermark(path: Path, assignment: str) -> None:
     with closing(sqlite3.connect(path)) as connection:
         connection.execute(f"UPDATE belay_index SET {assignment}")
         connection.execute("DELETE FROM belay_jobs WHERE id % 2 = 0")
@@ -178,274 +184,276 @@ def set_mark(path: Path, assignment: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "damage",
     [
         pytest.param(lambda path: path.unlink(), id="missing"),
         pytest.param(lambda path: path.write_bytes(b""), id="empty"),
         pytest.param(lambda path: path.write_bytes(b"no database at all" * 500), id="no database"),
         pytest.param(lambda path: os.truncate(path, path.stat().st_size // 2), id="cut off"),
-        pytest.param(lambda path: set_mark(path, "through = through + 7"), id="ahead"),
-        pytest.param(lambda path: set_mark(path, "through = through - 1"), id="behind"),
-        pytest.param(lambda path: set_mark(path, "store = 'another'"), id="of another store"),
-        pytest.param(lambda path: set_mark(path, "generation = 'another'"), id="of another generation"),
-        pytest.param(lambda path: set_mark(path, "format = 99"), id="of another format"),
+        pytest.param(lambda path: change_watermark(path, "through = through + 7"), id="ahead"),
+        pytest.param(lambda path: change_watermark(path, "through = through - 1"), id="behind"),
+        pytest.param(lambda path: change_watermark(path, "store = 'another'"), id="of another store"),
+        pytest.param(
+            lambda path: change_watermark(path, "generation = 'another'"), id="of another generation"
+        ),
+        pytest.param(lambda path: change_watermark(path, "format = 99"), id="of another format"),
     ],
 )
-def test_any_other_index_is_built_anew(
-    own_journal: Callable[[], JournalStore], clock: SimClock, path: Path, spoil: Callable[[Path], None]
+def test_invalid_index_is_rebuilt(
+    own_journal: Callable[[], JournalStore], clock: SimClock, path: Path, damage: Callable[[Path], None]
 ) -> None:
     with closing(own_journal()) as store, indexed(store, path):
         work(store, clock)
-    spoil(path)
+    damage(path)
     with closing(own_journal()) as store, indexed(store, path):
-        wait_until_shown(store, path)
-        assert shown(path) == held(store)
+        wait_until_indexed(store, path)
+        assert index_rows(path) == store_rows(store)
         work(store, clock)
-        wait_until_shown(store, path)
-        assert shown(path) == held(store)
+        wait_until_indexed(store, path)
+        assert index_rows(path) == store_rows(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_a_damaged_page_is_noticed(
+def test_corrupt_page_is_detected(
     own_journal: Callable[[], JournalStore], clock: SimClock, path: Path, seed: int
 ) -> None:
     with closing(own_journal()) as store, indexed(store, path):
         work(store, clock, rounds=20)
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     with path.open("r+b") as file:
         pages = path.stat().st_size // 4096
-        file.seek(4096 * dice.randrange(pages))
-        file.write(dice.randbytes(4096))
+        file.seek(4096 * rng.randrange(pages))
+        file.write(rng.randbytes(4096))
     with closing(own_journal()) as store, indexed(store, path):
-        wait_until_shown(store, path)
-        assert shown(path) == held(store)
+        wait_until_indexed(store, path)
+        assert index_rows(path) == store_rows(store)
 
 
-def test_a_left_wal_is_never_applied_to_another_file(
+def test_leftover_wal_is_not_applied_to_a_new_file(
     own_journal: Callable[[], JournalStore], clock: SimClock, path: Path, tmp_path: Path
 ) -> None:
     copy = tmp_path / "copy-wal"
     with closing(own_journal()) as store, indexed(store, path):
         work(store, clock)
-        wait_until_shown(store, path)
+        wait_until_indexed(store, path)
         shutil.copy(f"{path}-wal", copy)
     path.unlink()
     copy.rename(f"{path}-wal")
     with closing(own_journal()) as store, indexed(store, path):
         work(store, clock)
-        wait_until_shown(store, path)
-        assert shown(path) == held(store)
+        wait_until_indexed(store, path)
+        assert index_rows(path) == store_rows(store)
 
 
-def test_what_changes_while_the_index_is_built_is_shown(
+def test_changes_during_a_rebuild_are_indexed(
     journal_store: JournalStore, clock: SimClock, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work(journal_store, clock, rounds=10)
-    fill = module.populate_index
+    populate = module.populate_index
 
-    def fill_between(file: Any, store: JournalStore, *, pace: Callable[[], None]) -> None:
+    def populate_with_writes(file: Any, store: JournalStore, *, between_chunks: Callable[[], None]) -> None:
         def work_between() -> None:
             work(store, clock, rounds=1)
-            pace()
+            between_chunks()
 
-        fill(file, store, pace=work_between)
+        populate(file, store, between_chunks=work_between)
 
-    monkeypatch.setattr(module, "populate_index", fill_between)
+    monkeypatch.setattr(module, "populate_index", populate_with_writes)
     with indexed(journal_store, path):
-        wait_until_shown(journal_store, path)
-        assert shown(path) == held(journal_store)
+        wait_until_indexed(journal_store, path)
+        assert index_rows(path) == store_rows(journal_store)
 
 
-# -- while it is written ----------------------------------------------------------
-
-
-def test_a_file_that_was_removed_is_made_anew(
-    journal_store: JournalStore, clock: SimClock, path: Path
-) -> None:
+def test_deleted_index_is_rebuilt(journal_store: JournalStore, clock: SimClock, path: Path) -> None:
     with indexed(journal_store, path):
         work(journal_store, clock)
-        wait_until_shown(journal_store, path)
+        wait_until_indexed(journal_store, path)
         path.unlink()
         work(journal_store, clock)
-        wait_until_shown(journal_store, path)
-        assert shown(path) == held(journal_store)
+        wait_until_indexed(journal_store, path)
+        assert index_rows(path) == store_rows(journal_store)
 
 
-def test_a_link_in_the_place_of_the_index_is_not_followed(
+def test_symlink_at_the_index_path_is_not_followed(
     journal_store: JournalStore, clock: SimClock, path: Path, tmp_path: Path
 ) -> None:
-    """It would be emptied, and filled with what jobs hold."""
-    theirs = tmp_path / "another.sqlite3"
-    with sqlite3.connect(theirs) as connection:
+    """Following the link would overwrite its target with job data."""
+    target = tmp_path / "another.sqlite3"
+    with sqlite3.connect(target) as connection:
         connection.execute("CREATE TABLE precious (it)")
     connection.close()
-    before = theirs.read_bytes()
-    path.symlink_to(theirs)
+    before = target.read_bytes()
+    path.symlink_to(target)
     with indexed(journal_store, path):
         work(journal_store, clock)
-    assert shown(path) == held(journal_store)
+    assert index_rows(path) == store_rows(journal_store)
     assert not path.is_symlink()
-    assert theirs.read_bytes() == before
+    assert target.read_bytes() == before
 
 
-def test_a_file_that_is_damaged_meanwhile_is_made_anew(
+def test_index_corrupted_while_open_is_rebuilt(
     journal_store: JournalStore, clock: SimClock, path: Path
 ) -> None:
     with indexed(journal_store, path) as indexer:
         work(journal_store, clock, rounds=10)
-        wait_until_shown(journal_store, path)
+        wait_until_indexed(journal_store, path)
         assert indexer._file is not None
         with journal_store.journal.lock:
             assert indexer._file.checkpoint()
             path.write_bytes(os.urandom(path.stat().st_size))
         work(journal_store, clock)
-        wait_until_shown(journal_store, path)
-        assert shown(path) == held(journal_store)
+        wait_until_indexed(journal_store, path)
+        assert index_rows(path) == store_rows(journal_store)
 
 
 @pytest.fixture
 def full_disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """A disk that is as full as its ``is_full`` says."""
+    """A simulated disk that reports no free space while ``is_full`` is true."""
     disk = SimpleNamespace(is_full=False)
-    found = os.statvfs
+    real_statvfs = os.statvfs
 
     def statvfs(path: Path) -> Any:
-        return SimpleNamespace(f_bavail=1, f_frsize=4096) if disk.is_full else found(path)
+        return SimpleNamespace(f_bavail=1, f_frsize=4096) if disk.is_full else real_statvfs(path)
 
     monkeypatch.setattr(module.os, "statvfs", statvfs)
     return disk
 
 
-def test_a_full_disk_stops_the_index_and_nothing_else(
+def test_full_disk_pauses_only_indexing(
     journal_store: JournalStore, clock: SimClock, path: Path, full_disk: SimpleNamespace
 ) -> None:
     with indexed(journal_store, path, max_values=20) as indexer:
         work(journal_store, clock)
-        wait_until_shown(journal_store, path)
-        before = shown(path)
+        wait_until_indexed(journal_store, path)
+        before = index_rows(path)
         full_disk.is_full = True
         add(journal_store, clock, 500)
         work(journal_store, clock, rounds=20)
-        assert shown(path) == before
-        # Only ids are held of what waits.
+        assert index_rows(path) == before
+        # Beyond max_values, only the IDs of pending rows are kept.
         with journal_store.journal.lock:
-            assert sum(row is not REREAD for row in indexer._pending.jobs.values()) <= 520
+            assert sum(row is not REREAD for row in indexer._pending.jobs.values()) <= 20
         full_disk.is_full = False
-        wait_until_shown(journal_store, path)
-        assert shown(path) == held(journal_store)
+        wait_until_indexed(journal_store, path)
+        assert index_rows(path) == store_rows(journal_store)
 
 
-def test_a_transaction_that_finds_no_room_is_written_later(
-    journal_store: JournalStore, clock: SimClock, path: Path
+def test_transaction_is_retried_after_running_out_of_space(
+    journal_store: JournalStore, clock: SimClock, path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with indexed(journal_store, path) as indexer:
         work(journal_store, clock)
-        wait_until_shown(journal_store, path)
+        wait_until_indexed(journal_store, path)
         assert indexer._file is not None
         connection = indexer._file._connection
         with journal_store.journal.lock:
             connection.execute("PRAGMA max_page_count = 1").fetchone()
         add(journal_store, clock, 200, input={"fill": "x" * 2000})
-        assert journal_store.index_lag() != 0
+        wait_until(lambda: "database or disk is full" in caplog.text)
+        assert read_lag(journal_store)
         with journal_store.journal.lock:
             connection.execute("PRAGMA max_page_count = 1000000").fetchone()
-        wait_until_shown(journal_store, path)
-        assert shown(path) == held(journal_store)
+        wait_until_indexed(journal_store, path)
+        assert index_rows(path) == store_rows(journal_store)
 
 
-def test_a_fault_of_ours_is_tried_again(
+def test_write_is_retried_after_an_unexpected_error(
     journal_store: JournalStore, clock: SimClock, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write = IndexFile.write
     faults = iter([ValueError("a fault")])
 
-    def write_later(file: IndexFile, changes: Changes) -> None:
+    def fail_once(file: IndexFile, changes: Changes) -> None:
         for fault in faults:
             raise fault
         write(file, changes)
 
     with indexed(journal_store, path):
-        wait_until_shown(journal_store, path)
-        monkeypatch.setattr(IndexFile, "write", write_later)
+        wait_until_indexed(journal_store, path)
+        monkeypatch.setattr(IndexFile, "write", fail_once)
         work(journal_store, clock)
-        wait_until_shown(journal_store, path)
+        wait_until_indexed(journal_store, path)
         assert next(faults, None) is None
-        assert shown(path) == held(journal_store)
-
-
-# -- readers ----------------------------------------------------------------------
+        assert index_rows(path) == store_rows(journal_store)
 
 
 @contextmanager
 def reading(path: Path) -> Iterator[sqlite3.Connection]:
-    """A reader that holds its transaction open."""
+    """Hold a read transaction open on the index."""
     with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True, isolation_level=None)) as reader:
         reader.execute("BEGIN")
         reader.execute("SELECT count(*) FROM belay_jobs").fetchone()
         yield reader
 
 
-def test_a_reader_that_stays_holds_up_so_much_and_no_more(
+def test_long_read_does_not_grow_the_wal_without_limit(
     journal_store: JournalStore, clock: SimClock, path: Path
 ) -> None:
-    most = 200_000
-    with indexed(journal_store, path, wal_bytes=most):
+    wal_limit = 200_000
+    with indexed(journal_store, path, wal_bytes=wal_limit) as indexer:
         work(journal_store, clock)
-        wait_until_shown(journal_store, path)
+        wait_until_indexed(journal_store, path)
         with reading(path) as reader:
-            for _ in range(40):
-                add(journal_store, clock, 50, input={"fill": "x" * 500})
-            while not (Path(f"{path}-wal").stat().st_size > most and journal_store.index_lag()):
-                add(journal_store, clock)
+            add(journal_store, clock, 500, input={"fill": "x" * 500})
+            wait_until(lambda: indexer._blocked_since is not None)
             size = Path(f"{path}-wal").stat().st_size
-            add(journal_store, clock, 1000, input={"fill": "x" * 500})
+            assert size >= wal_limit
+            add(journal_store, clock, 500, input={"fill": "x" * 500})
+            wait_until(lambda: (read_lag(journal_store) or 0) > 0.2)  # Allow the indexer several retries.
             assert Path(f"{path}-wal").stat().st_size == size
             assert reader.execute("SELECT count(*) FROM belay_jobs").fetchone() == (12,)
-        wait_until_shown(journal_store, path)
-        assert shown(path) == held(journal_store)
+        wait_until_indexed(journal_store, path)
+        assert index_rows(path) == store_rows(journal_store)
 
 
-def test_after_some_patience_other_readers_get_a_new_file(
+def test_index_is_replaced_when_a_reader_blocks_too_long(
     journal_store: JournalStore, clock: SimClock, path: Path
 ) -> None:
-    with indexed(journal_store, path, wal_bytes=100_000, reader_timeout_s=0.0):
+    with indexed(journal_store, path, wal_bytes=1_000_000, reader_timeout_s=0.0):
         work(journal_store, clock)
-        wait_until_shown(journal_store, path)
+        wait_until_indexed(journal_store, path)
         inode = path.stat().st_ino
+
+        def is_replaced() -> bool:
+            with suppress(FileNotFoundError):
+                return path.stat().st_ino != inode
+            return False
+
         with reading(path) as reader:
-            while not path.exists() or path.stat().st_ino == inode:
-                add(journal_store, clock, 50, input={"fill": "x" * 500})
+            # Rewrite one row, which grows the WAL but keeps the rebuilt index below the limit.
+            for number in range(1000):
+                journal_store.put_queue("large", {"fill": f"{number:04}" * 50_000}, now=clock.now())
+                wait_until_indexed(journal_store, path)
+                if is_replaced():
+                    break
+            assert is_replaced()
             assert reader.execute("SELECT count(*) FROM belay_jobs").fetchone() == (12,)
-            wait_until_shown(journal_store, path)
-            assert shown(path) == held(journal_store)
+            wait_until_indexed(journal_store, path)
+            assert index_rows(path) == store_rows(journal_store)
 
 
-# -- compaction -------------------------------------------------------------------
-
-
-def test_the_index_goes_on_in_another_generation(
-    journal_store: JournalStore, clock: SimClock, path: Path
+def test_indexing_continues_after_compaction(
+    journal_store: JournalStore, clock: SimClock, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(module, "_IDLE_S", 0.05)
     with indexed(journal_store, path):
         work(journal_store, clock)
-        wait_until_shown(journal_store, path)
-        before = mark_of(path)
+        wait_until_indexed(journal_store, path)
+        before = read_watermark(path)
         compact(journal_store.journal, now_ms=int(clock.now().timestamp() * 1000), retention=Retention())
-        wait_until_shown(journal_store, path)
-        after = mark_of(path)
+        wait_until_indexed(journal_store, path)
+        after = read_watermark(path)
         assert before is not None
         assert after is not None
         assert after[0] != before[0]
         job = claim_one(journal_store, clock)
         end(journal_store, clock, job)
-        wait_until_shown(journal_store, path)
-        assert shown(path) == held(journal_store)
+        wait_until_indexed(journal_store, path)
+        assert index_rows(path) == store_rows(journal_store)
 
 
-# -- what is pending --------------------------------------------------------------
-
-
-def test_only_the_newest_state_of_a_row_waits() -> None:
+def test_only_the_latest_version_of_a_row_is_buffered() -> None:
     pending = PendingChanges()
     row: Any = {"id": 1}
     pending.add_changes(1, {1: {**row, "state": "ready"}}, {})
@@ -457,7 +465,7 @@ def test_only_the_newest_state_of_a_row_waits() -> None:
     assert {table: rows for table, rows in pending.tables.items() if rows} == {"steps": {"1/1": None}}
 
 
-def test_many_values_are_forgotten_and_their_ids_kept() -> None:
+def test_full_buffer_keeps_only_ids() -> None:
     pending = PendingChanges(max_values=3)
     for number in range(4):
         pending.add_changes(number, {number: {"id": number}}, {})  # type: ignore[dict-item]

@@ -1,4 +1,4 @@
-"""A client that breaks the rules is told why and let go; nobody else notices."""
+"""A client that violates the RPC protocol is disconnected with a reason, without affecting other clients."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from django_belay.storage.journal.store import responses
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import add, claim, running
-from tests.behaviour.rpc_server import Serving
-from tests.behaviour.supervised import eventually
+from tests.behaviour.rpc_server import ServerThread
+from tests.crash.waiting import wait_until
 
 HELLO = build_hello("a" * 32, "calls", DEFAULT_WRITE_SETTINGS)
 
@@ -44,226 +44,235 @@ def raw(body: bytes) -> bytes:
     return struct.pack(">I", len(body)) + body
 
 
-def request(number: Any, name: Any = "read_clock", cells: Any = (), is_resent: Any = False) -> bytes:
-    return framed([number, name, list(cells) if isinstance(cells, tuple) else cells, is_resent])
+def request(number: Any, name: Any = "read_clock", arguments: Any = (), is_resent: Any = False) -> bytes:
+    return framed([number, name, list(arguments) if isinstance(arguments, tuple) else arguments, is_resent])
 
 
 @pytest.fixture
-def serving(own_journal: Callable[[], JournalStore]) -> Iterator[Serving]:
+def serving(
+    own_journal: Callable[[], JournalStore], monkeypatch: pytest.MonkeyPatch
+) -> Iterator[ServerThread]:
+    monkeypatch.setattr(server, "_STALL_CHECK_S", 0.05)
     with tempfile.TemporaryDirectory(prefix="belay-") as directory:
-        serving = Serving(own_journal(), Path(directory) / "s")
+        serving = ServerThread(own_journal(), Path(directory) / "s")
         yield serving
         serving.stop()
         serving.store.close()
 
 
 @pytest.fixture
-def well(serving: Serving) -> Iterator[RemoteStore]:
-    """A client that keeps to the rules."""
-    store = RemoteStore(serving.dial, timeout_s=30.0)
+def good_client(serving: ServerThread) -> Iterator[RemoteStore]:
+    """A client that follows the protocol."""
+    store = RemoteStore(serving.connect, timeout_s=30.0)
     yield store
     store.close()
 
 
-def last_words(connection: socket.socket) -> list[Any]:
-    """Every frame that comes until the owner hangs up."""
-    reader, found = FrameReader(2**31), []
+def read_frames(connection: socket.socket, count: int) -> list[Any]:
+    reader, frames = FrameReader(2**31), []
+    while len(frames) < count:
+        data = connection.recv(65536)
+        assert data, "The owner closed the connection."
+        reader.feed(data)
+        frames.extend(iter(reader.next, None))
+    return frames
+
+
+def read_until_closed(connection: socket.socket) -> list[Any]:
+    """Return the frames received until the owner closes the connection."""
+    reader, frames = FrameReader(2**31), []
     connection.settimeout(20)
     while data := connection.recv(65536):
         reader.feed(data)
         while (content := reader.next()) is not None:
-            found.append(content)
-    return found
+            frames.append(content)
+    return frames
 
 
-#: What is sent, whether a greeting goes before it, and what the owner says of it.
-BROKEN: dict[str, tuple[bytes, bool, str]] = {
-    "text": (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", False, "a frame of"),
-    "nothing in a frame": (raw(b""), False, "a frame of 0 bytes"),
-    "no greeting": (request(1), False, "speaks protocol None"),
+#: The bytes to send, whether to send a handshake first, and the expected error.
+VIOLATIONS: dict[str, tuple[bytes, bool, str]] = {
+    "text": (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", False, "the frame length must be"),
+    "empty frame": (raw(b""), False, "bytes, got 0"),
+    "no handshake": (request(1), False, "uses protocol None"),
     "another protocol": (framed({**HELLO, "belay": PROTOCOL + 1}), False, f"protocol {PROTOCOL + 1}"),
-    "a protocol that is no number": (raw(b'{"belay":' + b"[" * 1000 + b"]" * 1000 + b"}"), False, ""),
-    "a client id that is none": (framed({**HELLO, "client": "../x"}), False, "no greeting"),
-    "a role that is none": (framed({**HELLO, "role": "owner"}), False, "no greeting"),
-    "a durability that is none": (framed({**HELLO, "durability": "never"}), False, "no greeting"),
-    "a huge length": (struct.pack(">I", 2**32 - 1), True, "4,294,967,295 bytes"),
-    "one byte too many": (struct.pack(">I", REQUEST_BYTES + 1), True, "are allowed"),
-    "no JSON": (raw(b"\xff\xfe{"), True, "no JSON"),
-    "null": (raw(b"null"), True, "null"),
-    "deep": (raw(b"[" * 100_000 + b"]" * 100_000), True, "no JSON"),
+    "deeply nested protocol": (raw(b'{"belay":' + b"[" * 1000 + b"]" * 1000 + b"}"), False, ""),
+    "invalid client ID": (framed({**HELLO, "client": "../x"}), False, "handshake must contain"),
+    "invalid role": (framed({**HELLO, "role": "owner"}), False, "handshake must contain"),
+    "invalid durability": (framed({**HELLO, "durability": "never"}), False, "handshake must contain"),
+    "huge length": (struct.pack(">I", 2**32 - 1), True, "got 4,294,967,295"),
+    "one byte too many": (struct.pack(">I", REQUEST_BYTES + 1), True, f"got {REQUEST_BYTES + 1:,}"),
+    "invalid JSON": (raw(b"\xff\xfe{"), True, "not valid JSON"),
+    "null": (raw(b"null"), True, "must not be null"),
+    "deep nesting": (raw(b"[" * 100_000 + b"]" * 100_000), True, "not valid JSON"),
     "many values": (raw(b"[" + b"0," * 5_000_000 + b"0]"), True, "more than 4,000,000 values"),
-    "no request": (framed({"claim": 1}), True, "a request is"),
-    "a number that is none": (request("1"), True, "a request is"),
-    "a number below one": (request(0), True, "a request is"),
-    "an operation that is none": (request(1, "__class__"), True, "no operation is called"),
-    "an operation of the owner's": (request(1, "close"), True, "no operation is called"),
-    "too few arguments": (request(1, "get_job", ()), True, "1 arguments expected"),
-    "an argument of another type": (request(1, "get_job", ("7",)), True, "int expected"),
-    "an instant beyond time": (request(1, "prune_nodes", (2**63,)), True, "found"),
+    "not a list": (framed({"claim": 1}), True, "a request must have the form"),
+    "request number is a string": (request("1"), True, "a request must have the form"),
+    "request number is zero": (request(0), True, "a request must have the form"),
+    "unknown operation": (request(1, "__class__"), True, "unknown operation '__class__'"),
+    "local operation": (request(1, "close"), True, "unknown operation 'close'"),
+    "too few arguments": (request(1, "get_job", ()), True, "argument list of length 1"),
+    "wrong argument type": (request(1, "get_job", ("7",)), True, "expected int"),
+    "timestamp out of range": (request(1, "prune_nodes", (2**63,)), True, "is out of range"),
     "two at once": (request(1, "reserve_ids", (1, 10**15)) + request(2), True, ""),
 }
 
 
-@pytest.mark.parametrize("what", BROKEN)
-def test_who_breaks_the_rules_is_told_why(
-    serving: Serving, well: RemoteStore, clock: SimClock, what: str
+@pytest.mark.parametrize("case", VIOLATIONS)
+def test_protocol_violation_is_rejected_with_a_reason(
+    serving: ServerThread, good_client: RemoteStore, clock: SimClock, case: str
 ) -> None:
-    data, is_greeted, said = BROKEN[what]
-    [before] = add(well, clock)
-    with serving.dial(5.0) as hostile:
-        hostile.sendall(framed(HELLO) if is_greeted else b"")
-        hostile.sendall(data)
-        if what == "two at once":
-            hostile.shutdown(socket.SHUT_WR)
-            last_words(hostile)
+    data, send_handshake, message = VIOLATIONS[case]
+    [before] = add(good_client, clock)
+    with serving.connect(30.0) as connection:
+        connection.sendall(framed(HELLO) if send_handshake else b"")
+        connection.sendall(data)
+        if case == "two at once":
+            connection.shutdown(socket.SHUT_WR)
+            read_until_closed(connection)
         else:
-            assert said in json.dumps(last_words(hostile)[-1])
-    [after] = add(well, clock)
-    assert [well.get_job(one).state for one in (before, after)] == ["ready", "ready"]
+            assert message in json.dumps(read_until_closed(connection)[-1])
+    [after] = add(good_client, clock)
+    assert [good_client.get_job(job_id).state for job_id in (before, after)] == ["ready", "ready"]
 
 
-def test_who_wants_all_the_ids_there_are_holds_up_nobody(
-    serving: Serving, well: RemoteStore, clock: SimClock
+def test_reserving_too_many_ids_is_rejected(
+    serving: ServerThread, good_client: RemoteStore, clock: SimClock
 ) -> None:
-    cells = OPERATIONS["reserve_ids"].encode_call([10**12], {"now": clock.now()})
-    with serving.dial(5.0) as hostile:
-        hostile.sendall(framed(HELLO) + request(1, "reserve_ids", cells))
-        said = b""
-        while b"too many at once" not in said:
-            said += hostile.recv(65536)
-    assert add(well, clock)
-    ids = well.reserve_ids(250_000, now=clock.now())
+    arguments = OPERATIONS["reserve_ids"].encode_call([10**12], {"now": clock.now()})
+    with serving.connect(30.0) as connection:
+        connection.sendall(framed(HELLO) + request(1, "reserve_ids", arguments))
+        assert "Cannot reserve 1,000,000,000,000 job IDs" in json.dumps(read_frames(connection, 2)[1])
+    assert add(good_client, clock)
+    ids = good_client.reserve_ids(250_000, now=clock.now())
     assert len(set(ids)) == 250_000
     assert ids == sorted(ids)
 
 
-def test_what_nobody_could_be_answered_with_is_not_stored(
-    serving: Serving, well: RemoteStore, clock: SimClock
+def test_input_too_deep_to_send_back_is_not_stored(
+    serving: ServerThread, good_client: RemoteStore, clock: SimClock
 ) -> None:
-    """A claim that takes such a job along would fail for whoever asks, again and again."""
-    cells = OPERATIONS["insert_marked"].encode_call(
+    """Every claim that included this job would fail."""
+    arguments = OPERATIONS["insert_marked"].encode_call(
         [[NewJob(kind="k", input={"deep": "here"})], [1]], {"now": clock.now()}
     )
-    body = json.dumps([1, "insert_marked", cells, False]).replace('"here"', "[" * 500 + "]" * 500)
-    with serving.dial(5.0) as hostile:
-        hostile.sendall(framed(HELLO) + raw(body.encode()))
-        hostile.settimeout(20)
-        reader, found = FrameReader(2**31), []
-        while len(found) < 2:
-            reader.feed(hostile.recv(65536))
-            while (content := reader.next()) is not None:
-                found.append(content)
-    assert "nothing was written" in json.dumps(found[1])
-    [job] = add(well, clock)
-    assert [claimed.id for claimed in claim(well, clock)] == [job]
+    body = json.dumps([1, "insert_marked", arguments, False]).replace('"here"', "[" * 500 + "]" * 500)
+    with serving.connect(30.0) as connection:
+        connection.sendall(framed(HELLO) + raw(body.encode()))
+        assert "The payload was not stored" in json.dumps(read_frames(connection, 2)[1])
+    [job] = add(good_client, clock)
+    assert [claimed.id for claimed in claim(good_client, clock)] == [job]
 
 
-def test_a_request_number_that_went_before_is_refused(serving: Serving, clock: SimClock) -> None:
+def test_out_of_order_request_is_rejected(serving: ServerThread, clock: SimClock) -> None:
     reserve = OPERATIONS["reserve_ids"].encode_call([1], {"now": clock.now()})
-    with serving.dial(5.0) as hostile:
-        hostile.sendall(framed(HELLO) + request(5, "reserve_ids", reserve))
-        reader = FrameReader(2**31)
-        found: list[Any] = []
-        while len(found) < 2:
-            reader.feed(hostile.recv(65536))
-            while (content := reader.next()) is not None:
-                found.append(content)
-        hostile.sendall(request(4, "reserve_ids", reserve))
-        assert "request 4 came after 5" in json.dumps(last_words(hostile))
+    with serving.connect(30.0) as connection:
+        connection.sendall(framed(HELLO) + request(5, "reserve_ids", reserve))
+        read_frames(connection, 2)
+        connection.sendall(request(4, "reserve_ids", reserve))
+        assert "request 4 arrived out of order, after request 5" in json.dumps(read_until_closed(connection))
 
 
 @pytest.mark.parametrize(
-    "sent", [b"", framed(HELLO)[:3], framed(HELLO) + request(1)[:7], framed(HELLO) + struct.pack(">I", 1000)]
+    "sent",
+    [b"", framed(HELLO)[:3], framed(HELLO) + request(1)[:7], framed(HELLO) + struct.pack(">I", 1000)],
+    ids=["nothing", "partial handshake", "partial request", "length only"],
 )
-def test_who_says_half_a_thing_and_no_more_is_let_go(
-    serving: Serving, well: RemoteStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch, sent: bytes
+def test_stalled_sender_is_disconnected(
+    serving: ServerThread,
+    good_client: RemoteStore,
+    clock: SimClock,
+    monkeypatch: pytest.MonkeyPatch,
+    sent: bytes,
 ) -> None:
-    monkeypatch.setattr(peer, "HANDSHAKE_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(peer, "STALL_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(server, "_STALL_CHECK_S", 0.05)
-    with serving.dial(5.0) as hostile:
-        hostile.sendall(sent)
-        last_words(hostile)  # it hangs up
-    assert add(well, clock)
+    timeout = "STALL_TIMEOUT_S" if sent.startswith(framed(HELLO)) else "HANDSHAKE_TIMEOUT_S"
+    add(good_client, clock)  # Connect before the timeout is shortened.
+    monkeypatch.setattr(peer, timeout, 0.1)
+    with serving.connect(30.0) as connection:
+        with contextlib.suppress(BrokenPipeError):  # The timeout may already have expired.
+            connection.sendall(sent)
+        read_until_closed(connection)
+    assert add(good_client, clock)
 
 
-def test_who_takes_no_answer_holds_up_nobody(
-    serving: Serving, well: RemoteStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
+def test_stalled_receiver_does_not_block_other_clients(
+    serving: ServerThread, good_client: RemoteStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peer, "STALL_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(server, "_STALL_CHECK_S", 0.05)
-    [job] = running(well, clock)
+    [job] = running(good_client, clock)
     for _ in range(40):
-        well.append_event(job.id, "x" * 200_000, now=clock.now())
+        good_client.append_event(job.id, "x" * 200_000, now=clock.now())
+    monkeypatch.setattr(peer, "STALL_TIMEOUT_S", 0.2)
     listing = OPERATIONS["list_events"].encode_call([job.id], {})
-    with serving.dial(5.0) as hostile:
-        hostile.sendall(framed(HELLO) + request(1, "list_events", listing))
-        eventually(lambda: add(well, clock) and serving.server.clients == 1)
-        assert len(last_words(hostile)) == 1  # the greeting: the answer was cut off in the middle
-    assert add(well, clock)
+    with serving.connect(30.0) as connection:
+        connection.sendall(framed(HELLO) + request(1, "list_events", listing))
+        connection.recv(1, socket.MSG_PEEK)  # Wait until the owner counts this client.
+        wait_until(lambda: add(good_client, clock) and serving.server.clients == 1)
+        assert (
+            len(read_until_closed(connection)) == 1
+        )  # Only the handshake is complete. The response was cut off.
+    assert add(good_client, clock)
 
 
-def test_hints_that_no_frame_holds_end_nobody(
-    serving: Serving, well: RemoteStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
+def test_oversized_notifications_are_dropped(
+    serving: ServerThread, good_client: RemoteStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some clients that insert into queues with long names at once would come to as much."""
-    with serving.dial(5.0) as listener:
+    """Concurrent inserts into queues with long names can exceed the frame size limit."""
+    with serving.connect(30.0) as listener:
         listener.sendall(framed({**HELLO, "role": "hints"}))
-        eventually(lambda: serving.server.clients == 1)
+        wait_until(lambda: serving.server.clients == 1)
         monkeypatch.setattr(server, "RESPONSE_BYTES", 1_000)
         serving.store.notifier.publish(queues=["q" * 1_000], finished=())
-        assert add(well, clock)
+        assert add(good_client, clock)
         listener.shutdown(socket.SHUT_WR)
-        assert last_words(listener)[1:] == [[["Poke", ["default"]]]]
+        assert read_until_closed(listener)[1:] == [[["Poke", ["default"]]]]
 
 
 @pytest.fixture
-def crowded(serving: Serving, well: RemoteStore, clock: SimClock) -> Iterator[Serving]:
-    """An owner with few descriptors left."""
-    add(well, clock)
+def crowded(serving: ServerThread, good_client: RemoteStore, clock: SimClock) -> Iterator[ServerThread]:
+    """An owner that is close to its file descriptor limit."""
+    add(good_client, clock)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     free = os.dup(0)
     os.close(free)
     resource.setrlimit(resource.RLIMIT_NOFILE, (free + 80, hard))
-    with contextlib.ExitStack() as many:
+    with contextlib.ExitStack() as stack:
         try:
             for number in range(20):
-                one = many.enter_context(serving.dial(5.0))
-                with contextlib.suppress(BrokenPipeError):  # the later ones are refused
-                    one.sendall(framed({**HELLO, "client": f"{number:032x}"}))
+                connection = stack.enter_context(serving.connect(30.0))
+                with contextlib.suppress(BrokenPipeError):  # The later connections are rejected.
+                    connection.sendall(framed({**HELLO, "client": f"{number:032x}"}))
             yield serving
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_who_would_take_the_last_descriptors_is_refused(
-    crowded: Serving, well: RemoteStore, clock: SimClock
+def test_connections_are_rejected_near_the_descriptor_limit(
+    crowded: ServerThread, good_client: RemoteStore, clock: SimClock
 ) -> None:
-    """Without them the store could not go on: no segment could be opened."""
-    with crowded.dial(5.0) as connection:
-        assert "too many connections" in json.dumps(last_words(connection))
-    assert add(well, clock)
+    """The store needs the remaining descriptors to open segments."""
+    with crowded.connect(30.0) as connection:
+        assert "too many connections" in json.dumps(read_until_closed(connection))
+    assert add(good_client, clock)
 
 
-def test_who_is_refused_before_it_greets_learns_why(crowded: Serving) -> None:
-    def dial(timeout_s: float) -> socket.socket:
-        connection = crowded.dial(timeout_s)
+def test_client_rejected_before_its_handshake_gets_the_reason(crowded: ServerThread) -> None:
+    def connect(timeout_s: float) -> socket.socket:
+        connection = crowded.connect(timeout_s)
         connection.recv(1, socket.MSG_PEEK)
         hung_up = select.poll()
         hung_up.register(connection, 0)
         assert hung_up.poll(5000)
         return connection
 
-    store = RemoteStore(dial, timeout_s=5.0)
+    store = RemoteStore(connect, timeout_s=5.0)
     with contextlib.closing(store), pytest.raises(Unavailable, match="too many connections"):
         store.read_clock()
 
 
-def test_a_full_disk_does_not_end_the_owner_when_it_forgets_idle_clients(
-    serving: Serving, well: RemoteStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
+def test_pruning_stored_responses_tolerates_a_full_disk(
+    serving: ServerThread, good_client: RemoteStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    [job] = add(well, clock)
-    well.append_event(job, "long ago", now=datetime(2020, 1, 1, tzinfo=UTC))
+    [job] = add(good_client, clock)
+    good_client.append_event(job, "long ago", now=datetime(2020, 1, 1, tzinfo=UTC))
     [key] = serving.store.memory.table(responses.TABLE)
     monkeypatch.setattr(filesystem, "_CACHE_TTL_S", 0.0)
     with monkeypatch.context() as full:
@@ -274,19 +283,15 @@ def test_a_full_disk_does_not_end_the_owner_when_it_forgets_idle_clients(
     assert key not in serving.store.memory.table(responses.TABLE)
 
 
-def test_a_hundred_that_come_and_go_leave_nothing(
-    serving: Serving, well: RemoteStore, clock: SimClock
+def test_closed_connections_are_cleaned_up(
+    serving: ServerThread, good_client: RemoteStore, clock: SimClock
 ) -> None:
-    add(well, clock)
+    add(good_client, clock)
     for number in range(100):
-        connection = serving.dial(5.0)
+        connection = serving.connect(30.0)
         if number % 2:
             connection.sendall(framed({**HELLO, "client": f"{number:032x}"}))
         connection.close()
-        assert add(well, clock)
-    well.close()
-    with serving.dial(5.0) as last:
-        last.sendall(framed(HELLO))
-        last.shutdown(socket.SHUT_WR)
-        last_words(last)
-    assert len(serving.server._peers) <= 1
+        assert add(good_client, clock)
+    good_client.close()
+    wait_until(lambda: not serving.server._peers)

@@ -1,4 +1,4 @@
-"""What is too large for one request of a client: cut in parts, or refused before anything depends on it."""
+"""Requests that exceed the RPC size limit are split, or rejected before they have any effect."""
 
 from __future__ import annotations
 
@@ -19,38 +19,38 @@ def small_requests(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "REQUEST_BYTES", 4000)
 
 
-def jobs_of(count: int, size: int) -> list[NewJob]:
+def make_jobs(count: int, size: int) -> list[NewJob]:
     return [NewJob(kind=f"k{number}", input={"text": "x" * size}) for number in range(count)]
 
 
 @pytest.mark.parametrize("is_reserved", [False, True])
-def test_any_number_of_jobs_is_inserted_in_its_order(
+def test_large_insert_is_split_and_keeps_its_order(
     remote_store: RemoteStore, clock: SimClock, is_reserved: bool
 ) -> None:
-    jobs, now = jobs_of(50, 300), clock.now()
+    jobs, now = make_jobs(50, 300), clock.now()
     if is_reserved:
         ids = remote_store.reserve_ids(50, now=now)
         inserted = remote_store.insert_reserved(jobs, ids, now=now)
     else:
         inserted = remote_store.insert_jobs(jobs, now=now)
-    there = {job.id: job.kind for job in remote_store.list_jobs(JobFilter(), limit=99)}
-    assert [there[one.job_id] for one in inserted] == [job.kind for job in jobs]
-    assert len(there) == 50
+    kinds = {job.id: job.kind for job in remote_store.list_jobs(JobFilter(), limit=99)}
+    assert [kinds[result.job_id] for result in inserted] == [job.kind for job in jobs]
+    assert len(kinds) == 50
 
 
-def test_a_job_that_no_request_holds_is_refused(remote_store: RemoteStore, clock: SimClock) -> None:
-    with pytest.raises(StorageError, match="too much to send at once"):
-        remote_store.insert_jobs(jobs_of(1, 4000), now=clock.now())
+def test_oversized_job_is_rejected(remote_store: RemoteStore, clock: SimClock) -> None:
+    with pytest.raises(StorageError, match="bytes, but the limit is 4,000"):
+        remote_store.insert_jobs(make_jobs(1, 4000), now=clock.now())
 
 
-def test_a_workflow_is_whole_or_refused_at_the_call(remote_store: RemoteStore, clock: SimClock) -> None:
-    """A commit that it waited for could not be taken back."""
+def test_oversized_workflow_is_rejected_up_front(remote_store: RemoteStore, clock: SimClock) -> None:
+    """The insert may be deferred until after a commit, when it is too late to roll back."""
     now = clock.now()
-    check_workflow_size(jobs_of(2, 300), workflow_id="w", now=now)
-    with pytest.raises(StorageError, match="too much to send at once"):
-        check_workflow_size(jobs_of(50, 300), workflow_id="w", now=now)
+    check_workflow_size(make_jobs(2, 300), workflow_id="w", now=now)
+    with pytest.raises(StorageError, match="bytes, but the limit is 4,000"):
+        check_workflow_size(make_jobs(50, 300), workflow_id="w", now=now)
 
 
-def test_more_values_than_an_owner_reads_are_not_sent() -> None:
+def test_frame_with_too_many_values_is_not_sent() -> None:
     with pytest.raises(TooMuch, match="values"):
         encode_frame([0] * (MAX_VALUES + 1), limit=2**31)

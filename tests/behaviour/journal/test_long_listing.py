@@ -1,4 +1,4 @@
-"""A listing that finds little in a large journal keeps nobody else waiting: it takes many short looks."""
+"""Listing jobs uses many short scans, so that searching a large journal doesn't block other requests."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import add, end, running
 
 
-def test_one_look_reads_no_more_than_its_share(
+def test_scan_stops_at_its_budget(
     journal_store: JournalStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(read, "_SCAN_BUDGET", 2 * (read._DISK_READ_COST + 1))
     jobs = running(journal_store, clock, 5)
     for job in jobs:
         end(journal_store, clock, job)
-    look = journal_store.scan_jobs(JobFilter(kind="none"), limit=9)
-    assert look == read.ScanResult(jobs=[], before_id=jobs[3].id)
+    result = journal_store.scan_jobs(JobFilter(kind="none"), limit=9)
+    assert result == read.ScanResult(jobs=[], before_id=jobs[3].id)
 
 
 @pytest.mark.parametrize("storage", ["journal", "remote"])
 @pytest.mark.parametrize(
-    ("jobs", "found"),
+    ("jobs", "expected"),
     [
         (JobFilter(), [5, 4, 3, 2, 1, 0]),
         (JobFilter(kind="odd"), [5, 3, 1]),
@@ -33,9 +33,9 @@ def test_one_look_reads_no_more_than_its_share(
         (JobFilter(kind="none"), []),
     ],
 )
-def test_many_looks_find_what_one_would(
+def test_listing_combines_multiple_scans(
     request: pytest.FixtureRequest, clock: SimClock, monkeypatch: pytest.MonkeyPatch,
-    storage: str, jobs: JobFilter, found: list[int],
+    storage: str, jobs: JobFilter, expected: list[int],
 ) -> None:  # fmt: skip
     store: Storage = request.getfixturevalue(f"{storage}_store")
     monkeypatch.setattr(read, "_SCAN_BUDGET", 1)
@@ -48,5 +48,5 @@ def test_many_looks_find_what_one_would(
             ids.append(job.id)
         else:
             ids += add(store, clock, kind=kind)
-    assert [ids.index(job.id) for job in store.list_jobs(jobs, limit=9)] == found
-    assert [ids.index(job.id) for job in store.list_jobs(jobs, limit=2)] == found[:2]
+    assert [ids.index(job.id) for job in store.list_jobs(jobs, limit=9)] == expected
+    assert [ids.index(job.id) for job in store.list_jobs(jobs, limit=2)] == expected[:2]

@@ -1,4 +1,7 @@
-"""Stores that earlier versions wrote open to the state that they had (mapping page: effects, not commands)."""
+"""Stores written by earlier versions open to the same state.
+
+Records hold the effects of operations, so changing an operation must not change how old records are read.
+"""
 
 from __future__ import annotations
 
@@ -13,27 +16,29 @@ from tests.behaviour import golden
 from tests.unit.journal import reference_codec
 
 
-def test_the_kept_files_are_what_they_were() -> None:
+def test_fixtures_match_their_checksums() -> None:
     sums = (golden.FOLDER / "SHA256SUMS").read_text().splitlines()
     assert dict(reversed(line.split()) for line in sums) == golden.digests()
     assert {name.split(".")[0] for name in golden.digests()} >= golden.HISTORIES.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(path.stem for path in golden.FOLDER.glob("*.zip")))
-def test_a_kept_store_opens_to_its_state(name: str, tmp_path: Path) -> None:
+def test_recorded_store_opens_to_the_recorded_state(name: str, tmp_path: Path) -> None:
     with zipfile.ZipFile(golden.FOLDER / f"{name}.zip") as archive:
         archive.extractall(tmp_path / "store")
-    want = json.loads((golden.FOLDER / f"{name}.json").read_text())
-    now = datetime.fromisoformat(want.pop("opened_at"))
+    expected = json.loads((golden.FOLDER / f"{name}.json").read_text())
+    now = datetime.fromisoformat(expected.pop("opened_at"))
     reference_codec.read_store(tmp_path / "store")
     store = golden.open_store(tmp_path / "store", now=now, profile=golden.HISTORIES[name][1])
     try:
-        assert golden.state_of(store, now=now) == want
+        assert golden.dump_state(store, now=now) == expected
     finally:
         store.close()
 
 
-def test_the_kept_stores_hold_what_they_are_kept_for(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_recorded_stores_cover_the_record_types(tmp_path: Path) -> None:
     pairs = {}
     for name in golden.HISTORIES:
         with zipfile.ZipFile(golden.FOLDER / f"{name}.zip") as archive:
@@ -47,7 +52,7 @@ def test_the_kept_stores_hold_what_they_are_kept_for(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", golden.HISTORIES)
-def test_the_history_played_today_comes_to_that_state(name: str, tmp_path: Path) -> None:
-    """If not, the engine decides otherwise than it did: on purpose, or not."""
-    want = json.loads((golden.FOLDER / f"{name}.json").read_text())
-    assert json.loads(json.dumps(golden.write(name, tmp_path / name))) == want
+def test_rerunning_a_history_produces_the_recorded_state(name: str, tmp_path: Path) -> None:
+    """A failure means that an operation behaves differently than when the fixture was recorded."""
+    expected = json.loads((golden.FOLDER / f"{name}.json").read_text())
+    assert json.loads(json.dumps(golden.write(name, tmp_path / name))) == expected

@@ -1,4 +1,4 @@
-"""A claim whose records are refused takes no job away."""
+"""A claim that cannot be written leaves its jobs available."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.behaviour.operations import add, claim
 
 @pytest.fixture
 def full_disk(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
-    """The journal's disk is full until this is undone."""
+    """Simulate a full disk until ``undo()`` is called."""
     monkeypatch.setattr(filesystem, "_CACHE_TTL_S", 0.0)
     monkeypatch.setattr(filesystem.os, "fstatvfs", lambda fd: SimpleNamespace(f_bavail=9, f_frsize=4096))
     return monkeypatch
 
 
-def test_jobs_that_a_full_disk_kept_from_running_run_once_there_is_room(
+def test_claim_can_be_repeated_after_a_full_disk(
     journal_store: JournalStore, clock: SimClock, request: pytest.FixtureRequest
 ) -> None:
     ids = add(journal_store, clock, 2) + add(journal_store, clock, 2, priority=1)
@@ -36,7 +36,7 @@ def test_jobs_that_a_full_disk_kept_from_running_run_once_there_is_room(
     assert [job.id for job in claim(journal_store, clock)] == ids
 
 
-def test_the_same_where_a_queue_has_limits(
+def test_limited_claim_can_be_repeated_after_a_full_disk(
     journal_store: JournalStore, clock: SimClock, request: pytest.FixtureRequest
 ) -> None:
     ids = [job_id for tenant in "aab" for job_id in add(journal_store, clock, input={"tenant": tenant})]

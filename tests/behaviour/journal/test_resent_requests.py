@@ -1,4 +1,4 @@
-"""A request that comes again to the next owner is answered as before, and is not applied twice."""
+"""A request that is resent to a new journal owner gets the same response and is not applied twice."""
 
 from __future__ import annotations
 
@@ -24,108 +24,104 @@ from tests.behaviour.operations import ack_of, add, claim, end, running, wait
 CLIENT = "c" * 32
 
 
-class Owned:
-    """An owner that another can take over from, and a client's requests to it."""
+class ReplaceableOwner:
+    """A journal owner that handles one client's requests and can be replaced between them."""
 
     def __init__(self, own: Callable[[], JournalStore]) -> None:
         self._own = own
         self.store = own()
-        self._desk = Dispatcher(self.store)
+        self._dispatcher = Dispatcher(self.store)
 
     def take_over(self, leases: list[Lease]) -> None:
-        """The next owner, which a client has told of its runs."""
+        """Replace the owner and register the client's leases with the new one."""
         self.store.close()
         self.store = self._own()
         self.store.adopt_leases(leases)
-        self._desk = Dispatcher(self.store)
+        self._dispatcher = Dispatcher(self.store)
 
-    def ask(self, number: int, name: str, *args: Any, is_resent: bool = False, **kwargs: Any) -> bytes:
-        """The frame that answers a request."""
+    def send(self, number: int, name: str, *args: Any, is_resent: bool = False, **kwargs: Any) -> bytes:
+        """Dispatch a request and return the response frame."""
         operation = OPERATIONS[name]
         arguments = operation.decode_call(operation.encode_call(args, kwargs))
-        return self._desk.dispatch(CLIENT, Request(number, operation, arguments, is_resent))
+        return self._dispatcher.dispatch(CLIENT, Request(number, operation, arguments, is_resent))
 
 
 @pytest.fixture
-def owned(own_journal: Callable[[], JournalStore]) -> Iterator[Owned]:
-    owned = Owned(own_journal)
-    yield owned
-    owned.store.close()
+def owner(own_journal: Callable[[], JournalStore]) -> Iterator[ReplaceableOwner]:
+    owner = ReplaceableOwner(own_journal)
+    yield owner
+    owner.store.close()
 
 
-def observables(store: JournalStore) -> tuple[JSON, ...]:
-    """Everything that is there, but the answers and how long leases run."""
-    found = {job_id: dict(store.memory.find(job_id) or {}) for job_id in store.memory.newest_first()}
-    rows = {
-        job_id: {**row, "lease_until": None} for job_id, row in found.items()
-    }  # begins anew with an owner
+def snapshot(store: JournalStore) -> tuple[JSON, ...]:
+    """Return the store's contents, except stored responses and lease deadlines, which a new owner resets."""
+    stored = {job_id: dict(store.memory.find(job_id) or {}) for job_id in store.memory.newest_first()}
+    rows = {job_id: {**row, "lease_until": None} for job_id, row in stored.items()}
     tables = {name: dict(store.memory.table(name)) for name in ("steps", "events", "signals", "rate")}
     return rows, tables, store.list_queues(), store.list_crons()
 
 
-#: What is asked, of a job that runs, one that waits, and the clock. Whatever changes extended jobs or tables.
+#: Requests that change extended jobs or tables. Each is built from a running job, a waiting job and a clock.
 REQUESTS: dict[str, Callable[[Job, Job, SimClock], tuple[str, tuple[Any, ...], dict[str, Any]]]] = {
     "an event": lambda run, _, clock: ("append_event", (run.id, {"n": 1}), {"now": clock.now()}),
-    "a step and its price": lambda run, _, clock: (
+    "a step with a cost": lambda run, _, clock: (
         "put_step", (run.id, NewStep(name="s", value=b"7", tokens=5)), {"now": clock.now()},
     ),
-    "a debit": lambda *given: (
-        "debit_rate", ("queue:q",), {"amount": 3, "period_s": 60, "now": given[2].now()},
+    "a debit": lambda *args: (
+        "debit_rate", ("queue:q",), {"amount": 3, "period_s": 60, "now": args[2].now()},
     ),
     "a signal": lambda _, waiting, clock: (
         "put_signal", (f"job:{waiting.id}", "go", 1), {"to_job": True, "now": clock.now()},
     ),
-    "jobs": lambda *given: (
+    "jobs": lambda *args: (
         "insert_marked",
         ([NewJob(kind="core"), NewJob(kind="more", priority=1), NewJob(kind="held", unique_key="k", unique_mode="always")],
          [1, 2**64 - 1, 3]),
-        {"now": given[2].now()},
+        {"now": args[2].now()},
     ),
-    "an end": lambda run, _, clock: ("ack", (ack_of(run, Succeeded(b"1")),), {"now": clock.now()}),
+    "an ack": lambda run, _, clock: ("ack", (ack_of(run, Succeeded(b"1")),), {"now": clock.now()}),
     "a follow-up": lambda run, _, clock: (
         "ack", (ack_of(run, Succeeded(), NewJob(kind="next")),), {"now": clock.now()},
     ),
-    "ends together": lambda run, waiting, clock: (
+    "an ack group": lambda run, waiting, clock: (
         "ack_group", ([ack_of(run), Ack(lease=Lease(job_id=waiting.id, attempt=1, leased_by="w"), outcome=Succeeded())],),
         {"now": clock.now()},
     ),
-    "handed back": lambda run, _, clock: ("hand_back", ([Lease.from_job(run)],), {"now": clock.now()}),
+    "a release": lambda run, _, clock: ("hand_back", ([Lease.from_job(run)],), {"now": clock.now()}),
     "a cancellation": lambda _, waiting, clock: (
         "request_cancel", (waiting.id,), {"reason": "enough", "now": clock.now()},
     ),
     "a frozen job": lambda _, waiting, clock: ("freeze", (waiting.id,), {"now": clock.now()}),
     "an erased payload": lambda _, waiting, clock: ("erase_payload", (waiting.id,), {"now": clock.now()}),
-    "a paused queue": lambda *given: ("pause_queue", ("q",), {"now": given[2].now()}),
+    "a paused queue": lambda *args: ("pause_queue", ("q",), {"now": args[2].now()}),
     "a deleted queue": lambda *_: ("delete_queue", ("there",), {}),
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("what", REQUESTS)
-def test_a_request_that_comes_again_is_not_applied_again(owned: Owned, clock: SimClock, what: str) -> None:
-    run, parked = running(owned.store, clock, 2, meta={"extended": True}, unique_key=None, budget_tokens=100)
-    end(owned.store, clock, parked, wait(parked))
-    owned.store.put_queue("there", {"limit": 3}, now=clock.now())
+@pytest.mark.parametrize("case", REQUESTS)
+def test_resent_request_is_not_applied_twice(owner: ReplaceableOwner, clock: SimClock, case: str) -> None:
+    run, parked = running(owner.store, clock, 2, meta={"extended": True}, unique_key=None, budget_tokens=100)
+    end(owner.store, clock, parked, wait(parked))
+    owner.store.put_queue("there", {"limit": 3}, now=clock.now())
     clock.advance(1)
-    name, args, kwargs = REQUESTS[what](run, parked, clock)
-    told = owned.ask(4, name, *args, **kwargs)
-    before = observables(owned.store)
-    owned.take_over([Lease.from_job(run)])
-    assert owned.ask(4, name, *args, is_resent=True, **kwargs) == told
-    owned.take_over([Lease.from_job(run)])
-    assert observables(owned.store) == before
+    name, args, kwargs = REQUESTS[case](run, parked, clock)
+    expected = owner.send(4, name, *args, **kwargs)
+    before = snapshot(owner.store)
+    owner.take_over([Lease.from_job(run)])
+    assert owner.send(4, name, *args, is_resent=True, **kwargs) == expected
+    owner.take_over([Lease.from_job(run)])
+    assert snapshot(owner.store) == before
 
 
-def test_what_is_missing_of_an_insertion_is_inserted_when_it_comes_again(
-    owned: Owned, clock: SimClock
-) -> None:
-    """A crash may cut core jobs of one call between their records."""
+def test_resent_insert_adds_only_the_missing_jobs(owner: ReplaceableOwner, clock: SimClock) -> None:
+    """Each core job has its own record, so a crash can leave an insert partially applied."""
     jobs = [NewJob(kind="first"), NewJob(kind="second")]
-    owned.ask(1, "insert_marked", jobs[:1], [7], now=clock.now())
-    owned.take_over([])
-    answer = json.loads(owned.ask(1, "insert_marked", jobs, [7, 8], is_resent=True, now=clock.now())[4:])
-    found = {job.id: job.kind for job in owned.store.list_jobs(JobFilter(), limit=9)}
-    assert list(found.values()) == ["second", "first"]
-    assert [job_id for job_id, *_ in answer[2]] == sorted(found)
+    owner.send(1, "insert_marked", jobs[:1], [7], now=clock.now())
+    owner.take_over([])
+    response = json.loads(owner.send(1, "insert_marked", jobs, [7, 8], is_resent=True, now=clock.now())[4:])
+    stored = {job.id: job.kind for job in owner.store.list_jobs(JobFilter(), limit=9)}
+    assert list(stored.values()) == ["second", "first"]
+    assert [job_id for job_id, *_ in response[2]] == sorted(stored)
 
 
 @pytest.mark.parametrize(
@@ -139,117 +135,112 @@ def test_what_is_missing_of_an_insertion_is_inserted_when_it_comes_again(
     ],
     ids=["succeeded", "cancelled", "retried", "snoozed", "failed"],
 )
-def test_the_end_of_a_core_job_is_known_by_its_token(owned: Owned, clock: SimClock, outcome: Any) -> None:
-    [run] = running(owned.store, clock)
+def test_resent_ack_of_a_core_job_is_recognized(
+    owner: ReplaceableOwner, clock: SimClock, outcome: Any
+) -> None:
+    [run] = running(owner.store, clock)
     ack = ack_of(run, outcome(clock) if callable(outcome) else outcome)
-    told = owned.ask(1, "ack", ack, now=clock.now())
-    owned.take_over([])
-    assert owned.ask(1, "ack", ack, is_resent=True, now=clock.now()) == told
+    expected = owner.send(1, "ack", ack, now=clock.now())
+    owner.take_over([])
+    assert owner.send(1, "ack", ack, is_resent=True, now=clock.now()) == expected
 
 
-def test_the_cancellation_of_a_core_job_is_known_by_its_state(owned: Owned, clock: SimClock) -> None:
-    [job_id] = add(owned.store, clock)
-    told = owned.ask(1, "request_cancel", job_id, reason="cancelled", now=clock.now())
-    owned.take_over([])
-    again = owned.ask(1, "request_cancel", job_id, reason="cancelled", is_resent=True, now=clock.now())
-    assert again == told
-    assert b"state is cancelled" in owned.ask(
+def test_resent_cancel_of_a_core_job_is_recognized(owner: ReplaceableOwner, clock: SimClock) -> None:
+    [job_id] = add(owner.store, clock)
+    expected = owner.send(1, "request_cancel", job_id, reason="cancelled", now=clock.now())
+    owner.take_over([])
+    again = owner.send(1, "request_cancel", job_id, reason="cancelled", is_resent=True, now=clock.now())
+    assert again == expected
+    assert b"state is cancelled" in owner.send(
         2, "request_cancel", job_id, reason="cancelled", now=clock.now()
     )
 
 
-def test_an_end_under_another_attempt_stays_stale(owned: Owned, clock: SimClock) -> None:
-    [run] = running(owned.store, clock)
-    end(owned.store, clock, run, Retried(error={"error": "E"}, ready_at=clock.now()))
-    [again] = claim(owned.store, clock, queue="running")
-    end(owned.store, clock, again)
-    owned.take_over([])
-    answer = owned.ask(1, "ack", ack_of(run), is_resent=True, now=clock.now())
-    assert b"Stale" in answer
+def test_resent_ack_of_an_earlier_attempt_is_stale(owner: ReplaceableOwner, clock: SimClock) -> None:
+    [run] = running(owner.store, clock)
+    end(owner.store, clock, run, Retried(error={"error": "E"}, ready_at=clock.now()))
+    [again] = claim(owner.store, clock, queue="running")
+    end(owner.store, clock, again)
+    owner.take_over([])
+    response = owner.send(1, "ack", ack_of(run), is_resent=True, now=clock.now())
+    assert b"Stale" in response
 
 
-def test_the_answer_to_another_request_is_not_taken_for_it(owned: Owned, clock: SimClock) -> None:
-    [run] = running(owned.store, clock)
-    owned.ask(1, "append_event", run.id, "a", now=clock.now())
-    owned.take_over([Lease.from_job(run)])
-    owned.ask(2, "append_event", run.id, "b", is_resent=True, now=clock.now())
-    assert [event.payload for event in owned.store.list_events(run.id)] == ["a", "b"]
+def test_response_to_another_request_is_not_reused(owner: ReplaceableOwner, clock: SimClock) -> None:
+    [run] = running(owner.store, clock)
+    owner.send(1, "append_event", run.id, "a", now=clock.now())
+    owner.take_over([Lease.from_job(run)])
+    owner.send(2, "append_event", run.id, "b", is_resent=True, now=clock.now())
+    assert [event.payload for event in owner.store.list_events(run.id)] == ["a", "b"]
 
 
-def test_a_core_job_leaves_no_answer(owned: Owned, clock: SimClock) -> None:
-    [run] = running(owned.store, clock)
-    owned.ask(1, "ack", ack_of(run), now=clock.now())
-    assert not owned.store.memory.table(responses.TABLE)
+def test_ack_of_a_core_job_stores_no_response(owner: ReplaceableOwner, clock: SimClock) -> None:
+    [run] = running(owner.store, clock)
+    owner.send(1, "ack", ack_of(run), now=clock.now())
+    assert not owner.store.memory.table(responses.TABLE)
 
 
-def test_answers_of_idle_clients_are_forgotten(owned: Owned, clock: SimClock) -> None:
-    [old, new] = add(owned.store, clock, 2)
-    owned.ask(1, "append_event", old, 1, now=clock.now())
+def test_responses_of_idle_clients_expire(owner: ReplaceableOwner, clock: SimClock) -> None:
+    [old, new] = add(owner.store, clock, 2)
+    owner.send(1, "append_event", old, 1, now=clock.now())
     clock.advance(responses.IDLE_MS / 1000)
-    owned.ask(2, "append_event", new, 2, now=clock.now())
+    owner.send(2, "append_event", new, 2, now=clock.now())
     clock.advance(1)
-    assert responses.find_expired_keys(owned.store.memory.table(responses.TABLE), now_ms=_ms(clock)) == []
+    assert responses.find_expired_keys(owner.store.memory.table(responses.TABLE), now_ms=_ms(clock)) == []
     clock.advance(responses.IDLE_MS / 1000)
-    assert len(responses.find_expired_keys(owned.store.memory.table(responses.TABLE), now_ms=_ms(clock))) == 1
+    assert len(responses.find_expired_keys(owner.store.memory.table(responses.TABLE), now_ms=_ms(clock))) == 1
 
 
 def _ms(clock: SimClock) -> int:
     return codec.build_codec(type(clock.now()), where="test").to_json(clock.now()) // 1000
 
 
-# -- what happened between the two sendings ---------------------------------------------
-
-
-@pytest.mark.parametrize("more", [{}, {"priority": 1}], ids=["core", "extended"])
+@pytest.mark.parametrize("options", [{}, {"priority": 1}], ids=["core", "extended"])
 @pytest.mark.parametrize("name", ["insert_marked", "insert_reserved"])
-def test_a_job_that_ended_and_was_pruned_is_not_inserted_again(
-    owned: Owned, clock: SimClock, name: str, more: dict[str, Any]
+def test_resent_insert_does_not_recreate_a_pruned_job(
+    owner: ReplaceableOwner, clock: SimClock, name: str, options: dict[str, Any]
 ) -> None:
     now = clock.now()
-    own_ids = [7] if name == "insert_marked" else owned.store.reserve_ids(1, now=now)
-    jobs = [NewJob(kind="k", **more)]
-    owned.ask(1, name, jobs, own_ids, now=now)
-    [run] = claim(owned.store, clock)
-    end(owned.store, clock, run)
-    owned.take_over([])
+    own_ids = [7] if name == "insert_marked" else owner.store.reserve_ids(1, now=now)
+    jobs = [NewJob(kind="k", **options)]
+    owner.send(1, name, jobs, own_ids, now=now)
+    [run] = claim(owner.store, clock)
+    end(owner.store, clock, run)
+    owner.take_over([])
     clock.advance(1)
-    assert owned.store.prune_jobs({"succeeded": timedelta(0)}, now=clock.now()) == 1
-    answer = json.loads(owned.ask(1, name, jobs, own_ids, is_resent=True, now=now)[4:])
-    assert answer == [1, 0, [[run.id, "succeeded", False]]]
-    assert claim(owned.store, clock) == []
+    assert owner.store.prune_jobs({"succeeded": timedelta(0)}, now=clock.now()) == 1
+    response = json.loads(owner.send(1, name, jobs, own_ids, is_resent=True, now=now)[4:])
+    assert response == [1, 0, [[run.id, "succeeded", False]]]
+    assert claim(owner.store, clock) == []
 
 
-def test_duplicates_within_a_call_stay_duplicates_when_the_first_has_ended(
-    owned: Owned, clock: SimClock
-) -> None:
+def test_resent_insert_keeps_duplicates_of_a_finished_job(owner: ReplaceableOwner, clock: SimClock) -> None:
     jobs = [NewJob(kind="k", unique_key="one", unique_mode="incomplete")] * 2
     now = clock.now()
-    owned.ask(1, "insert_marked", jobs, [7, 8], now=now)
-    [run] = claim(owned.store, clock)
-    end(owned.store, clock, run)
-    owned.take_over([])
-    answer = json.loads(owned.ask(1, "insert_marked", jobs, [7, 8], is_resent=True, now=now)[4:])
-    assert answer == [1, 0, [[run.id, "succeeded", False], [run.id, "succeeded", True]]]
+    owner.send(1, "insert_marked", jobs, [7, 8], now=now)
+    [run] = claim(owner.store, clock)
+    end(owner.store, clock, run)
+    owner.take_over([])
+    response = json.loads(owner.send(1, "insert_marked", jobs, [7, 8], is_resent=True, now=now)[4:])
+    assert response == [1, 0, [[run.id, "succeeded", False], [run.id, "succeeded", True]]]
 
 
-def test_each_end_of_a_group_has_its_own_answer_whatever_became_of_the_others(
-    owned: Owned, clock: SimClock
-) -> None:
-    """Ends that share a unit need no answer; where one is refused, they go alone and leave some."""
-    first, large, member = running(owned.store, clock, 3, meta={"extended": True}, workflow_id=None)
+def test_resent_ack_group_returns_a_result_per_ack(owner: ReplaceableOwner, clock: SimClock) -> None:
+    """If one ack in a group is rejected, the others are written separately, with stored responses."""
+    first, large, member = running(owner.store, clock, 3, meta={"extended": True}, workflow_id=None)
     acks = [
         ack_of(first),
         ack_of(large, Succeeded(b" " * (MAX_JOURNAL_RESULT_BYTES + 1))),
         ack_of(member, Succeeded(), NewJob(kind="next")),
     ]
-    owned.ask(1, "ack_group", acks, now=clock.now())
-    owned.take_over([])
+    owner.send(1, "ack_group", acks, now=clock.now())
+    owner.take_over([])
     clock.advance(60)
-    owned.store.reclaim_expired(now=clock.now(), backoff=lambda attempt: timedelta(0))  # the large one's
-    answer = json.loads(owned.ask(1, "ack_group", acks, is_resent=True, now=clock.now())[4:])
-    told = [
+    owner.store.reclaim_expired(now=clock.now(), backoff=lambda attempt: timedelta(0))  # Reclaims `large`.
+    response = json.loads(owner.send(1, "ack_group", acks, is_resent=True, now=clock.now())[4:])
+    expected = [
         ["Applied", [first.id, "succeeded"]],
         ["Stale", [large.id]],
         ["Applied", [member.id, "succeeded"]],
     ]
-    assert answer == [1, 0, told]
+    assert response == [1, 0, expected]

@@ -1,4 +1,4 @@
-"""The journal's profile ``strict``: the contract's own records, and nothing that they cannot say."""
+"""The journal's ``strict`` profile, which writes only standard Store-v2 records."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from django_belay.testing.clock import SimClock
 from tests.behaviour.operations import LEASE_TTL, ack_of, add, claim, claim_one, end, running, states, wait
 from tests.unit.journal import reference_codec
 
-#: Event v1 in its envelope, and a result: all that jobs of this profile ever write.
+#: The (type, schema) pairs of event and result records, the only ones that jobs write in this profile.
 CORE = {(8, 1), (10, 2)}
 
 
 class Strict:
-    """A strict store, and what the independent reader finds in its segments."""
+    """A store that uses the strict profile and can be reopened."""
 
     def __init__(self, root: Path, clock: SimClock) -> None:
         self.root = root
@@ -42,45 +42,42 @@ class Strict:
         return JournalStore(open_journal(str(self.root), options), now=self.clock.now(), profile=profile)
 
     def reopen(self, profile: Profile = "strict") -> JournalStore:
-        """A new owner, which has read everything from the disk."""
+        """Close the store and load it from disk again."""
         self.store.close()
         self.store = self._open(profile)
         return self.store
 
     def pairs(self) -> set[tuple[int, int]]:
-        """Type and schema of every record of the tail."""
+        """Return the (type, schema) pairs that the reference reader finds in the store."""
         return reference_codec.pairs_of(self.root)
 
 
 @pytest.fixture
 def strict(tmp_path: Path, clock: SimClock) -> Iterator[Strict]:
-    made = Strict(tmp_path / "store", clock)
-    yield made
-    made.store.close()
+    strict = Strict(tmp_path / "store", clock)
+    yield strict
+    strict.store.close()
 
 
-def told(store: JournalStore, job_id: int) -> tuple[Any, ...]:
-    """What of a job every owner tells alike."""
+def snapshot(store: JournalStore, job_id: int) -> tuple[Any, ...]:
+    """Return the job fields that must survive reopening the store."""
     job = store.get_job(job_id)
     return (job.state, job.attempt, job.ready_at, job.errors, job.result, job.started_at, job.finished_at)
 
 
-# -- what it says -------------------------------------------------------------------
-
-
-def test_a_job_succeeds_with_its_result(strict: Strict, clock: SimClock) -> None:
+def test_result_is_stored(strict: Strict, clock: SimClock) -> None:
     store = strict.store
     [job] = running(store, clock, input={"n": 1})
     clock.advance(1)
     end(store, clock, job, Succeeded(b'{"sum":3}'))
 
-    found = strict.reopen().get_job(job.id)
+    stored = strict.reopen().get_job(job.id)
 
-    assert (found.state, found.result, found.finished_at) == ("succeeded", b'{"sum":3}', clock.now())
+    assert (stored.state, stored.result, stored.finished_at) == ("succeeded", b'{"sum":3}', clock.now())
     assert strict.pairs() == CORE
 
 
-def test_a_failed_attempt_keeps_its_code_and_runs_again_by_the_stored_policy(
+def test_failed_attempt_stores_an_error_code_and_uses_the_stored_retry_policy(
     strict: Strict, clock: SimClock
 ) -> None:
     store = strict.store
@@ -88,26 +85,30 @@ def test_a_failed_attempt_keeps_its_code_and_runs_again_by_the_stored_policy(
     error = {"error": "boom", "type": "ValueError", "attempt": 1}
     end(store, clock, job, Retried(ready_at=clock.now() + timedelta(hours=3), error=error))
 
-    before = told(store, job.id)
+    before = snapshot(store, job.id)
     assert before[:4] == (
         "ready",
         1,
         clock.now() + timedelta(seconds=1.25),
         [{"error": "failure", "attempt": 1}],
     )
-    assert told(strict.reopen(), job.id) == before
+    assert snapshot(strict.reopen(), job.id) == before
     clock.advance(2)
     again = claim_one(strict.store, clock, queue="running")
     assert again.attempt == 2
     end(
         strict.store, clock, again, Failed(error={"error": "boom", "type": "django_belay.exceptions.Timeout"})
     )
-    found = strict.reopen().get_job(job.id)
-    assert (found.state, found.attempt, found.errors) == ("failed", 2, [{"error": "timeout", "attempt": 2}])
+    stored = strict.reopen().get_job(job.id)
+    assert (stored.state, stored.attempt, stored.errors) == (
+        "failed",
+        2,
+        [{"error": "timeout", "attempt": 2}],
+    )
     assert strict.pairs() == {(8, 1)}
 
 
-def test_a_lost_executor_consumes_an_attempt(strict: Strict, clock: SimClock) -> None:
+def test_expired_lease_consumes_an_attempt(strict: Strict, clock: SimClock) -> None:
     store = strict.store
     [job] = running(store, clock, max_attempts=2)
     for attempt, state in ((1, "ready"), (2, "failed")):
@@ -123,7 +124,7 @@ def test_a_lost_executor_consumes_an_attempt(strict: Strict, clock: SimClock) ->
     assert strict.pairs() == {(8, 1)}
 
 
-def test_a_job_that_runs_when_its_owner_goes_runs_on(strict: Strict, clock: SimClock) -> None:
+def test_running_job_survives_a_change_of_owner(strict: Strict, clock: SimClock) -> None:
     [job] = running(strict.store, clock)
     store = strict.reopen()
     assert store.get_job(job.id).state == "running"
@@ -132,45 +133,45 @@ def test_a_job_that_runs_when_its_owner_goes_runs_on(strict: Strict, clock: SimC
     assert states(store, [job.id]) == ["succeeded"]
 
 
-def test_a_job_that_is_handed_back_keeps_its_attempt(strict: Strict, clock: SimClock) -> None:
+def test_release_does_not_consume_an_attempt(strict: Strict, clock: SimClock) -> None:
     [job] = running(strict.store, clock, max_attempts=1)
     strict.store.release([Lease.from_job(job)], now=clock.now())
-    before = told(strict.store, job.id)
+    before = snapshot(strict.store, job.id)
     assert before[:2] == ("ready", 0)
-    assert told(strict.reopen(), job.id) == before
+    assert snapshot(strict.reopen(), job.id) == before
     clock.advance(2)
     assert claim_one(strict.store, clock, queue="running").attempt == 1
     assert strict.pairs() == {(8, 1)}
 
 
-def test_cancelling_ends_a_waiting_and_a_running_job_at_once(strict: Strict, clock: SimClock) -> None:
+def test_cancel_finishes_waiting_and_running_jobs_immediately(strict: Strict, clock: SimClock) -> None:
     store = strict.store
     [waiting] = add(store, clock)
-    [job, by_itself] = running(store, clock, 2)
+    [job, self_cancelled] = running(store, clock, 2)
 
-    [answer] = store.request_cancel(job.id, reason="an operator", now=clock.now())
+    [result] = store.request_cancel(job.id, reason="an operator", now=clock.now())
     store.request_cancel(waiting, reason="an operator", now=clock.now())
-    end(store, clock, by_itself, Cancelled(reason="mine"))
+    end(store, clock, self_cancelled, Cancelled(reason="mine"))
 
-    assert (answer.state, answer.requested) == ("cancelled", False)
+    assert (result.state, result.requested) == ("cancelled", False)
     assert end(store, clock, job).__class__.__name__ == "Stale"
-    ids = [waiting, job.id, by_itself.id]
+    ids = [waiting, job.id, self_cancelled.id]
     assert states(strict.reopen(), ids) == ["cancelled"] * 3
     assert strict.pairs() == {(8, 1)}
 
 
-def test_an_operator_retries_a_failed_job_from_its_first_attempt(strict: Strict, clock: SimClock) -> None:
+def test_manual_retry_resets_the_attempt_count(strict: Strict, clock: SimClock) -> None:
     [job] = running(strict.store, clock, max_attempts=1)
     end(strict.store, clock, job, Failed(error={"error": "boom"}))
     assert strict.store.retry(job.id, now=clock.now()).state == "ready"
-    before = told(strict.store, job.id)
-    assert told(strict.reopen(), job.id) == before
+    before = snapshot(strict.store, job.id)
+    assert snapshot(strict.reopen(), job.id) == before
     end(strict.store, clock, claim_one(strict.store, clock, queue="running"))
-    assert told(strict.reopen(), job.id)[:2] == ("succeeded", 1)
+    assert snapshot(strict.reopen(), job.id)[:2] == ("succeeded", 1)
     assert strict.pairs() == {(8, 1)}
 
 
-def test_a_job_that_waits_for_its_next_attempt_is_expedited(strict: Strict, clock: SimClock) -> None:
+def test_pending_retry_can_be_run_immediately(strict: Strict, clock: SimClock) -> None:
     [job] = running(strict.store, clock)
     end(strict.store, clock, job, Retried(ready_at=clock.now(), error={"error": "boom"}))
     strict.store.reschedule(job.id, ready_at=clock.now(), now=clock.now())
@@ -178,23 +179,21 @@ def test_a_job_that_waits_for_its_next_attempt_is_expedited(strict: Strict, cloc
     assert strict.pairs() == {(8, 1)}
 
 
-# -- what it cannot say ----------------------------------------------------------------
-
-BEYOND: dict[str, dict[str, Any]] = {
-    "a priority": {"priority": 1},
-    "meta": {"meta": {"a": 1}},
-    "a partition key": {"partition_key": "p"},
-    "a unique key": {"unique_key": "u", "unique_mode": "always"},
-    "a workflow": {"workflow_id": "w", "wf_name": "a"},
-    "a parent": {"parent_id": 7},
-    "a budget": {"budget_tokens": 7},
-    "its kind and queue must be Keys": {"kind": "k" * 300},
+UNSUPPORTED_OPTIONS: dict[str, dict[str, Any]] = {
+    "priorities": {"priority": 1},
+    "job metadata": {"meta": {"a": 1}},
+    "partition keys": {"partition_key": "p"},
+    "unique keys": {"unique_key": "u", "unique_mode": "always"},
+    "workflows": {"workflow_id": "w", "wf_name": "a"},
+    "child jobs": {"parent_id": 7},
+    "budgets": {"budget_tokens": 7},
+    "must be valid in Store-v2": {"kind": "k" * 300},
 }
 
 
-@pytest.mark.parametrize("feature", BEYOND)
-def test_a_job_that_needs_more_is_refused_by_name(strict: Strict, clock: SimClock, feature: str) -> None:
-    jobs = [NewJob(kind="k"), NewJob(**{"kind": "k", **BEYOND[feature]})]
+@pytest.mark.parametrize("feature", UNSUPPORTED_OPTIONS)
+def test_unsupported_job_option_is_rejected(strict: Strict, clock: SimClock, feature: str) -> None:
+    jobs = [NewJob(kind="k"), NewJob(**{"kind": "k", **UNSUPPORTED_OPTIONS[feature]})]
     with pytest.raises(NotSupportedByProfile, match=feature):
         strict.store.insert_jobs(jobs, now=clock.now())
     assert strict.pairs() == set()
@@ -202,27 +201,27 @@ def test_a_job_that_needs_more_is_refused_by_name(strict: Strict, clock: SimCloc
 
 
 Operation = Callable[[JournalStore, SimClock, Lease], object]
-REFUSED: dict[str, Operation] = {
+UNSUPPORTED_OPERATIONS: dict[str, Operation] = {
     "steps": lambda store, clock, lease: store.put_step(
         lease.job_id, NewStep(name="a", value=b"1"), now=clock.now()
     ),
     "events": lambda store, clock, lease: store.append_event(lease.job_id, {}, now=clock.now()),
     "signals": lambda store, clock, lease: store.put_signal("room", "go", {}, now=clock.now()),
     "rate limits": lambda store, clock, lease: store.debit_rate("b", amount=1, period_s=1, now=clock.now()),
-    "options and pauses of queues": lambda store, clock, lease: store.pause_queue("q", now=clock.now()),
-    "cron entries": lambda store, clock, lease: store.put_cron(
+    "configuring or pausing queues": lambda store, clock, lease: store.pause_queue("q", now=clock.now()),
+    "schedules": lambda store, clock, lease: store.put_cron(
         CronRow(name="c", expression="* * * * *", kind="k", input={}, opts={}), now=clock.now()
     ),
-    "runs again later by its own wish": lambda store, clock, lease: store.ack(
+    "snoozing a job": lambda store, clock, lease: store.ack(
         Ack(lease=lease, outcome=Snoozed(until=clock.now() + timedelta(hours=1))), now=clock.now()
     ),
-    "waits for a signal": lambda store, clock, lease: store.ack(
+    "waiting for a signal": lambda store, clock, lease: store.ack(
         Ack(lease=lease, outcome=wait(store.get_job(lease.job_id))), now=clock.now()
     ),
-    "a failure for good": lambda store, clock, lease: store.ack(
+    "failing a job permanently": lambda store, clock, lease: store.ack(
         Ack(lease=lease, outcome=Failed(error={"error": "boom"})), now=clock.now()
     ),
-    "a result past its bounds": lambda store, clock, lease: store.ack(
+    "results that are too large": lambda store, clock, lease: store.ack(
         Ack(lease=lease, outcome=Succeeded(b"\x83a\x07")), now=clock.now()
     ),
     "moving a job": lambda store, clock, lease: store.move(
@@ -231,44 +230,42 @@ REFUSED: dict[str, Operation] = {
     "rescheduling a job": lambda store, clock, lease: store.reschedule(
         add(store, clock)[0], ready_at=clock.now() + LEASE_TTL, now=clock.now()
     ),
-    "a frozen job": lambda store, clock, lease: store.freeze(add(store, clock)[0], now=clock.now()),
+    "freezing a job": lambda store, clock, lease: store.freeze(add(store, clock)[0], now=clock.now()),
 }
 
 
-@pytest.mark.parametrize("feature", REFUSED)
-def test_an_operation_that_needs_more_is_refused_and_changes_nothing(
+@pytest.mark.parametrize("feature", UNSUPPORTED_OPERATIONS)
+def test_unsupported_operation_is_rejected_and_changes_nothing(
     strict: Strict, clock: SimClock, feature: str
 ) -> None:
     [job] = running(strict.store, clock)
-    before = told(strict.store, job.id)
+    before = snapshot(strict.store, job.id)
     with pytest.raises(NotSupportedByProfile, match=feature):
-        REFUSED[feature](strict.store, clock, Lease.from_job(job))
-    assert told(strict.store, job.id) == before
-    assert told(strict.reopen(), job.id)[0] == "running"
+        UNSUPPORTED_OPERATIONS[feature](strict.store, clock, Lease.from_job(job))
+    assert snapshot(strict.store, job.id) == before
+    assert snapshot(strict.reopen(), job.id)[0] == "running"
     assert strict.pairs() == {(8, 1)}
 
 
-def test_a_cancelled_job_is_not_run_again(strict: Strict, clock: SimClock) -> None:
+def test_cancelled_job_cannot_be_retried(strict: Strict, clock: SimClock) -> None:
     [job_id] = add(strict.store, clock)
     strict.store.request_cancel(job_id, reason="", now=clock.now())
-    with pytest.raises(NotSupportedByProfile, match="retry of a cancelled job"):
+    with pytest.raises(NotSupportedByProfile, match="retrying a cancelled job"):
         strict.store.retry(job_id, now=clock.now())
 
 
-def test_what_another_profile_extended_can_be_read_and_not_changed(strict: Strict, clock: SimClock) -> None:
+def test_extended_job_is_read_only(strict: Strict, clock: SimClock) -> None:
     store = strict.reopen("belay")
     [extended, core] = [*add(store, clock, priority=-1), *add(store, clock)]
     store = strict.reopen()
     assert store.get_job(extended).priority == -1
-    with pytest.raises(NotSupportedByProfile, match="another profile"):
+    with pytest.raises(NotSupportedByProfile, match="uses features of the 'belay' profile"):
         store.request_cancel(extended, reason="", now=clock.now())
     store.request_cancel(core, reason="", now=clock.now())
     assert states(store, [extended, core]) == ["ready", "cancelled"]
 
 
-def test_in_the_usual_profile_a_store_whose_jobs_stayed_core_holds_only_the_contracts_pairs(
-    tmp_path: Path, clock: SimClock
-) -> None:
+def test_default_profile_writes_standard_records_for_core_jobs(tmp_path: Path, clock: SimClock) -> None:
     root = tmp_path / "store"
     create_store(str(root), now_ms=0, retention=Retention(), durability="write", validated_filesystem=True)
     options = JournalOptions(durability="write", validated_filesystem=True, writer="inline")
@@ -282,12 +279,10 @@ def test_in_the_usual_profile_a_store_whose_jobs_stayed_core_holds_only_the_cont
     assert reference_codec.pairs_of(root) == CORE
 
 
-def test_a_job_of_the_other_profile_holds_up_no_other(
-    strict: Strict, clock: SimClock, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_claim_skips_extended_jobs(strict: Strict, clock: SimClock, caplog: pytest.LogCaptureFixture) -> None:
     store = strict.reopen("belay")
     [extended, core] = [*add(store, clock, priority=-1), *add(store, clock)]
     store = strict.reopen()
     assert [job.id for _ in range(2) for job in claim(store, clock)] == [core]
-    assert caplog.text.count("needs the journal's profile 'belay'") == 1
+    assert caplog.text.count("can only run when the journal uses the 'belay' profile") == 1
     assert [job.id for job in claim(strict.reopen("belay"), clock)] == [extended]

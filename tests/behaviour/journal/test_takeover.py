@@ -1,4 +1,4 @@
-"""What the next owner of a journal is told, and what it finds."""
+"""Leases, job IDs and pruned jobs after a new owner takes over the journal."""
 
 from __future__ import annotations
 
@@ -16,16 +16,14 @@ from django_belay.storage.base import Applied, JobFilter
 from django_belay.storage.journal.store.ids import MAX_JOB_ID
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.journal.test_compaction import compacted
+from tests.behaviour.journal.test_compaction import run_compaction
 from tests.behaviour.operations import add, claim, end, running
 
 OwnJournal = Callable[[], JournalStore]
 
 
-def test_a_supervisor_renews_the_runs_of_children_that_have_not_been_heard_of(
-    own_journal: OwnJournal, clock: SimClock
-) -> None:
-    """A child whose slots are all taken asks for nothing; the records of a core job name no holder."""
+def test_renewal_registers_a_lease_with_the_new_owner(own_journal: OwnJournal, clock: SimClock) -> None:
+    """Core records omit the lease holder, and a busy worker process sends nothing. Its supervisor renews."""
     with closing(own_journal()) as store:
         [job] = running(store, clock)
     with closing(own_journal()) as store:
@@ -35,7 +33,7 @@ def test_a_supervisor_renews_the_runs_of_children_that_have_not_been_heard_of(
         assert end(store, clock, job) == Applied(job.id, "succeeded")
 
 
-def test_another_attempt_is_not_renewed(own_journal: OwnJournal, clock: SimClock) -> None:
+def test_lease_of_another_attempt_is_not_renewed(own_journal: OwnJournal, clock: SimClock) -> None:
     with closing(own_journal()) as store:
         [job] = running(store, clock)
     with closing(own_journal()) as store:
@@ -44,65 +42,67 @@ def test_another_attempt_is_not_renewed(own_journal: OwnJournal, clock: SimClock
 
 
 @pytest.mark.parametrize("number", [0, -1, MAX_JOB_ID + 1, 2**64])
-def test_an_id_that_no_job_can_have_is_refused_before_anything_is_written(
-    own_journal: OwnJournal, clock: SimClock, number: int
-) -> None:
+def test_out_of_range_id_is_rejected(own_journal: OwnJournal, clock: SimClock, number: int) -> None:
     with closing(own_journal()) as store:
-        with pytest.raises(StorageError, match="is no id"):
+        with pytest.raises(StorageError, match="is outside the journal's range"):
             store.insert_reserved([NewJob(kind="k")], [number], now=clock.now())
         ids = add(store, clock)
     with closing(own_journal()) as store:
         assert [job.id for job in store.list_jobs(JobFilter(), limit=9)] == ids
 
 
-def test_a_clock_beyond_the_last_id_spoils_nothing(own_journal: OwnJournal, clock: SimClock) -> None:
+def test_clock_beyond_the_id_range_does_not_affect_later_inserts(
+    own_journal: OwnJournal, clock: SimClock
+) -> None:
     with closing(own_journal()) as store:
         ids = add(store, clock)
-        with pytest.raises(StorageError, match="look at the clock"):
+        with pytest.raises(StorageError, match="Check the clock"):
             store.insert_jobs([NewJob(kind="k")], now=datetime(2106, 2, 7, tzinfo=UTC))
         ids += add(store, clock)
     with closing(own_journal()) as store:
         assert [job.id for job in store.list_jobs(JobFilter(), limit=9)] == ids[::-1]
 
 
-def test_members_that_were_pruned_do_not_join_a_later_workflow_of_their_id(
+def test_pruned_members_do_not_join_a_workflow_that_reuses_the_id(
     own_journal: OwnJournal, clock: SimClock
 ) -> None:
-    kept: dict[State, timedelta | None] = dict.fromkeys(TERMINAL, timedelta(days=1))
+    retention: dict[State, timedelta | None] = dict.fromkeys(TERMINAL, timedelta(days=1))
 
-    def begin(store: JournalStore, *names: str) -> list[int]:
+    def insert_workflow(store: JournalStore, *names: str) -> list[int]:
         members = [NewJob(kind="k", workflow_id="w", wf_name=name) for name in names]
         ids = store.reserve_ids(len(members), now=clock.now())
-        return [one.job_id for one in store.insert_members(members, ids, workflow_id="w", now=clock.now())]
+        return [
+            entry.job_id for entry in store.insert_members(members, ids, workflow_id="w", now=clock.now())
+        ]
 
     with closing(own_journal()) as store:
-        begin(store, "a", "b", "c")
+        insert_workflow(store, "a", "b", "c")
         succeeding, another, failing = claim(store, clock)
         for job in (succeeding, another):
             end(store, clock, job)
         end(store, clock, failing, Failed(error={}))
         clock.advance(timedelta(days=2))
-        assert store.prune_jobs(kept, now=clock.now()) == 3
-        ids = begin(store, "a", "d")
+        assert store.prune_jobs(retention, now=clock.now()) == 3
+        ids = insert_workflow(store, "a", "d")
         end(store, clock, claim(store, clock)[0])
         clock.advance(timedelta(days=2))
     with closing(own_journal()) as store:
-        store.prune_on_startup(kept, now=clock.now())
-        assert [one.job_id for one in store.workflow_states("w")] == ids
+        store.prune_on_startup(retention, now=clock.now())
+        assert [entry.job_id for entry in store.workflow_states("w")] == ids
 
 
-def give_up(done: int) -> None:
-    """Where all that goes has been chosen."""
+def abort(done: int) -> None:
+    """Abort a compaction after it has selected the jobs to remove."""
     if done:
-        raise RuntimeError("given up")
+        raise RuntimeError("aborted")
 
 
-@pytest.mark.parametrize("compaction", ["none", "whole", "given up"])
-def test_what_was_pruned_does_not_come_back_for_a_job_that_is_retried(
+@pytest.mark.parametrize("compaction", ["none", "complete", "aborted"])
+def test_retry_does_not_restore_pruned_relatives(
     own_journal: OwnJournal, clock: SimClock, compaction: str
 ) -> None:
-    """The next owner would find the children of an unfinished parent needed, and members of its workflow."""
-    kept: dict[State, timedelta | None] = dict.fromkeys(TERMINAL, timedelta(days=7))
+    """A new owner would otherwise keep them as children or workflow members of an unfinished job."""
+    retention: dict[State, timedelta | None] = dict.fromkeys(TERMINAL, timedelta(days=7))
     with closing(own_journal()) as store:
         [parent] = running(store, clock, queue="parents", workflow_id="w", wf_name="parent")
         [child] = running(store, clock, parent_id=parent.id)
@@ -112,25 +112,25 @@ def test_what_was_pruned_does_not_come_back_for_a_job_that_is_retried(
         clock.advance(timedelta(days=1))
         end(store, clock, parent, Failed(error={}))
         clock.advance(timedelta(days=6))
-        assert store.prune_jobs(kept, now=clock.now()) == 2
-        if compaction == "whole":
-            compacted(store, clock)
-        elif compaction == "given up":
-            with pytest.raises(RuntimeError, match="given up"):
-                compacted(store, clock, give_up)
+        assert store.prune_jobs(retention, now=clock.now()) == 2
+        if compaction == "complete":
+            run_compaction(store, clock)
+        elif compaction == "aborted":
+            with pytest.raises(RuntimeError, match="aborted"):
+                run_compaction(store, clock, abort)
         assert store.retry(parent.id, now=clock.now()).state == "ready"
     with closing(own_journal()) as store:
-        store.prune_on_startup(kept, now=clock.now())
+        store.prune_on_startup(retention, now=clock.now())
         assert [job.id for job in store.list_jobs(JobFilter(), limit=9)] == [parent.id]
         assert store.children(parent.id) == []
-        assert [one.job_id for one in store.workflow_states("w")] == [parent.id]
+        assert [entry.job_id for entry in store.workflow_states("w")] == [parent.id]
 
 
-def test_what_a_compaction_keeps_for_one_retry_does_not_come_back_for_the_next(
+def test_pruned_job_stays_pruned_after_retries_during_and_after_compaction(
     own_journal: OwnJournal, clock: SimClock
 ) -> None:
-    """A child that was pruned is cut off from its parent while the base is written, and from its workflow later."""
-    kept: dict[State, timedelta | None] = dict.fromkeys(TERMINAL, timedelta(days=7))
+    """The pruned child is detached from its parent during the compaction, and from its workflow later."""
+    retention: dict[State, timedelta | None] = dict.fromkeys(TERMINAL, timedelta(days=7))
     with closing(own_journal()) as store:
         [parent] = running(store, clock, queue="parents")
         [child] = running(store, clock, parent_id=parent.id, workflow_id="w", wf_name="child")
@@ -140,16 +140,16 @@ def test_what_a_compaction_keeps_for_one_retry_does_not_come_back_for_the_next(
         for job in (parent, member):
             end(store, clock, job, Failed(error={}))
         clock.advance(timedelta(days=6))
-        assert store.prune_jobs(kept, now=clock.now()) == 1
+        assert store.prune_jobs(retention, now=clock.now()) == 1
         retried: list[int] = []
 
         def retry_parent(done: int) -> None:
             if not retried:
                 retried.append(store.retry(parent.id, now=clock.now()).job_id)
 
-        compacted(store, clock, retry_parent)
+        run_compaction(store, clock, retry_parent)
         store.retry(member.id, now=clock.now())
     with closing(own_journal()) as store:
-        store.prune_on_startup(kept, now=clock.now())
+        store.prune_on_startup(retention, now=clock.now())
         assert sorted(job.id for job in store.list_jobs(JobFilter(), limit=9)) == [parent.id, member.id]
-        assert [one.job_id for one in store.workflow_states("w")] == [member.id]
+        assert [entry.job_id for entry in store.workflow_states("w")] == [member.id]
