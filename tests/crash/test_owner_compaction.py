@@ -177,11 +177,12 @@ def test_kill_during_compaction_loses_nothing(tmp_path: Path, durability: str) -
         for client in clients:
             client.start()
         wait_for_progress(clients)
-        abandoned: set[Path] = set()  # A killed compaction leaves its candidate behind.
+        # A killed compaction leaves behind its candidate, or a generation that never became current.
+        abandoned: set[Path] = set()
         for _ in range(3):
             wait_until(lambda: list_candidates(owners) - abandoned)
             owners.wait_for_exit(owners.kill())
-            abandoned.update(list_candidates(owners))
+            abandoned.update(owners.journal_dir.store.glob("epochs/*"))
             wait_for_progress(clients)
         for client in clients:
             client.stop()
@@ -192,7 +193,7 @@ def test_kill_during_compaction_loses_nothing(tmp_path: Path, durability: str) -
                 generation, _ = store.durable_sequence()
                 wait_until(lambda seen=generation: store.durable_sequence()[0] != seen)  # type: ignore[misc]
         # A running compaction briefly has two generations.
-        wait_until(lambda: has_one_generation(owners.journal_dir))
+        wait_until(lambda: len(set(owners.journal_dir.store.glob("epochs/e-*")) - abandoned) == 1)
         owners.stop()
     assert_confirmed_writes(owners.journal_dir, clients)
     with closing(open_store(owners.journal_dir)) as reopened:

@@ -21,7 +21,7 @@ OPERATION_NAMES = {
     "resettle_workflows", "resume_cron", "resume_queue", "retry", "retry_many", "unfreeze", "wake_awaiting",
     "workflow_jobs", "workflow_states", "write_signal",
 }  # fmt: skip
-RESPONSE_NAMES = {'Applied', 'Controlled', 'Inserted', 'Stale', 'Standing', 'StepWritten'}
+RESPONSE_NAMES = {"Applied", "Controlled", "Inserted", "Stale", "Standing", "StepWritten"}
 
 
 def test_released_names_are_unchanged() -> None:
