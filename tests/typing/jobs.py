@@ -86,7 +86,7 @@ def handles() -> None:
     enqueue_job("MyApp.Mailer", {"to": "x"}, queue="elixir")
 
 
-async def twins() -> None:
+async def async_variants() -> None:
     assert_type(await bare.aenqueue(1), JobHandle)
     assert_type(await bare.aenqueue_many([]), EnqueueReport)
     handle = await bare.aenqueue(order_id=1)

@@ -1,4 +1,4 @@
-"""What operators do to jobs: one by one, and all that fit a filter."""
+"""Operations on single jobs and in bulk, through the API and ``belay_jobs``."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 from datetime import datetime, timedelta
 from io import StringIO
 from typing import Any
+from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -27,16 +28,13 @@ pytestmark = pytest.mark.django_db
 committed = pytest.mark.django_db(transaction=True)
 
 
-def waiting() -> client.JobHandle:
+def enqueue_awaiting_job() -> client.JobHandle:
     handle = jobs.echo.enqueue(1)
     park("go")
     return handle.refresh()
 
 
-# -- one job ----------------------------------------------------------------------
-
-
-def test_a_ready_job_is_rescheduled_by_instant_or_span() -> None:
+def test_reschedule_by_timestamp_or_duration() -> None:
     handle = jobs.echo.enqueue(1)
     at = timezone.now() + timedelta(hours=2)
     assert handle.reschedule(at).done
@@ -45,27 +43,27 @@ def test_a_ready_job_is_rescheduled_by_instant_or_span() -> None:
     assert client.get_row(handle.id).ready_at < at
 
 
-def test_a_waiting_job_is_timed_out_now() -> None:
-    handle = waiting()
+def test_reschedule_sets_timeout_of_awaiting_job() -> None:
+    handle = enqueue_awaiting_job()
     assert handle.reschedule(timedelta(0)).state == "awaiting"
     assert client.get_row(handle.id).ready_at <= timezone.now()
 
 
-def test_a_job_is_moved_to_a_queue_and_a_priority() -> None:
+def test_move() -> None:
     handle = jobs.echo.enqueue(1)
     assert handle.move(queue="slow", priority=7).done
     row = client.get_row(handle.id)
     assert (row.queue, row.priority) == ("slow", 7)
 
 
-def test_a_frozen_job_does_not_run_until_it_is_unfrozen() -> None:
+def test_freeze_and_unfreeze() -> None:
     handle = jobs.echo.enqueue(1)
     assert handle.freeze().state == "paused"
     assert not handle.freeze().done
     assert handle.unfreeze().state == "ready"
 
 
-def test_an_ended_job_is_erased() -> None:
+def test_erase_payload_requires_finished_job() -> None:
     handle = jobs.echo.enqueue({"name": "Jane"})
     assert not handle.erase_payload().done
     run(Succeeded(b'"Jane"'))
@@ -74,26 +72,26 @@ def test_an_ended_job_is_erased() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "what"),
+    ("change", "message"),
     [
-        (lambda job: job.reschedule(datetime(2030, 1, 1)), "time zone"),
-        (lambda job: job.reschedule("soon"), "time zone"),
-        (lambda job: job.reschedule(timedelta.max), "time zone"),
-        (lambda job: job.move(), "a queue, a priority"),
+        (lambda job: job.reschedule(datetime(2030, 1, 1)), "aware datetime"),
+        (lambda job: job.reschedule("soon"), "aware datetime"),
+        (lambda job: job.reschedule(timedelta.max), "aware datetime"),
+        (lambda job: job.move(), "a queue or a priority is required"),
         (lambda job: job.move(queue=""), "queue"),
         (lambda job: job.move(priority=2**31), "priority"),
         (lambda job: job.move(priority="high"), "priority"),
     ],
 )
-def test_what_does_not_fit_is_refused_and_nothing_is_written(change: Any, what: str) -> None:
+def test_invalid_arguments_leave_job_unchanged(change: Any, message: str) -> None:
     handle = jobs.echo.enqueue(1)
     before = client.get_row(handle.id)
-    with pytest.raises(InvalidInput, match=what):
+    with pytest.raises(InvalidInput, match=message):
         change(handle)
     assert client.get_row(handle.id) == before
 
 
-def test_a_job_that_is_gone_is_named() -> None:
+def test_missing_job_raises() -> None:
     for change in (client.freeze, client.unfreeze, client.erase_payload):
         with pytest.raises(JobNotFound):
             change(2**40)
@@ -102,20 +100,20 @@ def test_a_job_that_is_gone_is_named() -> None:
 
 
 @committed
-def test_inside_a_transaction_it_follows_the_commit() -> None:
+def test_operation_in_transaction_is_deferred() -> None:
     handle = jobs.echo.enqueue(1)
     with transaction.atomic():
-        answer = handle.freeze()
-        assert isinstance(answer, Deferred)
+        result = handle.freeze()
+        assert isinstance(result, Deferred)
         assert handle.refresh().state == "ready"
     assert handle.refresh().state == "paused"
 
 
 @committed
-def test_the_async_twins_do_the_same() -> None:
+def test_async_variants() -> None:
     handle = jobs.echo.enqueue(1)
 
-    async def all_of_them() -> list[Any]:
+    async def main() -> list[Any]:
         return [
             await handle.areschedule(timedelta(hours=1)),
             await handle.amove(priority=3),
@@ -124,10 +122,7 @@ def test_the_async_twins_do_the_same() -> None:
             await handle.aerase_payload(),
         ]
 
-    assert [answer.done for answer in async_to_sync(all_of_them)()] == [True, True, True, True, False]
-
-
-# -- all that fit -------------------------------------------------------------------
+    assert [result.done for result in async_to_sync(main)()] == [True, True, True, True, False]
 
 
 @pytest.fixture
@@ -136,40 +131,95 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("small_batches")
-def test_an_operation_goes_through_every_batch() -> None:
+def test_bulk_operation_processes_all_batches() -> None:
     ids = jobs.echo.enqueue_many([{"value": n} for n in range(5)]).ids
     kept = jobs.plain.enqueue(1)
     where = bulk.where(kind="belay_testapp.echo")
-    assert {answer.job_id for answer in bulk.freeze(where)} == set(ids)
-    assert {answer.state for answer in bulk.unfreeze(where)} == {"ready"}
-    assert sum(answer.done for answer in bulk.move(where, queue="slow")) == 5
-    assert sum(answer.done for answer in bulk.reschedule(where, timedelta(hours=1))) == 5
-    assert sum(answer.done for answer in bulk.cancel(where)) == 5
-    assert {answer.state for answer in bulk.retry(where)} == {"ready"}
+    assert {result.job_id for result in bulk.freeze(where)} == set(ids)
+    assert {result.state for result in bulk.unfreeze(where)} == {"ready"}
+    assert sum(result.done for result in bulk.move(where, queue="slow")) == 5
+    assert sum(result.done for result in bulk.reschedule(where, timedelta(hours=1))) == 5
+    assert sum(result.done for result in bulk.cancel(where)) == 5
+    assert {result.state for result in bulk.retry(where)} == {"ready"}
     assert kept.refresh().state == "ready"
     assert client.get_row(kept.id).queue == "default"
 
 
 @pytest.mark.usefixtures("small_batches")
-def test_whoever_stops_listening_stops_the_work_and_goes_on_later() -> None:
+def test_interrupted_bulk_operation_can_be_resumed() -> None:
     jobs.echo.enqueue_many([{"value": n} for n in range(6)])
     where = bulk.where(states=["ready"])
-    answers = bulk.freeze(where)
-    next(answers)
-    answers.close()
+    results = bulk.freeze(where)
+    next(results)
+    results.close()
     assert len(client.list_jobs(states=["paused"])) == 2
     assert len(list(bulk.freeze(where))) == 4
 
 
-def test_a_limit_is_kept_and_a_state_of_ones_own_gets_answers() -> None:
+def test_bulk_limit_and_explicit_states() -> None:
     jobs.echo.enqueue_many([{"value": n} for n in range(5)])
     assert len(list(bulk.freeze(bulk.where(queue="default"), limit=3))) == 3
-    refused = list(bulk.freeze(bulk.where(states=["paused"])))
-    assert [answer.reason for answer in refused] == ["state is paused"] * 3
+    skipped = list(bulk.freeze(bulk.where(states=["paused"])))
+    assert [result.reason for result in skipped] == ["state is paused"] * 3
     assert bulk.count(bulk.where(states=["ready"])) == 2
 
 
-def test_all_jobs_are_never_meant_by_accident() -> None:
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("limit", [None, 3], ids=["without listing", "with listing"])
+@pytest.mark.parametrize(
+    ("operation", "options", "valid_state", "invalid_state", "new_state"),
+    [
+        (bulk.retry, {}, "cancelled", "ready", "ready"),
+        (bulk.cancel, {}, "ready", "cancelled", "cancelled"),
+        (bulk.cancel, {"tree": True}, "ready", "cancelled", "cancelled"),
+        (bulk.reschedule, {"at": timedelta(hours=1)}, "ready", "cancelled", "ready"),
+        (bulk.move, {"queue": "slow"}, "ready", "cancelled", "ready"),
+        (bulk.freeze, {}, "ready", "cancelled", "paused"),
+        (bulk.unfreeze, {}, "paused", "ready", "ready"),
+        (bulk.erase_payload, {}, "cancelled", "ready", "cancelled"),
+    ],
+)
+def test_bulk_operation_by_ids(
+    *,
+    operation: Any,
+    options: dict[str, Any],
+    valid_state: str,
+    invalid_state: str,
+    new_state: str,
+    limit: int | None,
+) -> None:
+    """Skipping the listing query does not change the results for missing, repeated or ineligible jobs."""
+    oldest, ineligible, newest = map(enqueue_in_state, (valid_state, invalid_state, valid_state))
+    where = bulk.where(ids=[oldest, 2**40, newest, ineligible, oldest, 2**41, ineligible, 2**42])
+    with mock.patch.object(bulk, "_find_ids", wraps=bulk._find_ids) as find_ids:
+        results = list(operation(where, limit=limit, **options))
+    assert find_ids.called is (limit is not None)
+    assert [(result.job_id, result.done, result.state, result.reason) for result in results] == [
+        (newest, True, new_state, None),
+        (ineligible, False, invalid_state, f"state is {invalid_state}"),
+        (oldest, True, new_state, None),
+    ]
+    assert [handle.state for handle in client.list_jobs()] == [new_state, invalid_state, new_state]
+    for ids in ([], [2**40]):
+        assert list(operation(bulk.where(ids=ids), limit=limit, **options)) == []
+
+
+def enqueue_in_state(state: str) -> int:
+    handle = jobs.echo.enqueue(1)
+    if state == "cancelled":
+        handle.cancel()
+    elif state == "paused":
+        handle.freeze()
+    return handle.id
+
+
+def test_bulk_ids_are_combined_with_other_criteria() -> None:
+    echo, plain = jobs.echo.enqueue(1), jobs.plain.enqueue(1)
+    where = bulk.where(ids=[echo.id, plain.id], kind=jobs.echo.kind)
+    assert [result.job_id for result in bulk.freeze(where)] == [echo.id]
+
+
+def test_empty_or_invalid_filter_is_rejected() -> None:
     with pytest.raises(InvalidInput, match="at least one"):
         bulk.where()
     with pytest.raises(InvalidInput, match="states"):
@@ -177,12 +227,10 @@ def test_all_jobs_are_never_meant_by_accident() -> None:
 
 
 @committed
-def test_many_jobs_are_not_changed_inside_a_transaction() -> None:
-    with transaction.atomic(), pytest.raises(ConfigurationError, match="atomic"):
-        list(bulk.freeze(bulk.where(states=["ready"])))
-
-
-# -- the command --------------------------------------------------------------------
+def test_bulk_operation_in_transaction_is_rejected() -> None:
+    for where in (bulk.where(states=["ready"]), bulk.where(ids=[2**40])):
+        with transaction.atomic(), pytest.raises(ConfigurationError, match="atomic"):
+            list(bulk.freeze(where))
 
 
 def command(*args: Any) -> Any:
@@ -191,7 +239,7 @@ def command(*args: Any) -> Any:
     return json.loads(out.getvalue())
 
 
-def test_the_command_changes_by_id_and_by_filter() -> None:
+def test_command_accepts_ids_or_filters() -> None:
     first, second = jobs.echo.enqueue(1), jobs.echo.enqueue(2)
     assert command("freeze", first.id)["done"] == 1
     assert command("freeze", "--kind", "belay_testapp.echo")["jobs"] == [
@@ -203,17 +251,17 @@ def test_the_command_changes_by_id_and_by_filter() -> None:
     assert client.get_row(second.id).ready_at > timezone.now() + timedelta(minutes=100)
 
 
-def test_a_dry_run_names_the_jobs_and_changes_none() -> None:
+def test_command_dry_run() -> None:
     handle = jobs.echo.enqueue(1)
     for args in (["freeze", "--queue", "default"], ["reschedule", handle.id, "--at", "now"]):
         assert [job["what"] for job in command(*args, "--dry-run")["jobs"]] == ["would be done"]
     assert handle.refresh().state == "ready"
-    refused = {"id": handle.id, "what": "skipped", "reason": "state is ready", "state": "ready"}
+    skipped = {"id": handle.id, "what": "skipped", "reason": "state is ready", "state": "ready"}
     for args in (["retry", handle.id], ["erase", "--state", "ready"]):
-        assert command(*args, "--dry-run")["jobs"] == [refused]
+        assert command(*args, "--dry-run")["jobs"] == [skipped]
 
 
-def test_erasing_by_filter() -> None:
+def test_command_erases_by_filter() -> None:
     handle = jobs.echo.enqueue("Jane")
     run(Failed(error={"error": "Jane"}))
     assert command("erase", "--state", "failed")["done"] == 1
@@ -221,91 +269,85 @@ def test_erasing_by_filter() -> None:
 
 
 @pytest.mark.parametrize("at", ["soon", "+5y", "2026-13-01", "-2h"])
-def test_an_instant_that_is_none_is_refused(at: str) -> None:
+def test_command_rejects_invalid_timestamp(at: str) -> None:
     handle = jobs.echo.enqueue(1)
     with pytest.raises(CommandError, match="--at"):
         command("reschedule", handle.id, f"--at={at}")
 
 
-def test_ids_and_filters_exclude_each_other_and_one_is_needed() -> None:
+def test_command_rejects_missing_or_conflicting_arguments() -> None:
     for args in (["freeze"], ["freeze", 1, "--queue", "q"]):
-        with pytest.raises(CommandError, match="give ids"):
+        with pytest.raises(CommandError, match=r"Specify (either )?job ids"):
             command(*args)
-    with pytest.raises(CommandError, match="a queue, a priority"):
+    with pytest.raises(CommandError, match="a queue or a priority is required"):
         command("move", jobs.echo.enqueue(1).id)
 
 
-# -- for async code ----------------------------------------------------------------
-
-
 @committed
-def test_async_code_operates_on_many_jobs_and_may_stop_in_between() -> None:
+def test_async_bulk_operations() -> None:
     ids = [jobs.echo.enqueue(n).id for n in range(3)]
 
-    async def live() -> tuple[int, list[int]]:
-        wanted = bulk.where(kind=jobs.echo.kind)
-        frozen = [answer.job_id async for answer in bulk.afreeze(wanted, limit=2)]
-        return await bulk.acount(wanted, frozenset({"paused"})), frozen
+    async def main() -> tuple[int, list[int]]:
+        where = bulk.where(kind=jobs.echo.kind)
+        frozen = [result.job_id async for result in bulk.afreeze(where, limit=2)]
+        return await bulk.acount(where, frozenset({"paused"})), frozen
 
-    count, frozen = async_to_sync(live)()
+    count, frozen = async_to_sync(main)()
     assert count == 2
     assert sorted(frozen) == ids[1:]
     assert async_to_sync(client.acancel)(ids[0], reason="no need").done
     assert client.get(ids[0]).state == "cancelled"
 
 
-# -- what breaks when it is done in parts --------------------------------------------
-
-
 @job(kind="operate.two_steps", max_attempts=1)
 def two_steps(ctx, **kwargs: Any) -> int:
     price = ctx.step("price", lambda: 42)
-    seen.append(price)
+    prices.append(price)
     raise ValueError(price)
 
 
-seen: list[Any] = []
+prices: list[Any] = []
 
 
-def test_a_job_whose_payload_was_erased_never_runs_on_what_is_left() -> None:
-    seen.clear()
+def test_erased_job_fails_without_running() -> None:
+    prices.clear()
     handle = two_steps.enqueue()
     drain()
     handle.erase_payload()
     handle.retry()
     drain()
-    assert seen == [42]
+    assert prices == [42]
     row = client.get_row(handle.id)
     assert row.state == "failed"
-    assert "was erased" in row.errors[-1]["error"]
+    assert "input and step values were erased" in row.errors[-1]["error"]
 
 
-def test_many_are_retried_dependencies_before_dependents_wherever_they_stand() -> None:
+def test_bulk_retry_orders_dependencies_across_batches() -> None:
     def member(name: str, *deps: str) -> NewJob:
         kind, state = "belay_testapp.echo", "held" if deps else "ready"
         return NewJob(kind=kind, input={"value": 1}, workflow_id="w", wf_name=name, wf_deps=deps, state=state)  # type: ignore[arg-type]
 
     rows = [member("last", "m598"), *(member(f"m{n}") for n in range(599))]
-    ids = [one.job_id for one in storage().insert_jobs(rows, now=timezone.now())]
+    ids = [inserted.job_id for inserted in storage().insert_jobs(rows, now=timezone.now())]
     list(bulk.cancel(bulk.where(workflow_id="w")))
-    assert sum(answer.done for answer in bulk.retry(bulk.where(workflow_id="w"))) == 600
+    assert sum(result.done for result in bulk.retry(bulk.where(workflow_id="w"))) == 600
     assert [client.get_row(ids[0]).state, client.get_row(ids[-1]).state] == ["held", "ready"]
 
 
-def test_ids_may_come_from_a_generator() -> None:
+def test_filter_accepts_generator_of_ids() -> None:
     handle = jobs.echo.enqueue(1)
     where = bulk.where(ids=(number for number in [handle.id]))
-    assert [answer.job_id for answer in bulk.freeze(where)] == [handle.id]
+    assert [result.job_id for result in bulk.freeze(where)] == [handle.id]
 
 
-def test_a_listing_that_is_cut_says_where_it_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncated_listing_has_cursor(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "MAX_LISTED", 3)
     ids = jobs.echo.enqueue_many([{"value": n} for n in range(5)]).ids
     page = command("list", "--limit", 20_000)
-    assert ([one["id"] for one in page["jobs"]], page["next"]) == (ids[:1:-1], ids[2])
+    assert ([row["id"] for row in page["jobs"]], page["next"]) == (ids[:1:-1], ids[2])
 
 
-def test_a_drain_holds_the_pauses_of_its_node() -> None:
+def test_drain_respects_node_pause() -> None:
     jobs.echo.enqueue(1)
     queues.pause("default", node=conf.get().node_name)
     assert len(drain()) == 0

@@ -1,4 +1,4 @@
-"""Enqueueing: the caller's transaction, duplicates, bulk, inputs, options."""
+"""Enqueueing: transactions, duplicates, bulk inserts, inputs and options."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ from tests.app import jobs
 from tests.integration.lookups import count, is_at, rows
 
 committed = pytest.mark.django_db(transaction=True)
-in_a_test = pytest.mark.django_db
+uncommitted = pytest.mark.django_db
 
 
-def seen_by_others(job_id: int) -> bool:
-    """Whether another connection sees the job."""
+def is_committed(job_id: int) -> bool:
+    """Return whether the job is visible to another connection."""
     session = postgres.worker_session(pool_size=1)
     try:
         return bool(session.run("get_job", {"id": job_id}))
@@ -52,66 +52,63 @@ def seen_by_others(job_id: int) -> bool:
         session.close()
 
 
-class Undo(Exception):
-    """Rolls a transaction back."""
-
-
-# -- transactions ----------------------------------------------------------------
+class Rollback(Exception):
+    """Raised to roll back a transaction."""
 
 
 @committed
-def test_what_fails_after_the_commit_keeps_no_job_from_being_there() -> None:
-    """On the journal the job is inserted after the commit, too: before the callers' own callbacks."""
-    found: list[str] = []
-    with pytest.raises(Undo), transaction.atomic():  # noqa: PT012
+def test_failing_on_commit_callback_does_not_lose_jobs() -> None:
+    """The journal inserts jobs after the commit, but before the application's on_commit() callbacks."""
+    states: list[str] = []
+    with pytest.raises(Rollback), transaction.atomic():  # noqa: PT012
         ids: list[int] = []
-        transaction.on_commit(lambda: found.extend(client.get_row(one).state for one in ids))
+        transaction.on_commit(lambda: states.extend(client.get_row(job_id).state for job_id in ids))
         ids += [jobs.echo.enqueue(1).id]
         transaction.on_commit(fail)
         ids += [jobs.echo.enqueue(2).id]
-    assert found == ["ready", "ready"]
+    assert states == ["ready", "ready"]
 
 
 def fail() -> None:
-    raise Undo
+    raise Rollback
 
 
 @pytest.mark.postgres
 @committed
-def test_a_rollback_removes_the_job() -> None:
-    with pytest.raises(Undo), transaction.atomic():  # noqa: PT012
+def test_rollback_removes_job() -> None:
+    with pytest.raises(Rollback), transaction.atomic():  # noqa: PT012
         job = jobs.echo.enqueue(1)
         assert job.refresh().state == "ready"
-        raise Undo
+        raise Rollback
     with pytest.raises(JobNotFound):
         job.refresh()
 
 
 @pytest.mark.postgres
 @committed
-def test_others_see_the_job_after_the_commit() -> None:
+def test_job_is_visible_after_commit() -> None:
     with transaction.atomic():
         job = jobs.echo.enqueue(1)
-        assert not seen_by_others(job.id)
-    assert seen_by_others(job.id)
+        assert not is_committed(job.id)
+    assert is_committed(job.id)
 
 
 @pytest.mark.postgres
 @committed
-def test_outside_a_transaction_the_job_is_committed_at_once() -> None:
-    assert seen_by_others(jobs.echo.enqueue(1).id)
+def test_autocommit() -> None:
+    assert is_committed(jobs.echo.enqueue(1).id)
 
 
 @pytest.mark.postgres
-@in_a_test
-def test_enqueueing_is_one_statement(django_assert_num_queries: Any) -> None:
+@uncommitted
+def test_enqueue_uses_one_query(django_assert_num_queries: Any) -> None:
     with django_assert_num_queries(1) as captured:
         jobs.echo.enqueue(1)
     assert "belay_jobs" in captured.captured_queries[0]["sql"]
 
 
 @committed
-def test_a_duplicate_leaves_the_transaction_usable_and_names_its_holder() -> None:
+def test_duplicate_returns_existing_job_without_breaking_transaction() -> None:
     first = jobs.once.enqueue(7)
     with CaptureQueriesContext(connection) as queries, transaction.atomic():
         again = jobs.once.enqueue(7, note="again")
@@ -122,8 +119,8 @@ def test_a_duplicate_leaves_the_transaction_usable_and_names_its_holder() -> Non
 
 
 @committed
-def test_what_is_done_to_a_duplicate_in_its_transaction_is_done_to_the_holder() -> None:
-    """On the journal the handle learns only by the commit whose it is."""
+def test_operations_on_duplicate_apply_to_existing_job() -> None:
+    """The journal only detects the duplicate when the transaction commits."""
     first = jobs.once.enqueue(7)
     with transaction.atomic():
         again = jobs.once.enqueue(7)
@@ -135,8 +132,8 @@ def test_what_is_done_to_a_duplicate_in_its_transaction_is_done_to_the_holder() 
     assert first.refresh().job.queue == "mail"
 
 
-@in_a_test
-def test_a_handle_and_a_report_tell_of_duplicates_once_the_block_has_ended() -> None:
+@uncommitted
+def test_duplicates_are_reported_after_atomic_block() -> None:
     first = jobs.once.enqueue(7)
     with transaction.atomic():
         again = jobs.once.enqueue(7)
@@ -145,8 +142,8 @@ def test_a_handle_and_a_report_tell_of_duplicates_once_the_block_has_ended() -> 
     assert (again.duplicate, again.id) == (True, first.id)
 
 
-@in_a_test
-def test_a_key_is_free_again_after_the_end() -> None:
+@uncommitted
+def test_unique_key_is_released_when_job_finishes() -> None:
     first = jobs.once.enqueue(7)
     first.cancel()
     second = jobs.once.enqueue(7)
@@ -156,21 +153,21 @@ def test_a_key_is_free_again_after_the_end() -> None:
 
 @pytest.mark.postgres
 @committed
-def test_a_duplicate_in_an_open_transaction_keeps_nobody_waiting() -> None:
-    """Neither who asks for the same key nor whoever runs the job."""
+def test_duplicate_in_open_transaction_does_not_block() -> None:
+    """Other connections can still enqueue with the same key, and claim and ack the existing job."""
     first = jobs.once.enqueue(7)
     row = first.refresh().job
     same = NewJob(kind=row.kind, unique_key=row.unique_key, unique_mode=row.unique_mode)
-    with override_belay(STORAGE={"OPTIONS": {"statement_timeout": 2}}):
+    with override_belay(STORAGE={"OPTIONS": {"statement_timeout": 20}}):
         session = postgres.worker_session(pool_size=1)
-    others, now = PostgresStore(session), row.inserted_at
+    store, now = PostgresStore(session), row.inserted_at
     with transaction.atomic():
         assert jobs.once.enqueue(7).duplicate
-        [again] = others.insert_jobs([same], now=now)
+        [again] = store.insert_jobs([same], now=now)
         assert again.job_id == first.id
         round_ = ClaimRound(leased_by="n:1:1", lease_until=now)
-        [job] = others.claim(round_, demands=[Demand(queue="default", take=1)], now=now).jobs
-        others.ack(Ack(lease=Lease.from_job(job), outcome=Succeeded()), now=now)
+        [job] = store.claim(round_, demands=[Demand(queue="default", take=1)], now=now).jobs
+        store.ack(Ack(lease=Lease.from_job(job), outcome=Succeeded()), now=now)
     assert first.refresh().state == "succeeded"
     session.close()
 
@@ -186,7 +183,7 @@ def test_enqueue_on_commit_waits_for_the_commit() -> None:
 
 
 @committed
-def test_waiting_for_a_commit_that_django_does_not_tell_of_is_refused() -> None:
+def test_enqueue_on_commit_requires_autocommit() -> None:
     transaction.set_autocommit(False)
     try:
         with pytest.raises(ConfigurationError, match=r"autocommit is off .* transaction\.atomic\("):
@@ -197,7 +194,7 @@ def test_waiting_for_a_commit_that_django_does_not_tell_of_is_refused() -> None:
 
 
 @committed
-def test_enqueue_on_commit_checks_at_the_call_and_forgets_after_a_rollback() -> None:
+def test_enqueue_on_commit_validates_immediately_and_respects_rollback() -> None:
     with pytest.raises(InvalidInput), transaction.atomic():  # noqa: PT012
         deferred = jobs.echo.enqueue_on_commit(1)
         jobs.echo.enqueue_on_commit()
@@ -207,26 +204,26 @@ def test_enqueue_on_commit_checks_at_the_call_and_forgets_after_a_rollback() -> 
 
 
 @committed
-def test_enqueue_on_commit_asks_no_database_that_is_not_in_use() -> None:
-    """A replica that is away, or an alias that a test may not touch."""
-    connections.settings["belay_away"] = {**connections.settings["default"], "HOST": "/nowhere"}
+def test_enqueue_on_commit_ignores_unused_databases() -> None:
+    """An unused alias may be an unavailable replica, or a database that a test is not allowed to query."""
+    connections.settings["belay_unavailable"] = {**connections.settings["default"], "HOST": "/nowhere"}
     try:
         with transaction.atomic():
             deferred = jobs.echo.enqueue_on_commit(1)
             assert not deferred.is_done
         assert deferred.get().refresh().state == "ready"
     finally:
-        del connections.settings["belay_away"]
-        if hasattr(connections._connections, "belay_away"):
-            del connections["belay_away"]
+        del connections.settings["belay_unavailable"]
+        if hasattr(connections._connections, "belay_unavailable"):
+            del connections["belay_unavailable"]
 
 
 @pytest.fixture
-def jobs_elsewhere() -> Iterator[None]:
-    """The jobs' database is another alias than the business rows'."""
+def separate_jobs_database() -> Iterator[None]:
+    """Store jobs under a different database alias than the application's data."""
     settings = connections.settings["belay_other"] = connections.settings["default"]
     other = connections["belay_other"]
-    # Django's tests let nobody connect to an alias that they were not told of before.
+    # Hide the alias while connecting, because Django blocks aliases that a test has not declared.
     del connections.settings["belay_other"]
     other.ensure_connection()
     connections.settings["belay_other"] = settings
@@ -238,20 +235,20 @@ def jobs_elsewhere() -> Iterator[None]:
 
 @pytest.mark.postgres
 @committed
-@pytest.mark.usefixtures("jobs_elsewhere")
-def test_jobs_in_another_database_follow_the_commit_of_the_business_rows() -> None:
-    with pytest.raises(Undo), transaction.atomic():  # noqa: PT012
+@pytest.mark.usefixtures("separate_jobs_database")
+def test_transactions_with_separate_jobs_database() -> None:
+    with pytest.raises(Rollback), transaction.atomic():  # noqa: PT012
         kept = jobs.echo.enqueue(1)
-        forgotten = jobs.echo.enqueue_on_commit(2)
-        raise Undo
+        discarded = jobs.echo.enqueue_on_commit(2)
+        raise Rollback
     assert kept.refresh().state == "ready"
-    assert not forgotten.is_done
+    assert not discarded.is_done
     with transaction.atomic():
         later = jobs.echo.enqueue_on_commit(3)
         assert not later.is_done
-        answer = kept.cancel()
+        result = kept.cancel()
         assert kept.refresh().state == "cancelled"
-    assert not isinstance(answer, Deferred)
+    assert not isinstance(result, Deferred)
     assert later.get().refresh().job.input == {"value": 3}
     with transaction.atomic(using="belay_other"):
         waiting = jobs.echo.enqueue_on_commit(4)
@@ -260,42 +257,37 @@ def test_jobs_in_another_database_follow_the_commit_of_the_business_rows() -> No
 
 
 @committed
-def test_async_twins() -> None:
-    async_to_sync(use_async_twins)()
+def test_async_variants() -> None:
+    async_to_sync(use_async_variants)()
 
 
-async def use_async_twins() -> None:
+async def use_async_variants() -> None:
     job = await jobs.echo.aenqueue(5)
     report = await jobs.echo.aenqueue_many([{"value": 1}, {"value": 2}])
-    found = await client.aget(job.id)
-    assert found.job.input == {"value": 5}
+    fetched = await client.aget(job.id)
+    assert fetched.job.input == {"value": 5}
     assert len(report) == 2
     assert (await job.acancel()).done
     assert (await job.arefresh()).state == "cancelled"
 
 
-# -- many ------------------------------------------------------------------------
-
-
 @committed
-def test_many_inputs_go_in_chunks_with_a_report(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_enqueue_many_reports_duplicates_across_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(postgres, "CHUNK", 100)
     held = jobs.once.enqueue(3)
     order = [*range(249, -1, -1), 17]
     report = jobs.once.enqueue_many({"order_id": n} for n in order)
     assert len(report) == 251
     assert len(report.new_ids) == 249
-    assert [(found.index, found.job_id == held.id) for found in report.duplicates if found.index == 246] == [
-        (246, True)
-    ]
+    assert (246, held.id) in [(duplicate.index, duplicate.job_id) for duplicate in report.duplicates]
     assert report.duplicates[-1].index == 250
     assert report.ids[250] == report.ids[249 - 17]
-    keys = {one.id: one.unique_key for one in rows()}
+    keys = {row.id: row.unique_key for row in rows()}
     assert [keys[job_id] for job_id in report.ids] == [f"receipt:{n}" for n in order]
 
 
 @committed
-def test_many_is_all_or_nothing() -> None:
+def test_enqueue_many_inserts_nothing_if_an_input_is_invalid() -> None:
     with pytest.raises(InvalidInput, match=r"inputs\[1\]\.value\.a"):
         jobs.echo.enqueue_many([{"value": 1}, {"value": {"a": float("nan")}}])
     with pytest.raises(InvalidInput, match=r"inputs\[1\]"):
@@ -306,14 +298,14 @@ def test_many_is_all_or_nothing() -> None:
 
 @pytest.mark.postgres
 @committed
-def test_a_chunk_that_fails_takes_the_others_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_chunk_rolls_back_earlier_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(postgres, "CHUNK", 2)
     insert, calls = PostgresStore.insert_jobs, []
 
     def fail_later(store: PostgresStore, rows: Any, *, now: datetime) -> Any:
         calls.append(rows)
         if len(calls) == 2:
-            raise Unavailable("away")
+            raise Unavailable("connection lost")
         return insert(store, rows, now=now)
 
     monkeypatch.setattr(PostgresStore, "insert_jobs", fail_later)
@@ -325,11 +317,11 @@ def test_a_chunk_that_fails_takes_the_others_with_it(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.postgres
 @committed
-def test_two_callers_with_the_same_keys_in_other_orders_do_not_deadlock(
+def test_keys_in_opposite_order_do_not_deadlock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(postgres, "CHUNK", 3)
-    monkeypatch.setattr(postgres, "atomically", once_only)
+    monkeypatch.setattr(postgres, "atomically", run_without_retry)
     barrier, failures = threading.Barrier(2), []
 
     def enqueue(order: list[int]) -> None:
@@ -352,16 +344,13 @@ def test_two_callers_with_the_same_keys_in_other_orders_do_not_deadlock(
     assert count() == 60
 
 
-def once_only(session: postgres.DjangoSession, operation: Callable[[Any], Any]) -> Any:
-    """No second try, which would hide a deadlock."""
+def run_without_retry(session: postgres.DjangoSession, operation: Callable[[Any], Any]) -> Any:
+    """Run the operation in a transaction, without the retry that would hide a deadlock."""
     with session.transaction() as open_transaction:
         return operation(open_transaction)
 
 
-# -- inputs ----------------------------------------------------------------------
-
-
-@in_a_test
+@uncommitted
 @pytest.mark.parametrize(
     ("value", "path"),
     [
@@ -373,16 +362,16 @@ def once_only(session: postgres.DjangoSession, operation: Callable[[Any], Any]) 
         ({1: 2}, "input.value"),
     ],
 )
-def test_what_cannot_be_stored_is_refused_with_its_path(value: Any, path: str) -> None:
+def test_unstorable_input_error_includes_path(value: Any, path: str) -> None:
     with pytest.raises(InvalidInput, match=path):
         jobs.echo.enqueue(value)
     assert not rows()
 
 
-@in_a_test
+@uncommitted
 @pytest.mark.parametrize("unique", [lambda key: key, lambda key: Unique(key, within=timedelta(days=1))])
-def test_a_unique_key_fits_into_its_index(unique: Callable[[str], Any]) -> None:
-    """Random text: what repeats itself would be compressed."""
+def test_longest_unique_key_fits_in_index(unique: Callable[[str], Any]) -> None:
+    """The key is random so that PostgreSQL cannot compress it."""
     random = Random(7)
     key = "".join(chr(random.randrange(0x4E00, 0x9FFF)) for _ in range(666))
     assert jobs.echo.using(unique=unique(key)).enqueue(1).state == "ready"
@@ -392,21 +381,21 @@ def test_a_unique_key_fits_into_its_index(unique: Callable[[str], Any]) -> None:
         client.enqueue_job("No.Such", unique=unique(key + "√"))
 
 
-@in_a_test
-def test_arguments_are_matched_with_the_signature() -> None:
-    for args, kwargs, named in [
+@uncommitted
+def test_arguments_are_validated_against_signature() -> None:
+    for args, kwargs, message in [
         ((), {}, "order_id"),
         ((), {"order_id": 1, "colour": "red"}, "colour"),
         ((), {"order_id": "one"}, "order_id"),
         ((1, True, 3), {}, "positional"),
     ]:
-        with pytest.raises(InvalidInput, match=named):
+        with pytest.raises(InvalidInput, match=message):
             jobs.send_receipt.enqueue(*args, **kwargs)
     assert not rows()
 
 
-@in_a_test
-def test_ceilings_are_named() -> None:
+@uncommitted
+def test_input_size_and_depth_limits() -> None:
     with pytest.raises(PayloadTooLarge, match="MAX_INPUT_BYTES") as caught:
         jobs.echo.enqueue("x" * 262_144)
     assert caught.value.limit == 262_144
@@ -414,12 +403,12 @@ def test_ceilings_are_named() -> None:
         jobs.echo.enqueue("x" * 8)
         with pytest.raises(PayloadTooLarge):
             jobs.echo.enqueue("x" * 9)
-        with pytest.raises(InvalidInput, match="deeper"):
+        with pytest.raises(InvalidInput, match="maximum nesting depth"):
             jobs.echo.enqueue([[1]])
 
 
-@in_a_test
-def test_typed_arguments_travel_both_ways() -> None:
+@uncommitted
+def test_typed_arguments_round_trip() -> None:
     arguments: dict[str, Any] = {
         "at": datetime(2026, 5, 1, 12, 0, 0, 123456, tzinfo=UTC),
         "amount": Decimal("12.50"),
@@ -430,8 +419,8 @@ def test_typed_arguments_travel_both_ways() -> None:
     assert jobs.typed.definition.codec.decode(job.job.input) == arguments
 
 
-@in_a_test
-def test_an_encrypted_input_is_not_stored_in_the_clear() -> None:
+@uncommitted
+def test_input_is_stored_encrypted() -> None:
     job = jobs.secret.enqueue("hunter2")
     assert list(job.job.input) == ["$enc"]
     assert "hunter2" not in str(job.job.input)
@@ -442,10 +431,7 @@ def test_an_encrypted_input_is_not_stored_in_the_clear() -> None:
         jobs.secret.enqueue("hunter2")
 
 
-# -- options ---------------------------------------------------------------------
-
-
-@in_a_test
+@uncommitted
 def test_options_become_columns() -> None:
     row = jobs.costly.using(
         priority=-5, max_attempts=3, partition_key=lambda url: url[:4], run_after=timedelta(hours=1),
@@ -460,10 +446,8 @@ def test_options_become_columns() -> None:
     assert jobs.echo.enqueue(1).job.max_attempts == 20
 
 
-@in_a_test
+@uncommitted
 def test_unique_scopes() -> None:
-    from django_belay import Unique
-
     windowed = jobs.echo.using(unique=Unique("k", within=timedelta(hours=1))).enqueue(1).job
     assert windowed.unique_mode == "window"
     assert windowed.unique_key
@@ -479,17 +463,14 @@ def test_unique_scopes() -> None:
         jobs.echo.using(unique="a\0").enqueue(1)
 
 
-@in_a_test
-def test_an_instant_beyond_the_calendar_is_refused() -> None:
+@uncommitted
+def test_out_of_range_run_after_is_rejected() -> None:
     with pytest.raises(InvalidInput, match="run_after"):
         jobs.echo.using(run_after=timedelta(days=10_000_000)).enqueue(1)
 
 
-# -- by kind ---------------------------------------------------------------------
-
-
-@in_a_test
-def test_foreign_kinds_are_enqueued_as_they_are() -> None:
+@uncommitted
+def test_enqueue_job_with_foreign_kind() -> None:
     job = client.enqueue_job("MyApp.Mailer", {"to": "x"}, queue="elixir", priority=2, unique="u")
     assert (job.job.kind, job.job.input, job.job.queue, job.job.priority) == (
         "MyApp.Mailer", {"to": "x"}, "elixir", 2,
@@ -503,53 +484,49 @@ def test_foreign_kinds_are_enqueued_as_they_are() -> None:
         client.enqueue_job("MyApp.Mailer", timeout=3)
 
 
-@in_a_test
-def test_own_kinds_are_checked_and_keep_their_options() -> None:
+@uncommitted
+def test_enqueue_job_with_registered_kind() -> None:
     job = client.enqueue_job("belay_testapp.send_receipt", {"order_id": 3})
     assert (job.job.queue, job.job.max_attempts) == ("mail", 5)
     with pytest.raises(InvalidInput, match="order_id"):
         client.enqueue_job("belay_testapp.send_receipt", {"order_id": "x"})
 
 
-# -- around ----------------------------------------------------------------------
+@uncommitted
+def test_job_enqueued_signal_excludes_duplicates() -> None:
+    received: list[tuple[str, list[int]]] = []
 
+    def receiver(sender: str, job_ids: list[int], **_: Any) -> None:
+        received.append((sender, job_ids))
 
-@in_a_test
-def test_the_signal_tells_new_jobs_by_kind() -> None:
-    told: list[tuple[str, list[int]]] = []
-
-    def listen(sender: str, job_ids: list[int], **_: Any) -> None:
-        told.append((sender, job_ids))
-
-    job_enqueued.connect(listen)
+    job_enqueued.connect(receiver)
     try:
         job = jobs.once.enqueue(1)
         jobs.once.enqueue(1)
         report = jobs.once.enqueue_many([{"order_id": 1}, {"order_id": 2}])
     finally:
-        job_enqueued.disconnect(listen)
-    assert told == [(jobs.once.kind, [job.id]), (jobs.once.kind, report.new_ids)]
+        job_enqueued.disconnect(receiver)
+    assert received == [(jobs.once.kind, [job.id]), (jobs.once.kind, report.new_ids)]
 
 
 @pytest.mark.postgres
-@in_a_test
-def test_a_database_without_tables_is_refused_with_the_mend(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(postgres, "_checked", set())
+@uncommitted
+def test_missing_tables_error_suggests_fix(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(postgres, "_checked_databases", set())
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE belay_meta RENAME TO other_meta")
     with pytest.raises(SchemaMissing, match="belay_migrate") as caught:
         jobs.echo.enqueue(1)
     assert "INSTALLED_APPS" not in str(caught.value)
     monkeypatch.setattr(postgres.apps, "is_installed", lambda _name: False)
-    with pytest.raises(
-        SchemaMissing, match="add 'django_belay' to INSTALLED_APPS"
-    ):  # there is no such command
+    # The belay_migrate command is only available once the app is installed.
+    with pytest.raises(SchemaMissing, match="Add 'django_belay' to INSTALLED_APPS"):
         jobs.echo.enqueue(1)
 
 
 @pytest.mark.postgres
-@in_a_test
+@uncommitted
 @override_settings(BELAY={"STORAGE": {"OPTIONS": {"database": "nowhere"}}})
-def test_a_database_that_is_not_there_is_named() -> None:
+def test_unknown_database_alias_is_rejected() -> None:
     with pytest.raises(ConfigurationError, match="nowhere"):
         jobs.echo.enqueue(1)

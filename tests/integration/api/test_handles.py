@@ -1,4 +1,4 @@
-"""Handles: what they read, what they wait for, what they refuse."""
+"""Job handles and the client functions that read jobs."""
 
 from __future__ import annotations
 
@@ -35,20 +35,20 @@ from tests.integration.manual_worker import claim, run, storage
 pytestmark = pytest.mark.django_db
 
 
-def done(answer: Any) -> bool:
-    """Whether a call did something, at once."""
-    assert isinstance(answer, Controlled)
-    return answer.done
+def was_applied(result: Any) -> bool:
+    """Return whether an operation changed the job. The operation must not have been deferred."""
+    assert isinstance(result, Controlled)
+    return result.done
 
 
-def test_a_handle_is_its_id() -> None:
+def test_equality_hash_and_repr() -> None:
     job = jobs.echo.enqueue(1)
     assert (job, hash(job)) == (client.get(job.id), hash(client.get(job.id)))
     assert repr(job) == f"<JobHandle {job.id}: ready>"
     assert not job.is_finished
 
 
-def test_the_result_comes_decoded() -> None:
+def test_result_is_decoded() -> None:
     job = jobs.echo.enqueue(1)
     run(Succeeded(b'{"answer":42}'))
     assert job.result(timeout=1) == {"answer": 42}
@@ -59,7 +59,7 @@ def test_the_result_comes_decoded() -> None:
 
 
 @pytest.mark.parametrize(
-    ("outcome", "error", "said"),
+    ("outcome", "error", "message"),
     [
         (Failed(error={"error": "boom", "attempt": 1}), JobFailed, "attempt 1 of 20: boom"),
         (Failed(error={"error": "no", "type": "ValueError"}), JobFailed, "of 20: ValueError: no"),
@@ -68,18 +68,18 @@ def test_the_result_comes_decoded() -> None:
         (Failed(error={"error": "budget_exceeded", "detail": "usd"}), BudgetExceeded, "usd"),
     ],
 )
-def test_another_end_is_raised(outcome: Any, error: type[JobFailed], said: str) -> None:
+def test_result_raises_for_unsuccessful_job(outcome: Any, error: type[JobFailed], message: str) -> None:
     job = jobs.echo.enqueue(1)
     run(outcome)
-    with pytest.raises(error, match=said) as caught:
+    with pytest.raises(error, match=message) as caught:
         job.result(timeout=1)
     assert caught.value.job_id == job.id
     assert len(caught.value.errors) == 1
 
 
-def test_a_job_that_goes_on_times_out() -> None:
+def test_result_times_out() -> None:
     job = jobs.echo.enqueue(1)
-    with pytest.raises(ResultTimeout, match="goes on") as caught:
+    with pytest.raises(ResultTimeout, match="did not finish within 0 s") as caught:
         job.result(timeout=0)
     assert caught.value.job_id == job.id
     with pytest.raises(ResultTimeout):
@@ -88,50 +88,50 @@ def test_a_job_that_goes_on_times_out() -> None:
         job.result(timeout=-1)
 
 
-def test_waiting_for_a_job_that_only_the_test_sees_names_drain() -> None:
+def test_waiting_in_test_transaction_suggests_drain() -> None:
     job = jobs.echo.enqueue(1)
     with pytest.raises(ConfigurationError, match=r"testing\.drain\(\)"):
         job.result()
-    for late in (lambda: job.result(timeout=0), lambda: async_to_sync(job.aresult)(0.001)):
+    for wait in (lambda: job.result(timeout=0), lambda: async_to_sync(job.aresult)(0.001)):
         with pytest.raises(ResultTimeout, match=r"testing\.drain\(\)"):
-            late()
+            wait()
     drain()
     assert job.result() == 1
 
 
 @pytest.mark.django_db(transaction=True)
-def test_waiting_inside_the_enqueueing_transaction_is_refused_at_once() -> None:
+def test_waiting_in_enqueueing_transaction_is_rejected() -> None:
     other = jobs.echo.enqueue(0)
 
-    def refused(job: client.JobHandle) -> bool:
+    def is_rejected(job: client.JobHandle) -> bool:
         try:
             job.result(timeout=0)
         except ConfigurationError as error:
             return "after the atomic() block" in str(error)
         except ResultTimeout:
             return False
-        raise AssertionError("a result of a job that did not run")
+        raise AssertionError("result() returned for a job that has not run.")
 
     with transaction.atomic():
-        assert not refused(other)
+        assert not is_rejected(other)
         job = jobs.echo.enqueue(1)
         with transaction.atomic():
             inner = jobs.echo.enqueue(2)
-        assert (refused(job), refused(inner), refused(other)) == (True, True, False)
-        with ThreadPoolExecutor(1) as pool:  # committed later than this transaction began
-            later = pool.submit(enqueue_elsewhere).result()
-        assert not refused(later)
-    assert not refused(job)
+        assert (is_rejected(job), is_rejected(inner), is_rejected(other)) == (True, True, False)
+        with ThreadPoolExecutor(1) as pool:  # This job commits after the current transaction began.
+            later = pool.submit(enqueue_and_disconnect).result()
+        assert not is_rejected(later)
+    assert not is_rejected(job)
 
 
-def enqueue_elsewhere() -> client.JobHandle:
+def enqueue_and_disconnect() -> client.JobHandle:
     try:
         return jobs.echo.enqueue(3)
     finally:
         connection.close()
 
 
-def test_a_job_that_is_gone_is_said_to_be() -> None:
+def test_missing_job_raises() -> None:
     with pytest.raises(JobNotFound, match="pruned"):
         client.get(2**40)
     for call in (client.cancel, client.retry, client.await_result):
@@ -142,39 +142,39 @@ def test_a_job_that_is_gone_is_said_to_be() -> None:
 
 
 @pytest.mark.parametrize("job_id", [0, -1, 2**63, "1", True, None])
-def test_what_is_no_id_is_refused(job_id: Any) -> None:
+def test_invalid_job_id_is_rejected(job_id: Any) -> None:
     with pytest.raises(InvalidInput, match="job id"):
         client.get(job_id)
 
 
-def test_retry_gives_another_attempt() -> None:
+def test_retry_adds_an_attempt() -> None:
     job = jobs.send_receipt.using(max_attempts=1, queue="default").enqueue(1)
-    assert not done(job.retry())
+    assert not was_applied(job.retry())
     run(Failed(error={"error": "x"}))
-    assert done(job.retry())
+    assert was_applied(job.retry())
     assert (job.refresh().state, job.job.max_attempts) == ("ready", 2)
 
 
-def test_a_running_job_is_asked_to_stop() -> None:
+def test_cancel_running_job_sets_flag() -> None:
     job = jobs.echo.enqueue(1)
     claim()
-    answer = job.cancel("enough")
-    assert isinstance(answer, Controlled)
-    assert answer.requested
+    result = job.cancel("enough")
+    assert isinstance(result, Controlled)
+    assert result.requested
     assert job.refresh().job.cancel_requested
     assert job.state == "running"
 
 
-def test_an_ended_job_is_left_alone() -> None:
+def test_cancel_finished_job_does_nothing() -> None:
     job = jobs.echo.enqueue(1)
     run(Succeeded())
-    answer = job.cancel()
-    assert isinstance(answer, Controlled)
-    assert not answer.done
-    assert "succeeded" in str(answer.reason)
+    result = job.cancel()
+    assert isinstance(result, Controlled)
+    assert not result.done
+    assert "succeeded" in str(result.reason)
 
 
-def test_steps_and_events_come_decoded() -> None:
+def test_steps_and_events_are_decoded() -> None:
     job = jobs.echo.enqueue(1)
     claim()
     now = timezone.now()
@@ -196,13 +196,13 @@ def test_steps_and_events_come_decoded() -> None:
     [("go", "\0", "payload"), ("go", float("nan"), "payload"), ("", 1, "name"), ("$children", 1, "name"),
      ("a\0", 1, "name"), ("x" * 1001, 1, "name"), ("√" * 334, 1, "name"), (3, 1, "name")],
 )  # fmt: skip
-def test_a_signal_that_cannot_be_stored_is_refused(name: Any, payload: Any, path: str) -> None:
+def test_invalid_signal_is_rejected(name: Any, payload: Any, path: str) -> None:
     with pytest.raises(InvalidInput, match=path):
         jobs.echo.enqueue(1).signal(name, payload)
 
 
-def test_a_scope_and_name_at_their_bounds_fit_into_the_index() -> None:
-    """Random text: what repeats itself would be compressed."""
+def test_longest_signal_scope_and_name_fit_in_index() -> None:
+    """The strings are random so that PostgreSQL cannot compress them."""
     random = Random(7)
     scope, name = ("".join(chr(random.randrange(0x4E00, 0x9FFF)) for _ in range(333)) for _ in "sn")
     assert client.signal(scope, name, 1) == []
@@ -230,14 +230,14 @@ def test_a_scope_and_name_at_their_bounds_fit_into_the_index() -> None:
         lambda job: client.list_jobs(workflow_id=7),  # type: ignore[arg-type]
     ],
 )
-def test_a_read_that_cannot_be_asked_leaves_the_transaction_usable(call: Any) -> None:
+def test_invalid_read_does_not_break_transaction(call: Any) -> None:
     job = jobs.echo.enqueue(1)
     with pytest.raises(InvalidInput):
         call(job)
     assert job.refresh().state == "ready"
 
 
-def test_a_signals_ceiling_is_named() -> None:
+def test_signal_size_limit() -> None:
     job = jobs.echo.enqueue(1)
     with (
         override_belay(MAX_SIGNAL_BYTES=10),
@@ -246,7 +246,7 @@ def test_a_signals_ceiling_is_named() -> None:
         job.signal("go", "x" * 9)
 
 
-def test_jobs_are_listed_by_page() -> None:
+def test_list_jobs_pagination() -> None:
     ids = jobs.echo.enqueue_many([{"value": n} for n in range(5)]).ids
     jobs.send_receipt.enqueue(1)
     first = client.list_jobs(kind="belay_testapp.echo", limit=3)
@@ -267,14 +267,14 @@ def test_stats_count_by_queue() -> None:
 
 
 @override_settings(USE_TZ=False)
-def test_a_project_without_time_zones_gives_its_own_instants() -> None:
+def test_naive_datetimes_without_use_tz() -> None:
     later = timezone.now().replace(microsecond=0) + timedelta(hours=1)
-    meant = make_aware(later)
+    aware = make_aware(later)
     job = jobs.echo.using(run_after=later).enqueue(1)
-    assert client.get_row(job.id).ready_at == meant
+    assert client.get_row(job.id).ready_at == aware
     job.reschedule(later + timedelta(hours=1))
-    assert client.get_row(job.id).ready_at == meant + timedelta(hours=1)
+    assert client.get_row(job.id).ready_at == aware + timedelta(hours=1)
     assert client.list_jobs(since=later) == []
     assert client.list_jobs(since=later - timedelta(hours=2)) == [job]
     schedules.put("hourly", "0 * * * *", jobs.echo, {"value": 1})
-    assert meant < schedules.next_runs("hourly", count=1, after=later)[0] <= meant + timedelta(hours=1)
+    assert aware < schedules.next_runs("hourly", count=1, after=later)[0] <= aware + timedelta(hours=1)

@@ -1,4 +1,4 @@
-"""What the functions of ``META`` know of the place that enqueues stands in each new job."""
+"""The functions in the ``META`` setting add metadata to each new job."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def tenant() -> Any:
 
 
 def region() -> Any:
-    return {"region": "eu", "tenant": "overruled by who comes later"}
+    return {"region": "eu", "tenant": "overridden by the next function"}
 
 
 def nothing() -> Any:
@@ -48,44 +48,42 @@ def parent(ctx: Any) -> None:
     ctx.spawn("child", jobs.echo, {"value": 1})
 
 
-def metas() -> list[Any]:
+def stored_meta() -> list[Any]:
     return list(Job.objects.order_by("pk").values_list("meta", flat=True))
 
 
 @pytest.mark.usefixtures("with_meta")
-def test_every_way_to_enqueue_adds_it() -> None:
+def test_meta_is_added_by_every_enqueue_method() -> None:
     token = TENANT.set("acme")
     parent.enqueue()
     jobs.echo.enqueue_many([{"value": 1}])
     client.enqueue_job("Elsewhere.Mailer", {"to": 7})
     TENANT.reset(token)
-    drain()  # the child is spawned in the tenant of its parent
+    drain()  # The child job inherits its parent's tenant.
     schedules.put("nightly", "0 3 * * *", jobs.echo, {"value": 1})
     schedules.run_now("nightly")
-    assert metas() == [*[{"region": "eu", "tenant": "acme"}] * 4, {"region": "eu", "tenant": "public"}]
+    assert stored_meta() == [*[{"region": "eu", "tenant": "acme"}] * 4, {"region": "eu", "tenant": "public"}]
 
 
 @pytest.mark.usefixtures("with_meta")
-def test_what_the_call_says_itself_wins() -> None:
+def test_explicit_meta_takes_precedence() -> None:
     jobs.echo.using(meta={"tenant": "named", "order": 7}).enqueue(1)
-    assert metas() == [{"region": "eu", "tenant": "named", "order": 7}]
+    assert stored_meta() == [{"region": "eu", "tenant": "named", "order": 7}]
 
 
-@pytest.mark.parametrize(
-    ("value", "said"), [(object(), "META.tenant"), ("\0", "META.tenant"), (float("nan"), "META.tenant")]
-)
+@pytest.mark.parametrize("value", [object(), "\0", float("nan")])
 @pytest.mark.usefixtures("with_meta")
-def test_what_json_cannot_carry_is_refused_where_it_is_enqueued(value: Any, said: str) -> None:
+def test_unstorable_meta_is_rejected(value: Any) -> None:
     token = TENANT.set(value)
-    with pytest.raises(InvalidInput, match=said):
+    with pytest.raises(InvalidInput, match=r"META\.tenant"):
         jobs.echo.enqueue(1)
     TENANT.reset(token)
-    assert metas() == []
+    assert stored_meta() == []
 
 
-def test_a_function_that_gives_no_dictionary_is_named() -> None:
+def test_meta_function_must_return_dictionary() -> None:
     with (
         override_belay(META=[f"{__name__}.nothing"]),
-        pytest.raises(InvalidInput, match=r"nothing.*gave a NoneType; return a dictionary"),
+        pytest.raises(InvalidInput, match=r"nothing.*must return a dictionary, got NoneType"),
     ):
         jobs.echo.enqueue(1)

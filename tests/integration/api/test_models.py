@@ -1,4 +1,4 @@
-"""The wire tables as models: read-only, querysets, odd values."""
+"""The read-only models, their querysets and their handling of unusual stored values."""
 
 from __future__ import annotations
 
@@ -32,14 +32,13 @@ MODELS = [
 ]  # fmt: skip
 
 
-def sql(statement: str, *params: Any) -> None:
-    """Write a row as nobody of ours would."""
+def execute(statement: str, *params: Any) -> None:
     with connection.cursor() as cursor:
         cursor.execute(statement, params)
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_every_table_is_read_and_none_is_written(model: Any) -> None:
+def test_models_are_read_only(model: Any) -> None:
     list(model.objects.all())
     instance = model()
     for call in (instance.save, instance.delete, model.objects.create, model.objects.all().delete):
@@ -53,29 +52,29 @@ def test_every_table_is_read_and_none_is_written(model: Any) -> None:
         model.objects.get_or_create()
 
 
-def test_a_refusal_names_the_clients_call() -> None:
+def test_read_only_error_suggests_alternative() -> None:
     with pytest.raises(ReadOnly, match=r"retry\(\), cancel\(\)"):
         Job.objects.filter(state="failed").update(state="ready")
     with pytest.raises(ReadOnly, match=r"client\.signal"):
         models.Signal().save()
 
 
-def test_the_models_have_every_column_of_the_tables() -> None:
+def test_fields_match_table_columns() -> None:
     database = connections[Job.objects.db]
     with database.cursor() as cursor:
         for model in MODELS:
-            found = {
+            columns = {
                 column.name
                 for column in database.introspection.get_table_description(cursor, model._meta.db_table)
             }
-            assert {field.column for field in model._meta.concrete_fields if field.column} == found
+            assert {field.column for field in model._meta.concrete_fields if field.column} == columns
 
 
-def test_makemigrations_has_nothing_to_do() -> None:
+def test_no_missing_migrations() -> None:
     call_command("makemigrations", "belay", "--check", "--dry-run", stdout=StringIO())
 
 
-def test_querysets_narrow_to_what_an_operator_asks() -> None:
+def test_queryset_filters() -> None:
     parked = jobs.echo.enqueue(0)
     park("go")
     failed = jobs.echo.enqueue(0)
@@ -89,11 +88,11 @@ def test_querysets_narrow_to_what_an_operator_asks() -> None:
     running.cancel()
     ready = jobs.echo.enqueue(0)
     later = jobs.send_receipt.using(run_after=timedelta(hours=1)).enqueue(1)
-    found = {
+    expected = {
         "ready": ready, "scheduled": later, "running": running, "awaiting": parked, "failed": failed,
         "cancelled": cancelled, "succeeded": succeeded, "cancel_requested": running,
     }  # fmt: skip
-    for name, job in found.items():
+    for name, job in expected.items():
         assert [row.pk for row in getattr(Job.objects, name)()] == [job.id], name
     assert not Job.objects.held().exists()
     assert not Job.objects.paused().exists()
@@ -105,7 +104,7 @@ def test_querysets_narrow_to_what_an_operator_asks() -> None:
     assert Job.objects.children_of(ready.id).count() == 0
 
 
-def test_a_row_acts_through_the_client() -> None:
+def test_job_control_methods() -> None:
     jobs.echo.enqueue(0)
     row = Job.objects.get()
     assert row.cancel("no need").done  # type: ignore[union-attr]
@@ -126,7 +125,7 @@ def test_values_are_decoded() -> None:
     assert row.wf_deps == []
 
 
-def test_a_template_changes_nothing() -> None:
+def test_templates_cannot_alter_data() -> None:
     jobs.echo.enqueue(0)
     context = Context({"job": Job.objects.get(), "jobs": Job.objects.all()})
     Template("{{ job.cancel }}{{ job.signal }}{{ job.steer }}{{ jobs.delete }}").render(context)
@@ -141,9 +140,11 @@ def test_a_template_changes_nothing() -> None:
     ("text", "year"),
     [("infinity", 9999), ("294276-12-31 23:59:59+00", 9999), ("-infinity", 1), ("0044-03-15 BC", 1)],
 )
-def test_an_absurd_instant_is_clamped(text: str, year: int) -> None:
+def test_out_of_range_timestamp_is_clamped(text: str, year: int) -> None:
     job = jobs.echo.enqueue(0)
-    sql("UPDATE belay_jobs SET ready_at = %s::timestamptz, finished_at = NULL WHERE id = %s", text, job.id)
+    execute(
+        "UPDATE belay_jobs SET ready_at = %s::timestamptz, finished_at = NULL WHERE id = %s", text, job.id
+    )
     row = Job.objects.get()
     assert isinstance(row.ready_at, datetime)
     assert row.ready_at.year == year
@@ -154,13 +155,13 @@ def test_an_absurd_instant_is_clamped(text: str, year: int) -> None:
 
 
 @pytest.mark.postgres
-def test_json_beyond_python_is_shown_as_opaque() -> None:
+def test_undecodable_json_is_opaque() -> None:
     job = jobs.echo.enqueue(0)
-    sql(
+    execute(
         "UPDATE belay_jobs SET input = jsonb_build_object('n', repeat('9', 5000)::numeric) WHERE id = %s",
         job.id,
     )
-    sql(
+    execute(
         "UPDATE belay_jobs SET meta = (repeat('[', 2000) || repeat(']', 2000))::jsonb, errors = '\"odd\"' WHERE id = %s",
         job.id,
     )
@@ -171,30 +172,31 @@ def test_json_beyond_python_is_shown_as_opaque() -> None:
 
 
 @pytest.mark.postgres
-@pytest.mark.parametrize("form", ["json", "xml"])
-def test_a_fixture_of_the_whole_project_can_be_loaded(form: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("fixture_format", ["json", "xml"])
+def test_dumpdata_and_loaddata_round_trip(fixture_format: str, tmp_path: Path) -> None:
     jobs.echo.using(meta={"team": "a"}).enqueue({"text": "5", "n": [1.5, None]})
     jobs.echo.enqueue("5")
     run(Succeeded(b'"done"'))
     run(Failed(error={"error": "no"}))
-    sql("UPDATE belay_jobs SET wf_deps = '{a,\"b c\"}' WHERE id = (SELECT min(id) FROM belay_jobs)")
-    rows = Job.objects.values("id", "input", "meta", "wf_deps", "result", "errors")  # JSON has milliseconds
+    execute("UPDATE belay_jobs SET wf_deps = '{a,\"b c\"}' WHERE id = (SELECT min(id) FROM belay_jobs)")
+    # Timestamps are omitted because JSON fixtures truncate them to milliseconds.
+    rows = Job.objects.values("id", "input", "meta", "wf_deps", "result", "errors")
     before = list(rows)
-    file = str(tmp_path / f"all.{form}")
-    call_command("dumpdata", "belay", format=form, output=file)
-    sql("DELETE FROM belay_jobs")
+    file = str(tmp_path / f"all.{fixture_format}")
+    call_command("dumpdata", "belay", format=fixture_format, output=file)
+    execute("DELETE FROM belay_jobs")
     call_command("loaddata", file, verbosity=0)
     assert list(rows.all()) == before
     assert jobs.echo.enqueue(1).id > before[0]["id"]
 
 
-def test_json_is_queried_by_key() -> None:
+def test_json_key_lookups() -> None:
     jobs.echo.enqueue({"tenant": "a", "n": 5})
     assert Job.objects.filter(input__value__tenant="a").count() == 1
     assert list(Job.objects.values_list("input__value__n", flat=True)) == [5]
 
 
-def test_the_permissions_are_there() -> None:
+def test_permissions() -> None:
     names = set(Permission.objects.filter(content_type__app_label="belay").values_list("codename", flat=True))
     assert names == {
         "view_job", "view_job_payload", "retry_job", "cancel_job", "signal_job", "steer_job", "reschedule_job",

@@ -54,13 +54,13 @@ def enqueue_workflow(**deps):
     return handle, {row.wf_name: row.id for row in manual_worker.storage().workflow_jobs(handle.id)}
 
 
-@pytest.mark.parametrize("way", CANCEL)
-def test_cancellation_reports_the_job_and_its_dependents_once(finished, way):
+@pytest.mark.parametrize("method", CANCEL)
+def test_cancellation_reports_the_job_and_its_dependents_once(finished, method):
     _, ids = enqueue_workflow(a="", b="", c="ab", d="c", e="b")
-    CANCEL[way](ids["a"])
+    CANCEL[method](ids["a"])
     client.cancel(ids["a"])
     assert finished == cancelled(*"acd")
-    CANCEL[way](ids["b"])
+    CANCEL[method](ids["b"])
     assert finished == cancelled(*"acdbe")
 
 

@@ -1,4 +1,4 @@
-"""Queues at run time: rows over the settings, pauses in a table of our own (rule 2)."""
+"""Overriding queue options and pausing queues at run time, through the API and ``belay_queue``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.django_db
 
 
 def command(*args: Any) -> str:
-    """What belay_queue prints."""
+    """Run ``belay_queue`` and return its output."""
     out = StringIO()
     call_command("belay_queue", *map(str, args), stdout=out)
     return out.getvalue()
@@ -32,10 +32,7 @@ def effective(name: str) -> dict[str, Any]:
     return queue_opts.to_json(queues.get(name).effective)
 
 
-# -- rows --------------------------------------------------------------------------------
-
-
-def test_the_row_holds_the_contracts_json_and_nothing_else() -> None:
+def test_put_stores_options_in_contract_format() -> None:
     info = queues.put("ai", limit={"min": 2, "max": 20}, partition=("input", "tenant"), rate=None)
     assert Queue.objects.get(name="ai").opts == {
         "limit": {"min": 2, "max": 20}, "partition": ["input", "tenant"],
@@ -46,7 +43,7 @@ def test_the_row_holds_the_contracts_json_and_nothing_else() -> None:
 
 
 @override_belay(QUEUES={"ai": {"limit": 5, "global_limit": 9}, "other": 2})
-def test_a_row_goes_over_the_settings_until_it_is_deleted() -> None:
+def test_override_takes_precedence_until_deleted() -> None:
     assert effective("ai") == {"limit": 5, "global_limit": 9}
     queues.put("ai", limit=7)
     assert effective("ai") == {"limit": 7, "global_limit": 9}
@@ -57,19 +54,23 @@ def test_a_row_goes_over_the_settings_until_it_is_deleted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "opts", "said"),
+    ("name", "opts", "message"),
     [
-        ("ai", {"limit": -1}, r"limit is -1\. Give a whole number from 1 to 10,000"),
-        ("ai", {"limits": 1}, r"limits is no known key\. Known here: limit, global_limit, rate, partition"),
-        ("ai", {"paused": True}, "paused is no known key"),
+        ("ai", {"limit": -1}, r"limit cannot be -1\. Use an integer between 1 and 10,000"),
+        (
+            "ai",
+            {"limits": 1},
+            r"limits is not a valid option\. Valid options are: limit, global_limit, rate, partition",
+        ),
+        ("ai", {"paused": True}, "paused is not a valid option"),
         ("ai", {"rate": {"allowed": 1}}, r"rate\.period is missing"),
         ("", {}, "1 to 255 characters"),
         ("a\0b", {}, "1 to 255 characters"),
         (7, {}, "1 to 255 characters"),
     ],
 )
-def test_what_does_not_fit_is_refused_and_nothing_written(name: Any, opts: dict[str, Any], said: str) -> None:
-    with pytest.raises(InvalidQueue, match=said):
+def test_invalid_options_are_rejected(name: Any, opts: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidQueue, match=message):
         queues.put(name, **opts)
     assert not Queue.objects.exists()
 
@@ -85,7 +86,7 @@ def test_what_does_not_fit_is_refused_and_nothing_written(name: Any, opts: dict[
         '{"rate": {"allowed": 1e400}}',
     ],
 )
-def test_a_foreign_row_that_does_not_fit_is_listed_with_what_is_wrong(opts: str) -> None:
+def test_invalid_stored_options_are_reported(opts: str) -> None:
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO belay_queues (name, opts) VALUES ('foreign', %s::jsonb)", [opts])
     info = queues.get("foreign")
@@ -95,10 +96,7 @@ def test_a_foreign_row_that_does_not_fit_is_listed_with_what_is_wrong(opts: str)
     assert "foreign" in command("list")
 
 
-# -- pauses ------------------------------------------------------------------------------
-
-
-def test_a_pause_is_for_every_node_and_stands_apart_from_the_options() -> None:
+def test_pause_is_independent_of_options() -> None:
     assert queues.pause("mail").is_paused
     assert not Queue.objects.exists()
     assert [row.name for row in storage().list_queues() if row.paused] == ["mail"]
@@ -107,7 +105,7 @@ def test_a_pause_is_for_every_node_and_stands_apart_from_the_options() -> None:
     assert not queues.resume("mail").is_paused
 
 
-def test_a_pause_on_one_node_is_set_and_taken_back_alone() -> None:
+def test_pause_and_resume_per_node() -> None:
     assert queues.pause("mail", node="mars").paused_nodes == ("mars",)
     assert not queues.get("mail").is_paused
     assert "mars" in command("list")
@@ -115,43 +113,40 @@ def test_a_pause_on_one_node_is_set_and_taken_back_alone() -> None:
     assert queues.get("mail").paused_nodes == ("mars", "venus")
     command("resume", "mail", "--node", "mars")
     assert queues.resume("mail", node="venus").paused_nodes == ()
-    with pytest.raises(InvalidQueue, match="node"):
+    with pytest.raises(InvalidQueue, match="Node name"):
         queues.pause("mail", node="")
 
 
 @override_belay(QUEUES={"mail": {"paused": True}})
-def test_a_pause_in_the_settings_stays() -> None:
+def test_resume_does_not_override_pause_in_settings() -> None:
     assert queues.resume("mail").is_paused
-    with pytest.raises(CommandError, match="paused in the settings"):
+    with pytest.raises(CommandError, match=r'still paused in BELAY\["QUEUES"\]'):
         command("resume", "mail")
 
 
-def test_deleting_forgets_a_pause() -> None:
+def test_delete_removes_pause() -> None:
     queues.pause("mail")
     assert queues.delete("mail")
     assert not queues.get("mail").is_paused
 
 
-def test_the_async_twins_do_the_same() -> None:
-    async def live() -> None:
+def test_async_variants() -> None:
+    async def main() -> None:
         assert (await queues.aput("ai", limit=2)).opts == {"limit": 2}
         assert (await queues.apause("ai")).is_paused
         assert not (await queues.aresume("ai")).is_paused
         assert len(await queues.alist()) == 3
         assert await queues.adelete("ai")
 
-    async_to_sync(live)()
+    async_to_sync(main)()
 
 
-# -- the command -------------------------------------------------------------------------
-
-
-def test_the_command_sets_what_its_flags_say() -> None:
-    said = command(
+def test_command_put() -> None:
+    output = command(
         "put", "ai", "--limit", "2-20", "--global-limit", 40, "--rate", "100/60", "--resource", "llm",
         "--estimate", 3, "--partition", "meta:tenant",
     )  # fmt: skip
-    assert said.startswith("queue ai set: {")
+    assert output.startswith("Overrides for queue 'ai' set: {")
     assert Queue.objects.get(name="ai").opts == {
         "limit": {"min": 2, "max": 20},
         "global_limit": 40,
@@ -163,38 +158,41 @@ def test_the_command_sets_what_its_flags_say() -> None:
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "message"),
     [
-        (["--limit=-1"], "limit is -1"),
-        (["--limit", "few"], "no whole number"),
-        (["--rate", "100"], "--rate: give ALLOWED/SECONDS such as 100/60, not '100'"),
-        (["--resource", "llm"], "belong to --rate"),
-        (["--partition", "tenant"], "--partition: give input:KEY or meta:KEY, not 'tenant'"),
-        (["--opts", "{"], "no JSON"),
-        (["--opts", "[]"], "give a JSON object"),
+        (["--limit=-1"], "limit cannot be -1"),
+        (["--limit", "few"], "--limit expects an integer"),
+        (["--rate", "100"], "--rate must be ALLOWED/SECONDS, such as 100/60, got '100'"),
+        (["--resource", "llm"], "require --rate"),
+        (["--partition", "tenant"], "--partition must be input:KEY or meta:KEY, got 'tenant'"),
+        (["--opts", "{"], "Cannot parse --opts"),
+        (["--opts", "[]"], "--opts must be a JSON object"),
         (["--opts", "{}", "--limit", "1"], "not both"),
-        (["--opts", '{"colour": 1}'], "colour is no known key"),
+        (["--opts", '{"colour": 1}'], "colour is not a valid option"),
     ],
 )
-def test_the_command_refuses_what_does_not_fit(args: list[str], said: str) -> None:
-    with pytest.raises(CommandError, match=said):
+def test_command_rejects_invalid_options(args: list[str], message: str) -> None:
+    with pytest.raises(CommandError, match=message):
         command("put", "ai", *args)
     assert not Queue.objects.exists()
 
 
-def test_a_dry_run_changes_nothing() -> None:
-    assert command("put", "ai", "--limit", 3, "--dry-run") == 'queue ai would be set: {"limit": 3}\n'
-    assert command("pause", "ai", "--dry-run") == "queue ai would be paused\n"
+def test_command_dry_run() -> None:
+    assert (
+        command("put", "ai", "--limit", 3, "--dry-run")
+        == "Overrides for queue 'ai' would be set: {\"limit\": 3}\n"
+    )
+    assert command("pause", "ai", "--dry-run") == "Queue 'ai' would be paused.\n"
     assert storage().list_queues() == []
     queues.pause("ai")
     command("resume", "ai", "--dry-run")
     command("delete", "ai", "--dry-run")
     assert queues.get("ai").is_paused
-    with pytest.raises(CommandError, match="limit is 0"):
+    with pytest.raises(CommandError, match="limit cannot be 0"):
         command("put", "ai", "--limit", 0, "--dry-run")
 
 
-def test_the_command_pauses_resumes_and_deletes() -> None:
+def test_command_pause_resume_and_delete() -> None:
     command("pause", "ai")
     assert queues.get("ai").is_paused
     command("resume", "ai")
@@ -202,27 +200,27 @@ def test_the_command_pauses_resumes_and_deletes() -> None:
     command("put", "ai", "--limit", 3)
     command("delete", "ai")
     assert queues.get("ai").opts is None
-    with pytest.raises(CommandError, match="nothing was set"):
+    with pytest.raises(CommandError, match="has no overrides to delete"):
         command("delete", "ai")
 
 
-def test_pausing_a_queue_that_nothing_names_says_so() -> None:
-    told = StringIO()
-    call_command("belay_queue", "pause", "defualt", stdout=StringIO(), stderr=told)
-    assert "neither settings nor a row name queue defualt" in told.getvalue()
-    call_command("belay_queue", "pause", "default", stdout=StringIO(), stderr=(told := StringIO()))
-    call_command("belay_queue", "resume", "defualt", stdout=StringIO(), stderr=told)
-    assert told.getvalue() == ""
+def test_pausing_unknown_queue_warns() -> None:
+    stderr = StringIO()
+    call_command("belay_queue", "pause", "defualt", stdout=StringIO(), stderr=stderr)
+    assert "unknown queue 'defualt'" in stderr.getvalue()
+    call_command("belay_queue", "pause", "default", stdout=StringIO(), stderr=(stderr := StringIO()))
+    call_command("belay_queue", "resume", "defualt", stdout=StringIO(), stderr=stderr)
+    assert stderr.getvalue() == ""
 
 
-def test_a_listing_has_a_machine_readable_form() -> None:
+def test_command_list_formats() -> None:
     command("put", "ai", "--limit", 3, "--format", "json")
-    found = json.loads(command("list", "--format", "json"))["queues"]
-    assert [queue["name"] for queue in found] == ["ai", "default", "mail"]
-    assert found[0]["opts"] == {"limit": 3}
-    assert found[0]["effective"] == {"limit": 3}
+    listed = json.loads(command("list", "--format", "json"))["queues"]
+    assert [queue["name"] for queue in listed] == ["ai", "default", "mail"]
+    assert listed[0]["opts"] == {"limit": 3}
+    assert listed[0]["effective"] == {"limit": 3}
     lines = command("list", "--format", "jsonl").splitlines()
     assert json.loads(lines[2])["in_settings"] is True
     heading, ai, *_ = command("list").splitlines()
-    assert heading.split()[:3] == ["queue", "paused", "limit"]
+    assert heading.split()[:3] == ["queue", "paused", "concurrency"]
     assert ai.split()[:3] == ["ai", "no", "3"]

@@ -1,4 +1,4 @@
-"""Inputs on their way through the runner: typed, and decrypted in the executing process alone."""
+"""The runner decodes and decrypts a job's input before calling the job."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.integration.manual_worker import claim, storage
 pytestmark = pytest.mark.django_db
 
 
-def work() -> None:
+def run_next_job() -> None:
     """Run the next job of the default queue."""
     options = conf.worker_options()
     runner = Runner(Services(storage=storage(), clock=conf.clock(), registry=registry, options=options))
@@ -36,31 +36,31 @@ def work() -> None:
     storage().ack(ack, now=timezone.now())
 
 
-def test_arguments_arrive_typed() -> None:
+def test_arguments_are_decoded_to_annotated_types() -> None:
     job = jobs.typed.enqueue(
         at=datetime(2026, 5, 1, tzinfo=UTC), amount=Decimal("1.5"), reference=UUID(int=1), every=timedelta(1)
     )
-    work()
+    run_next_job()
     assert job.result(timeout=0) == ["datetime", "Decimal", "UUID", "timedelta"]
 
 
-def test_a_job_without_context_gets_its_arguments_alone() -> None:
+def test_job_without_context() -> None:
     job = jobs.plain.enqueue(number=4)
-    work()
+    run_next_job()
     assert job.result(timeout=0) == 5
 
 
-def test_an_encrypted_input_is_decrypted_for_the_run_alone() -> None:
+def test_stored_input_stays_encrypted_after_run() -> None:
     job = jobs.secret.enqueue("hunter2")
-    work()
+    run_next_job()
     assert job.result(timeout=0) == 7
     assert list(job.refresh().job.input) == ["$enc"]
 
 
-def test_an_input_that_no_key_opens_fails_without_showing_it() -> None:
+def test_decryption_error_does_not_reveal_input() -> None:
     job: JobHandle = jobs.secret.using(max_attempts=1).enqueue("hunter2")
     with override_belay(ENCRYPTION_KEYS=[b"another key of tests, 32 bytes.."]):
-        work()
+        run_next_job()
     with pytest.raises(JobFailed, match="cannot be decrypted") as caught:
         job.result(timeout=0)
     assert "hunter2" not in str(caught.value.errors)

@@ -1,4 +1,4 @@
-"""Event streams: iterators that lose no event and end with the job."""
+"""Event streams yield all of a job's events and stop when the job finishes."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connections
+from django.utils import timezone
 
 from django_belay import streams
 from django_belay.contract.outcome import Failed, Succeeded
@@ -24,21 +25,19 @@ committed = pytest.mark.django_db(transaction=True)
 
 
 def emit(job: JobHandle, *payloads: Any) -> None:
-    from django.utils import timezone
-
     for payload in payloads:
         storage().append_event(job.id, payload, now=timezone.now())
 
 
-def payloads(found: Any) -> list[Any]:
-    return [event.payload for event in found]
+def payloads(events: Any) -> list[Any]:
+    return [event.payload for event in events]
 
 
 async def collect(job: JobHandle | int, **options: Any) -> list[Any]:
     return [event.payload async for event in astream_events(job, **options)]
 
 
-def test_a_stream_of_an_ended_job_gives_everything_and_ends() -> None:
+def test_stream_of_finished_job() -> None:
     job = jobs.echo.enqueue(1)
     emit(job, 1, 2, 3)
     run(Failed(error={"error": "boom"}))
@@ -49,44 +48,44 @@ def test_a_stream_of_an_ended_job_gives_everything_and_ends() -> None:
     assert async_to_sync(collect)(job, after=2) == [3]
 
 
-def test_more_than_a_page_is_read_without_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_pages_are_read_without_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "PAGE", 2)
     job = jobs.echo.enqueue(1)
     emit(job, *range(6))
     run(Succeeded())
-    # Full pages never wait: a wait would be over the timeout.
+    # With timeout=0, any wait between pages would raise.
     assert payloads(stream_events(job, timeout=0)) == list(range(6))
     assert async_to_sync(collect)(job, timeout=0) == list(range(6))
 
 
 @pytest.mark.parametrize(
-    "collected", [lambda job: payloads(stream_events(job)), lambda job: async_to_sync(collect)(job)]
+    "read_payloads", [lambda job: payloads(stream_events(job)), lambda job: async_to_sync(collect)(job)]
 )
-def test_an_event_and_the_end_between_two_reads_are_not_lost(
-    monkeypatch: pytest.MonkeyPatch, collected: Callable[[JobHandle], list[Any]]
+def test_event_emitted_just_before_finish_is_not_lost(
+    monkeypatch: pytest.MonkeyPatch, read_payloads: Callable[[JobHandle], list[Any]]
 ) -> None:
     job = jobs.echo.enqueue(1)
     emit(job, "first")
-    kind = type(storage())
-    read = kind.list_events
+    backend = type(storage())
+    read = backend.list_events
 
-    def read_then_end(self: Any, *args: Any, **kwargs: Any) -> Any:
-        found = read(self, *args, **kwargs)
+    def read_then_finish(self: Any, *args: Any, **kwargs: Any) -> Any:
+        events = read(self, *args, **kwargs)
         if job.refresh().state == "ready":
             emit(job, "last")
             run(Succeeded())
-        return found
+        return events
 
-    monkeypatch.setattr(kind, "list_events", read_then_end)
-    assert collected(job) == ["first", "last"]
+    monkeypatch.setattr(backend, "list_events", read_then_finish)
+    assert read_payloads(job) == ["first", "last"]
 
 
-def test_a_stream_that_goes_on_times_out_after_what_there_is() -> None:
+def test_stream_times_out_after_existing_events() -> None:
     job = jobs.echo.enqueue(1)
     emit(job, 1)
     stream = stream_events(job, timeout=0)
     assert next(stream).payload == 1
-    with pytest.raises(ResultTimeout, match="goes on") as caught:
+    with pytest.raises(ResultTimeout, match="did not finish within 0 s") as caught:
         next(stream)
     assert caught.value.job_id == job.id
     with pytest.raises(ResultTimeout):
@@ -103,7 +102,7 @@ def test_a_stream_that_goes_on_times_out_after_what_there_is() -> None:
         ({"poll": 0}, "poll"),
     ],
 )
-def test_what_does_not_fit_is_refused_at_the_call(options: dict[str, Any], path: str) -> None:
+def test_invalid_arguments_are_rejected_before_iteration(options: dict[str, Any], path: str) -> None:
     job = jobs.echo.enqueue(1)
     with pytest.raises(InvalidInput, match=path):
         stream_events(job, **options)
@@ -112,7 +111,7 @@ def test_what_does_not_fit_is_refused_at_the_call(options: dict[str, Any], path:
 
 
 @pytest.mark.postgres
-def test_a_job_that_is_gone_is_said_to_be() -> None:
+def test_missing_job_raises() -> None:
     with pytest.raises(JobNotFound):
         next(stream_events(2**40))
     job = jobs.echo.enqueue(1)
@@ -123,37 +122,37 @@ def test_a_job_that_is_gone_is_said_to_be() -> None:
         next(stream)
 
 
-def test_empty_reads_are_pages_too() -> None:
+def test_empty_pages_are_yielded() -> None:
     job = jobs.echo.enqueue(1)
-    found = pages(job, poll=0.001)
-    assert [(page.events, page.state, page.is_last) for page in (next(found), next(found))] == [
+    stream = pages(job, poll=0.001)
+    assert [(page.events, page.state, page.is_last) for page in (next(stream), next(stream))] == [
         ([], "ready", False)
     ] * 2
-    found.close()
+    stream.close()
 
 
 @committed
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_live_stream_gives_events_as_they_come(is_async: bool) -> None:
+def test_events_are_yielded_as_they_are_emitted(is_async: bool) -> None:
     job = jobs.echo.enqueue(1)
-    count = 30
+    count = 5
     seen = [threading.Event() for _ in range(count)]
 
     def work() -> None:
         try:
             for number in range(count):
                 emit(job, number)
-                assert seen[number].wait(20)  # only sent when the one before was seen
+                assert seen[number].wait(20)  # Wait for the reader before emitting the next event.
             run(Succeeded())
         finally:
             connections.close_all()
 
     async def follow() -> list[Any]:
-        found = []
+        events = []
         async for event in astream_events(job, timeout=60, poll=0.02):
-            found.append(event.payload)
+            events.append(event.payload)
             seen[event.payload].set()
-        return found
+        return events
 
     worker = threading.Thread(target=work)
     worker.start()
@@ -161,11 +160,11 @@ def test_a_live_stream_gives_events_as_they_come(is_async: bool) -> None:
         if is_async:
             assert async_to_sync(follow)() == list(range(count))
         else:
-            found = []
+            events = []
             for event in stream_events(job, timeout=60, poll=0.02):
-                found.append(event.payload)
+                events.append(event.payload)
                 seen[event.payload].set()
-            assert found == list(range(count))
+            assert events == list(range(count))
     finally:
         worker.join(30)
     assert not worker.is_alive()

@@ -1,9 +1,10 @@
-"""``BelayBackend``: what django.tasks asks of a backend, with jobs beneath."""
+"""``BelayBackend``, the backend for django.tasks."""
 
 from __future__ import annotations
 
 import logging
 import pickle
+import pkgutil
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -22,6 +23,7 @@ pytest.importorskip("django.tasks" if django.VERSION >= (6, 0) else "django_task
 from django_belay import client, replay
 from django_belay.apps import _has_tasks
 from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.error_entry import STORED_CLASS_PATHS, error_entry
 from django_belay.contract.money import Budget
 from django_belay.contract.outcome import Cancelled
 from django_belay.exceptions import (
@@ -68,62 +70,58 @@ else:
 
 BACKEND = "django_belay.tasks_backend.BelayBackend"
 takes_extras = pytest.mark.skipif(
-    (6, 0) <= django.VERSION < (6, 1), reason="@task of Django 6.0 takes no keywords but its own"
+    (6, 0) <= django.VERSION < (6, 1), reason="@task does not accept extra options in Django 6.0"
 )
 pytestmark = pytest.mark.django_db
 committed = pytest.mark.django_db(transaction=True)
 
 
 def function(value: Any = None) -> Any:
-    """No task until a test makes one of it."""
+    """Return the value. Tests apply @task to this function with various options."""
     return value
 
 
 def replacement(value: Any = None) -> Any:
-    """What a function's code becomes."""
+    """Simulate a new version of ``function()``."""
     return "new code"
 
 
 def other_function(context: Any) -> None:
-    """Takes a context."""
+    pass
 
 
 @pytest.fixture
-def once() -> Iterator[None]:
-    """Failing tasks are not tried again."""
+def no_retries() -> Iterator[None]:
     with override_belay(MAX_ATTEMPTS=1):
         yield
 
 
 @pytest.fixture
 def sent() -> Iterator[list[tuple[str, type, TaskResult, TaskResultStatus]]]:
-    """Signals of tasks as they are sent."""
-    heard: list[tuple[str, type, TaskResult, TaskResultStatus]] = []
+    """Record each task signal as (name, sender, result, status when sent)."""
+    received: list[tuple[str, type, TaskResult, TaskResultStatus]] = []
     receivers = []
     for name, signal in (("enqueued", task_enqueued), ("started", task_started), ("finished", task_finished)):
 
-        def hear(sender: type, task_result: Any, name: str = name, **_: Any) -> None:
-            heard.append((name, sender, task_result, task_result.status))
+        def receiver(sender: type, task_result: Any, name: str = name, **_: Any) -> None:
+            received.append((name, sender, task_result, task_result.status))
 
-        signal.connect(hear)
-        receivers.append((signal, hear))
-    yield heard
-    for signal, hear in receivers:
-        signal.disconnect(hear)
+        signal.connect(receiver)
+        receivers.append((signal, receiver))
+    yield received
+    for signal, receiver in receivers:
+        signal.disconnect(receiver)
 
 
-def run(one: Any, *args: Any, **kwargs: Any) -> Any:
-    """Enqueue a task, run it, read its result again."""
-    result = one.enqueue(*args, **kwargs)
+def run(task_object: Any, *args: Any, **kwargs: Any) -> Any:
+    """Enqueue and run a task, and return its refreshed result."""
+    result = task_object.enqueue(*args, **kwargs)
     drain()
     result.refresh()
     return result
 
 
-# -- the backend ---------------------------------------------------------------------
-
-
-def test_it_is_the_backend_and_can_do_everything() -> None:
+def test_backend_features() -> None:
     backend = task_backends["default"]
     assert type(backend) is BelayBackend
     assert backend.supports_defer
@@ -133,91 +131,88 @@ def test_it_is_the_backend_and_can_do_everything() -> None:
     assert backend.task_class is BelayTask
 
 
-def test_tasks_are_found_by_autodiscovery_under_their_path() -> None:
+def test_tasks_are_autodiscovered() -> None:
     assert "tests.app.tasks.noop" in registry
     assert isinstance(tasks.noop, BelayTask)
     assert tasks.noop.module_path == "tests.app.tasks.noop"
 
 
-class OwnBackend(BelayBackend):
-    """A project's own, made from ours."""
+class CustomBackend(BelayBackend):
+    pass
 
 
 class Unrelated:
-    """No backend at all."""
+    pass
 
 
 @pytest.mark.parametrize(
-    ("path", "is_ours"),
+    ("path", "expected"),
     [
         (BACKEND, True),
-        (f"{__name__}.OwnBackend", True),
+        (f"{__name__}.CustomBackend", True),
         (f"{__name__}.Unrelated", False),
         ("nowhere.to.be.Found", False),
         ("django.tasks.backends.dummy.DummyBackend", False),
     ],
 )
-def test_tasks_are_looked_for_where_a_backend_is_ours(path: str, is_ours: bool) -> None:
+def test_autodiscovery_requires_belay_backend(path: str, expected: bool) -> None:
     with override_settings(TASKS={"default": {"BACKEND": path}}):
-        assert _has_tasks() is is_ours
+        assert _has_tasks() is expected
 
 
-def test_without_the_setting_no_tasks_are_looked_for() -> None:
+def test_no_autodiscovery_without_backends() -> None:
     with override_settings(TASKS={}):
         assert not _has_tasks()
 
 
-def test_a_task_can_be_called() -> None:
+def test_call() -> None:
     assert tasks.echo.call(1, twice=True) == [1, 1]
     assert tasks.echo_async.call(2) == 2
     assert async_to_sync(tasks.echo.acall)(3) == 3
 
 
-# -- enqueueing ------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("one", [tasks.noop, tasks.echo_async], ids=["sync", "async"])
-def test_enqueueing_gives_a_ready_result(one: Any) -> None:
-    result = one.enqueue(1)
+@pytest.mark.parametrize("task_object", [tasks.noop, tasks.echo_async], ids=["sync", "async"])
+def test_enqueue_returns_ready_result(task_object: Any) -> None:
+    result = task_object.enqueue(1)
     assert result.status == TaskResultStatus.READY
     assert not result.is_finished
     assert (result.started_at, result.last_attempted_at, result.finished_at) == (None, None, None)
     assert timezone.now() - result.enqueued_at < timedelta(minutes=1)
-    assert (result.task, result.args, result.kwargs, result.backend) == (one, [1], {}, "default")
+    assert (result.task, result.args, result.kwargs, result.backend) == (task_object, [1], {}, "default")
     assert (result.errors, result.worker_ids, result.attempts) == ([], [], 0)
     assert isinstance(result.id, str)
     with pytest.raises(ValueError, match="not finished"):
         _ = result.return_value
 
 
-def test_what_is_read_is_what_was_enqueued() -> None:
+def test_get_result_matches_enqueued_result() -> None:
     result = tasks.noop.using(priority=9, queue_name="mail").enqueue(1, (2,), key={"deep": b"bytes"})
-    found = tasks.noop.get_result(result.id)
-    assert is_at(found.enqueued_at, result.enqueued_at)
-    assert replace(found, enqueued_at=result.enqueued_at) == result
+    fetched = tasks.noop.get_result(result.id)
+    assert is_at(fetched.enqueued_at, result.enqueued_at)
+    assert replace(fetched, enqueued_at=result.enqueued_at) == result
     assert result.args == [1, [2]]
     assert result.kwargs == {"key": {"deep": "bytes"}}
 
 
-def test_a_row_of_billions_of_attempts_is_read() -> None:
-    """A list of as many workers would take all memory that there is."""
+def test_attempt_count_is_capped() -> None:
+    """A result has one worker ID per attempt, so an uncapped count could exhaust memory."""
     row = client.get(int(tasks.noop.enqueue().id)).job
     result = build_task_result(replace(row, attempt=2**31 - 1), tasks.noop)
     assert result.attempts == 10_000
 
 
-def test_enqueueing_from_a_coroutine() -> None:
-    async def act() -> Any:
+def test_async_variants() -> None:
+    async def main() -> Any:
         result = await tasks.noop.aenqueue("x")
         await result.arefresh()
         return await tasks.noop.aget_result(result.id)
 
-    assert async_to_sync(act)().args == ["x"]
+    assert async_to_sync(main)().args == ["x"]
 
 
 @pytest.mark.postgres
 @committed
-def test_a_rollback_removes_the_task() -> None:
+def test_rollback_removes_task() -> None:
     with transaction.atomic():
         result = tasks.noop.enqueue()
         assert tasks.noop.get_result(result.id).status == TaskResultStatus.READY
@@ -227,7 +222,7 @@ def test_a_rollback_removes_the_task() -> None:
 
 
 @pytest.mark.parametrize("value", [object(), {1, 2}, datetime(2030, 1, 1, tzinfo=UTC)])
-def test_arguments_that_json_does_not_know_are_refused(value: Any) -> None:
+def test_non_json_arguments_are_rejected(value: Any) -> None:
     with pytest.raises(TypeError, match="Unsupported type"):
         tasks.noop.enqueue(value)
     with pytest.raises(TypeError, match="Unsupported type"):
@@ -235,7 +230,7 @@ def test_arguments_that_json_does_not_know_are_refused(value: Any) -> None:
     assert_not_enqueued()
 
 
-def test_arguments_that_the_database_does_not_take_are_refused() -> None:
+def test_unstorable_arguments_are_rejected() -> None:
     with pytest.raises(InvalidInput, match=r"input\.args"):
         tasks.noop.enqueue("\0")
     with override_belay(MAX_INPUT_BYTES=100), pytest.raises(PayloadTooLarge):
@@ -243,7 +238,7 @@ def test_arguments_that_the_database_does_not_take_are_refused() -> None:
     assert_not_enqueued()
 
 
-def test_priorities_are_djangos() -> None:
+def test_higher_priority_runs_first() -> None:
     order = [tasks.noop.using(priority=priority).enqueue(priority).id for priority in (0, 100, -100, 5)]
     assert [client.get_row(int(id_)).priority for id_ in order] == [0, -100, 100, -5]
     report = drain()
@@ -251,13 +246,13 @@ def test_priorities_are_djangos() -> None:
     assert tasks.noop.get_result(order[1]).task.priority == 100
 
 
-def test_the_options_of_a_task_travel_with_it() -> None:
+def test_task_options_are_stored() -> None:
     [handle] = _handles(tasks.prioritised.enqueue())
     assert (handle.job.queue, handle.job.priority) == ("mail", -7)
 
 
-def test_a_task_waits_for_its_time(belay_clock: SimClock) -> None:
-    result = tasks.noop.using(run_after=timezone.now() + timedelta(hours=1)).enqueue()
+def test_run_after(belay_clock: SimClock) -> None:
+    result = tasks.noop.using(run_after=belay_clock.now() + timedelta(hours=1)).enqueue()
     assert is_at(tasks.noop.get_result(result.id).task.run_after, result.task.run_after)
     assert len(drain()) == 0
     belay_clock.advance(3601)
@@ -265,31 +260,31 @@ def test_a_task_waits_for_its_time(belay_clock: SimClock) -> None:
 
 
 @override_settings(USE_TZ=False)
-def test_without_time_zones_a_naive_instant_is_local() -> None:
+def test_naive_run_after_without_use_tz() -> None:
     result = tasks.noop.using(run_after=datetime(2040, 1, 1, 12)).enqueue()
     assert client.get_row(int(result.id)).ready_at == datetime(2040, 1, 1, 11, tzinfo=UTC)
     assert tasks.noop.get_result(result.id).task.run_after == result.task.run_after
 
 
 @override_settings(USE_TZ=False)
-def test_without_time_zones_a_result_has_the_projects_instants(sent: list[Any]) -> None:
+def test_result_timestamps_are_naive_without_use_tz(sent: list[Any]) -> None:
     before = timezone.now()
     result = tasks.noop.enqueue()
     drain()
     assert before <= result.enqueued_at <= timezone.now()
     result.refresh()
-    instants = (result.enqueued_at, result.started_at, result.last_attempted_at, result.finished_at)
-    assert [instant.tzinfo for instant in (*instants, sent[-1][2].finished_at)] == [None] * 5
+    timestamps = (result.enqueued_at, result.started_at, result.last_attempted_at, result.finished_at)
+    assert [timestamp.tzinfo for timestamp in (*timestamps, sent[-1][2].finished_at)] == [None] * 5
 
 
-def test_inline_mode_runs_tasks_at_once() -> None:
+def test_run_inline() -> None:
     with run_inline():
         result = tasks.echo.enqueue(5)
     result.refresh()
     assert result.return_value == 5
 
 
-def test_tasks_can_be_asserted_by_their_own_arguments() -> None:
+def test_assert_enqueued_matches_task_arguments() -> None:
     tasks.echo.enqueue(1)
     tasks.result_id.enqueue(prefix="p")
     assert_enqueued(tasks.echo, value=1, twice=False, count=1)
@@ -305,38 +300,35 @@ def _handles(*results: Any) -> list[client.JobHandle]:
     return [client.get(int(result.id)) for result in results]
 
 
-# -- validation ------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize("priority", [-101, 101, 3.1])
-def test_priorities_out_of_range_are_refused(priority: Any) -> None:
+def test_invalid_priority_is_rejected(priority: Any) -> None:
     with pytest.raises(InvalidTask, match="whole number between -100 and 100"):
         tasks.noop.using(priority=priority)
 
 
-def test_a_queue_of_no_setting_is_refused() -> None:
+def test_unknown_queue_is_rejected() -> None:
     with pytest.raises(InvalidTask, match="'elsewhere' is not valid"):
         tasks.noop.using(queue_name="elsewhere")
 
 
 @override_settings(TASKS={"default": {"BACKEND": BACKEND, "QUEUES": ["mail"]}})
-def test_a_task_is_checked_again_at_the_call() -> None:
+def test_task_is_validated_on_enqueue() -> None:
     with pytest.raises(InvalidTask, match="'default' is not valid"):
         tasks.noop.enqueue()
 
 
 @override_settings(TASKS={"default": {"BACKEND": BACKEND, "QUEUES": []}})
-def test_without_queues_every_name_is_taken() -> None:
+def test_empty_queues_setting_allows_any_queue() -> None:
     result = tasks.noop.using(queue_name="elsewhere").enqueue()
     assert client.get_row(int(result.id)).queue == "elsewhere"
 
 
-def test_a_naive_instant_is_refused() -> None:
+def test_naive_run_after_is_rejected() -> None:
     with pytest.raises(InvalidTask, match="aware datetime"):
         tasks.noop.using(run_after=datetime(2040, 1, 1))
 
 
-def test_a_function_within_another_is_refused() -> None:
+def test_nested_function_is_rejected() -> None:
     def inner() -> None:
         pass
 
@@ -346,27 +338,29 @@ def test_a_function_within_another_is_refused() -> None:
         task(lambda: None)
 
 
-def test_a_context_needs_its_parameter() -> None:
+def test_takes_context_requires_parameter() -> None:
     with pytest.raises(InvalidTask, match="'context'"):
         task(takes_context=True)(function)
 
 
-def test_a_path_that_is_another_jobs_kind_is_refused() -> None:
+def test_task_path_conflicting_with_job_kind_is_rejected() -> None:
     job(kind=f"{__name__}.other_function")(function)
-    with pytest.raises(InvalidTask, match="registered twice"):
+    with pytest.raises(InvalidTask, match="is registered by both"):
         task(takes_context=True)(other_function)
 
 
-def test_options_of_a_job_travel_by_using() -> None:
-    one = tasks.noop.using(max_attempts=3, meta={"team": "search"}, unique="k", budget=Budget(usd="0.50"))
-    [handle] = _handles(one.enqueue())
+def test_using_accepts_job_options() -> None:
+    task_object = tasks.noop.using(
+        max_attempts=3, meta={"team": "search"}, unique="k", budget=Budget(usd="0.50")
+    )
+    [handle] = _handles(task_object.enqueue())
     row = handle.job
     assert (row.max_attempts, row.unique_key, row.budget_usd_micros) == (3, "k", 500_000)
     assert row.meta == {"team": "search", "task_backend": "default"}
-    assert hash(one) != 0
+    assert hash(task_object) != 0
 
 
-def test_a_duplicate_gives_the_result_that_is_there(sent: list[Any]) -> None:
+def test_duplicate_returns_existing_result(sent: list[Any]) -> None:
     first = tasks.echo.using(unique="k").enqueue(1)
     second = tasks.echo.using(unique="k").enqueue(2)
     assert (second.id, second.args) == (first.id, [1])
@@ -374,7 +368,7 @@ def test_a_duplicate_gives_the_result_that_is_there(sent: list[Any]) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_in_a_transaction_a_duplicate_becomes_the_holders_result() -> None:
+def test_duplicate_in_transaction_returns_existing_result() -> None:
     first = tasks.echo.using(unique="k").enqueue(1)
     with transaction.atomic():
         second = tasks.echo.using(unique="k").enqueue(2)
@@ -382,25 +376,25 @@ def test_in_a_transaction_a_duplicate_becomes_the_holders_result() -> None:
     second.refresh()
 
 
-def test_options_that_do_not_fit_are_refused() -> None:
+def test_invalid_options_are_rejected() -> None:
     with pytest.raises(InvalidTask, match="max_attempts"):
         tasks.noop.using(max_attempts=0)
-    with pytest.raises(TypeError, match=r"'timeout' is read from the code: set it in @task"):
+    with pytest.raises(TypeError, match=r"option 'timeout'\. Set it in @task"):
         tasks.noop.using(timeout=3)
-    with pytest.raises(TypeError, match="'colour' is not known"):
+    with pytest.raises(TypeError, match=r"does not accept the option 'colour'\.$"):
         tasks.noop.using(colour="red")
 
 
 @takes_extras
-def test_options_of_a_job_in_the_decorator() -> None:
-    one = task(max_attempts=3, timeout=20, queue_name="mail")(function)
-    [handle] = _handles(one.enqueue())
+def test_decorator_accepts_job_options() -> None:
+    task_object = task(max_attempts=3, timeout=20, queue_name="mail")(function)
+    [handle] = _handles(task_object.enqueue())
     assert (handle.job.max_attempts, handle.job.queue) == (3, "mail")
-    assert registry.get(one.module_path).options.timeout == 20
+    assert registry.get(task_object.module_path).options.timeout == 20
 
 
 @override_settings(TASKS={"default": {"BACKEND": BACKEND, "OPTIONS": {"max_attempts": 2, "encrypted": True}}})
-def test_options_of_the_backend_are_defaults() -> None:
+def test_backend_options_are_defaults() -> None:
     [first, second] = _handles(tasks.echo.enqueue("secret"), tasks.echo.using(max_attempts=4).enqueue(1))
     assert (first.job.max_attempts, second.job.max_attempts) == (2, 4)
     assert is_encrypted(first.job.input)
@@ -409,7 +403,7 @@ def test_options_of_the_backend_are_defaults() -> None:
     assert tasks.echo.get_result(str(first.id)).return_value == "secret"
 
 
-def test_checks_tell_what_is_wrong_with_the_setting() -> None:
+def test_system_checks() -> None:
     backend = BelayBackend("other", {"QUEUES": ["default", "attic"], "OPTIONS": {"max_attempt": 3}})
     error, warning = backend.check()
     assert error.id == "belay.E019"
@@ -420,13 +414,10 @@ def test_checks_tell_what_is_wrong_with_the_setting() -> None:
     assert BelayBackend("other", {}).check() == []
 
 
-# -- results -----------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("one", [tasks.echo, tasks.echo_async], ids=["sync", "async"])
+@pytest.mark.parametrize("task_object", [tasks.echo, tasks.echo_async], ids=["sync", "async"])
 @pytest.mark.parametrize("value", [None, 1, "text", [1, {"a": None}]])
-def test_a_task_succeeds_with_its_value(one: Any, value: Any) -> None:
-    result = run(one, value)
+def test_successful_result(task_object: Any, value: Any) -> None:
+    result = run(task_object, value)
     assert result.status == TaskResultStatus.SUCCESSFUL
     assert result.is_finished
     assert result.return_value == value
@@ -434,7 +425,7 @@ def test_a_task_succeeds_with_its_value(one: Any, value: Any) -> None:
     assert (result.attempts, result.errors) == (1, [])
 
 
-def test_a_result_names_its_worker() -> None:
+def test_worker_id() -> None:
     with override_belay(NODE_NAME="kitchen"):
         result = run(tasks.noop)
     [worker_id] = result.worker_ids
@@ -443,25 +434,27 @@ def test_a_result_names_its_worker() -> None:
 
 
 @pytest.mark.parametrize(
-    ("one", "error"), [(tasks.fails, ValueError), (tasks.fails_async, KeyError)], ids=["sync", "async"]
+    ("task_object", "error"),
+    [(tasks.fails, ValueError), (tasks.fails_async, KeyError)],
+    ids=["sync", "async"],
 )
-def test_a_task_fails_with_its_error(once: None, one: Any, error: type) -> None:
-    result = run(one, "bad luck")
+def test_failed_result(no_retries: None, task_object: Any, error: type) -> None:
+    result = run(task_object, "bad luck")
     assert result.status == TaskResultStatus.FAILED
     with pytest.raises(ValueError, match="Task failed"):
         _ = result.return_value
-    [told] = result.errors
-    assert told.exception_class is error
-    assert told.traceback.startswith("Traceback")
-    assert "bad luck" in told.traceback
-    assert "tasks.py" in told.traceback
+    [reported] = result.errors
+    assert reported.exception_class is error
+    assert reported.traceback.startswith("Traceback")
+    assert "bad luck" in reported.traceback
+    assert "tasks.py" in reported.traceback
 
 
-def test_a_task_that_will_be_tried_again_is_ready(belay_clock: SimClock) -> None:
+def test_task_awaiting_retry_is_ready(belay_clock: SimClock) -> None:
     result = run(tasks.attempt, 1)
     assert result.status == TaskResultStatus.READY
     assert (result.attempts, len(result.errors)) == (1, 1)
-    assert tasks.attempt.get_result(result.id).task.run_after is None  # the backoff is no wish of the task's
+    assert tasks.attempt.get_result(result.id).task.run_after is None  # Backoff is not reported as run_after.
     first = result.last_attempted_at
     belay_clock.advance(10)
     drain()
@@ -473,17 +466,17 @@ def test_a_task_that_will_be_tried_again_is_ready(belay_clock: SimClock) -> None
     assert [error.exception_class for error in result.errors] == [ValueError]
 
 
-def test_each_attempt_keeps_its_worker(belay_clock: SimClock) -> None:
+def test_worker_id_is_recorded_per_attempt(belay_clock: SimClock) -> None:
     with override_belay(NODE_NAME="first"):
         result = run(tasks.attempt, 1)
     belay_clock.advance(10)
     with override_belay(NODE_NAME="second"):
         drain()
     result.refresh()
-    assert [one.split(":")[0] for one in result.worker_ids] == ["first", "second"]
+    assert [worker_id.split(":")[0] for worker_id in result.worker_ids] == ["first", "second"]
 
 
-def test_a_running_task_is_running() -> None:
+def test_running_result() -> None:
     result = tasks.noop.enqueue()
     manual_worker.claim()
     result.refresh()
@@ -492,7 +485,7 @@ def test_a_running_task_is_running() -> None:
     assert result.started_at is not None
 
 
-def test_an_attempt_of_which_nothing_is_known_counts(belay_clock: SimClock) -> None:
+def test_reclaimed_attempt_is_counted(belay_clock: SimClock) -> None:
     result = tasks.noop.enqueue()
     manual_worker.claim(now=belay_clock.now())
     belay_clock.advance(31)
@@ -506,7 +499,7 @@ def test_an_attempt_of_which_nothing_is_known_counts(belay_clock: SimClock) -> N
     assert error.exception_class is LeaseLost
 
 
-def test_an_ended_task_by_other_hands_has_failed() -> None:
+def test_cancelled_task_is_failed() -> None:
     result = tasks.noop.enqueue()
     manual_worker.run(Cancelled(reason="not needed"))
     result.refresh()
@@ -525,30 +518,42 @@ def test_an_ended_task_by_other_hands_has_failed() -> None:
         ({"error": "x", "type": "OSError", "traceback": "t"}, OSError),
     ],
 )
-def test_entries_of_errors_become_djangos(entry: dict[str, Any], error: type) -> None:
+def test_error_entries_map_to_exception_classes(entry: dict[str, Any], error: type) -> None:
     row = client.get_row(int(tasks.noop.enqueue().id))
     row.errors = [entry, {"omitted": 3}, "no entry"]
-    [told] = build_task_result(row, tasks.noop).errors
-    assert told.exception_class is error
+    [reported] = build_task_result(row, tasks.noop).errors
+    assert reported.exception_class is error
 
 
 @pytest.mark.parametrize("state", ["ready", "held", "awaiting", "paused"])
-def test_states_before_the_end_are_ready(state: Any) -> None:
+def test_waiting_states_map_to_ready(state: Any) -> None:
     row = client.get_row(int(tasks.noop.enqueue().id))
     row.state = state
     assert build_task_result(row, tasks.noop).status == TaskResultStatus.READY
 
 
-def test_a_value_that_json_does_not_know_fails_for_good() -> None:
+def test_non_json_return_value_fails_without_retry() -> None:
     result = run(tasks.complex_value)
     assert result.status == TaskResultStatus.FAILED
     [error] = result.errors
     assert error.exception_class is UnstorableResult
     assert issubclass(UnstorableResult, TypeError)
     assert "Unsupported type" in error.traceback
+    [entry] = client.get_row(int(result.id)).errors
+    assert entry["type"] == error.exception_class_path == "django_belay._tasks_run.UnstorableResult"
 
 
-def test_a_moved_task_keeps_its_result() -> None:
+@pytest.mark.parametrize(("import_path", "stored_path"), STORED_CLASS_PATHS.items())
+def test_moved_exception_keeps_its_stored_path(import_path: str, stored_path: str) -> None:
+    exception_class = pkgutil.resolve_name(import_path)
+    entry = error_entry(exception_class("boom"), attempt=1, at=timezone.now())
+    assert entry["type"] == stored_path
+    row = replace(client.get_row(int(tasks.noop.enqueue().id)), errors=[entry])
+    [error] = build_task_result(row, tasks.noop).errors
+    assert error.exception_class is exception_class
+
+
+def test_result_of_moved_task() -> None:
     result = tasks.noop.enqueue()
     row = client.get_row(int(result.id))
     row.queue, row.priority = "elsewhere", 5_000
@@ -560,7 +565,7 @@ def test_a_moved_task_keeps_its_result() -> None:
 @pytest.mark.parametrize(
     "unknown", ["", "0", "-1", "x", "1.0", "٣", "9" * 18, "9" * 19, "9" * 40, str(UUID(int=7))]
 )
-def test_a_result_that_is_not_there(unknown: str) -> None:
+def test_unknown_result_id(unknown: str) -> None:
     backend = task_backends["default"]
     with pytest.raises(TaskResultDoesNotExist):
         backend.get_result(unknown)
@@ -568,44 +573,40 @@ def test_a_result_that_is_not_there(unknown: str) -> None:
         async_to_sync(backend.aget_result)(unknown)
 
 
-def test_a_job_that_is_no_task_has_no_result() -> None:
+def test_plain_job_has_no_task_result() -> None:
     handle = jobs.echo.enqueue(1)
-    with pytest.raises(TaskResultDoesNotExist, match="no task of this process"):
+    with pytest.raises(TaskResultDoesNotExist, match="not a registered task"):
         tasks.noop.get_result(str(handle.id))
 
 
-def test_the_result_of_another_task_is_refused() -> None:
+def test_result_of_different_task_is_rejected() -> None:
     result = tasks.echo.enqueue(1)
     with pytest.raises(TaskResultMismatch):
         tasks.noop.get_result(result.id)
 
 
-@pytest.mark.skipif((6, 0) <= django.VERSION < (6, 1), reason="tasks of Django 6.0 cannot be pickled")
-@pytest.mark.skipif(django.VERSION < (6, 0), reason="nor those of django-tasks")
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="pickling tasks requires Django 6.1")
 def test_results_can_be_pickled() -> None:
     result = tasks.noop.enqueue(1)
     assert pickle.loads(pickle.dumps(result)) == result
 
 
-def test_another_alias_of_the_backend_is_kept() -> None:
-    two = {"BACKEND": BACKEND, "QUEUES": []}
-    with override_settings(TASKS={"default": two, "second": two}):
+def test_backend_alias_is_stored() -> None:
+    config = {"BACKEND": BACKEND, "QUEUES": []}
+    with override_settings(TASKS={"default": config, "second": config}):
         result = tasks.noop.using(backend="second").enqueue()
         assert result.backend == "second"
         assert task_backends["default"].get_result(result.id).backend == "second"
         assert task_backends["default"].get_result(result.id).task.backend == "second"
 
 
-# -- running -----------------------------------------------------------------------------
-
-
-def test_a_context_knows_the_result() -> None:
+def test_context_exposes_task_result() -> None:
     result = run(tasks.result_id, prefix="r")
     assert result.return_value == f"r{result.id}"
     assert run(tasks.attempt).return_value == 1
 
 
-def test_a_context_leads_to_the_job() -> None:
+def test_context_exposes_job_context() -> None:
     result = run(tasks.durable, 21)
     assert result.return_value == 42
     [handle] = _handles(result)
@@ -614,14 +615,14 @@ def test_a_context_leads_to_the_job() -> None:
     assert result.attempts == 1
 
 
-def test_a_task_can_be_replayed() -> None:
+def test_replay() -> None:
     result = tasks.durable.enqueue(21)
     drain()
-    found = replay(int(result.id))
-    assert (found.ending, found.value, found.read, found.agrees) == ("done", 42, ["double"], True)
+    replayed = replay(int(result.id))
+    assert (replayed.ending, replayed.value, replayed.read, replayed.agrees) == ("done", 42, ["double"], True)
 
 
-def test_a_coroutine_can_end_its_job() -> None:
+def test_async_task_can_fail_its_job() -> None:
     result = run(tasks.gives_up)
     assert result.status == TaskResultStatus.FAILED
     [error] = result.errors
@@ -629,35 +630,32 @@ def test_a_coroutine_can_end_its_job() -> None:
     assert error.traceback == "no use"
 
 
-def test_arguments_that_do_not_fit_fail_the_task(once: None) -> None:
+def test_unexpected_argument_fails_task(no_retries: None) -> None:
     result = run(tasks.echo, colour="red")
     [error] = result.errors
     assert error.exception_class is TypeError
     assert "colour" in error.traceback
 
 
-def test_a_row_without_arguments_runs() -> None:
+def test_task_with_empty_input_runs() -> None:
     handle = client.enqueue_job("tests.app.tasks.noop")
     drain(raise_failures=True)
     result = tasks.noop.get_result(str(handle.id))
     assert (result.status, result.args, result.kwargs) == (TaskResultStatus.SUCCESSFUL, [], {})
 
 
-def test_a_module_that_was_imported_again_has_its_new_code_run() -> None:
+def test_reimported_task_runs_new_code() -> None:
     task(function)
-    again = type(function)(replacement.__code__, globals())
-    again.__module__, again.__qualname__ = function.__module__, function.__qualname__
-    assert run(task(again), 1).return_value == "new code"
+    reloaded = type(function)(replacement.__code__, globals())
+    reloaded.__module__, reloaded.__qualname__ = function.__module__, function.__qualname__
+    assert run(task(reloaded), 1).return_value == "new code"
 
 
-# -- signals and logs -----------------------------------------------------------------------
-
-
-def test_signals_of_a_task_that_succeeds(sent: list[Any]) -> None:
+def test_signals_on_success(sent: list[Any]) -> None:
     result = tasks.echo.enqueue(3)
-    [(name, sender, told, status)] = sent
+    [(name, sender, reported, status)] = sent
     assert (name, sender, status) == ("enqueued", BelayBackend, TaskResultStatus.READY)
-    assert told is result
+    assert reported is result
     drain()
     (_, started, finished) = sent
     assert (started[0], started[1], started[3]) == ("started", BelayBackend, TaskResultStatus.RUNNING)
@@ -668,17 +666,17 @@ def test_signals_of_a_task_that_succeeds(sent: list[Any]) -> None:
     assert len(finished[2].worker_ids) == 1
 
 
-def test_signals_of_a_task_that_fails(once: None, sent: list[Any]) -> None:
+def test_signals_on_failure(no_retries: None, sent: list[Any]) -> None:
     tasks.fails.enqueue("bad luck")
     drain()
-    name, _, told, status = sent[-1]
+    name, _, reported, status = sent[-1]
     assert (name, status) == ("finished", TaskResultStatus.FAILED)
-    [error] = told.errors
+    [error] = reported.errors
     assert error.exception_class is ValueError
     assert "bad luck" in error.traceback
 
 
-def test_signals_of_a_task_that_is_tried_again(sent: list[Any]) -> None:
+def test_signals_on_retry(sent: list[Any]) -> None:
     tasks.attempt.enqueue(1)
     drain(with_scheduled=True)
     assert [name for name, *_ in sent] == ["enqueued", "started", "started", "finished"]
@@ -687,16 +685,16 @@ def test_signals_of_a_task_that_is_tried_again(sent: list[Any]) -> None:
     assert len(sent[-1][2].errors) == 1
 
 
-def test_signals_of_a_task_whose_value_cannot_be_stored(sent: list[Any]) -> None:
+def test_signals_on_unstorable_result(sent: list[Any]) -> None:
     tasks.complex_value.enqueue()
     drain()
-    name, _, told, status = sent[-1]
+    name, _, reported, status = sent[-1]
     assert (name, status) == ("finished", TaskResultStatus.FAILED)
     with pytest.raises(ValueError, match="Task failed"):
-        _ = told.return_value
+        _ = reported.return_value
 
 
-def test_no_signal_for_jobs_that_are_no_tasks(sent: list[Any]) -> None:
+def test_no_task_signals_for_plain_jobs(sent: list[Any]) -> None:
     tasks.noop.enqueue()
     drain()
     sent.clear()
@@ -705,13 +703,13 @@ def test_no_signal_for_jobs_that_are_no_tasks(sent: list[Any]) -> None:
     assert sent == []
 
 
-def test_inline_the_signals_keep_their_order(sent: list[Any]) -> None:
+def test_signal_order_in_inline_mode(sent: list[Any]) -> None:
     with run_inline():
         tasks.noop.enqueue()
     assert [name for name, *_ in sent] == ["enqueued", "started", "finished"]
 
 
-def test_djangos_log_has_the_failure_with_its_exception(once: None, caplog: pytest.LogCaptureFixture) -> None:
+def test_failure_is_logged_with_exception(no_retries: None, caplog: pytest.LogCaptureFixture) -> None:
     name = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
     with caplog.at_level(logging.DEBUG, logger=name):
         tasks.fails.enqueue("bad luck")
@@ -722,9 +720,9 @@ def test_djangos_log_has_the_failure_with_its_exception(once: None, caplog: pyte
     assert str(records[-1].exc_info[1]) == "bad luck"
 
 
-def test_an_alias_that_the_worker_does_not_know(sent: list[Any]) -> None:
-    two = {"BACKEND": BACKEND, "QUEUES": []}
-    with override_settings(TASKS={"default": two, "gone": two}):
+def test_task_with_unknown_backend_alias_runs(sent: list[Any]) -> None:
+    config = {"BACKEND": BACKEND, "QUEUES": []}
+    with override_settings(TASKS={"default": config, "gone": config}):
         tasks.noop.using(backend="gone").enqueue()
     drain(raise_failures=True)
     assert [(name, sender) for name, sender, *_ in sent[1:]] == [
@@ -733,7 +731,7 @@ def test_an_alias_that_the_worker_does_not_know(sent: list[Any]) -> None:
     ]
 
 
-def test_a_task_of_another_class_is_taken() -> None:
+def test_base_task_class_is_accepted() -> None:
     dummy = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
     dummy += ".backends.dummy.DummyBackend"
     with override_settings(TASKS={"default": {"BACKEND": dummy}, "belay": {"BACKEND": BACKEND}}):
@@ -748,13 +746,13 @@ def test_a_task_of_another_class_is_taken() -> None:
 
 @pytest.mark.postgres
 @pytest.mark.django_db
-@pytest.mark.parametrize("spoil", ["errors = '7'", "state = 'resting'"])
-def test_a_result_is_read_from_a_row_that_another_sdk_spoiled(spoil: str) -> None:
+@pytest.mark.parametrize("assignment", ["errors = '7'", "state = 'resting'"])
+def test_result_tolerates_invalid_row(assignment: str) -> None:
     result = tasks.noop.enqueue()
     with connection.cursor() as cursor:
-        cursor.execute(f"UPDATE belay_jobs SET {spoil} WHERE id = %s", [result.id])
-    found = tasks.noop.get_result(result.id)
-    assert (found.status, found.errors) == (TaskResultStatus.READY, [])
+        cursor.execute(f"UPDATE belay_jobs SET {assignment} WHERE id = %s", [result.id])
+    fetched = tasks.noop.get_result(result.id)
+    assert (fetched.status, fetched.errors) == (TaskResultStatus.READY, [])
 
 
 def count_by_number() -> dict[Any, Any]:
@@ -767,18 +765,18 @@ def test_number_keys_become_strings_in_arguments_and_results(sent: list[Any]) ->
     assert run(tasks.echo, {7: "seven"}).return_value == {"7": "seven"}
 
 
-@pytest.mark.parametrize("way", ["exception", "unstorable", "cancel", "reclaim"])
+@pytest.mark.parametrize("cause", ["exception", "unstorable", "cancel", "reclaim"])
 def test_task_finished_carries_the_stored_failure(
-    once: None, sent: list[Any], belay_clock: SimClock, way: str
+    no_retries: None, sent: list[Any], belay_clock: SimClock, cause: str
 ) -> None:
-    result = tasks.complex_value.enqueue() if way == "unstorable" else tasks.fails.enqueue("x" * 10_000)
-    if way == "cancel":
+    result = tasks.complex_value.enqueue() if cause == "unstorable" else tasks.fails.enqueue("x" * 10_000)
+    if cause == "cancel":
         client.cancel(int(result.id), "not needed")
-    elif way == "reclaim":
+    elif cause == "reclaim":
         manual_worker.claim(now=belay_clock.now())
         belay_clock.advance(31)
     drain()
-    [reported] = [one for name, _, one, _ in sent if name == "finished"]
+    [reported] = [task_result for name, _, task_result, _ in sent if name == "finished"]
     assert (reported.status, len(reported.errors)) == (TaskResultStatus.FAILED, 1)
     assert reported == result.task.get_result(result.id)
 

@@ -1,7 +1,8 @@
-"""Rule 10: what joins the caller's transaction, what follows its commit, and under which isolation."""
+"""Operations either join the caller's transaction or are deferred until it commits."""
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 
 import pytest
@@ -22,25 +23,22 @@ from tests.integration.manual_worker import claim, park, run, storage
 committed = pytest.mark.django_db(transaction=True)
 
 
-class Undo(Exception):
-    """Rolls a transaction back."""
+class Rollback(Exception):
+    """Raised to roll back a transaction."""
 
 
 @pytest.fixture
 def repeatable_read() -> Iterator[None]:
-    """A connection whose transactions are REPEATABLE READ unless they say otherwise."""
+    """Make REPEATABLE READ the connection's default isolation level."""
     with connection.cursor() as cursor:
         cursor.execute("SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL REPEATABLE READ")
     yield
     connection.close()
 
 
-# -- signals -----------------------------------------------------------------------
-
-
 @pytest.mark.postgres
 @committed
-def test_a_signal_in_a_transaction_joins_it_and_wakes_after_the_commit() -> None:
+def test_signal_joins_transaction_and_wakes_job_after_commit() -> None:
     job = jobs.echo.enqueue(1)
     park("go")
     with transaction.atomic():
@@ -54,12 +52,12 @@ def test_a_signal_in_a_transaction_joins_it_and_wakes_after_the_commit() -> None
 
 
 @committed
-def test_a_signal_that_is_rolled_back_was_never_sent() -> None:
+def test_rollback_discards_signal() -> None:
     job = jobs.echo.enqueue(1)
     park("go")
-    with pytest.raises(Undo), transaction.atomic():  # noqa: PT012
+    with pytest.raises(Rollback), transaction.atomic():  # noqa: PT012
         woken = job.signal("go")
-        raise Undo
+        raise Rollback
     assert isinstance(woken, Deferred)
     with pytest.raises(StillDeferred, match="rolled back"):
         woken.get()
@@ -70,19 +68,18 @@ def test_a_signal_that_is_rolled_back_was_never_sent() -> None:
 @pytest.mark.postgres
 @committed
 @pytest.mark.usefixtures("repeatable_read")
-def test_a_delivery_from_a_repeatable_read_transaction_finds_a_later_awaiter() -> None:
+def test_signal_wakes_job_parked_after_snapshot() -> None:
     job = jobs.echo.enqueue(1)
     with transaction.atomic():
-        assert count() == 1  # the snapshot is taken: the park comes after it
-        park_elsewhere(job.id)
+        assert count() == 1  # Take the snapshot before the job is parked.
+        park_in_thread()
         woken = job.signal("go")
     assert isinstance(woken, Deferred)
     assert woken.get() == [job.id]
 
 
-def park_elsewhere(job_id: int) -> None:
-    """Park the job over another connection."""
-    import threading
+def park_in_thread() -> None:
+    """Park the next job using a separate connection."""
 
     def work() -> None:
         try:
@@ -96,24 +93,21 @@ def park_elsewhere(job_id: int) -> None:
 
 
 @committed
-def test_a_signal_outside_a_transaction_acts_at_once() -> None:
+def test_signal_outside_transaction_is_immediate() -> None:
     job = jobs.echo.enqueue(1)
     park("go")
     assert job.signal("go") == [job.id]
 
 
 @committed
-def test_steering_reaches_the_inbox() -> None:
+def test_steer_stores_signal() -> None:
     job = jobs.echo.enqueue(1)
     job.steer("left")
     assert Signal.objects.get().name == "$steer"
 
 
-# -- cancel and retry ----------------------------------------------------------------
-
-
 @committed
-def test_cancel_and_retry_in_a_transaction_follow_its_commit() -> None:
+def test_cancel_and_retry_are_deferred_until_commit() -> None:
     job, other = jobs.echo.enqueue(1), jobs.echo.enqueue(2)
     other.cancel()
     with transaction.atomic():
@@ -128,11 +122,11 @@ def test_cancel_and_retry_in_a_transaction_follow_its_commit() -> None:
 
 
 @committed
-def test_a_cancel_that_is_rolled_back_is_forgotten() -> None:
+def test_rollback_discards_cancel() -> None:
     job = jobs.echo.enqueue(1)
-    with pytest.raises(Undo), transaction.atomic():  # noqa: PT012
+    with pytest.raises(Rollback), transaction.atomic():  # noqa: PT012
         job.cancel()
-        raise Undo
+        raise Rollback
     assert job.refresh().state == "ready"
 
 
@@ -140,32 +134,32 @@ def test_a_cancel_that_is_rolled_back_is_forgotten() -> None:
 @committed
 def test_join_cancels_in_the_callers_transaction() -> None:
     job = jobs.echo.enqueue(1)
-    with pytest.raises(Undo), transaction.atomic():  # noqa: PT012
-        answer = job.cancel(join=True)
-        assert isinstance(answer, Controlled)
-        assert answer.done
+    with pytest.raises(Rollback), transaction.atomic():  # noqa: PT012
+        result = job.cancel(join=True)
+        assert isinstance(result, Controlled)
+        assert result.done
         assert job.refresh().state == "cancelled"
-        raise Undo
+        raise Rollback
     assert job.refresh().state == "ready"
 
 
 @committed
-def test_what_fails_after_the_commit_is_kept_for_who_asks(caplog: pytest.LogCaptureFixture) -> None:
+def test_deferred_error_is_logged_and_raised_by_get(caplog: pytest.LogCaptureFixture) -> None:
     ran = []
     with transaction.atomic():
-        answer = client.cancel(2**40)
+        result = client.cancel(2**40)
         transaction.on_commit(lambda: ran.append(1))
     assert ran == [1]
-    assert isinstance(answer, Deferred)
+    assert isinstance(result, Deferred)
     with pytest.raises(JobNotFound):
-        answer.get()
+        result.get()
     assert "cancelling job" in caplog.text
 
 
 @pytest.mark.postgres
 @committed
 @pytest.mark.usefixtures("repeatable_read")
-def test_transactions_of_our_own_are_read_committed() -> None:
+def test_internal_transactions_use_read_committed() -> None:
     job = jobs.echo.enqueue(1)
     with CaptureQueriesContext(connection) as queries:
         job.cancel()
@@ -173,43 +167,40 @@ def test_transactions_of_our_own_are_read_committed() -> None:
 
 
 @committed
-def test_a_joined_one_leaves_the_callers_isolation_alone() -> None:
+def test_joining_does_not_change_isolation_level() -> None:
     with transaction.atomic(), CaptureQueriesContext(connection) as queries:
         jobs.echo.enqueue_many([{"value": 1}, {"value": 2}])
     assert not [query for query in queries if "ISOLATION" in query["sql"] or "SAVEPOINT" in query["sql"]]
 
 
-class InATestCase(TestCase):
-    """Blocks that TestCase opens never commit: there these calls act at once."""
+class TestCaseTests(TestCase):
+    """TestCase's atomic blocks never commit, so they do not defer operations."""
 
-    def test_calls_act_at_once(self) -> None:
+    def test_operations_are_immediate(self) -> None:
         job = jobs.echo.enqueue(1)
         park("go")
         assert job.signal("go") == [job.id]
         run(Failed(error={"error": "x"}))
-        answer = job.retry()
-        assert isinstance(answer, Controlled)
-        assert answer.done
+        result = job.retry()
+        assert isinstance(result, Controlled)
+        assert result.done
 
-    def test_a_block_inside_counts(self) -> None:
+    def test_nested_atomic_block_defers_operations(self) -> None:
         job = jobs.echo.enqueue(1)
         with self.captureOnCommitCallbacks(execute=True), transaction.atomic():
-            answer = job.cancel()
-            assert isinstance(answer, Deferred)
+            result = job.cancel()
+            assert isinstance(result, Deferred)
         assert job.refresh().state == "cancelled"
-
-
-# -- atomic steps (rule 31) --------------------------------------------------------------
 
 
 @pytest.mark.postgres
 @committed
-def test_an_atomic_step_commits_with_the_orms_work() -> None:
+def test_atomic_step_uses_django_transaction() -> None:
     job = jobs.echo.enqueue(1)
     claim()
-    with pytest.raises(Undo), storage().atomic_step() as joined:  # noqa: PT012
+    with pytest.raises(Rollback), storage().atomic_step() as joined:  # noqa: PT012
         joined.put_step(job.id, NewStep(name="a", value=b"1"), now=job.job.inserted_at)
-        raise Undo
+        raise Rollback
     assert job.steps() == []
     with storage().atomic_step() as joined:
         joined.put_step(job.id, NewStep(name="a", value=b"1"), now=job.job.inserted_at)
@@ -219,9 +210,9 @@ def test_an_atomic_step_commits_with_the_orms_work() -> None:
 
 @pytest.mark.postgres
 @committed
-def test_an_atomic_step_in_an_open_transaction_is_an_error() -> None:
+def test_atomic_step_in_open_transaction_is_rejected() -> None:
     with (
-        pytest.raises(ConfigurationError, match="outermost"),
+        pytest.raises(ConfigurationError, match="cannot run inside an open transaction"),
         transaction.atomic(),
         storage().atomic_step(),
     ):
@@ -231,7 +222,7 @@ def test_an_atomic_step_in_an_open_transaction_is_an_error() -> None:
 @pytest.mark.postgres
 @committed
 @pytest.mark.usefixtures("repeatable_read")
-def test_an_atomic_step_is_read_committed() -> None:
+def test_atomic_step_uses_read_committed() -> None:
     with CaptureQueriesContext(connection) as queries, storage().atomic_step():
         pass
     assert any("ISOLATION LEVEL READ COMMITTED" in query["sql"] for query in queries)
@@ -239,7 +230,7 @@ def test_an_atomic_step_is_read_committed() -> None:
 
 @pytest.mark.postgres
 @committed
-def test_the_workers_storage_steps_on_djangos_connection() -> None:
+def test_worker_atomic_step_uses_django_connection() -> None:
     store = db.storage_for_worker(pool_size=1)
     try:
         with store.atomic_step():

@@ -1,4 +1,4 @@
-"""Waiting for results: woken by hints, and by polling without them."""
+"""Waiting for a job's result, with and without notifications."""
 
 from __future__ import annotations
 
@@ -12,34 +12,35 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connections, transaction
 
-from django_belay._api import listener as _hints
-from django_belay._api import results as _waiting
+from django_belay._api import listener as listener_module
+from django_belay._api import results as results_module
 from django_belay.contract.outcome import Succeeded
 from django_belay.exceptions import ConfigurationError
 from django_belay.storage.postgres.listen import PostgresListener
 from django_belay.testing import override_belay
 from tests.app import jobs
 from tests.integration.manual_worker import claim, end
+from tests.integration.workers import eventually
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture
 def registered(monkeypatch: pytest.MonkeyPatch) -> threading.Semaphore:
-    """Released for each wait that has registered."""
-    told = threading.Semaphore(0)
-    register = _hints.ResultWaiter._register
+    """Return a semaphore that is released whenever a waiter registers for notifications."""
+    semaphore = threading.Semaphore(0)
+    register = listener_module.ResultWaiter._register
 
-    def tell(hint: Any) -> None:
-        register(hint)
-        told.release()
+    def spy(waiter: Any) -> None:
+        register(waiter)
+        semaphore.release()
 
-    monkeypatch.setattr(_hints.ResultWaiter, "_register", tell)
-    return told
+    monkeypatch.setattr(listener_module.ResultWaiter, "_register", spy)
+    return semaphore
 
 
-def waiting(wait: Callable[[], Any], results: list[Any]) -> threading.Thread:
-    """A thread that waits and keeps what came."""
+def start_waiter(wait: Callable[[], Any], results: list[Any]) -> threading.Thread:
+    """Call ``wait`` in a new thread, and append its return value or exception to ``results``."""
 
     def work() -> None:
         try:
@@ -56,44 +57,44 @@ def waiting(wait: Callable[[], Any], results: list[Any]) -> threading.Thread:
 
 @pytest.fixture
 def listening(monkeypatch: pytest.MonkeyPatch) -> threading.Semaphore:
-    """Released for each turn of reading on a connection that was there before."""
-    told = threading.Semaphore(0)
+    """Return a semaphore that is released whenever a connected listener starts to read."""
+    semaphore = threading.Semaphore(0)
     wait = PostgresListener.wait
 
-    def tell(listener: PostgresListener, timeout_s: float) -> Any:
+    def spy(listener: PostgresListener, timeout_s: float) -> Any:
         if listener._connection is not None:
-            told.release()
+            semaphore.release()
         return wait(listener, timeout_s)
 
-    monkeypatch.setattr(PostgresListener, "wait", tell)
-    return told
+    monkeypatch.setattr(PostgresListener, "wait", spy)
+    return semaphore
 
 
 @pytest.fixture
 def rare_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Polls so far apart that only a hint can end a wait in time."""
-    monkeypatch.setattr(_waiting, "LAST_POLL_S", 60.0)
-    monkeypatch.setattr(_waiting, "FIRST_POLL_S", 30.0)
-    monkeypatch.setattr(_waiting, "LISTEN_AFTER_S", 0.0)
+    """Poll so rarely that a test can only pass if a notification arrives."""
+    monkeypatch.setattr(results_module, "LAST_POLL_S", 60.0)
+    monkeypatch.setattr(results_module, "FIRST_POLL_S", 30.0)
+    monkeypatch.setattr(results_module, "LISTEN_AFTER_S", 0.0)
 
 
-def test_where_nobody_sends_hints_a_wait_keeps_its_pauses() -> None:
-    """Else it would poll without end: on a journal that nobody serves each poll opens the store."""
-    hub, wait = _hints._SharedListener(), _hints.ResultWaiter(1, after_s=0.0)
-    hub._waiters.append(wait)
-    began = time.monotonic()
-    hub.wait(wait, 0.05)
-    assert time.monotonic() - began >= 0.05
-    wait.wakeup.set()
-    hub.wait(wait, 60.0)
+def test_waiter_sleeps_without_listener() -> None:
+    """A busy loop would be expensive, because each poll of a journal without an owner opens the store."""
+    shared, waiter = listener_module._SharedListener(), listener_module.ResultWaiter(1, after_s=0.0)
+    shared._waiters.append(waiter)
+    start = time.monotonic()
+    shared.wait(waiter, 0.05)
+    assert time.monotonic() - start >= 0.05
+    waiter.wakeup.set()
+    shared.wait(waiter, 60.0)
 
 
 @pytest.mark.postgres
 @pytest.mark.usefixtures("rare_polls")
-def test_a_hint_ends_a_wait_long_before_its_next_poll(listening: threading.Semaphore) -> None:
+def test_notification_wakes_waiter(listening: threading.Semaphore) -> None:
     job = jobs.echo.enqueue(1)
     results: list[Any] = []
-    thread = waiting(job.result, results)
+    thread = start_waiter(job.result, results)
     assert listening.acquire(timeout=20)
     (claimed,) = claim()
     end(claimed, Succeeded(b"1"))
@@ -102,10 +103,10 @@ def test_a_hint_ends_a_wait_long_before_its_next_poll(listening: threading.Semap
 
 
 @pytest.mark.usefixtures("rare_polls")
-def test_every_wait_of_a_process_is_told(registered: threading.Semaphore) -> None:
+def test_all_waiters_are_notified(registered: threading.Semaphore) -> None:
     first, second = jobs.echo.enqueue(1), jobs.echo.enqueue(2)
     results: list[Any] = []
-    threads = [waiting(job.result, results) for job in (first, second, second)]
+    threads = [start_waiter(job.result, results) for job in (first, second, second)]
     for _ in threads:
         assert registered.acquire(timeout=20)
     for job in claim():
@@ -113,12 +114,12 @@ def test_every_wait_of_a_process_is_told(registered: threading.Semaphore) -> Non
     for thread in threads:
         thread.join(20)
     assert sorted(results) == sorted([first.id, second.id, second.id])
-    assert _hints._shared_listener._listener is None
-    assert not _hints._shared_listener._waiters
+    assert listener_module._shared_listener._listener is None
+    assert not listener_module._shared_listener._waiters
 
 
-def in_a_loop(*handles: Any) -> Any:
-    """The results of jobs, awaited together."""
+def gather_results(*handles: Any) -> Any:
+    """Await the jobs' results concurrently in a new event loop."""
 
     async def gather() -> list[Any]:
         try:
@@ -131,47 +132,66 @@ def in_a_loop(*handles: Any) -> Any:
 
 @pytest.mark.postgres
 @pytest.mark.usefixtures("rare_polls")
-def test_a_hint_ends_the_waits_of_a_loop_too(
+def test_notification_wakes_async_waiters(
     listening: threading.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_hints, "READ_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(listener_module, "READ_TIMEOUT_S", 0.2)
     first, second = jobs.echo.enqueue(1), jobs.echo.enqueue(2)
     results: list[Any] = []
-    thread = waiting(lambda: in_a_loop(first, second, second), results)
+    thread = start_waiter(lambda: gather_results(first, second, second), results)
     assert listening.acquire(timeout=20)
-    assert [one.name for one in threading.enumerate()].count("belay-hints") == 1
+    assert [other.name for other in threading.enumerate()].count("belay-hints") == 1
     for job in claim():
         end(job, Succeeded(str(job.id).encode()))
     thread.join(20)
     assert results == [[first.id, second.id, second.id]]
-    for reader in [one for one in threading.enumerate() if one.name == "belay-hints"]:
-        reader.join(20)
-    assert _hints._shared_listener._listener is None
+    join_background_reader()
+    assert listener_module._shared_listener._listener is None
+
+
+def join_background_reader() -> None:
+    for thread in threading.enumerate():
+        if thread.name == "belay-hints":
+            thread.join(20)
 
 
 @pytest.mark.usefixtures("rare_polls")
-def test_waits_of_threads_and_of_a_loop_share_one_connection(
+def test_sync_and_async_waiters_share_listener(
     registered: threading.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_hints, "READ_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(listener_module, "READ_TIMEOUT_S", 0.2)
     job = jobs.echo.enqueue(1)
     results: list[Any] = []
-    threads = [waiting(job.result, results)]
+    threads = [start_waiter(job.result, results)]
     assert registered.acquire(timeout=20)
-    threads.append(waiting(lambda: in_a_loop(job)[0], results))
+    listener = listener_module._shared_listener._listener
+    threads.append(start_waiter(lambda: gather_results(job)[0], results))
+    # The third waiter belongs to the background reader.
+    eventually(lambda: len(listener_module._shared_listener._waiters) == 3)
+    assert listener_module._shared_listener._listener is listener
     (claimed,) = claim()
     end(claimed, Succeeded(b"1"))
     for thread in threads:
         thread.join(20)
+    join_background_reader()
     assert results == [1, 1]
 
 
-def test_without_hints_polling_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_waiting, "LISTEN_AFTER_S", 0.0)
+def test_polling_without_notifications(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(results_module, "LISTEN_AFTER_S", 0.0)
+    polled = threading.Event()
+    wait = listener_module.ResultWaiter.wait
+
+    def spy(waiter: Any, timeout_s: float) -> None:
+        polled.set()
+        wait(waiter, timeout_s)
+
+    monkeypatch.setattr(listener_module.ResultWaiter, "wait", spy)
     with override_belay(NOTIFY="off"):
         job = jobs.echo.enqueue(1)
         results: list[Any] = []
-        thread = waiting(lambda: job.result(timeout=30), results)
+        thread = start_waiter(lambda: job.result(timeout=30), results)
+        assert polled.wait(20)
         for claimed in claim():
             end(claimed, Succeeded(b"1"))
         thread.join(20)
@@ -179,23 +199,28 @@ def test_without_hints_polling_is_enough(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.postgres
-def test_the_listening_connection_is_closed_with_the_last_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listener_is_closed_after_last_waiter(monkeypatch: pytest.MonkeyPatch) -> None:
     opened: list[Any] = []
     listen = PostgresListener._listen
 
-    def tell(listener: PostgresListener) -> Any:
+    def spy(listener: PostgresListener) -> Any:
         opened.append(listen(listener))
         return opened[-1]
 
-    monkeypatch.setattr(PostgresListener, "_listen", tell)
-    monkeypatch.setattr(_waiting, "LISTEN_AFTER_S", 0.0)
+    monkeypatch.setattr(PostgresListener, "_listen", spy)
+    monkeypatch.setattr(results_module, "LISTEN_AFTER_S", 0.0)
     job = jobs.echo.enqueue(1)
-    with pytest.raises(TimeoutError):
-        job.result(timeout=1.5)
-    assert [found.closed for found in opened] == [True]
+
+    def connects_before_timeout() -> bool:
+        with pytest.raises(TimeoutError):
+            job.result(timeout=0.2)
+        return bool(opened)
+
+    eventually(connects_before_timeout)
+    assert [connection.closed for connection in opened] == [True]
 
 
-def test_an_endless_wait_in_a_transaction_is_refused() -> None:
+def test_wait_in_transaction_requires_timeout() -> None:
     job = jobs.echo.enqueue(1)
     with transaction.atomic():
         with pytest.raises(ConfigurationError, match="after the atomic"):
@@ -204,10 +229,10 @@ def test_an_endless_wait_in_a_transaction_is_refused() -> None:
             async_to_sync(job.aresult)()
 
 
-def test_a_wait_in_a_transaction_registers_nothing(
+def test_wait_in_transaction_does_not_register(
     registered: threading.Semaphore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_waiting, "LISTEN_AFTER_S", 0.0)
+    monkeypatch.setattr(results_module, "LISTEN_AFTER_S", 0.0)
     job = jobs.echo.enqueue(1)
     with transaction.atomic(), pytest.raises(TimeoutError):
         job.result(timeout=0.02)

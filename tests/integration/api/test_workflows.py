@@ -1,10 +1,9 @@
-"""Workflows: what is refused when they are built, how they settle, what can be done to them (§8.3)."""
+"""Building, running, waiting for and controlling workflows (§8.3)."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -34,6 +33,7 @@ from django_belay.workflows import Workflow, WorkflowHandle, call, call_kind
 from tests.app import jobs
 from tests.integration.lookups import count, is_at, rows
 from tests.integration.manual_worker import claim, end, park, storage
+from tests.integration.workers import eventually
 
 pytestmark = pytest.mark.django_db
 committed = pytest.mark.django_db(transaction=True)
@@ -42,7 +42,7 @@ FAILED = Failed(error={"error": "boom"})
 
 
 def diamond(**options: Any) -> Workflow:
-    """a → b, c → d."""
+    """Return a workflow in which b and c depend on a, and d depends on both b and c."""
     flow = Workflow("diamond", **options)
     a = flow.add("a", jobs.plain, 1)
     b = flow.add("b", jobs.plain, number=2, deps=[a])
@@ -52,58 +52,55 @@ def diamond(**options: Any) -> Workflow:
 
 
 def run_ready(outcomes: dict[str, Any] | None = None) -> set[str]:
-    """Claim what is ready and end it, by default with success; the names that ran."""
-    ran = claim(take=100)
-    for job in ran:
+    """Ack all ready jobs and return their names. Jobs not listed in ``outcomes`` succeed."""
+    claimed = claim(take=100)
+    for job in claimed:
         end(job, (outcomes or {}).get(str(job.wf_name), Succeeded(b'"%s"' % str(job.wf_name).encode())))
-    return {str(job.wf_name) for job in ran}
+    return {str(job.wf_name) for job in claimed}
 
 
-def answers(value: Any) -> list[Controlled]:
-    """What a bulk call did, at once."""
+def immediate(value: Any) -> list[Controlled]:
+    """Return an operation's results, asserting that it was not deferred."""
     assert isinstance(value, list)
     return value
 
 
-# -- building ------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize(
-    ("build", "said"),
+    ("build", "message"),
     [
-        (lambda flow: flow.add("a", jobs.plain, 1), "two members 'a'"),
+        (lambda flow: flow.add("a", jobs.plain, 1), "already has a member named 'a'"),
         (lambda flow: flow.add("b", jobs.plain, 1, deps=["b"]), "'b' depends on itself"),
-        (lambda flow: flow.add("b", jobs.plain, 1, ignore=["succeeded"]), "'b' ignores 'succeeded'"),
-        (lambda flow: flow.add("", jobs.plain, 1), "member=''"),
-        (lambda flow: flow.add("b", jobs.plain, 1, deps=[7]), "depends on 7"),
+        (lambda flow: flow.add("b", jobs.plain, 1, ignore=["succeeded"]), "'b' cannot ignore 'succeeded'"),
+        (lambda flow: flow.add("", jobs.plain, 1), "Member name must be .* got ''"),
+        (lambda flow: flow.add("b", jobs.plain, 1, deps=[7]), "must be nodes or names, got 7"),
         (
             lambda flow: flow.add("b", jobs.plain, 1, deps=[Workflow().add("x", jobs.plain, 1)]),
             "another workflow",
         ),
-        (lambda _: Workflow("a\0b"), "name="),
-        (lambda _: Workflow(id="x" * 300), "id="),
+        (lambda _: Workflow("a\0b"), "name must be a string"),
+        (lambda _: Workflow(id="x" * 300), "id must be a string"),
     ],
 )
-def test_what_is_no_member_is_refused_when_it_is_added(build: Callable[[Workflow], Any], said: str) -> None:
+def test_invalid_member_or_name_is_rejected(build: Callable[[Workflow], Any], message: str) -> None:
     flow = Workflow()
     flow.add("a", jobs.plain, 1)
-    with pytest.raises(InvalidWorkflow, match=said):
+    with pytest.raises(InvalidWorkflow, match=message):
         build(flow)
     assert len(flow) == 1
 
 
-def test_arguments_are_checked_when_a_member_is_added() -> None:
+def test_add_validates_arguments() -> None:
     flow = Workflow()
     with pytest.raises(InvalidInput, match=r"x\.input"):
         flow.add("x", jobs.plain, number="many")
-    with pytest.raises(ConfigurationError, match="is no job"):
+    with pytest.raises(ConfigurationError, match="Expected a function decorated with @job"):
         flow.add("x", print, 1)  # type: ignore[arg-type]
-    with pytest.raises(ConfigurationError, match="has its arguments already"):
+    with pytest.raises(ConfigurationError, match="Pass the job's arguments to call"):
         flow.add("x", call(jobs.plain, 1), 2)
     assert len(flow) == 0
 
 
-def test_a_cycle_is_named_and_nothing_is_written() -> None:
+def test_cycle_is_rejected() -> None:
     flow = Workflow()
     flow.add("a", jobs.plain, 1, deps=["c"])
     flow.add("b", jobs.plain, 1, deps=["a"])
@@ -114,7 +111,7 @@ def test_a_cycle_is_named_and_nothing_is_written() -> None:
 
 
 @pytest.mark.parametrize("flow", [Workflow, lambda: _with_unknown_dep()])
-def test_an_unfit_workflow_writes_nothing(flow: Callable[[], Workflow]) -> None:
+def test_invalid_workflow_inserts_nothing(flow: Callable[[], Workflow]) -> None:
     with pytest.raises(InvalidWorkflow):
         flow().enqueue()
     assert not rows()
@@ -126,19 +123,19 @@ def _with_unknown_dep() -> Workflow:
     return flow
 
 
-def test_names_may_be_used_before_they_are_added() -> None:
+def test_forward_references() -> None:
     flow = Workflow()
     flow.add("late", jobs.plain, 1, deps=["early"])
     flow.add("early", jobs.plain, 1)
     assert flow.check() == ["early", "late"]
 
 
-def test_a_call_takes_arguments_that_add_has_itself() -> None:
+def test_call_and_call_kind() -> None:
     flow = Workflow()
     flow.add("a", call(jobs.send_receipt.using(queue="default"), order_id=1, copy=True))
     flow.add("b", call_kind("MyApp.Mailer", {"deps": ["x"]}, queue="elixir", priority=2), deps=["a"])
     handle = flow.enqueue()
-    a, b = (one.job for one in handle.jobs())
+    a, b = (member.job for member in handle.jobs())
     assert (a.kind, a.queue, a.input, a.max_attempts) == (
         "belay_testapp.send_receipt",
         "default",
@@ -154,16 +151,13 @@ def test_a_call_takes_arguments_that_add_has_itself() -> None:
     )
 
 
-# -- inserting -----------------------------------------------------------------------
-
-
-def test_members_carry_what_settlement_reads() -> None:
+def test_workflow_columns_are_stored() -> None:
     flow = Workflow("etl")
     a = flow.add("a", jobs.plain, 1)
     flow.add("b", jobs.plain, 2, deps=[a, "a"], ignore="failed")
     handle = flow.enqueue()
     assert handle.id.startswith("etl-")
-    rows = [one.job for one in handle.jobs()]
+    rows = [member.job for member in handle.jobs()]
     assert [
         (row.wf_name, row.workflow_id, row.state, list(row.wf_deps), list(row.wf_ignore)) for row in rows
     ] == [
@@ -173,17 +167,17 @@ def test_members_carry_what_settlement_reads() -> None:
 
 
 @pytest.mark.postgres
-def test_a_large_workflow_goes_in_by_one_insert(django_assert_max_num_queries: Any) -> None:
+def test_large_workflow_uses_one_insert(django_assert_max_num_queries: Any) -> None:
     flow = Workflow()
     for n in range(6_000):
         flow.add(str(n), jobs.plain, n, deps=[str(n - 1)] if n else [])
-    with django_assert_max_num_queries(6) as seen:
+    with django_assert_max_num_queries(6) as queries:
         handle = flow.enqueue()
-    assert sum("INSERT INTO belay_jobs" in query["sql"] for query in seen.captured_queries) == 1
+    assert sum("INSERT INTO belay_jobs" in query["sql"] for query in queries.captured_queries) == 1
     assert handle.status().counts == {"ready": 1, "held": 5_999}
 
 
-def test_a_workflow_is_as_old_as_its_insert() -> None:
+def test_inserted_at_is_time_of_enqueue() -> None:
     flow = Workflow()
     flow.add("later", jobs.plain.using(run_after=timedelta(hours=1)), 1)
     built_by = timezone.now()
@@ -199,7 +193,7 @@ def test_a_workflow_is_as_old_as_its_insert() -> None:
 
 @pytest.mark.postgres
 @committed
-def test_a_rollback_removes_a_workflow() -> None:
+def test_rollback_removes_workflow() -> None:
     flow = diamond()
     with pytest.raises(RuntimeError), transaction.atomic():  # noqa: PT012
         handle = flow.enqueue()
@@ -210,7 +204,7 @@ def test_a_rollback_removes_a_workflow() -> None:
     assert flow.enqueue().status().total == 4
 
 
-def test_an_id_is_used_once() -> None:
+def test_duplicate_id_is_rejected() -> None:
     diamond(id="mine").enqueue()
     with pytest.raises(InvalidWorkflow, match="'mine' already"):
         diamond(id="mine").enqueue()
@@ -219,15 +213,15 @@ def test_an_id_is_used_once() -> None:
 
 @pytest.mark.postgres
 @committed
-def test_of_two_with_one_id_the_second_waits_and_is_refused() -> None:
+def test_concurrent_duplicate_id_is_rejected() -> None:
     outcomes: list[str] = []
 
     def insert() -> None:
         try:
             diamond(id="shared").enqueue()
-            outcomes.append("in")
+            outcomes.append("inserted")
         except InvalidWorkflow:
-            outcomes.append("refused")
+            outcomes.append("rejected")
         finally:
             connections.close_all()
 
@@ -235,72 +229,66 @@ def test_of_two_with_one_id_the_second_waits_and_is_refused() -> None:
     with transaction.atomic():
         diamond(id="shared").enqueue()
         second.start()
-        until(lambda: bool(outcomes) or is_somebody_waiting())
+        eventually(lambda: bool(outcomes) or has_lock_waiter())
     second.join(30)
-    assert outcomes == ["refused"]
+    assert outcomes == ["rejected"]
     assert workflows.get("shared").status().total == 4
 
 
-def until(holds: Callable[[], bool]) -> None:
-    give_up_at = time.monotonic() + 20
-    while not holds():
-        assert time.monotonic() < give_up_at
-        time.sleep(0.005)  # another connection's wait for a lock tells nobody
-
-
-def is_somebody_waiting() -> bool:
+def has_lock_waiter() -> bool:
     with connection.cursor() as cursor:
         cursor.execute("SELECT EXISTS (SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)")
         return bool(cursor.fetchone()[0])
 
 
 @pytest.mark.postgres
-def test_a_member_whose_key_is_held_refuses_the_workflow_and_spares_the_transaction() -> None:
+def test_held_unique_key_rejects_workflow_without_breaking_transaction() -> None:
     holder = jobs.once.enqueue(order_id=1)
-    told: list[Any] = []
+    received: list[int] = []
+
+    def receive(job_ids: list[int], **_: Any) -> None:
+        received.extend(job_ids)
+
     flow = Workflow()
     flow.add("a", jobs.plain, 1)
     flow.add("b", jobs.once, order_id=1, deps=["a"])
     with transaction.atomic():
-        job_enqueued.connect(told.append)
+        job_enqueued.connect(receive)
         try:
-            with pytest.raises(InvalidWorkflow, match=f"'b' is a duplicate.*held by job {holder.id}"):
+            with pytest.raises(InvalidWorkflow, match=f"member 'b' is held by job {holder.id}"):
                 flow.enqueue()
         finally:
-            job_enqueued.disconnect(told.append)
+            job_enqueued.disconnect(receive)
         jobs.plain.enqueue(2)
     assert count() == 2
-    assert not told
+    assert not received
 
 
-def test_two_members_with_one_key_are_refused() -> None:
+def test_members_with_same_unique_key_are_rejected() -> None:
     flow = Workflow()
     flow.add("a", jobs.once, order_id=1)
     flow.add("b", jobs.once, order_id=1, deps=["a"])
-    # At once, also on the journal, which inserts after the commit.
-    with transaction.atomic(), pytest.raises(InvalidWorkflow, match="'b' is a duplicate of 'a'"):
+    # The error is immediate even on the journal, which only inserts after the commit.
+    with transaction.atomic(), pytest.raises(InvalidWorkflow, match="'a' and 'b' have the same unique key"):
         flow.enqueue()
     assert not rows()
 
 
-def test_receivers_hear_of_the_members() -> None:
-    heard: list[int] = []
+def test_job_enqueued_is_sent_for_members() -> None:
+    received: list[int] = []
 
     def receive(job_ids: list[int], **_: Any) -> None:
-        heard.extend(job_ids)
+        received.extend(job_ids)
 
     job_enqueued.connect(receive)
     try:
         handle = diamond().enqueue()
     finally:
         job_enqueued.disconnect(receive)
-    assert sorted(heard) == [one.id for one in handle.jobs()]
+    assert sorted(received) == [member.id for member in handle.jobs()]
 
 
-# -- running -------------------------------------------------------------------------
-
-
-def test_members_run_in_the_order_of_their_dependencies() -> None:
+def test_members_run_in_dependency_order() -> None:
     handle = diamond().enqueue()
     assert [run_ready(), run_ready(), run_ready(), run_ready()] == [{"a"}, {"b", "c"}, {"d"}, set()]
     status = handle.wait(timeout=0)
@@ -309,7 +297,7 @@ def test_members_run_in_the_order_of_their_dependencies() -> None:
     assert handle.results() == {"a": "a", "b": "b", "c": "c", "d": "d"}
 
 
-def test_a_failure_cancels_what_depends_on_it_but_not_who_ignores_it() -> None:
+def test_failure_cancels_dependents_unless_ignored() -> None:
     flow = diamond()
     flow.add("always", jobs.plain, 9, deps=["d", "b"], ignore=["failed", "cancelled"])
     handle = flow.enqueue()
@@ -324,8 +312,8 @@ def test_a_failure_cancels_what_depends_on_it_but_not_who_ignores_it() -> None:
     assert status.counts == {"succeeded": 3, "failed": 1, "cancelled": 1}
 
 
-def together(*calls: Callable[[], None]) -> None:
-    threads = [threading.Thread(target=one) for one in calls]
+def run_concurrently(*calls: Callable[[], None]) -> None:
+    threads = [threading.Thread(target=target) for target in calls]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -333,9 +321,10 @@ def together(*calls: Callable[[], None]) -> None:
     assert not any(thread.is_alive() for thread in threads)
 
 
+@pytest.mark.slow
 @pytest.mark.postgres
 @committed
-def test_two_last_parents_that_end_at_once_release_the_child_exactly_once() -> None:
+def test_concurrent_acks_release_dependent_once() -> None:
     for _ in range(20):
         flow = Workflow()
         flow.add("left", jobs.plain, 1)
@@ -344,31 +333,28 @@ def test_two_last_parents_that_end_at_once_release_the_child_exactly_once() -> N
         handle = flow.enqueue()
         barrier = threading.Barrier(2)
 
-        def ender(job: Any, barrier: threading.Barrier = barrier) -> Callable[[], None]:
+        def make_acker(job: Any, barrier: threading.Barrier = barrier) -> Callable[[], None]:
             def run() -> None:
                 try:
                     with transaction.atomic():
                         connection.ensure_connection()
-                        barrier.wait()
+                        barrier.wait(20)
                         storage().ack(Ack(lease=Lease.from_job(job), outcome=Succeeded()), now=timezone.now())
                 finally:
                     connections.close_all()
 
             return run
 
-        together(*(ender(job) for job in claim()))
+        run_concurrently(*(make_acker(job) for job in claim()))
         assert handle.job("child").state == "ready"
         assert [job.wf_name for job in claim()] == ["child"]
         assert not claim()
         handle.cancel()
 
 
-# -- waiting -------------------------------------------------------------------------
-
-
-def test_a_workflow_that_goes_on_times_out() -> None:
+def test_wait_times_out() -> None:
     handle = diamond().enqueue()
-    with pytest.raises(ResultTimeout, match="4 of 4 members go on") as caught:
+    with pytest.raises(ResultTimeout, match="unfinished members: 4 of 4") as caught:
         handle.wait(timeout=0)
     assert caught.value.job_id == handle.job("a").id
     with pytest.raises(ResultTimeout):
@@ -377,7 +363,7 @@ def test_a_workflow_that_goes_on_times_out() -> None:
         handle.wait(timeout=-1)
 
 
-def test_an_endless_wait_for_what_only_the_test_sees_is_refused() -> None:
+def test_wait_in_test_transaction_suggests_drain() -> None:
     handle = diamond().enqueue()
     with pytest.raises(ConfigurationError, match=r"testing\.drain\(\)"):
         handle.wait()
@@ -386,7 +372,7 @@ def test_an_endless_wait_for_what_only_the_test_sees_is_refused() -> None:
 
 
 @committed
-def test_an_endless_wait_inside_a_transaction_is_refused() -> None:
+def test_wait_in_transaction_requires_timeout() -> None:
     with transaction.atomic():
         handle = diamond().enqueue()
         for wait in (handle.wait, async_to_sync(handle.await_end)):
@@ -395,7 +381,7 @@ def test_an_endless_wait_inside_a_transaction_is_refused() -> None:
 
 
 @committed
-def test_a_wait_ends_with_the_last_member() -> None:
+def test_wait_returns_when_last_member_finishes() -> None:
     flow = Workflow()
     flow.add("only", jobs.plain, 1)
     handle = flow.enqueue()
@@ -421,17 +407,17 @@ def test_a_wait_ends_with_the_last_member() -> None:
 
 
 @pytest.mark.postgres
-def test_a_member_that_is_held_for_ever_is_waited_for() -> None:
+def test_wait_includes_member_with_deleted_dependency() -> None:
     flow = Workflow()
     flow.add("a", jobs.plain, 1)
     flow.add("b", jobs.plain, 2, deps=["a"])
     handle = flow.enqueue()
     Job._base_manager.filter(pk=handle.job("a").id)._raw_delete(using="default")
-    with pytest.raises(ResultTimeout, match="1 of 1 members"):
+    with pytest.raises(ResultTimeout, match="unfinished members: 1 of 1"):
         handle.wait(timeout=0)
 
 
-def test_a_workflow_can_be_awaited() -> None:
+def test_handle_is_awaitable() -> None:
     flow = Workflow()
     flow.add("only", jobs.plain, 1)
     handle = flow.enqueue()
@@ -443,8 +429,8 @@ def test_a_workflow_can_be_awaited() -> None:
     assert async_to_sync(wait)().is_finished
 
 
-def test_a_workflow_that_is_not_there_is_said_to_be() -> None:
-    for ask in (
+def test_missing_workflow_or_member_raises() -> None:
+    for operation in (
         lambda: workflows.get("no"),
         lambda: WorkflowHandle("no").status(),
         lambda: WorkflowHandle("no").wait(timeout=0),
@@ -452,23 +438,20 @@ def test_a_workflow_that_is_not_there_is_said_to_be() -> None:
         lambda: WorkflowHandle("no").cancel(),
         lambda: WorkflowHandle("no").retry_failed(),
     ):
-        with pytest.raises(WorkflowNotFound, match="'no' has no members"):
-            ask()
+        with pytest.raises(WorkflowNotFound, match="'no' does not exist"):
+            operation()
     with pytest.raises(InvalidWorkflow, match="no member 'x'"):
         diamond().enqueue().job("x")
 
 
-# -- changing ------------------------------------------------------------------------
-
-
-def test_cancelling_reaches_every_member_and_releases_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control, "CHUNK_SIZE", 1)  # a transaction each: the order decides
+def test_cancel_does_not_release_dependents(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(control, "CHUNK_SIZE", 1)  # With one transaction per member, the order matters.
     flow = diamond()
     flow.add("always", jobs.plain, 9, deps=["d"], ignore=["failed", "cancelled"])
     handle = flow.enqueue()
     (running,) = claim()
-    done = answers(handle.cancel("enough"))
-    assert [(one.done, one.requested) for one in done].count((True, True)) == 1
+    results = immediate(handle.cancel("enough"))
+    assert [(result.done, result.requested) for result in results].count((True, True)) == 1
     assert handle.status().counts == {"running": 1, "cancelled": 4}
     end(running, Cancelled(reason="asked to"))
     assert handle.status().counts == {"cancelled": 5}
@@ -476,7 +459,7 @@ def test_cancelling_reaches_every_member_and_releases_none(monkeypatch: pytest.M
 
 
 @committed
-def test_in_a_transaction_cancel_and_retry_follow_the_commit() -> None:
+def test_cancel_and_retry_are_deferred_until_commit() -> None:
     handle = diamond().enqueue()
     with transaction.atomic():
         cancelled = handle.cancel()
@@ -490,43 +473,43 @@ def test_in_a_transaction_cancel_and_retry_follow_the_commit() -> None:
     assert handle.status().counts == {"ready": 1, "held": 3}
 
 
-def test_a_retry_runs_the_failed_and_the_doomed_again_in_order() -> None:
+def test_retry_reruns_failed_member_and_dependents() -> None:
     handle = diamond().enqueue()
     run_ready({"a": FAILED})
     assert handle.status().counts == {"failed": 1, "cancelled": 3}
-    done = answers(handle.retry_failed())
-    assert [one.state for one in done] == ["ready", "held", "held", "held"]
-    assert all(one.done for one in done)
+    results = immediate(handle.retry_failed())
+    assert [result.state for result in results] == ["ready", "held", "held", "held"]
+    assert all(result.done for result in results)
     assert [run_ready(), run_ready(), run_ready()] == [{"a"}, {"b", "c"}, {"d"}]
     assert handle.status().is_successful
 
 
-def test_a_retry_leaves_what_succeeded_and_gives_another_attempt() -> None:
+def test_retry_skips_succeeded_members_and_adds_an_attempt() -> None:
     flow = Workflow()
     flow.add("a", jobs.plain, 1)
     flow.add("b", jobs.plain.using(max_attempts=1), 1, deps=["a"])
     handle = flow.enqueue()
     run_ready()
     run_ready({"b": FAILED})
-    (done,) = answers(handle.retry_failed())
+    (result,) = immediate(handle.retry_failed())
     b = handle.job("b").job
-    assert (done.job_id, done.state) == (b.id, "ready")
+    assert (result.job_id, result.state) == (b.id, "ready")
     assert (b.state, b.max_attempts) == ("ready", 2)
 
 
-def test_a_retry_leaves_what_somebody_cancelled_and_all_behind_it() -> None:
+def test_retry_skips_explicitly_cancelled_member_and_dependents() -> None:
     handle = diamond().enqueue()
     run_ready()
     handle.job("b").cancel("not needed")
-    assert [(one.done, one.reason) for one in answers(handle.retry_failed())] == [
+    assert [(result.done, result.reason) for result in immediate(handle.retry_failed())] == [
         (False, "depends on a member that stays cancelled")
     ]
     assert handle.status().counts == {"succeeded": 1, "cancelled": 2, "ready": 1}
-    retried = answers(handle.retry_failed(cancelled=True))
-    assert [one.state for one in retried] == ["ready", "held"]
+    retried = immediate(handle.retry_failed(cancelled=True))
+    assert [result.state for result in retried] == ["ready", "held"]
 
 
-def test_a_retry_of_many_is_no_settlement_each(django_assert_max_num_queries: Any) -> None:
+def test_retry_does_not_query_per_member(django_assert_max_num_queries: Any) -> None:
     flow = Workflow()
     flow.add("root", jobs.plain, 0)
     for n in range(600):
@@ -534,24 +517,24 @@ def test_a_retry_of_many_is_no_settlement_each(django_assert_max_num_queries: An
     handle = flow.enqueue()
     run_ready({"root": FAILED})
     with django_assert_max_num_queries(70):
-        assert len(answers(handle.retry_failed())) == 601
+        assert len(immediate(handle.retry_failed())) == 601
     assert handle.status().counts == {"ready": 1, "held": 600}
 
 
-def test_a_retry_skips_a_member_whose_key_is_held() -> None:
+def test_retry_skips_member_with_held_unique_key() -> None:
     flow = Workflow()
     flow.add("a", jobs.once, order_id=1)
     flow.add("b", jobs.plain, 1)
     handle = flow.enqueue()
     run_ready({"a": FAILED, "b": FAILED})
     holder = jobs.once.enqueue(order_id=1)
-    assert {one.job_id: one.reason for one in answers(handle.retry_failed())} == {
+    assert {result.job_id: result.reason for result in immediate(handle.retry_failed())} == {
         handle.job("a").id: f"key held by {holder.id}", handle.job("b").id: None,
     }  # fmt: skip
 
 
 @committed
-def test_a_signal_to_the_workflow_reaches_its_members() -> None:
+def test_signal_wakes_members() -> None:
     flow = Workflow()
     flow.add("a", jobs.plain, 1)
     handle = flow.enqueue()
@@ -562,24 +545,24 @@ def test_a_signal_to_the_workflow_reaches_its_members() -> None:
 
 
 @pytest.mark.postgres
-def test_a_foreign_workflow_with_unnamed_members_can_be_read() -> None:
+def test_unnamed_members() -> None:
     handle = diamond().enqueue()
     first = handle.job("a").id
     with connection.cursor() as cursor:
         cursor.execute("UPDATE belay_jobs SET wf_name = NULL WHERE id = %s", [first])
     assert f"#{first}" in handle.status().states
     assert handle.job(f"#{first}").id == first
-    assert len(answers(handle.cancel())) == 4
+    assert len(immediate(handle.cancel())) == 4
 
 
-def test_the_async_twins_do_the_same() -> None:
-    async def live() -> None:
+def test_async_variants() -> None:
+    async def main() -> None:
         handle = await diamond().aenqueue()
         assert (await handle.astatus()).total == 4
         assert len(await handle.ajobs()) == 4
         assert await handle.aresults() == {}
-        assert len(answers(await handle.acancel())) == 4
-        assert len(answers(await handle.aretry_failed(cancelled=True))) == 4
+        assert len(immediate(await handle.acancel())) == 4
+        assert len(immediate(await handle.aretry_failed(cancelled=True))) == 4
         assert await handle.asignal("go") == []
 
-    async_to_sync(live)()
+    async_to_sync(main)()

@@ -1,4 +1,4 @@
-"""Names that would steer a terminal or forge a line: in every command's output and errors, and in every log line."""
+"""Command output, command errors and log messages escape control characters in stored text."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from tests.integration.storage.test_poison_rows import sweeper
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
 
-#: A title, a cleared screen and a link by C0 and C1 controls, a line of its own, letters turned round.
+#: Terminal escape sequences (C0 and C1), a forged log line and a right-to-left override.
 HOSTILE = "a\x1b]0;x\x07\x1b[2J\x9b31m\x7f\r\n2026-01-01 ERROR forged\u2028\u202e\x85b"
 
 
 @pytest.fixture
 def job_id() -> int:
-    """A job, a queue, a schedule, a signal and a node that are called so, in every text that they have."""
+    """Store rows of each type with ``HOSTILE`` in their text columns, and return the failed job's ID."""
     now = timezone.now()
     error = json.dumps([{"error": HOSTILE, "type": HOSTILE, "attempt": 1, "traceback": HOSTILE, HOSTILE: 1}])
     text = json.dumps({HOSTILE: HOSTILE})
-    found = plant_job(
+    failed_id = plant_job(
         kind=HOSTILE, queue=HOSTILE, state="failed", errors=error, input=text, meta=text, workflow_id=HOSTILE,
         wf_name=HOSTILE, cron_name=HOSTILE, finished_at=now, unique_key=HOSTILE, result=json.dumps(HOSTILE).encode(),
     )  # fmt: skip
@@ -37,12 +37,12 @@ def job_id() -> int:
     plant_job(
         kind=HOSTILE, queue=HOSTILE, state="running", attempt=1, leased_by=HOSTILE, lease_until=LONG_AGO
     )
-    execute("INSERT INTO belay_steps (job_id, seq, name, value) VALUES (%s, 1, %s, '1')", found, HOSTILE)
+    execute("INSERT INTO belay_steps (job_id, seq, name, value) VALUES (%s, 1, %s, '1')", failed_id, HOSTILE)
     execute(
         "INSERT INTO belay_events (job_id, seq, payload, inserted_at) VALUES (%s, 1, %s, %s)",
-        found, text, now,
+        failed_id, text, now,
     )  # fmt: skip
-    execute("INSERT INTO belay_signals VALUES (%s, %s, %s, %s)", f"job:{found}", HOSTILE, text, now)
+    execute("INSERT INTO belay_signals VALUES (%s, %s, %s, %s)", f"job:{failed_id}", HOSTILE, text, now)
     execute("INSERT INTO belay_queues (name, opts) VALUES (%s, %s)", HOSTILE, text)
     execute(
         "INSERT INTO belay_crons (name, expression, worker) VALUES (%s, %s, %s)", HOSTILE, HOSTILE, HOSTILE
@@ -50,11 +50,11 @@ def job_id() -> int:
     execute(
         "INSERT INTO belay_x_nodes VALUES (%s, %s, %s, %s, %s, %s)", HOSTILE, HOSTILE, now, now, now, "[]"
     )
-    return found
+    return failed_id
 
 
-def said(*arguments: str) -> str:
-    """All that a command tells: what it prints, and its refusal."""
+def run_command(*arguments: str) -> str:
+    """Run a command and return its output, followed by any error message."""
     out = StringIO()
     with suppress(SystemExit):
         try:
@@ -64,8 +64,8 @@ def said(*arguments: str) -> str:
     return out.getvalue()
 
 
-@pytest.mark.parametrize("form", ["text", "json", "jsonl"])
-def test_no_command_prints_what_steers_a_terminal(job_id: int, form: str) -> None:
+@pytest.mark.parametrize("output_format", ["text", "json", "jsonl"])
+def test_command_output_is_escaped(job_id: int, output_format: str) -> None:
     commands: list[list[Any]] = [
         ["belay_jobs", "list"], ["belay_jobs", "list", "--kind", HOSTILE], ["belay_jobs", "show", job_id],
         ["belay_jobs", "retry", job_id], ["belay_jobs", "cancel", "--queue", HOSTILE],
@@ -83,13 +83,13 @@ def test_no_command_prints_what_steers_a_terminal(job_id: int, form: str) -> Non
         ["belay_journal", "export", f"/{HOSTILE}/x"], ["belay_decode", "--hex", HOSTILE],
     ]  # fmt: skip
     for command in commands:
-        printed = said(*map(str, command), "--format", form)
-        odd = {char for char in printed if not char.isprintable()} - {"\n"}
-        assert odd == set(), command
+        printed = run_command(*map(str, command), "--format", output_format)
+        unprintable = {char for char in printed if not char.isprintable()} - {"\n"}
+        assert unprintable == set(), command
         assert not any(line.startswith("2026-01-01 ERROR forged") for line in printed.splitlines()), command
 
 
-def test_no_log_line_can_be_forged(job_id: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_log_messages_are_escaped(job_id: int, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.DEBUG, "django_belay"):
         sweeper().run_once()
         drain()

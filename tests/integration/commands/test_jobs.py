@@ -1,4 +1,4 @@
-"""belay_jobs, belay_stats, belay_enqueue."""
+"""The ``belay_jobs``, ``belay_stats``, ``belay_enqueue`` and ``belay_sweeper`` commands."""
 
 from __future__ import annotations
 
@@ -25,21 +25,18 @@ pytestmark = pytest.mark.django_db
 
 
 def command(name: str, *args: Any) -> str:
-    """What a command prints."""
+    """Run a command and return its output."""
     out = StringIO()
     call_command(name, *map(str, args), stdout=out)
     return out.getvalue()
 
 
 def as_json(name: str, *args: Any) -> Any:
-    """What a command prints as JSON."""
+    """Run a command with ``--format json`` and return the parsed output."""
     return json.loads(command(name, *args, "--format", "json"))
 
 
-# -- list and show -----------------------------------------------------------------
-
-
-def test_a_listing_has_every_wire_column_and_a_cursor() -> None:
+def test_list_includes_all_columns_and_cursor() -> None:
     ids = jobs.echo.enqueue_many([{"value": n} for n in range(3)]).ids
     page = as_json("belay_jobs", "list", "--limit", 2)
     assert [job["id"] for job in page["jobs"]] == ids[:0:-1]
@@ -51,7 +48,7 @@ def test_a_listing_has_every_wire_column_and_a_cursor() -> None:
     assert [json.loads(line)["id"] for line in lines] == ids[::-1]
 
 
-def test_a_text_listing_is_a_table() -> None:
+def test_list_text_output() -> None:
     jobs.echo.enqueue(1)
     run(Failed(error={"error": "boom"}))
     heading, row = command("belay_jobs", "list").splitlines()
@@ -60,7 +57,7 @@ def test_a_text_listing_is_a_table() -> None:
     assert row.endswith("boom")
 
 
-def test_filters_narrow() -> None:
+def test_list_filters() -> None:
     jobs.send_receipt.enqueue(1)
     jobs.echo.enqueue(1)
     run(Succeeded())
@@ -73,50 +70,47 @@ def test_filters_narrow() -> None:
         (["--since", "2200-01-01"], []),
         (["--since", "2200-01-01T00:00:00Z"], []),
     ]:
-        found = as_json("belay_jobs", "list", *filters)["jobs"]
-        assert [job["kind"] for job in found] == kinds, filters
+        listed = as_json("belay_jobs", "list", *filters)["jobs"]
+        assert [job["kind"] for job in listed] == kinds, filters
 
 
 @pytest.mark.parametrize(
     "since",
     ["yesterday", "2026-13-01", "5y", "999999w", "9999-12-31T23:59:59-12:00", "0001-01-01T00:00:00+14:00"],
 )
-def test_a_since_that_is_none_is_refused(since: str) -> None:
+def test_invalid_since_is_rejected(since: str) -> None:
     with pytest.raises(CommandError, match="--since"):
         command("belay_jobs", "list", "--since", since)
 
 
-def test_showing_decodes_result_and_journal() -> None:
+def test_show() -> None:
     job = jobs.echo.enqueue(1)
     (claimed,) = claim()
     storage().append_event(job.id, {"n": 1}, now=timezone.now())
-    shown = as_json("belay_jobs", "show", job.id)
-    assert shown["job"]["leased_by"] == claimed.leased_by
-    assert shown["events"][0]["payload"] == {"n": 1}
+    details = as_json("belay_jobs", "show", job.id)
+    assert details["job"]["leased_by"] == claimed.leased_by
+    assert details["events"][0]["payload"] == {"n": 1}
     text = command("belay_jobs", "show", job.id)
-    assert "events" in text
+    assert "Events:" in text
     assert '{"n": 1}' in text
-    with pytest.raises(CommandError, match="not found"):
+    with pytest.raises(CommandError, match="does not exist"):
         command("belay_jobs", "show", 2**40)
 
 
-# -- retry and cancel ----------------------------------------------------------------
-
-
-def test_retry_by_id_says_what_was_done_and_why_not() -> None:
+def test_retry_by_id_reports_done_and_skipped() -> None:
     failed = jobs.echo.enqueue(1)
     run(Failed(error={"error": "x"}))
     ready = jobs.echo.enqueue(1)
-    answer = as_json("belay_jobs", "retry", failed.id, ready.id)
-    assert (answer["done"], answer["skipped"]) == (1, 1)
-    assert [(job["id"], job["what"]) for job in answer["jobs"]] == [
+    result = as_json("belay_jobs", "retry", failed.id, ready.id)
+    assert (result["done"], result["skipped"]) == (1, 1)
+    assert [(job["id"], job["what"]) for job in result["jobs"]] == [
         (failed.id, "done"),
         (ready.id, "skipped"),
     ]
-    assert "ready" in answer["jobs"][1]["reason"]
+    assert "ready" in result["jobs"][1]["reason"]
 
 
-def test_retry_by_filter_takes_all_that_can_be() -> None:
+def test_retry_by_filter() -> None:
     jobs.echo.enqueue_many([{"value": n} for n in range(5)])
     for _ in range(4):
         run(Failed(error={"error": "x"}))
@@ -128,18 +122,20 @@ def test_retry_by_filter_takes_all_that_can_be() -> None:
     assert len(client.list_jobs(states=["failed"])) == 1
 
 
-def test_filters_go_over_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancel_by_filter_spans_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_belay.management.commands.belay_jobs.PAGE", 2)
+    monkeypatch.setattr("django_belay.bulk.BATCH", 2)
     jobs.echo.enqueue_many([{"value": n} for n in range(5)])
+    assert len(as_json("belay_jobs", "cancel", "--queue", "default", "--dry-run")["jobs"]) == 5
     assert as_json("belay_jobs", "cancel", "--queue", "default", "--limit", 3)["done"] == 3
     assert as_json("belay_jobs", "cancel", "--queue", "default")["done"] == 2
     running = jobs.echo.enqueue_many([{"value": n} for n in range(3)]).ids
-    claim()  # stays running when it is asked to stop
-    answer = as_json("belay_jobs", "cancel", "--state", "running", "--limit", 5)
-    assert [job["id"] for job in answer["jobs"]] == running[::-1]
+    claim()  # Running jobs still match the filter after their cancellation is requested.
+    result = as_json("belay_jobs", "cancel", "--state", "running", "--limit", 5)
+    assert [job["id"] for job in result["jobs"]] == running[::-1]
 
 
-def test_cancel_gives_its_reason_and_asks_running_jobs() -> None:
+def test_cancel_records_reason_and_flags_running_jobs() -> None:
     running = jobs.echo.enqueue(1)
     claim()
     waiting = jobs.echo.enqueue(1)
@@ -148,22 +144,19 @@ def test_cancel_gives_its_reason_and_asks_running_jobs() -> None:
     assert waiting.refresh().job.errors[-1]["reason"] == "no need"
 
 
-def test_what_is_meant_must_be_said() -> None:
+def test_either_ids_or_filters_are_required() -> None:
     with pytest.raises(CommandError, match="ids, or filters"):
         command("belay_jobs", "cancel")
     with pytest.raises(CommandError, match="not both"):
         command("belay_jobs", "cancel", 1, "--queue", "x")
 
 
-@pytest.mark.parametrize("more", [[], ["--dry-run"]])
-def test_an_id_of_no_job_is_an_error_after_the_others(more: list[str]) -> None:
+@pytest.mark.parametrize("flags", [[], ["--dry-run"]])
+def test_missing_id_is_reported_after_processing_other_ids(flags: list[str]) -> None:
     job = jobs.echo.enqueue(1)
-    with pytest.raises(CommandError, match=f"no such job: {2**40}"):
-        command("belay_jobs", "cancel", 2**40, job.id, *more)
-    assert job.refresh().state == ("ready" if more else "cancelled")
-
-
-# -- stats ---------------------------------------------------------------------------
+    with pytest.raises(CommandError, match=f"No such job: {2**40}"):
+        command("belay_jobs", "cancel", 2**40, job.id, *flags)
+    assert job.refresh().state == ("ready" if flags else "cancelled")
 
 
 def test_stats_count_queues_and_workers() -> None:
@@ -172,43 +165,48 @@ def test_stats_count_queues_and_workers() -> None:
     storage().heartbeat(
         NodeRow(incarnation="host:1", node="host", started_at=now, beat_at=now, claimed_at=None, facts={})
     )
-    found = as_json("belay_stats")
-    assert [(queue["queue"], queue["ready"]) for queue in found["queues"]] == [("default", 1)]
-    assert found["nodes"][0]["incarnation"] == "host:1"
+    stats = as_json("belay_stats")
+    assert [(queue["queue"], queue["ready"]) for queue in stats["queues"]] == [("default", 1)]
+    assert stats["nodes"][0]["incarnation"] == "host:1"
     assert as_json("belay_stats", "--queue", "mail")["queues"] == []
     text = command("belay_stats")
     assert "oldest ready at" in text
-    assert "1 worker process was seen lately" in text
-    assert "no jobs that wait" in command("belay_stats", "--queue", "mail")
+    assert "Worker processes seen recently: 1" in text
+    assert "No unfinished or failed jobs." in command("belay_stats", "--queue", "mail")
 
 
-@pytest.mark.skipif(os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="of the journal alone")
-def test_stats_say_how_a_journal_stands() -> None:
+@pytest.mark.skipif(os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="journal only")
+def test_journal_stats() -> None:
     jobs.echo.enqueue(1)
-    facts = as_json("belay_stats")["journal"]
-    assert (facts["jobs_open"], facts["jobs_finished"], facts["durability"]) == (1, 0, "write")
-    assert facts["bytes"] > 0
-    assert facts["segments"] >= 1
-    assert facts["last_write_s"] > 0
+    stats = as_json("belay_stats")["journal"]
+    assert (stats["jobs_open"], stats["jobs_finished"], stats["durability"]) == (1, 0, "write")
+    assert stats["bytes"] > 0
+    assert stats["segments"] >= 1
+    assert stats["last_write_s"] > 0
     text = command("belay_stats")
-    for said in (facts["store_id"], facts["generation"], "1 open, 0 finished", "ms, fsync included"):
-        assert said in text
+    for expected in (
+        stats["store_id"],
+        stats["generation"],
+        "1 unfinished, 0 finished",
+        "ms, including fsync",
+    ):
+        assert expected in text
 
 
 @pytest.mark.postgres
-def test_stats_say_how_the_table_stands() -> None:
-    found = as_json("belay_stats")
-    assert found["journal"] is None
-    assert found["postgres"]["dead_rows"] >= 0
+def test_postgres_stats() -> None:
+    stats = as_json("belay_stats")
+    assert stats["journal"] is None
+    assert stats["postgres"]["dead_rows"] >= 0
     text = command("belay_stats")
-    assert "journal" not in text
+    assert "journal" not in text.lower()
     assert "oldest open transaction" in text
 
 
-def test_stats_name_a_worker_that_lives_and_claims_nothing() -> None:
-    """Alive by its heartbeat, and of no use: field lesson 79."""
+def test_stats_report_stuck_worker() -> None:
+    """A worker process is stuck if it sends heartbeats but has stopped polling for jobs."""
     now = timezone.now()
-    for incarnation, claimed_ago in (("well:1", 1), ("ill:1", 300)):
+    for incarnation, claimed_ago in (("healthy:1", 1), ("hung:1", 300)):
         storage().heartbeat(
             NodeRow(
                 incarnation=incarnation,
@@ -219,20 +217,17 @@ def test_stats_name_a_worker_that_lives_and_claims_nothing() -> None:
                 facts={},
             )
         )
-    standings = {node["incarnation"]: node["standing"] for node in as_json("belay_stats")["nodes"]}
-    assert standings == {"well:1": "working", "ill:1": "stuck"}
-    assert "ill:1  stuck" in command("belay_stats")
+    statuses = {node["incarnation"]: node["standing"] for node in as_json("belay_stats")["nodes"]}
+    assert statuses == {"healthy:1": "working", "hung:1": "stuck"}
+    assert "hung:1  stuck" in command("belay_stats")
 
 
-# -- enqueue -------------------------------------------------------------------------
-
-
-def test_enqueue_checks_the_input_and_prints_the_id() -> None:
-    answer = as_json(
+def test_enqueue_applies_options_and_prints_id() -> None:
+    result = as_json(
         "belay_enqueue", "belay_testapp.send_receipt", "--input", '{"order_id": 5}', "--priority", -3,
         "--run-after", 3600, "--unique", "k", "--meta", '{"by": "me"}', "--queue", "slow", "--max-attempts", 2,
     )  # fmt: skip
-    row = client.get(answer["id"]).job
+    row = client.get(result["id"]).job
     assert (row.input, row.priority, row.unique_key, row.meta) == ({"order_id": 5}, -3, "k", {"by": "me"})
     assert (row.queue, row.max_attempts) == ("slow", 2)
     assert is_at(row.ready_at, row.inserted_at + timedelta(hours=1))
@@ -241,9 +236,9 @@ def test_enqueue_checks_the_input_and_prints_the_id() -> None:
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "message"),
     [
-        (["no.such"], "no job is registered"),
+        (["no.such"], "Unknown job kind"),
         (["belay_testapp.echo", "--input", "{"], "--input"),
         (["belay_testapp.echo", "--input", "[1]"], "JSON object"),
         (["belay_testapp.echo"], "value"),
@@ -253,32 +248,32 @@ def test_enqueue_checks_the_input_and_prints_the_id() -> None:
         (["a\0b", "--foreign"], "kind"),
     ],
 )
-def test_bad_input_is_a_command_error(args: list[str], said: str) -> None:
-    with pytest.raises(CommandError, match=said):
+def test_enqueue_rejects_invalid_input(args: list[str], message: str) -> None:
+    with pytest.raises(CommandError, match=message):
         command("belay_enqueue", *args)
     assert client.list_jobs() == []
 
 
-def test_a_foreign_kind_is_taken_when_asked() -> None:
-    answer = as_json("belay_enqueue", "MyApp.Mailer", "--foreign", "--input", '{"to": "x"}')
-    assert client.get(answer["id"]).job.kind == "MyApp.Mailer"
+def test_enqueue_foreign_kind() -> None:
+    result = as_json("belay_enqueue", "MyApp.Mailer", "--foreign", "--input", '{"to": "x"}')
+    assert client.get(result["id"]).job.kind == "MyApp.Mailer"
 
 
-def test_an_instant_is_taken_for_run_after() -> None:
+def test_run_after_accepts_timestamp_or_delay() -> None:
     at = timezone.now() + timedelta(days=1)
 
     def ready_at(when: str) -> Any:
-        answer = as_json(
+        result = as_json(
             "belay_enqueue", "belay_testapp.echo", "--input", '{"value": 1}', "--run-after", when
         )
-        return client.get(answer["id"]).job.ready_at
+        return client.get(result["id"]).job.ready_at
 
     assert is_at(ready_at(at.isoformat()), at)
     assert timedelta(0) <= ready_at("+1d") - at < timedelta(minutes=1)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_sweeper_tells_what_one_pass_changed() -> None:
+def test_sweeper_reports_changed_rows() -> None:
     handle = jobs.echo.using(run_after=timezone.now() - timedelta(hours=2)).enqueue(1)
     assert claim(now=timezone.now() - timedelta(hours=1))
     out = StringIO()
@@ -287,26 +282,23 @@ def test_the_sweeper_tells_what_one_pass_changed() -> None:
     assert handle.refresh().state == "ready"
 
 
-# -- cut off -----------------------------------------------------------------------
-
-
 @pytest.mark.parametrize("line", ["belay_jobs list", "belay_stats", "belay_cron list", "belay_queue list"])
-def test_a_listing_that_nobody_reads_on_ends_quietly(line: str) -> None:
+def test_listing_exits_quietly_on_broken_pipe(line: str) -> None:
     """As in ``belay_jobs list | head``."""
     jobs.echo.enqueue(1)
-    cut_off(line)
+    run_with_closed_pipe(line)
 
 
-def test_what_was_asked_for_is_done_whoever_reads_of_it() -> None:
+def test_action_completes_despite_broken_pipe() -> None:
     ids = jobs.echo.enqueue_many([{"value": n} for n in range(3)]).ids
-    cut_off(f"belay_jobs cancel {' '.join(map(str, ids))}")
+    run_with_closed_pipe(f"belay_jobs cancel {' '.join(map(str, ids))}")
     assert {job.state for job in client.list_jobs()} == {"cancelled"}
 
 
-def cut_off(line: str) -> None:
-    """Run a command whose first line meets a closed pipe."""
+def run_with_closed_pipe(line: str) -> None:
+    """Run a command that writes to a closed pipe, and assert that it exits with the SIGPIPE status."""
     reader, writer = os.pipe()
     os.close(reader)
-    with open(writer, "w", buffering=1) as out, pytest.raises(SystemExit) as ended:
+    with open(writer, "w", buffering=1) as out, pytest.raises(SystemExit) as caught:
         call_command(*line.split(), stdout=out)
-    assert ended.value.code == 141
+    assert caught.value.code == 141

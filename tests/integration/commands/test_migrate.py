@@ -26,7 +26,7 @@ def belay_migrate(*args: str) -> str:
 
 
 @pytest.mark.django_db
-def test_migrate_has_made_tables_and_indexes_in_the_test_database() -> None:
+def test_migrate_creates_tables_and_indexes() -> None:
     with connection.cursor() as cursor:
         cursor.execute("SELECT max(version), max(contract_major) FROM belay_meta")
         assert cursor.fetchone() == (3, 1)
@@ -36,27 +36,27 @@ def test_migrate_has_made_tables_and_indexes_in_the_test_database() -> None:
 
 @pytest.mark.django_db(transaction=True)
 def test_belay_migrate_after_migrate_has_nothing_to_do() -> None:
-    assert "nothing to do" in belay_migrate()
+    assert "are up to date" in belay_migrate()
     assert json.loads(belay_migrate("--plan", "--format", "json"))["steps"] == []
 
 
 @pytest.mark.django_db(transaction=True)
-def test_plan_says_what_would_run_and_changes_nothing() -> None:
+def test_plan_does_not_apply_changes() -> None:
     with connection.cursor() as cursor:
         cursor.execute("DROP INDEX belay_x_jobs_failed_idx")
     try:
-        assert belay_migrate("--plan") == "would apply own index belay_x_jobs_failed_idx\n"
-        assert belay_migrate("--plan") == "would apply own index belay_x_jobs_failed_idx\n"
+        assert belay_migrate("--plan") == "Would apply own index belay_x_jobs_failed_idx\n"
+        assert belay_migrate("--plan") == "Would apply own index belay_x_jobs_failed_idx\n"
     finally:
-        assert belay_migrate() == "applied own index belay_x_jobs_failed_idx\n"
+        assert belay_migrate() == "Applied own index belay_x_jobs_failed_idx\n"
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_higher_contract_major_is_a_command_error_that_names_both() -> None:
+def test_newer_contract_version_is_rejected() -> None:
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO belay_meta (version, contract_major) VALUES (4, 2)")
     try:
-        with pytest.raises(CommandError, match=r"speaks wire contract 2.* knows 1"):
+        with pytest.raises(CommandError, match=r"uses wire contract version 2.* supports only version 1"):
             belay_migrate()
     finally:
         with connection.cursor() as cursor:
@@ -78,12 +78,12 @@ def test_sqlmigrate_prints_the_whole_schema_without_applying_it(postgres_server:
         assert schema.pending(empty, conf.partitions()) == []
 
 
-def test_an_unknown_alias_is_refused_with_the_known_ones() -> None:
-    with pytest.raises(CommandError, match="no database 'other' in DATABASES; there are: default"):
+def test_unknown_alias_is_rejected() -> None:
+    with pytest.raises(CommandError, match=r"Unknown database 'other'\. Use one of: default"):
         belay_migrate("--database", "other")
 
 
-def test_a_server_that_does_not_answer_is_a_command_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_database_raises_command_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse() -> None:
         raise OperationalError("connection refused")
 
@@ -92,6 +92,6 @@ def test_a_server_that_does_not_answer_is_a_command_error(monkeypatch: pytest.Mo
         belay_migrate()
 
 
-def test_a_wrong_setting_is_a_command_error() -> None:
+def test_invalid_setting_raises_command_error() -> None:
     with override_settings(BELAY={"QUEUS": {}}), pytest.raises(CommandError, match="Did you mean 'QUEUES'"):
         belay_migrate()

@@ -1,4 +1,4 @@
-"""Moving an installation from PostgreSQL to a journal and back."""
+"""Exporting and importing jobs between PostgreSQL and a journal."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
 
 
 @pytest.fixture
-def on_the_journal(tmp_path: Path, settings: Any) -> Callable[[], Any]:
-    """Settings that name a journal; its owner is whoever the command makes it."""
+def use_journal(tmp_path: Path, settings: Any) -> Callable[[], Any]:
+    """Return a context manager that switches the storage backend to a journal without an owner."""
     options = {"directory": str(tmp_path / "belay"), "durability": "write", "validated_filesystem": True}
 
     @contextmanager
@@ -45,16 +45,16 @@ def on_the_journal(tmp_path: Path, settings: Any) -> Callable[[], Any]:
     return switched
 
 
-def fill() -> None:
-    """Something of everything, jobs in every state but running."""
+def populate() -> None:
+    """Create jobs in various states, with steps, events, a signal, queues, a schedule and a rate window."""
     storage, now = storage_for_client().storage, timezone.now()
     jobs.echo.enqueue({"text": "ä\u2028", "number": 2**60, "list": [1, 1.5, None]})
-    [run_first] = claim()
-    storage.put_step(run_first.id, NewStep(name="s", value=b'{"a":1}', usd_micros=7, tokens=3), now=now)
-    storage.put_step(run_first.id, NewStep(name="raw", value=b"\xff\x00"), now=now)
-    storage.append_event(run_first.id, {"done": 1}, now=now)
-    storage.append_event(run_first.id, ["again"], now=now)
-    end(run_first, Succeeded(b"\x83etf"))
+    [first_job] = claim()
+    storage.put_step(first_job.id, NewStep(name="s", value=b'{"a":1}', usd_micros=7, tokens=3), now=now)
+    storage.put_step(first_job.id, NewStep(name="raw", value=b"\xff\x00"), now=now)
+    storage.append_event(first_job.id, {"done": 1}, now=now)
+    storage.append_event(first_job.id, ["again"], now=now)
+    end(first_job, Succeeded(b"\x83etf"))
     for outcome in (
         Failed(error={"error": "E"}),
         Cancelled(reason="no"),
@@ -77,26 +77,26 @@ def fill() -> None:
     storage.debit_rate("queue:mail", amount=3, period_s=60, now=now)
 
 
-def move(*arguments: str) -> dict[str, Any]:
+def transfer(*arguments: str) -> dict[str, Any]:
     out = StringIO()
     call_command("belay_journal", *arguments, "--format", "json", stdout=out)
-    found: dict[str, Any] = json.loads(out.getvalue())
-    return found
+    counts: dict[str, Any] = json.loads(out.getvalue())
+    return counts
 
 
-def rows_of(path: Path) -> dict[str, list[dict[str, Any]]]:
-    found: dict[str, list[dict[str, Any]]] = {table: [] for table in TABLES}
+def read_rows(path: Path) -> dict[str, list[dict[str, Any]]]:
+    rows: dict[str, list[dict[str, Any]]] = {table: [] for table in TABLES}
     for line in map(json.loads, path.read_bytes().splitlines()):
         if "row" in line:
-            found[line["table"]].append(line["row"])
-    return found
+            rows[line["table"]].append(line["row"])
+    return rows
 
 
 def in_milliseconds(rows: dict[str, list[dict[str, Any]]]) -> dict[str, list[dict[str, Any]]]:
-    def shortened(table: str, row: dict[str, Any]) -> dict[str, Any]:
+    def round_row(table: str, row: dict[str, Any]) -> dict[str, Any]:
         return {**row, **{name: _milliseconds(row[name], name) for name in TIMESTAMP_COLUMNS[table]}}
 
-    return {table: [shortened(table, row) for row in some] for table, some in rows.items()}
+    return {table: [round_row(table, row) for row in table_rows] for table, table_rows in rows.items()}
 
 
 def _milliseconds(text: str | None, name: str) -> str | None:
@@ -116,191 +116,191 @@ def empty_tables() -> None:
         )
 
 
-def test_there_and_back_nothing_is_lost(tmp_path: Path, on_the_journal: Callable[[], Any]) -> None:
-    fill()
+def test_round_trip_preserves_all_rows(tmp_path: Path, use_journal: Callable[[], Any]) -> None:
+    populate()
     first, second, third = (tmp_path / name for name in ("first", "second", "third"))
-    counts = move("export", str(first))
-    assert {counts[table] for table in ("jobs", "steps", "events", "signals")} != {0}
-    with on_the_journal():
-        assert move("import", str(first), "--dry-run")["jobs"] == counts["jobs"]
-        assert move("export", str(tmp_path / "none"), "--dry-run")["jobs"] == 0
-        assert move("import", str(first)) == {**counts, "storage": "django_belay.storage.journal"}
-        moved = move("export", str(second))
+    counts = transfer("export", str(first))
+    assert 0 not in {counts[table] for table in ("jobs", "steps", "events", "signals")}
+    with use_journal():
+        assert transfer("import", str(first), "--dry-run")["jobs"] == counts["jobs"]
+        assert transfer("export", str(tmp_path / "none"), "--dry-run")["jobs"] == 0
+        assert transfer("import", str(first)) == {**counts, "storage": "django_belay.storage.journal"}
+        moved = transfer("export", str(second))
     assert {table: moved[table] for table in TABLES} == {table: counts[table] for table in TABLES}
-    assert in_milliseconds(rows_of(second)) == in_milliseconds(rows_of(first))
+    assert in_milliseconds(read_rows(second)) == in_milliseconds(read_rows(first))
     empty_tables()
-    move("import", str(second))
-    move("export", str(third))
-    assert rows_of(third) == rows_of(second)
-    highest = max(row["id"] for row in rows_of(third)["jobs"])
+    transfer("import", str(second))
+    transfer("export", str(third))
+    assert read_rows(third) == read_rows(second)
+    highest = max(row["id"] for row in read_rows(third)["jobs"])
     assert jobs.echo.enqueue("new").id > highest
     assert jobs.once.enqueue(order_id=7).duplicate
 
 
-def test_what_is_loaded_runs(tmp_path: Path, on_the_journal: Callable[[], Any]) -> None:
+def test_imported_job_can_be_claimed(tmp_path: Path) -> None:
     job = jobs.echo.enqueue(1)
-    move("export", str(tmp_path / "file"))
+    transfer("export", str(tmp_path / "file"))
     empty_tables()
-    move("import", str(tmp_path / "file"))
+    transfer("import", str(tmp_path / "file"))
     [claimed] = claim()
     assert (claimed.id, claimed.input) == (job.id, {"value": 1})
 
 
-def refused(*arguments: str) -> str:
+def transfer_error(*arguments: str) -> str:
     with pytest.raises(CommandError) as caught:
         call_command("belay_journal", *arguments, stdout=StringIO())
     assert caught.value.returncode == 1
     return str(caught.value)
 
 
-def test_what_a_journal_could_not_give_out_is_not_taken(
-    tmp_path: Path, on_the_journal: Callable[[], Any]
-) -> None:
-    """PostgreSQL and Elixir have integers of any length; a claim that takes one along would fail."""
+def test_journal_import_rejects_oversized_integer(tmp_path: Path, use_journal: Callable[[], Any]) -> None:
+    """PostgreSQL and Elixir allow integers beyond 64 bits, but the journal could not claim such a job."""
     job_id = plant_job(input=f'{{"value": {2**70}}}')
-    move("export", str(tmp_path / "file"))
-    with on_the_journal():
-        assert f"job {job_id}: " in refused("import", str(tmp_path / "file"))
+    transfer("export", str(tmp_path / "file"))
+    with use_journal():
+        assert f"Cannot import job {job_id}." in transfer_error("import", str(tmp_path / "file"))
 
 
-def test_a_table_of_dependencies_is_moved_as_a_list(tmp_path: Path) -> None:
+def test_nested_dependency_array_is_flattened(tmp_path: Path) -> None:
     plant_job(state="held", workflow_id="w", wf_name="e", wf_deps=[["a", "b"], ["c", "d"]])
-    move("export", str(tmp_path / "file"))
-    [row] = rows_of(tmp_path / "file")["jobs"]
+    transfer("export", str(tmp_path / "file"))
+    [row] = read_rows(tmp_path / "file")["jobs"]
     assert row["wf_deps"] == ["a", "b", "c", "d"]
 
 
-def test_a_storage_at_work_is_not_moved(tmp_path: Path) -> None:
+def test_export_with_running_jobs_is_rejected(tmp_path: Path) -> None:
     jobs.echo.enqueue(1)
     claim()
-    assert "1 jobs are running" in refused("export", str(tmp_path / "file"))
+    assert "Jobs are still running (1)" in transfer_error("export", str(tmp_path / "file"))
     assert not (tmp_path / "file").exists()
 
 
-def test_a_storage_that_is_not_empty_takes_nothing(tmp_path: Path) -> None:
+def test_existing_data_is_not_overwritten(tmp_path: Path) -> None:
     jobs.echo.enqueue(1)
     file = tmp_path / "file"
-    move("export", str(file))
-    assert "not empty (1 jobs)" in refused("import", str(file))
-    assert "there already" in refused("export", str(file))
+    transfer("export", str(file))
+    assert "not empty (jobs: 1)" in transfer_error("import", str(file))
+    assert "already exists" in transfer_error("export", str(file))
 
 
-def test_a_database_without_tables_is_refused_with_the_mend(tmp_path: Path) -> None:
+def test_missing_tables_error_suggests_fix(tmp_path: Path) -> None:
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE belay_jobs RENAME TO other_jobs")
     try:
-        assert "run 'manage.py belay_migrate'" in refused("export", str(tmp_path / "file"))
+        assert "Run 'manage.py belay_migrate'" in transfer_error("export", str(tmp_path / "file"))
     finally:
         with connection.cursor() as cursor:
             cursor.execute("ALTER TABLE other_jobs RENAME TO belay_jobs")
 
 
-def test_a_file_that_cannot_be_made_is_named(tmp_path: Path) -> None:
-    assert f" in {tmp_path}/none/" in refused("export", str(tmp_path / "none" / "file"))
+def test_unwritable_path_is_reported(tmp_path: Path) -> None:
+    assert f" in {tmp_path}/none/" in transfer_error("export", str(tmp_path / "none" / "file"))
 
 
-@pytest.mark.parametrize(
-    ("spoil", "said"),
-    [
-        (lambda data: b"", "is empty"),
-        (lambda data: b"not json\n", "no export"),
-        (lambda data: b'{"format": "another"}\n', "no export"),
-        (lambda data: data.replace(b'"version":1', b'"version":2', 1), "version 2"),
-        (lambda data: b"".join(data.splitlines(keepends=True)[:-1]), "cut short"),
-        (lambda data: data[: len(data) // 2], "damaged"),
-        (lambda data: data.replace(b'"value":1', b'"value":7', 1), "damaged"),
-        (lambda data: data.replace(b'"table":"jobs"', b'"table":"users"', 1), "no table that is known"),
-        (lambda data: data + b"\n", "damaged"),
-        (lambda data: b"[" * 100_000 + b"\n" + data, "no export"),
-        (lambda data: data.splitlines()[0].replace(b'"jobs":2', b'"jobs":"x"') + b"\n", "no export"),
-    ],
-    ids=["empty", "text", "foreign", "version", "cut", "torn", "changed", "table", "more", "deep", "counts"],
-)
-def test_a_damaged_file_is_refused_and_nothing_is_written(
-    tmp_path: Path, spoil: Callable[[bytes], bytes], said: str
-) -> None:
-    jobs.echo.enqueue(1)
-    jobs.echo.enqueue(2)
-    file = tmp_path / "file"
-    move("export", str(file))
-    empty_tables()
-    file.write_bytes(spoil(file.read_bytes()))
-    assert said in refused("import", str(file))
-    assert client.list_jobs(limit=10) == []
-
-
-HOSTILE_ROWS: dict[str, tuple[str, Any]] = {
-    "no columns": ("jobs", {}),
-    "another's columns": ("jobs", {"id": 1, "kind); DROP TABLE belay_jobs; --": 1}),
-    "an id that is none": ("jobs", {"id": "1; DROP TABLE belay_jobs"}),
-    "no text": ("queues", {"name": 5, "opts": [], "paused": "x", "paused_nodes": None, "updated_at": {}}),
-    "columns that are none": ("crons", {"name": "x", "__class__": "os.system"}),
-    "bytes that are none": ("steps", {"job_id": 1, "seq": 1, "name": "s", "value": {"base64": 5}}),
+CORRUPTIONS: dict[str, tuple[Callable[[bytes], bytes], str]] = {
+    "empty": (lambda data: b"", "is empty"),
+    "not JSON": (lambda data: b"not json\n", "not a django_belay export"),
+    "other format": (lambda data: b'{"format": "another"}\n', "not a django_belay export"),
+    "newer version": (lambda data: data.replace(b'"version":1', b'"version":2', 1), "version 2"),
+    "last line missing": (lambda data: b"".join(data.splitlines(keepends=True)[:-1]), "is truncated"),
+    "partial line": (lambda data: data[: len(data) // 2], "is corrupt"),
+    "changed value": (lambda data: data.replace(b'"value":1', b'"value":7', 1), "is corrupt"),
+    "unknown table": (lambda data: data.replace(b'"table":"jobs"', b'"table":"users"', 1), "known table"),
+    "extra line": (lambda data: data + b"\n", "is corrupt"),
+    "deep nesting": (lambda data: b"[" * 100_000 + b"\n" + data, "not a django_belay export"),
+    "invalid counts": (
+        lambda data: data.splitlines()[0].replace(b'"jobs":2', b'"jobs":"x"') + b"\n",
+        "not a django_belay export",
+    ),
 }
 
 
-@pytest.mark.parametrize("storage", ["postgres", "journal"])
-@pytest.mark.parametrize("what", HOSTILE_ROWS)
-def test_a_file_that_somebody_made_up_is_refused_by_name(
-    tmp_path: Path, on_the_journal: Callable[[], Any], what: str, storage: str
-) -> None:
-    """Its digest is right: anybody can make one."""
-    table, row = HOSTILE_ROWS[what]
-    head = {"format": transfer_file.FORMAT, "version": transfer_file.VERSION, "storage": "x"}
-    lines = [{**head, "counts": {**dict.fromkeys(TABLES, 0), table: 1}}, {"table": table, "row": row}]
-    data = b"".join(json.dumps(line).encode() + b"\n" for line in lines)
-    end = json.dumps({"end": True, "sha256": hashlib.sha256(data).hexdigest()}).encode()
+def test_corrupt_file_is_rejected(tmp_path: Path) -> None:
+    jobs.echo.enqueue(1)
+    jobs.echo.enqueue(2)
     file = tmp_path / "file"
-    file.write_bytes(data + end + b"\n")
-    with on_the_journal() if storage == "journal" else nullcontext():
-        assert "does not fit" in refused("import", str(file))
+    transfer("export", str(file))
+    empty_tables()
+    exported = file.read_bytes()
+    for case, (corrupt, message) in CORRUPTIONS.items():
+        file.write_bytes(corrupt(exported))
+        assert message in transfer_error("import", str(file)), case
+        assert client.list_jobs(limit=10) == [], case
+
+
+INVALID_ROWS: dict[str, tuple[str, Any]] = {
+    "no columns": ("jobs", {}),
+    "SQL in column name": ("jobs", {"id": 1, "kind); DROP TABLE belay_jobs; --": 1}),
+    "SQL in id": ("jobs", {"id": "1; DROP TABLE belay_jobs"}),
+    "wrong types": ("queues", {"name": 5, "opts": [], "paused": "x", "paused_nodes": None, "updated_at": {}}),
+    "unknown column": ("crons", {"name": "x", "__class__": "os.system"}),
+    "invalid base64": ("steps", {"job_id": 1, "seq": 1, "name": "s", "value": {"base64": 5}}),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("storage", ["postgres", "journal"])
+@pytest.mark.parametrize("case", INVALID_ROWS)
+def test_invalid_row_is_rejected(
+    tmp_path: Path, use_journal: Callable[[], Any], case: str, storage: str
+) -> None:
+    """Rows are validated even if the file's checksum is correct."""
+    table, row = INVALID_ROWS[case]
+    header = {"format": transfer_file.FORMAT, "version": transfer_file.VERSION, "storage": "x"}
+    lines = [{**header, "counts": {**dict.fromkeys(TABLES, 0), table: 1}}, {"table": table, "row": row}]
+    data = b"".join(json.dumps(line).encode() + b"\n" for line in lines)
+    trailer = json.dumps({"end": True, "sha256": hashlib.sha256(data).hexdigest()}).encode()
+    file = tmp_path / "file"
+    file.write_bytes(data + trailer + b"\n")
+    with use_journal() if storage == "journal" else nullcontext():
+        assert f"a row of {table} is invalid" in transfer_error("import", str(file))
     assert client.list_jobs(limit=10) == []
 
 
 @pytest.mark.parametrize("umask", [0o000, 0o022])
-def test_an_export_is_for_its_user_alone(tmp_path: Path, umask: int) -> None:
+def test_export_is_readable_only_by_owner(tmp_path: Path, umask: int) -> None:
     jobs.echo.enqueue(1)
     before = os.umask(umask)
     try:
-        move("export", str(tmp_path / "file"))
+        transfer("export", str(tmp_path / "file"))
     finally:
         os.umask(before)
     assert (tmp_path / "file").stat().st_mode & 0o777 == 0o600
 
 
-def test_half_an_import_is_opened_by_nobody(
-    tmp_path: Path, on_the_journal: Callable[[], Any], monkeypatch: pytest.MonkeyPatch
+def test_journal_cannot_be_opened_after_interrupted_import(
+    tmp_path: Path, use_journal: Callable[[], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from django_belay.storage.journal.store.transfer import JournalRows
 
     for number in range(3):
         jobs.echo.enqueue(number)
     file = tmp_path / "file"
-    move("export", str(file))
+    transfer("export", str(file))
 
-    def die(*_: Any, **__: Any) -> None:
+    def interrupt(*_: Any, **__: Any) -> None:
         raise KeyboardInterrupt
 
-    with on_the_journal():
+    with use_journal():
         with monkeypatch.context() as patch:
-            patch.setattr(JournalRows, "finish", die)
+            patch.setattr(JournalRows, "finish", interrupt)
             with pytest.raises(KeyboardInterrupt):
-                move("import", str(file))
-        assert "did not come to its end" in refused("export", str(tmp_path / "again"))
+                transfer("import", str(file))
+        assert "did not finish" in transfer_error("export", str(tmp_path / "again"))
 
 
-def test_a_failed_import_leaves_postgresql_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_import_leaves_postgres_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from django_belay.storage.postgres.transfer import PostgresRows
 
     jobs.echo.enqueue(1)
     file = tmp_path / "file"
-    move("export", str(file))
+    transfer("export", str(file))
     empty_tables()
 
-    def die(*_: Any, **__: Any) -> None:
+    def interrupt(*_: Any, **__: Any) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(PostgresRows, "finish", die)
+    monkeypatch.setattr(PostgresRows, "finish", interrupt)
     with pytest.raises(KeyboardInterrupt):
-        move("import", str(file))
+        transfer("import", str(file))
     assert client.list_jobs(limit=10) == []

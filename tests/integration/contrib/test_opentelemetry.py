@@ -30,7 +30,7 @@ TRACED = {
 
 @pytest.fixture(scope="module", autouse=True)
 def provider() -> None:
-    """OpenTelemetry takes one for the life of a process."""
+    """Install the tracer provider, which can only be set once per process."""
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(EXPORTER))
     trace.set_tracer_provider(provider)
@@ -43,8 +43,8 @@ def traced() -> Iterator[None]:
         yield
 
 
-@job(kind="otel.acts", max_attempts=1)
-def acts(ctx: Any, method: str, arguments: list[Any]) -> None:
+@job(kind="otel.calls_context", max_attempts=1)
+def calls_context(ctx: Any, method: str, arguments: list[Any]) -> None:
     getattr(ctx, method)(*arguments)
 
 
@@ -57,8 +57,8 @@ def chunk(ctx: Any, items: list[dict[str, Any]]) -> None:
             ctx.snooze_item(index, 60)
 
 
-@job(kind="otel.calls")
-async def calls(ctx: Any) -> None:
+@job(kind="otel.spawns_child")
+async def spawns_child(ctx: Any) -> None:
     with trace.get_tracer("shop").start_as_current_span("inside"):
         await ctx.spawn("child", jobs.echo, {"value": 1})
 
@@ -67,7 +67,7 @@ def spans(name: str) -> list[Any]:
     return [span for span in EXPORTER.get_finished_spans() if span.name == name]
 
 
-def linked(span: Any) -> list[int]:
+def linked_span_ids(span: Any) -> list[int]:
     return [link.context.span_id for link in span.links]
 
 
@@ -79,7 +79,7 @@ def test_request_producer_and_consumer_form_one_trace() -> None:
     assert (send.kind, send.parent.span_id) == (SpanKind.PRODUCER, request.context.span_id)
     assert (process.kind, process.parent.span_id) == (SpanKind.CONSUMER, send.context.span_id)
     assert process.context.trace_id == request.context.trace_id
-    assert linked(process) == [send.context.span_id]
+    assert linked_span_ids(process) == [send.context.span_id]
     for span, operation, extra in ((send, "send", {}), (process, "process", {"belay.attempt": 1})):
         assert dict(span.attributes) == {
             "messaging.system": "belay",
@@ -96,7 +96,7 @@ def test_request_producer_and_consumer_form_one_trace() -> None:
 
 
 def test_a_spawned_job_continues_the_trace_of_its_parent() -> None:
-    calls.enqueue()
+    spawns_child.enqueue()
     drain()
     [parent, child], [inside], [_, send] = spans("process default"), spans("inside"), spans("send default")
     assert inside.parent.span_id == parent.context.span_id
@@ -132,7 +132,7 @@ def test_a_workflow_has_one_producer_span_that_records_a_failed_insert() -> None
     ],
 )
 def test_only_failures_are_errors(method: str, arguments: list[Any], error: str | None) -> None:
-    acts.enqueue(method, arguments)
+    calls_context.enqueue(method, arguments)
     drain()
     [span] = spans("process default")
     assert span.attributes.get("error.type") == error
@@ -153,10 +153,10 @@ def test_an_explicit_trace_context_is_kept() -> None:
     jobs.echo.using(meta={"traceparent": f"00-{5:032x}-{7:016x}-01"}).enqueue("x")
     drain()
     assert spans("process default")[0].parent.span_id == 7
-    assert linked(spans("send default")[0]) == [7]
+    assert linked_span_ids(spans("send default")[0]) == [7]
 
 
-def test_meta_of_another_sdk_is_no_trace() -> None:
+def test_invalid_traceparent_is_ignored() -> None:
     handle = jobs.echo.using(meta={"traceparent": 7, "other": ["x"]}).enqueue("x")
     drain()
     assert handle.refresh().state == "succeeded"

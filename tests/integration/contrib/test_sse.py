@@ -1,4 +1,4 @@
-"""The server-sent events view: who may read, what is sent, where it goes on, when it ends."""
+"""The server-sent events view."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ urlpatterns = [
 ]
 
 
-def ended(*payloads: Any) -> JobHandle:
-    """A job that has emitted and ended."""
+def finished_job(*payloads: Any) -> JobHandle:
+    """Return a succeeded job that has emitted these events."""
     job = jobs.echo.enqueue(1)
     for payload in payloads:
         storage().append_event(job.id, payload, now=timezone.now())
@@ -48,7 +48,7 @@ def ended(*payloads: Any) -> JobHandle:
 def stream(
     job: JobHandle | int, *, headers: dict[str, str] | None = None, query: str = "", **options: Any
 ) -> bytes:
-    """What the view sends under WSGI to somebody who may read."""
+    """Return the response body that an authorized client receives under WSGI."""
     request = RequestFactory().get(f"/events/{query}", headers=headers)
     job_id = job if isinstance(job, int) else job.id
     response = event_stream(request, job_id, **{"permission": lambda *_: True, **options})
@@ -58,7 +58,7 @@ def stream(
 
 
 def parse(data: bytes) -> list[dict[str, str]]:
-    """Frames as a browser reads them: line ends are CR, LF and CRLF."""
+    """Parse an event stream as a browser does, treating CR, LF and CRLF as line endings."""
     text = data.decode().replace("\r\n", "\n").replace("\r", "\n")
     frames = []
     for block in text.split("\n\n"):
@@ -72,11 +72,8 @@ def parse(data: bytes) -> list[dict[str, str]]:
     return frames
 
 
-# -- what is sent ----------------------------------------------------------------------
-
-
-def test_events_are_numbered_frames_and_the_end_is_said() -> None:
-    assert parse(stream(ended({"done": 1}, "two"))) == [
+def test_numbered_events_are_followed_by_end_event() -> None:
+    assert parse(stream(finished_job({"done": 1}, "two"))) == [
         {"retry": "2000"},
         {"id": "1", "data": '{"done":1}'},
         {"id": "2", "data": '"two"'},
@@ -85,15 +82,15 @@ def test_events_are_numbered_frames_and_the_end_is_said() -> None:
 
 
 @pytest.mark.parametrize("headers", [{"Last-Event-ID": "2"}, None])
-def test_a_browser_that_comes_back_goes_on_where_it_was(headers: dict[str, str] | None) -> None:
-    sent = parse(stream(ended(1, 2, 3), headers=headers, query="" if headers else "?after=2"))
+def test_stream_resumes_after_last_event_id(headers: dict[str, str] | None) -> None:
+    sent = parse(stream(finished_job(1, 2, 3), headers=headers, query="" if headers else "?after=2"))
     assert [frame["data"] for frame in sent if "id" in frame] == ["3"]
 
 
-@pytest.mark.parametrize("last", ["x", "-1", "1" * 30, "1\u0662"])
-def test_a_last_id_that_is_none_is_refused(last: str) -> None:
-    request = RequestFactory().get(f"/?after={last}")
-    response = event_stream(request, ended().id, permission=lambda *_: True)
+@pytest.mark.parametrize("last_id", ["x", "-1", "1" * 30, "1\u0662"])
+def test_invalid_last_event_id_is_rejected(last_id: str) -> None:
+    request = RequestFactory().get(f"/?after={last_id}")
+    response = event_stream(request, finished_job().id, permission=lambda *_: True)
     assert isinstance(response, HttpResponse)
     assert response.status_code == 400
 
@@ -108,22 +105,22 @@ HOSTILE = [
 
 
 @pytest.mark.parametrize("payload", HOSTILE)
-def test_no_payload_breaks_the_framing(payload: Any) -> None:
-    job = ended(payload)
+def test_payload_cannot_break_framing(payload: Any) -> None:
+    job = finished_job(payload)
     sent = parse(stream(job))
     assert [sorted(frame) for frame in sent] == [["retry"], ["data", "id"], ["data", "event"]]
     assert json.loads(sent[1]["data"]) == payload
 
 
 @pytest.mark.postgres
-def test_a_payload_that_python_cannot_carry_is_sent_as_opaque() -> None:
-    job = ended(1)
+def test_undecodable_payload_is_sent_as_opaque() -> None:
+    job = finished_job(1)
     with connection.cursor() as cursor:
         cursor.execute("UPDATE belay_events SET payload = (repeat('[', 2000) || repeat(']', 2000))::jsonb")
     assert "$opaque" in parse(stream(job))[1]["data"]
 
 
-def test_silence_is_broken_by_heartbeats_and_the_response_is_bounded() -> None:
+def test_heartbeats_and_max_duration() -> None:
     job = jobs.echo.enqueue(1)
     sent = stream(job, heartbeat=0, max_duration=0.05, poll=0.001)
     assert sent.startswith(b"retry: 2000\n\n: \n\n")
@@ -132,7 +129,7 @@ def test_silence_is_broken_by_heartbeats_and_the_response_is_bounded() -> None:
 
 
 @pytest.mark.postgres
-def test_a_job_that_is_pruned_meanwhile_ends_the_stream() -> None:
+def test_stream_ends_if_job_is_pruned() -> None:
     job = jobs.echo.enqueue(1)
     response = event_stream(
         RequestFactory().get("/"), job.id, permission=lambda *_: True, heartbeat=0, poll=0.001
@@ -144,9 +141,11 @@ def test_a_job_that_is_pruned_meanwhile_ends_the_stream() -> None:
     assert list(frames)[-1] == b'event: end\ndata: {"state":null}\n\n'
 
 
-def test_headers_keep_proxies_and_middleware_from_holding_events_back() -> None:
+def test_headers_disable_buffering() -> None:
     request = RequestFactory().get("/", headers={"Accept-Encoding": "gzip"})
-    view = GZipMiddleware(lambda request: event_stream(request, ended(1).id, permission=lambda *_: True))  # type: ignore[arg-type,return-value]
+    view = GZipMiddleware(
+        lambda request: event_stream(request, finished_job(1).id, permission=lambda *_: True)
+    )  # type: ignore[arg-type,return-value]
     response = view(request)
     assert response["Content-Type"] == "text/event-stream"
     assert response["Cache-Control"] == "no-store, no-transform"
@@ -155,75 +154,69 @@ def test_headers_keep_proxies_and_middleware_from_holding_events_back() -> None:
     assert b"".join(response.streaming_content).startswith(b"retry")  # type: ignore[attr-defined]
 
 
-# -- who may read ------------------------------------------------------------------------
-
-
-def asked_by(user: Any, job_id: int, **options: Any) -> Any:
+def request_as(user: Any, job_id: int, **options: Any) -> Any:
     request = RequestFactory().get("/")
     if user is not None:
         request.user = user
     return event_stream(request, job_id, **options)
 
 
-def test_the_permission_to_view_payloads_is_asked_for_by_default() -> None:
-    job = ended()
+def test_payload_permission_is_required_by_default() -> None:
+    job = finished_job()
     user = User.objects.create_user("reader")
-    for nobody in (None, AnonymousUser(), user):
+    for unauthorized in (None, AnonymousUser(), user):
         with pytest.raises(PermissionDenied):
-            asked_by(nobody, job.id)
-        with pytest.raises(PermissionDenied):  # the same for a job that is not there
-            asked_by(nobody, 2**40)
+            request_as(unauthorized, job.id)
+        with pytest.raises(PermissionDenied):  # The response does not reveal whether the job exists.
+            request_as(unauthorized, 2**40)
     for codename in ("view_job", "view_job_payload"):
-        with pytest.raises(PermissionDenied):  # the admin, too, shows no payload to who may see jobs
-            asked_by(User.objects.get(pk=user.pk), job.id)
+        with pytest.raises(PermissionDenied):  # As in the admin, view_job alone is not enough.
+            request_as(User.objects.get(pk=user.pk), job.id)
         user.user_permissions.add(Permission.objects.get(codename=codename, content_type__app_label="belay"))
     reader = User.objects.get(pk=user.pk)
-    assert asked_by(reader, job.id).status_code == 200
+    assert request_as(reader, job.id).status_code == 200
     with pytest.raises(Http404):
-        asked_by(reader, 2**40)
+        request_as(reader, 2**40)
     with pytest.raises(Http404):
-        asked_by(reader, 2**64)
+        request_as(reader, 2**64)
     with pytest.raises(PermissionDenied):
-        asked_by(reader, job.id, permission="belay.retry_job")
+        request_as(reader, job.id, permission="belay.retry_job")
 
 
-def test_a_callable_decides_by_request_and_job() -> None:
-    mine, other = ended(), ended()
+def test_permission_callable() -> None:
+    mine, other = finished_job(), finished_job()
 
     def is_mine(request: Any, job: JobHandle) -> bool:
         return request.path == "/" and job.id == mine.id
 
-    assert asked_by(None, mine.id, permission=is_mine).status_code == 200
+    assert request_as(None, mine.id, permission=is_mine).status_code == 200
     with pytest.raises(PermissionDenied):
-        asked_by(None, other.id, permission=is_mine)
+        request_as(None, other.id, permission=is_mine)
 
 
-def test_no_more_streams_are_sent_than_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each polls; who comes too late is told when to come again, and takes nothing until then."""
+def test_max_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client over the limit gets only a longer retry delay, and does not occupy a slot."""
     monkeypatch.setattr(sse._StreamSlot, "_taken", WeakSet())
     job = jobs.echo.enqueue(1)
     options: dict[str, Any] = {"permission": lambda *_: True, "max_streams": 2, "max_duration": 0}
-    unread, begun = asked_by(None, job.id, **options), asked_by(None, job.id, **options)
-    assert next(begun.streaming_content).startswith(b"retry: 2000")
-    assert asked_by(None, job.id, **options).content == b"retry: 10000\n\n"
-    monkeypatch.setattr(request_finished, "send", lambda **_: None)  # it would close the test's connection
+    unread, started = request_as(None, job.id, **options), request_as(None, job.id, **options)
+    assert next(started.streaming_content).startswith(b"retry: 2000")
+    assert request_as(None, job.id, **options).content == b"retry: 10000\n\n"
+    monkeypatch.setattr(request_finished, "send", lambda **_: None)  # Keep the test's connection open.
     unread.close()
-    assert b"".join(asked_by(None, job.id, **options).streaming_content) == b"retry: 2000\n\n"
-    assert list(begun.streaming_content) == []
-    assert b"".join(asked_by(None, job.id, **{**options, "max_streams": 1}).streaming_content)
+    assert b"".join(request_as(None, job.id, **options).streaming_content) == b"retry: 2000\n\n"
+    assert list(started.streaming_content) == []
+    assert b"".join(request_as(None, job.id, **{**options, "max_streams": 1}).streaming_content)
 
 
-def test_only_get_is_answered() -> None:
+def test_only_get_is_allowed() -> None:
     response = event_stream(RequestFactory().post("/"), 1, permission=lambda *_: True)
     assert response.status_code == 405
 
 
-# -- under WSGI and ASGI -----------------------------------------------------------------
-
-
 @override_settings(ROOT_URLCONF=__name__)
-def test_it_is_served_under_wsgi() -> None:
-    job = ended("x")
+def test_wsgi() -> None:
+    job = finished_job("x")
     assert Client().get(f"/jobs/{job.id}/events/").status_code == 403
     response: Any = Client().get(f"/open/{job.id}/")
     assert [frame.get("data") for frame in parse(b"".join(response.streaming_content))] == [
@@ -233,9 +226,9 @@ def test_it_is_served_under_wsgi() -> None:
 
 @committed
 @override_settings(ROOT_URLCONF=__name__)
-def test_it_is_served_under_asgi_without_holding_a_thread() -> None:
-    job = ended("x", "y")
-    going = jobs.echo.enqueue(1)
+def test_asgi_response_is_async() -> None:
+    job = finished_job("x", "y")
+    unfinished = jobs.echo.enqueue(1)
 
     async def follow() -> None:
         client = AsyncClient()
@@ -244,23 +237,22 @@ def test_it_is_served_under_asgi_without_holding_a_thread() -> None:
         assert response.is_async
         sent = b"".join([chunk async for chunk in response.streaming_content])
         assert [frame.get("data") for frame in parse(sent)] == [None, '"y"', '{"state":"succeeded"}']
-        short: Any = await client.get(f"/short/{going.id}/")
+        short: Any = await client.get(f"/short/{unfinished.id}/")
         assert [chunk async for chunk in short.streaming_content] == [b"retry: 2000\n\n"]
 
     async_to_sync(follow)()
 
 
-@pytest.mark.django_db
-def test_a_permission_of_async_code_is_awaited() -> None:
+def test_async_permission_callable() -> None:
     handle = jobs.echo.enqueue(1)
 
-    async def nobody(request: Any, job: Any) -> bool:
+    async def deny(request: Any, job: Any) -> bool:
         return False
 
-    async def everybody(request: Any, job: Any) -> bool:
+    async def allow(request: Any, job: Any) -> bool:
         return True
 
     request = RequestFactory().get("/")
     with pytest.raises(PermissionDenied):
-        event_stream(request, handle.id, permission=nobody, max_duration=0)
-    assert event_stream(request, handle.id, permission=everybody, max_duration=0).status_code == 200
+        event_stream(request, handle.id, permission=deny, max_duration=0)
+    assert event_stream(request, handle.id, permission=allow, max_duration=0).status_code == 200

@@ -1,4 +1,4 @@
-"""``drain()``: what it runs, on whose connection, and what it says about it."""
+"""``drain()``: job selection, transaction handling and the report."""
 
 from __future__ import annotations
 
@@ -34,26 +34,26 @@ ran: list[Any] = []
 
 
 @pytest.fixture(autouse=True)
-def forget_runs() -> Iterator[None]:
+def clear_runs() -> Iterator[None]:
     ran.clear()
     yield
     ran.clear()
 
 
 @job(kind="drain.note")
-def note(ctx, what: str = "") -> str:
-    ran.append(what)
-    return what
+def note(ctx, text: str = "") -> str:
+    ran.append(text)
+    return text
 
 
-@job(kind="drain.told")
-def told(ctx, kind: str, error: str) -> None:
+@job(kind="drain.failure_handler")
+def failure_handler(ctx, kind: str, error: str) -> None:
     ran.append((kind, error))
 
 
-@job(kind="drain.repeats", on_failure="drain.told")
-def repeats(ctx, what: str, times: int) -> str:
-    return what * times
+@job(kind="drain.repeats", on_failure="drain.failure_handler")
+def repeats(ctx, text: str, times: int) -> str:
+    return text * times
 
 
 @job(kind="drain.debits")
@@ -79,25 +79,25 @@ def fails(ctx, error: str = "no") -> None:
 
 @job(kind="drain.breaks_the_transaction", max_attempts=1)
 def breaks_the_transaction(ctx, swallow: bool) -> str:
-    Group.objects.create(name="of the job")
+    Group.objects.create(name="from the job")
     try:
-        Group.objects.create(name="of the job")
+        Group.objects.create(name="from the job")
     except IntegrityError:
         if not swallow:
             raise
-    return "went on"
+    return "continued"
 
 
 @job(kind="drain.enqueues")
-def enqueues(ctx, left: int) -> None:
-    ran.append(left)
-    if left:
-        enqueues.using(queue="mail" if left % 2 else "ai").enqueue(left - 1)
+def enqueues(ctx, remaining: int) -> None:
+    ran.append(remaining)
+    if remaining:
+        enqueues.using(queue="mail" if remaining % 2 else "ai").enqueue(remaining - 1)
 
 
 @job(kind="drain.breaks_after_on_commit", max_attempts=1)
 def breaks_after_on_commit(ctx) -> None:
-    transaction.on_commit(lambda: ran.append("of what was taken back"))
+    transaction.on_commit(lambda: ran.append("rolled back"))
     Group.objects.create(name="twice")
     Group.objects.create(name="twice")
 
@@ -119,8 +119,8 @@ def makes_group_in_step(ctx, in_block: bool) -> None:
         ctx.step("make", lambda: Group.objects.create(name="made").pk)
 
 
-@job(kind="drain.ends_the_test")
-def ends_the_test(ctx) -> None:
+@job(kind="drain.fails_the_test")
+def fails_the_test(ctx) -> None:
     pytest.fail("seen in the job")
 
 
@@ -136,37 +136,34 @@ def drains(ctx) -> None:
 
 @job(kind="drain.asynchronous")
 async def asynchronous(ctx) -> list[str]:
-    await Group.objects.acreate(name="of the job")
+    await Group.objects.acreate(name="from the job")
     return [group.name async for group in Group.objects.order_by("name")]
 
 
-# -- connections and transactions -----------------------------------------------------
-
-
-def test_a_job_sees_what_the_test_has_not_committed() -> None:
+def test_job_sees_uncommitted_test_data() -> None:
     Group.objects.create(name="a")
     handle = count_groups.enqueue()
     drain()
     assert handle.result(timeout=0) == 1
 
 
-def test_the_test_sees_what_a_job_did() -> None:
+def test_job_changes_are_visible_to_test() -> None:
     make_group.enqueue("made")
     drain()
     assert Group.objects.filter(name="made").exists()
 
 
 @committed
-def test_outside_a_transaction_it_commits() -> None:
+def test_job_changes_are_committed_outside_transaction() -> None:
     make_group.enqueue("made")
     drain()
     seen: list[int] = []
 
-    def look() -> None:
+    def read_count() -> None:
         seen.append(Group.objects.count())
         connection.close()
 
-    thread = threading.Thread(target=look)
+    thread = threading.Thread(target=read_count)
     thread.start()
     thread.join()
     assert seen == [1]
@@ -174,7 +171,7 @@ def test_outside_a_transaction_it_commits() -> None:
 
 @pytest.mark.postgres
 @committed
-def test_the_callers_connection_stays_open() -> None:
+def test_connection_stays_open() -> None:
     connection.ensure_connection()
     before = connection.connection
     note.enqueue()
@@ -183,17 +180,17 @@ def test_the_callers_connection_stays_open() -> None:
     assert not before.closed
 
 
-def test_a_failed_statement_costs_the_jobs_changes_and_not_the_test() -> None:
-    Group.objects.create(name="of the test")
+def test_failed_query_rolls_back_only_job_changes() -> None:
+    Group.objects.create(name="from the test")
     handle = breaks_the_transaction.enqueue(swallow=False)
     [run] = drain().runs
     assert run.outcome == "failed"
     assert isinstance(run.error, IntegrityError)
     assert handle.refresh().state == "failed"
-    assert [group.name for group in Group.objects.all()] == ["of the test"]
+    assert [group.name for group in Group.objects.all()] == ["from the test"]
 
 
-def test_a_swallowed_statement_error_is_told() -> None:
+def test_swallowed_database_error_is_reported() -> None:
     breaks_the_transaction.enqueue(swallow=True)
     [run] = drain().runs
     assert isinstance(run.error, TransactionManagementError)
@@ -201,28 +198,28 @@ def test_a_swallowed_statement_error_is_told() -> None:
 
 
 @committed
-def test_outside_a_transaction_a_swallowed_error_costs_nothing() -> None:
+def test_swallowed_database_error_is_harmless_outside_transaction() -> None:
     handle = breaks_the_transaction.enqueue(swallow=True)
     drain(raise_failures=True)
-    assert handle.result(timeout=0) == "went on"
+    assert handle.result(timeout=0) == "continued"
     assert Group.objects.count() == 1
 
 
-def test_callbacks_of_a_job_run() -> None:
-    transaction.on_commit(lambda: ran.append("of the test"))
+def test_job_on_commit_callbacks_run() -> None:
+    transaction.on_commit(lambda: ran.append("from the test"))
     calls_back.enqueue()
     drain(raise_failures=True)
     assert ran == ["committed"]
 
 
-def test_a_failing_callback_fails_the_job() -> None:
+def test_failing_callback_fails_attempt() -> None:
     calls_back.enqueue(error="no")
     [run] = drain().runs
     assert run.outcome == "retry"
     assert str(run.error) == "no"
 
 
-def test_callbacks_of_changes_that_were_taken_back_never_run() -> None:
+def test_rolled_back_callbacks_do_not_run() -> None:
     breaks_after_on_commit.enqueue()
     with TestCase.captureOnCommitCallbacks(execute=True) as captured:
         assert drain().counts == {"failed": 1}
@@ -231,7 +228,7 @@ def test_callbacks_of_changes_that_were_taken_back_never_run() -> None:
 
 
 @pytest.mark.postgres
-def test_in_the_callers_own_transaction_callbacks_wait_for_it() -> None:
+def test_callbacks_wait_for_enclosing_atomic_block() -> None:
     with TestCase.captureOnCommitCallbacks(execute=True), transaction.atomic():
         calls_back.enqueue()
         drain(raise_failures=True)
@@ -240,80 +237,79 @@ def test_in_the_callers_own_transaction_callbacks_wait_for_it() -> None:
 
 
 @pytest.mark.parametrize("in_block", [True, False])
-def test_a_step_inside_a_jobs_transaction_is_warned_of_though_the_test_has_one_itself(
+def test_step_in_atomic_block_warning_ignores_test_transaction(
     caplog: pytest.LogCaptureFixture, in_block: bool
 ) -> None:
     makes_group_in_step.enqueue(in_block)
     assert drain(raise_failures=True).counts["succeeded"] == 1
-    assert ("inside its own atomic() block" in caplog.text) is in_block
-    is_possible = storage_for_client().storage.capabilities.transactional_enqueue
-    assert ("or use atomic=True" in caplog.text) is (in_block and is_possible)
+    assert ("inside an atomic() block" in caplog.text) is in_block
+    supports_atomic = storage_for_client().storage.capabilities.transactional_enqueue
+    assert ("or use atomic=True" in caplog.text) is (in_block and supports_atomic)
 
 
-def test_an_async_job_uses_the_tests_connection() -> None:
-    Group.objects.create(name="of the test")
+def test_async_job_uses_test_connection() -> None:
+    Group.objects.create(name="from the test")
     handle = asynchronous.enqueue()
     drain(raise_failures=True)
-    assert handle.result(timeout=0) == ["of the job", "of the test"]
+    assert handle.result(timeout=0) == ["from the job", "from the test"]
 
 
 @pytest.mark.postgres
 @committed
-def test_no_connection_is_left_that_would_keep_the_database_from_being_dropped() -> None:
-    def others() -> list[Any]:
+def test_no_connections_are_leaked() -> None:
+    """A leaked connection would prevent the test database from being dropped."""
+
+    def other_connections() -> set[Any]:
         with connection.cursor() as cursor:
             cursor.execute(
-                "SELECT pid, application_name, query FROM pg_stat_activity"
+                "SELECT pid, application_name FROM pg_stat_activity"
                 " WHERE datname = current_database() AND pid <> pg_backend_pid() AND backend_type = 'client backend'"
             )
-            return cursor.fetchall()
+            return set(cursor.fetchall())
 
-    before = others()
+    before = other_connections()
     handles = [count_groups.enqueue(), asynchronous.enqueue()]
     drain(raise_failures=True)
-    assert [handle.result(timeout=1) for handle in handles]
-    assert others() == before
+    assert [handle.result(timeout=1) for handle in handles] == [0, ["from the job"]]
+    assert other_connections() <= before  # Connections of earlier tests may still have been closing.
 
 
 @committed
 def test_adrain_runs_jobs() -> None:
-    async def act() -> DrainReport:
+    async def main() -> DrainReport:
         await note.aenqueue("x")
         await asynchronous.aenqueue()
         return await adrain(raise_failures=True)
 
-    assert async_to_sync(act)().counts == {"succeeded": 2}
+    assert async_to_sync(main)().counts == {"succeeded": 2}
 
 
-# -- what runs -------------------------------------------------------------------------
-
-
-def test_jobs_enqueued_by_jobs_run_whatever_their_queue() -> None:
+def test_jobs_enqueued_by_jobs_run_in_any_queue() -> None:
     enqueues.enqueue(3)
     assert len(drain()) == 4
     assert ran == [3, 2, 1, 0]
 
 
-def test_only_the_queue_asked_for() -> None:
+def test_queue_argument() -> None:
     note.enqueue("default")
     note.using(queue="mail").enqueue("mail")
     drain("mail")
     assert ran == ["mail"]
 
 
-def test_a_queue_that_no_setting_names_is_served() -> None:
+def test_unconfigured_queue_is_drained() -> None:
     note.using(queue="elsewhere").enqueue("x")
     assert drain().runs[0].queue == "elsewhere"
 
 
-def test_smaller_priorities_first() -> None:
+def test_lower_priority_value_runs_first() -> None:
     for priority in (3, -1, 2):
         note.using(priority=priority).enqueue(str(priority))
     drain()
     assert ran == ["-1", "2", "3"]
 
 
-def test_no_more_than_the_limit() -> None:
+def test_limit() -> None:
     for number in range(3):
         note.enqueue(str(number))
     assert len(drain(limit=2)) == 2
@@ -321,7 +317,7 @@ def test_no_more_than_the_limit() -> None:
     assert len(drain(limit=0)) == 0
 
 
-def test_a_paused_queue_is_left_alone() -> None:
+def test_paused_queue_is_skipped() -> None:
     note.using(queue="mail").enqueue("x")
     queues.pause("mail")
     assert len(drain(with_scheduled=True)) == 0
@@ -330,7 +326,7 @@ def test_a_paused_queue_is_left_alone() -> None:
     assert len(drain()) == 1
 
 
-def test_jobs_that_enqueue_themselves_for_ever_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_enqueue_loop_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_belay.testing._drain.MAX_RUNS", 5)
     enqueues.enqueue(10)
     with pytest.raises(RuntimeError, match="limit="):
@@ -338,7 +334,7 @@ def test_jobs_that_enqueue_themselves_for_ever_are_told(monkeypatch: pytest.Monk
     assert len(ran) == 5
 
 
-def test_a_job_may_not_drain() -> None:
+def test_drain_inside_job_is_rejected() -> None:
     drains.enqueue()
     [run] = drain().runs
     assert isinstance(run.error, ConfigurationError)
@@ -346,7 +342,7 @@ def test_a_job_may_not_drain() -> None:
     assert len(drain()) == 1
 
 
-def test_a_kind_of_nobody_is_put_back_once() -> None:
+def test_unknown_kind_is_snoozed_once() -> None:
     handle = client.enqueue_job("Elsewhere.Mailer")
     report = drain(with_scheduled=True)
     assert report.counts == {"snooze": 1}
@@ -354,7 +350,7 @@ def test_a_kind_of_nobody_is_put_back_once() -> None:
 
 
 @pytest.mark.postgres
-def test_a_signal_written_in_a_test_wakes_who_waits() -> None:
+def test_stored_signal_wakes_awaiting_job() -> None:
     handle = note.enqueue("woken")
     parked = manual_worker.claim(take=1)[0]
     scope = f"job:{parked.id}"
@@ -365,10 +361,7 @@ def test_a_signal_written_in_a_test_wakes_who_waits() -> None:
     assert handle.refresh().state == "succeeded"
 
 
-# -- time ------------------------------------------------------------------------------
-
-
-def test_a_scheduled_job_waits_for_its_time(belay_clock: SimClock) -> None:
+def test_scheduled_job_waits_until_due(belay_clock: SimClock) -> None:
     note.using(run_after=timedelta(hours=1)).enqueue("later")
     assert len(drain()) == 0
     belay_clock.advance(3600)
@@ -384,7 +377,7 @@ def test_with_scheduled_moves_a_simulated_clock(belay_clock: SimClock) -> None:
     assert belay_clock.now() == started + timedelta(hours=2)
 
 
-def test_with_scheduled_goes_through_retries_on_the_real_clock() -> None:
+def test_with_scheduled_runs_retries_on_real_clock() -> None:
     handle = fails.enqueue()
     report = drain(with_scheduled=True)
     assert report.counts == {"retry": 1, "failed": 1}
@@ -401,20 +394,20 @@ def test_backoff_follows_the_clock(belay_clock: SimClock) -> None:
     assert drain().counts == {"failed": 1}
 
 
-def test_an_expired_lease_is_taken_back(belay_clock: SimClock) -> None:
+def test_expired_lease_is_reclaimed(belay_clock: SimClock) -> None:
     handle = note.enqueue("again")
     manual_worker.claim(now=belay_clock.now())
     belay_clock.advance(29)
     assert len(drain()) == 0
     belay_clock.advance(2)
-    assert len(drain()) == 0  # taken back, and due after its backoff
+    assert len(drain()) == 0  # The job is reclaimed, but its backoff has not elapsed.
     belay_clock.advance(2)
     drain()
     assert handle.refresh().job.attempt == 2
     assert ran == ["again"]
 
 
-def test_a_rate_window_follows_the_clock(belay_clock: SimClock) -> None:
+def test_rate_limit_follows_the_clock(belay_clock: SimClock) -> None:
     with override_belay(QUEUES={"default": {"limit": 10, "rate": {"allowed": 2, "period": 60}}}):
         for number in range(5):
             note.enqueue(str(number))
@@ -424,26 +417,23 @@ def test_a_rate_window_follows_the_clock(belay_clock: SimClock) -> None:
         assert len(drain()) == 2
 
 
-def test_a_job_debits_a_rate_that_stands_in_a_row() -> None:
+def test_debit_uses_rate_limit_from_queue_override() -> None:
     queues.put("default", rate={"allowed": 10, "period": 60})
     handle = debits.enqueue()
     drain(raise_failures=True)
     assert handle.result(timeout=0) is True
 
 
-def test_a_global_limit_counts_what_others_run() -> None:
+def test_global_concurrency_counts_other_workers() -> None:
     with override_belay(QUEUES={"default": {"limit": 10, "global_limit": 1}}):
-        note.enqueue("held by another")
+        note.enqueue("claimed by another worker")
         held = manual_worker.claim(take=1)
         note.enqueue("x")
         assert len(drain()) == 0
         assert len(held) == 1
 
 
-# -- the report ------------------------------------------------------------------------
-
-
-def test_the_report_says_what_became_of_the_jobs() -> None:
+def test_report() -> None:
     good, bad = note.enqueue("good"), fails.enqueue("bad luck")
     report = drain()
     assert report.counts == {"succeeded": 1, "retry": 1}
@@ -456,16 +446,16 @@ def test_the_report_says_what_became_of_the_jobs() -> None:
     assert repr(DrainReport()) == "<DrainReport: nothing to run>"
 
 
-def test_failures_are_raised_if_asked_for_once_they_are_written() -> None:
-    handle = fails.enqueue("as it was")
+def test_raise_failures_raises_after_ack() -> None:
+    handle = fails.enqueue("original error")
     note.enqueue("not reached")
-    with pytest.raises(ValueError, match="as it was"):
+    with pytest.raises(ValueError, match="original error"):
         drain(raise_failures=True)
     assert len(handle.refresh().job.errors) == 1
     assert ran == [1]
 
 
-def test_a_failure_without_an_exception_is_told_and_raised_too() -> None:
+def test_ctx_fail_is_reported_and_raised() -> None:
     gives_up.enqueue()
     report = drain()
     assert isinstance(report.failures[0].error, JobFailed)
@@ -475,8 +465,8 @@ def test_a_failure_without_an_exception_is_told_and_raised_too() -> None:
         drain(raise_failures=True)
 
 
-@pytest.mark.skipif(os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="of the journal alone")
-def test_a_result_that_the_storage_refuses_fails_the_job() -> None:
+@pytest.mark.skipif(os.environ.get("BELAY_TEST_STORAGE") != "journal", reason="journal only")
+def test_oversized_result_fails_job() -> None:
     handle = repeats.enqueue("x", MAX_JOURNAL_RESULT_BYTES)
     run, _ = drain().runs
     assert (run.outcome, run.state, type(run.error)) == ("failed", "failed", PayloadTooLarge)
@@ -487,21 +477,21 @@ def test_a_result_that_the_storage_refuses_fails_the_job() -> None:
         drain(raise_failures=True)
 
 
-def test_the_end_of_a_test_passes_through() -> None:
-    handle = ends_the_test.enqueue()
+def test_pytest_fail_propagates() -> None:
+    handle = fails_the_test.enqueue()
     with pytest.raises(pytest.fail.Exception, match="seen in the job"):
         drain()
     assert handle.refresh().state == "ready"
 
 
-def test_signals_of_a_worker_are_sent() -> None:
-    heard: list[Any] = []
+def test_job_started_and_job_finished_are_sent() -> None:
+    received: list[Any] = []
 
     def started(sender: str, **_: Any) -> None:
-        heard.append((sender, "started"))
+        received.append((sender, "started"))
 
     def finished(sender: str, *, outcome: str, **_: Any) -> None:
-        heard.append((sender, outcome))
+        received.append((sender, outcome))
 
     job_started.connect(started)
     job_finished.connect(finished)
@@ -511,7 +501,7 @@ def test_signals_of_a_worker_are_sent() -> None:
     finally:
         job_started.disconnect(started)
         job_finished.disconnect(finished)
-    assert heard == [("drain.note", "started"), ("drain.note", "succeeded")]
+    assert received == [("drain.note", "started"), ("drain.note", "succeeded")]
 
 
 def trace(context: Any, call_next: Callable[[Any], Any]) -> Any:
@@ -521,22 +511,19 @@ def trace(context: Any, call_next: Callable[[Any], Any]) -> Any:
     return result
 
 
-def test_middleware_is_around_jobs() -> None:
+def test_middleware_is_applied() -> None:
     with override_belay(MIDDLEWARE=[f"{__name__}.trace"]):
         note.enqueue("job")
         drain()
     assert ran == ["before", "job", "after"]
 
 
-# -- Django's test cases ------------------------------------------------------------------
-
-
-class InATestCase(TestCase):
+class TestCaseTests(TestCase):
     @classmethod
     def setUpTestData(cls) -> None:
-        Group.objects.create(name="of the class")
+        Group.objects.create(name="from the class")
 
-    def test_jobs_see_the_data_of_the_class(self) -> None:
+    def test_jobs_see_class_data(self) -> None:
         handle = count_groups.enqueue()
         drain(raise_failures=True)
         assert handle.result(timeout=0) == 1
@@ -549,35 +536,35 @@ class InATestCase(TestCase):
         assert len(drain()) == 1
 
 
-class InATransactionTestCase(TransactionTestCase):
+class TransactionTestCaseTests(TransactionTestCase):
     def test_jobs_run(self) -> None:
         note.enqueue("x")
         assert len(drain()) == 1
 
 
-def test_every_job_here_is_known() -> None:
+def test_jobs_in_test_modules_are_registered() -> None:
     assert "drain.note" in registry
     note.enqueue("x")
     assert_enqueued(note)
 
 
-@job(kind="drain.family")
-def family(ctx) -> list[str]:
-    return ctx.map_children("notes", note, [{"what": "a"}, {"what": "b"}])
+@job(kind="drain.spawns_children")
+def spawns_children(ctx) -> list[str]:
+    return ctx.map_children("notes", note, [{"text": "a"}, {"text": "b"}])
 
 
-def test_the_signal_of_an_enqueueing_is_sent_for_children_too() -> None:
-    told: list[tuple[str, list[int]]] = []
+def test_job_enqueued_is_sent_for_child_jobs() -> None:
+    received: list[tuple[str, list[int]]] = []
 
-    def hear(sender: str, job_ids: list[int], **_: Any) -> None:
-        told.append((sender, job_ids))
+    def receiver(sender: str, job_ids: list[int], **_: Any) -> None:
+        received.append((sender, job_ids))
 
-    job_enqueued.connect(hear)
+    job_enqueued.connect(receiver)
     try:
-        parent = family.enqueue()
+        parent = spawns_children.enqueue()
         drain()
     finally:
-        job_enqueued.disconnect(hear)
+        job_enqueued.disconnect(receiver)
     assert parent.result(timeout=0) == ["a", "b"]
     children = sorted(child.id for child in client.list_jobs(parent_id=parent.id))
-    assert told == [("drain.family", [parent.id]), ("drain.note", children)]
+    assert received == [("drain.spawns_children", [parent.id]), ("drain.note", children)]

@@ -1,4 +1,4 @@
-"""Assertions, inline mode, simulated time, cron entries, the pytest plugin and the mixin."""
+"""Assertions, inline mode, simulated time, schedules, the pytest plugin and the test case mixin."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ from django_belay.testing import (
 )
 from django_belay.testing._flush import TRUNCATE_SQL, flush_job_tables
 from tests.app import jobs
+from tests.prerequisites import ROOT
 
 pytestmark = pytest.mark.django_db
 committed = pytest.mark.django_db(transaction=True)
-ROOT = Path(__file__).resolve().parents[3]
 PLUGIN = "django_belay.testing.plugin"
 
 ran: list[Any] = []
 
 
 @pytest.fixture(autouse=True)
-def forget_runs() -> None:
+def clear_runs() -> None:
     ran.clear()
 
 
@@ -79,19 +79,16 @@ def fetch(items: list[Page]) -> None:
 
 
 @job(kind="tools.chain")
-def chain(ctx, left: int) -> None:
-    ran.append(("start", left))
-    if left:
-        chain.enqueue(left - 1)
-    ran.append(("end", left))
+def chain(ctx, remaining: int) -> None:
+    ran.append(("start", remaining))
+    if remaining:
+        chain.enqueue(remaining - 1)
+    ran.append(("end", remaining))
 
 
 @job(kind="tools.fails", max_attempts=2, backoff=[60])
 def fails(ctx) -> None:
-    raise ValueError("as it was")
-
-
-# -- assertions -----------------------------------------------------------------------
+    raise ValueError("original error")
 
 
 def test_enqueued_jobs_are_found_oldest_first() -> None:
@@ -101,7 +98,7 @@ def test_enqueued_jobs_are_found_oldest_first() -> None:
     assert assert_enqueued("belay_testapp.echo", value=2) == [second]
 
 
-def test_a_finished_job_was_enqueued() -> None:
+def test_assert_enqueued_includes_finished_jobs() -> None:
     jobs.echo.enqueue(1)
     drain()
     assert assert_enqueued(jobs.echo)[0].state == "succeeded"
@@ -111,25 +108,25 @@ def test_counts_are_exact() -> None:
     jobs.echo.enqueue(1)
     assert_enqueued(jobs.echo, count=1)
     assert_enqueued(jobs.plain, count=0)
-    with pytest.raises(AssertionError, match=r"1 jobs, not 2, were enqueued as belay_testapp\.echo"):
+    with pytest.raises(AssertionError, match=r"Expected 2 jobs matching belay_testapp\.echo\(\), found 1"):
         assert_enqueued(jobs.echo, count=2)
 
 
-def test_a_queue_is_matched() -> None:
+def test_queue_is_matched() -> None:
     jobs.send_receipt.enqueue(1)
     assert_enqueued(jobs.send_receipt, queue="mail")
     with pytest.raises(AssertionError, match="in queue 'default'"):
         assert_enqueued(jobs.send_receipt, queue="default")
 
 
-def test_defaults_of_the_code_are_matched() -> None:
+def test_default_arguments_are_matched() -> None:
     jobs.send_receipt.enqueue(1)
     assert_enqueued(jobs.send_receipt, order_id=1, copy=False)
     with pytest.raises(AssertionError):
         assert_enqueued(jobs.send_receipt, copy=True)
 
 
-def test_defaults_of_a_chunks_items_are_matched() -> None:
+def test_chunk_item_defaults_are_matched() -> None:
     fetch.enqueue(url="/a")
     assert_enqueued(fetch, url="/a", depth=1, tags=[])
     assert_not_enqueued(fetch, depth=2)
@@ -143,20 +140,20 @@ def test_arguments_are_matched_with_their_types() -> None:
         assert_enqueued(jobs.typed, at=at + timedelta(seconds=1))
 
 
-def test_arguments_named_as_the_assertions_own_go_into_a_dictionary() -> None:
+def test_conflicting_argument_names_can_be_passed_as_dictionary() -> None:
     renamed.enqueue(count=3)
     assert_enqueued(renamed, {"count": 3, "queue": "q"}, count=1)
     assert_not_enqueued(renamed, {"count": 4})
 
 
 def set_kind(handle: client.JobHandle, kind: str) -> None:
-    """As if other code, or older code, had enqueued the job."""
+    """Change the stored kind, as if a different version of the code had enqueued the job."""
     with connection.cursor() as cursor:
         cursor.execute("UPDATE belay_jobs SET kind = %s WHERE id = %s", [kind, handle.id])
 
 
 @pytest.mark.postgres
-def test_jobs_of_an_alias_are_found() -> None:
+def test_aliases_are_matched() -> None:
     set_kind(renamed.enqueue(count=1), "tools.before")
     assert_enqueued(renamed, count=1)
     assert_enqueued("tools.before", count=1)
@@ -165,63 +162,60 @@ def test_jobs_of_an_alias_are_found() -> None:
 def test_encrypted_arguments_are_matched_and_not_shown() -> None:
     jobs.secret.enqueue("hush")
     assert_enqueued(jobs.secret, token="hush")
-    with pytest.raises(AssertionError) as told:
+    with pytest.raises(AssertionError) as caught:
         assert_enqueued(jobs.echo)
-    assert "secret(encrypted)" in str(told.value)
-    assert "hush" not in str(told.value)
+    assert "secret(encrypted)" in str(caught.value)
+    assert "hush" not in str(caught.value)
 
 
-def test_a_foreign_kind_is_matched_by_its_json() -> None:
+def test_foreign_kind_is_matched_by_json() -> None:
     client.enqueue_job("Elsewhere.Mailer", {"to": "a"})
     assert_enqueued("Elsewhere.Mailer", to="a")
     assert_not_enqueued("Elsewhere.Mailer", to="b")
 
 
-def test_a_failing_assertion_says_what_was_enqueued_instead() -> None:
+def test_failure_message_lists_enqueued_jobs() -> None:
     jobs.echo.using(queue="mail").enqueue("hello")
-    with pytest.raises(AssertionError) as told:
+    with pytest.raises(AssertionError) as caught:
         assert_enqueued(jobs.echo, value="bye")
-    message = str(told.value)
-    assert "no job was enqueued as belay_testapp.echo(value='bye')" in message
+    message = str(caught.value)
+    assert "No enqueued job matches belay_testapp.echo(value='bye')" in message
     assert "belay_testapp.echo(value='hello') in queue 'mail', ready" in message
 
 
-def test_without_any_job_it_says_so() -> None:
-    with pytest.raises(AssertionError, match="nothing was enqueued"):
+def test_failure_message_without_jobs() -> None:
+    with pytest.raises(AssertionError, match="No jobs were enqueued"):
         assert_enqueued(jobs.echo)
 
 
-def test_what_should_not_be_there_is_listed() -> None:
+def test_assert_not_enqueued() -> None:
     assert_not_enqueued()
     jobs.echo.enqueue(1)
     assert_not_enqueued(jobs.plain)
-    with pytest.raises(AssertionError, match=r"1 jobs were enqueued as belay_testapp\.echo"):
+    with pytest.raises(AssertionError, match=r"Expected no jobs matching belay_testapp\.echo\(\), found 1"):
         assert_not_enqueued(jobs.echo)
-    with pytest.raises(AssertionError, match="jobs were enqueued"):
+    with pytest.raises(AssertionError, match="Expected no jobs, found 1"):
         assert_not_enqueued()
 
 
 @pytest.mark.parametrize("job", [jobs.send_receipt, "belay_testapp.send_receipt", fetch])
-def test_an_argument_that_the_job_does_not_take_is_refused(job: object) -> None:
+def test_unknown_argument_is_rejected(job: object) -> None:
     with pytest.raises(InvalidInput, match="oder_id"):
         assert_not_enqueued(job, oder_id=1)
 
 
-def test_what_is_no_job_is_refused() -> None:
-    with pytest.raises(TypeError, match="is no job"):
+def test_invalid_job_is_rejected() -> None:
+    with pytest.raises(TypeError, match="Expected a function decorated with @job"):
         assert_enqueued(7)
 
 
 @pytest.mark.postgres
-def test_a_row_that_does_not_fit_the_code_matches_nothing() -> None:
+def test_job_with_invalid_input_does_not_match() -> None:
     set_kind(client.enqueue_job("tools.unknown", {"value": 1}), "tools.new_name")
     assert_not_enqueued(renamed, {"count": 1})
 
 
-# -- inline mode ------------------------------------------------------------------------
-
-
-def test_inline_an_enqueued_job_has_run() -> None:
+def test_inline_job_runs_on_enqueue() -> None:
     with run_inline():
         handle = records.enqueue((1, "a"))
         assert handle.result(timeout=0) is None
@@ -230,36 +224,36 @@ def test_inline_an_enqueued_job_has_run() -> None:
     assert len(ran) == 1
 
 
-def test_inline_the_signal_of_the_enqueueing_is_sent() -> None:
-    heard: list[str] = []
+def test_inline_job_enqueued_is_sent_before_run() -> None:
+    received: list[str] = []
 
-    def hear(sender: str, **_: Any) -> None:
-        heard.append(f"{sender} before its run" if not ran else sender)
+    def receiver(sender: str, **_: Any) -> None:
+        received.append(f"{sender} before its run" if not ran else sender)
 
-    job_enqueued.connect(hear)
+    job_enqueued.connect(receiver)
     try:
         with run_inline():
             records.enqueue(1)
     finally:
-        job_enqueued.disconnect(hear)
-    assert heard == ["tools.records before its run"]
+        job_enqueued.disconnect(receiver)
+    assert received == ["tools.records before its run"]
 
 
-def test_a_receiver_may_look_at_what_was_enqueued_in_a_transaction() -> None:
-    """On the journal whoever asks for the storage does what the transaction of the code under test has committed."""
-    told = []
+def test_receiver_can_read_job_enqueued_in_transaction() -> None:
+    """In tests, accessing the journal applies pending writes. Access from a receiver must not repeat them."""
+    states = []
 
-    def look(sender: str, job_ids: list[int], **_: Any) -> None:
-        told.append([client.get(job_id).state for job_id in job_ids])
+    def receiver(sender: str, job_ids: list[int], **_: Any) -> None:
+        states.append([client.get(job_id).state for job_id in job_ids])
 
-    job_enqueued.connect(look)
+    job_enqueued.connect(receiver)
     try:
         with transaction.atomic():
             records.enqueue(1)
         assert len(client.list_jobs()) == 1
     finally:
-        job_enqueued.disconnect(look)
-    assert told == [["ready"]]
+        job_enqueued.disconnect(receiver)
+    assert states == [["ready"]]
 
 
 def test_inline_inputs_are_checked_as_in_production() -> None:
@@ -267,34 +261,36 @@ def test_inline_inputs_are_checked_as_in_production() -> None:
         records.enqueue(object())
 
 
-def test_inline_jobs_of_jobs_run_after_them() -> None:
+def test_inline_nested_job_runs_after_outer_job() -> None:
     with run_inline():
         chain.enqueue(1)
     assert ran == [("start", 1), ("end", 1), ("start", 0), ("end", 0)]
 
 
 def test_inline_failures_are_raised() -> None:
-    with run_inline(), pytest.raises(ValueError, match="as it was"):
+    with run_inline(), pytest.raises(ValueError, match="original error"):
         fails.enqueue()
 
 
-@pytest.mark.parametrize("enqueue", [chain.enqueue, lambda left: chain.enqueue_many([{"left": left}])])
-def test_inline_a_job_runs_in_the_transaction_that_enqueues_it(enqueue: Any) -> None:
+@pytest.mark.parametrize(
+    "enqueue", [chain.enqueue, lambda remaining: chain.enqueue_many([{"remaining": remaining}])]
+)
+def test_inline_job_runs_in_enqueueing_transaction(enqueue: Any) -> None:
     with run_inline(), transaction.atomic():
         enqueue(1)
         assert ran == [("start", 1), ("end", 1), ("start", 0), ("end", 0)]
-        with pytest.raises(ValueError, match="as it was"):
+        with pytest.raises(ValueError, match="original error"):
             fails.enqueue()
 
 
-def test_inline_failures_may_be_left_to_the_retry() -> None:
+def test_inline_without_raise_failures_schedules_retry() -> None:
     with run_inline(raise_failures=False):
         handle = fails.enqueue()
     assert handle.refresh().state == "ready"
     assert len(handle.job.errors) == 1
 
 
-def test_inline_a_scheduled_job_waits() -> None:
+def test_inline_scheduled_job_does_not_run() -> None:
     with run_inline():
         handle = records.using(run_after=timedelta(hours=1)).enqueue(1)
     assert handle.refresh().state == "ready"
@@ -312,10 +308,10 @@ def test_inline_bulk_and_workflows_run() -> None:
 
 @pytest.mark.postgres
 @committed
-def test_inline_the_callers_connection_stays_open_in_its_transaction() -> None:
+def test_inline_keeps_connection_and_transaction_open() -> None:
     with run_inline(), transaction.atomic():
         before = connection.connection
-        Group.objects.create(name="of the caller")
+        Group.objects.create(name="from the caller")
         records.enqueue(1)
         assert connection.connection is before
         assert not before.closed
@@ -325,10 +321,7 @@ def test_inline_the_callers_connection_stays_open_in_its_transaction() -> None:
     assert_not_enqueued()
 
 
-# -- time ---------------------------------------------------------------------------------
-
-
-def test_time_stands_still_for_client_and_engine() -> None:
+def test_client_and_engine_use_simulated_time() -> None:
     start = datetime(2031, 2, 3, 4, 5, tzinfo=UTC)
     with simulated_time(start) as clock:
         handle = jobs.echo.enqueue(1)
@@ -338,7 +331,7 @@ def test_time_stands_still_for_client_and_engine() -> None:
     assert (row.inserted_at, row.started_at) == (start, start + timedelta(seconds=7))
 
 
-def test_time_starts_at_the_real_one_and_ends_with_the_block() -> None:
+def test_simulated_time_starts_at_real_time_and_is_restored() -> None:
     before = conf.clock().now()
     with simulated_time() as clock:
         assert timedelta(0) <= clock.now() - before < timedelta(minutes=1)
@@ -347,27 +340,27 @@ def test_time_starts_at_the_real_one_and_ends_with_the_block() -> None:
     assert "CLOCK" not in settings.BELAY
 
 
-def test_the_innermost_clock_counts() -> None:
+def test_innermost_clock_takes_precedence() -> None:
     with simulated_time() as outer:
         with simulated_time() as inner:
             assert conf.clock() is inner
         assert conf.clock() is outer
 
 
-def test_a_setting_overridden_meanwhile_keeps_the_clock(belay_clock: SimClock) -> None:
+def test_override_belay_keeps_simulated_clock(belay_clock: SimClock) -> None:
     with override_belay(MAX_ATTEMPTS=3):
         assert conf.clock() is belay_clock
         assert jobs.echo.enqueue(1).job.max_attempts == 3
     assert jobs.echo.enqueue(1).job.max_attempts == 20
 
 
-def test_the_simulated_clock_outside_of_its_block_is_told() -> None:
+def test_simulated_clock_outside_its_block_is_rejected() -> None:
     outside = override_belay(CLOCK="django_belay.testing._time.current_clock")
     with outside, pytest.raises(ConfigurationError, match="simulated_time"):
         conf.clock()
 
 
-def test_a_unique_window_follows_the_clock(belay_clock: SimClock) -> None:
+def test_unique_window_follows_the_clock(belay_clock: SimClock) -> None:
     belay_clock.set(datetime(2031, 1, 1, tzinfo=UTC))
     once = jobs.echo.using(unique=Unique("k", within=timedelta(minutes=1)))
     first = once.enqueue(1)
@@ -377,19 +370,19 @@ def test_a_unique_window_follows_the_clock(belay_clock: SimClock) -> None:
 
 
 @override_belay(MAX_ATTEMPTS=4)
-class WithAnOverriddenClass(SimpleTestCase):
-    def test_the_class_has_it(self) -> None:
+class OverrideBelayTests(SimpleTestCase):
+    def test_class_decorator(self) -> None:
         assert conf.get().max_attempts == 4
         assert "default" in conf.get().queues
 
 
 @override_belay(MAX_ATTEMPTS=4)
-def test_an_overridden_function_has_it() -> None:
+def test_override_belay_as_function_decorator() -> None:
     assert conf.get().max_attempts == 4
     assert settings.BELAY["QUEUES"]["mail"] == 5
 
 
-def test_cron_entries_follow_the_clock(belay_clock: SimClock) -> None:
+def test_settings_schedules_follow_the_clock(belay_clock: SimClock) -> None:
     belay_clock.set(datetime(2031, 1, 1, 7, 59, tzinfo=UTC))
     with override_belay(
         CRONS={"digest": {"expression": "0 8 * * *", "kind": "tools.records", "input": {"value": 8}}}
@@ -404,16 +397,13 @@ def test_cron_entries_follow_the_clock(belay_clock: SimClock) -> None:
         assert ran == [8]
 
 
-def test_cron_rows_are_fired_too(belay_crons: Crons, belay_clock: SimClock) -> None:
+def test_stored_schedules_are_fired(belay_crons: Crons, belay_clock: SimClock) -> None:
     schedules.put("often", "* * * * *", records, {"value": 1})
     belay_clock.advance(60)
     assert len(belay_crons.fire()) == 1
 
 
-# -- plugin and mixin -------------------------------------------------------------------
-
-
-def test_the_plugins_fixtures(
+def test_plugin_fixtures(
     belay_drain: Any, belay_clock: SimClock, belay_assert_enqueued: Any, belay_assert_not_enqueued: Any
 ) -> None:
     belay_assert_not_enqueued()
@@ -422,12 +412,13 @@ def test_the_plugins_fixtures(
     assert len(belay_drain()) == 1
 
 
-def test_the_inline_fixture(belay_inline: None) -> None:
+def test_inline_fixture(belay_inline: None) -> None:
     records.enqueue(1)
     assert ran == [1]
 
 
-def test_the_plugin_needs_no_settings(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_plugin_loads_without_django_settings(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text("def test_it(): pass")
     command = [
         sys.executable,
@@ -443,7 +434,7 @@ def test_the_plugin_needs_no_settings(tmp_path: Path) -> None:
     ]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     environment.pop("DJANGO_SETTINGS_MODULE", None)
-    done = subprocess.run(
+    process = subprocess.run(
         [*command, "--fixtures", "test_it.py"],
         cwd=tmp_path,
         env=environment,
@@ -451,12 +442,12 @@ def test_the_plugin_needs_no_settings(tmp_path: Path) -> None:
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
+    assert process.returncode == 0, process.stderr
     for name in ("belay_drain", "belay_clock", "belay_inline", "belay_crons", "belay_assert_enqueued"):
-        assert name in done.stdout
+        assert name in process.stdout
 
 
-def test_everything_public_is_there() -> None:
+def test_public_names_are_importable() -> None:
     for name in django_belay.testing.__all__:
         assert getattr(django_belay.testing, name) is not None
     with pytest.raises(AttributeError, match="no attribute 'fake'"):
@@ -465,10 +456,9 @@ def test_everything_public_is_there() -> None:
 
 @pytest.mark.postgres
 @committed
-def test_a_flush_after_a_test_takes_the_jobs_along(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        post_migrate, "receivers", []
-    )  # without the plugin, which does it around this test, too
+def test_flush_job_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Disconnect the receiver that the pytest plugin has installed for this test.
+    monkeypatch.setattr(post_migrate, "receivers", [])
     monkeypatch.setattr(post_migrate, "sender_receivers_cache", {})
 
     def flush() -> int:
@@ -492,26 +482,26 @@ def test_a_flush_after_a_test_takes_the_jobs_along(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.postgres
 @committed
-def test_a_connection_left_in_a_transaction_ends_the_emptying_in_bounded_time(
+def test_flush_times_out_if_blocked_by_open_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_flush, "TRUNCATE_SQL", TRUNCATE_SQL.replace("20s", "200ms"))
-    left = connections.create_connection("default")
+    blocker = connections.create_connection("default")
     try:
-        left.set_autocommit(False)
-        with left.cursor() as cursor:
+        blocker.set_autocommit(False)
+        with blocker.cursor() as cursor:
             cursor.execute("SELECT * FROM belay_jobs")
         with pytest.raises(OperationalError, match="lock timeout"):
             call_command("flush", interactive=False, verbosity=0)
     finally:
-        left.close()
+        blocker.close()
     with connection.cursor() as cursor:
         cursor.execute("SHOW lock_timeout")
         assert cursor.fetchone() == ("0",)
 
 
-class WithTheMixin(BelayTestMixin, TestCase):
-    def test_its_methods(self) -> None:
+class MixinTests(BelayTestMixin, TestCase):
+    def test_methods(self) -> None:
         clock = self.stop_clock()
         self.assertNotEnqueued()
         records.using(run_after=timedelta(hours=1)).enqueue(1)
@@ -524,7 +514,7 @@ class WithTheMixin(BelayTestMixin, TestCase):
         records.enqueue(2)
         assert ran == [1, 2]
 
-    def test_nothing_is_left_of_another_test(self) -> None:
+    def test_state_does_not_leak_between_tests(self) -> None:
         assert "CLOCK" not in settings.BELAY
         records.enqueue(1)
         assert ran == []
