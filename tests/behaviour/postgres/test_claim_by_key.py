@@ -61,6 +61,7 @@ def test_jobs_behind_full_partition_are_claimed_in_order(
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
 def test_index_does_not_change_which_jobs_are_claimed(
     make_postgres_store: Callable[..., PostgresStore],
     clock: SimClock,

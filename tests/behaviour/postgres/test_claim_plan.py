@@ -18,6 +18,8 @@ from django_belay.storage.postgres.statements import statement
 from django_belay.testing.postgres import PostgresServer
 from soak.database import fresh_database
 
+pytestmark = pytest.mark.slow
+
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 BACKLOG = 30_000
 # The most rows that one plan node may read. A claim of 100 jobs merges two index scans.
@@ -141,7 +143,6 @@ def assert_reads_few_rows(plan: list[dict[str, Any]], *labels: str) -> None:
         assert rows <= MAX_ROWS, (*labels, node["Node Type"], node.get("Index Name"), node.get("Filter"))
 
 
-@pytest.mark.slow
 def test_claim_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
     for name, params, get_plan in (
         ("claim", claim_params(), explain),
@@ -155,7 +156,6 @@ def test_claim_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
     assert root["Shared Hit Blocks"] + root["Shared Read Blocks"] < 150
 
 
-@pytest.mark.slow
 def test_claim_does_not_scan_short_queues(connection: psycopg.Connection[Any]) -> None:
     """With many short queues, reading and sorting a whole queue can look cheapest to the planner."""
     connection.execute(
@@ -300,7 +300,6 @@ def test_lookups_by_id_do_not_scan_running_jobs(connection: psycopg.Connection[A
                 )
 
 
-@pytest.mark.slow
 def test_settlement_reads_only_affected_members(connection: psycopg.Connection[Any]) -> None:
     """The workflow consists of chains of ten members, plus a member that depends on all the others."""
     connection.execute(
@@ -343,7 +342,6 @@ SWEEP_CURSORS = {
 }
 
 
-@pytest.mark.slow
 def test_sweep_does_not_read_ready_or_finished_jobs(connection: psycopg.Connection[Any]) -> None:
     connection.execute(
         "INSERT INTO belay_jobs (kind, queue, state, inserted_at, ready_at, finished_at, workflow_id) "

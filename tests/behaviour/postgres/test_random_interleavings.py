@@ -29,7 +29,7 @@ from tests.behaviour.interleaving import DEADLOCK, Interleaver, Operation
 from tests.behaviour.operations import LEASE_TTL, ack_of, add, claim, end, wait
 from tests.behaviour.workbench import Workbench
 
-pytestmark = pytest.mark.usefixtures("long_lock_timeouts")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("long_lock_timeouts")]
 
 INTERLEAVINGS = int(os.environ.get("BELAY_INTERLEAVINGS", "8"))
 

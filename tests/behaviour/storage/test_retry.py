@@ -105,6 +105,7 @@ def test_retry_reports_holder_of_unique_key(store: Storage, clock: SimClock) -> 
     assert states(store, [job.id]) == ["failed"]
 
 
+@pytest.mark.slow
 def test_only_one_concurrent_retry_gets_unique_key(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
