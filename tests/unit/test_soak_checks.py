@@ -129,7 +129,7 @@ def test_check_detects_violation(check: str, corrupt: Callable[[Snapshot], objec
 
 def test_missing_job_does_not_crash_other_checks() -> None:
     snapshot = valid_snapshot()
-    snapshot.effects.extend(snapshot.effects)
+    snapshot.effects.extend([replace(effect, attempt=2) for effect in snapshot.effects])
     remove("Soak.Step")(snapshot)
     assert [result.name for result in run_checks(snapshot) if not result.passed] == ["lost-jobs"]
 
