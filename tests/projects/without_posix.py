@@ -3,6 +3,7 @@
 import os
 import re
 import select
+import selectors
 import signal
 import socket
 import sys
@@ -23,6 +24,7 @@ for name in (
 ):
     import_module(name)
 socket.socketpair = partial(socket.socketpair, socket.AF_UNIX)
+selectors.DefaultSelector = selectors.SelectSelector
 
 MISSING = {
     os: r"O_(DIRECTORY|NOFOLLOW|CLOEXEC|NONBLOCK|PATH)|W(?!_OK)[A-Z]+|fork\w*|register_at_fork|killpg"
