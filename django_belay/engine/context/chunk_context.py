@@ -10,6 +10,7 @@ from typing import Any, NoReturn, TypeAlias
 
 from django_belay.contract.job import JSON, Job
 from django_belay.engine.context.debits import Debits
+from django_belay.engine.context.sync_context import JobLog
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import format_count, job_log_fields
@@ -59,9 +60,13 @@ class ChunkContext:
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
-        """The logger of the job's module, adapted to add the first job's fields and the chunk size."""
+        """The logger of the job's module, adapted to add the ids of the first five jobs to each message.
+
+        Each record also has the first job's log fields, and the number of jobs as ``belay_chunk``.
+        """
         logger = logging.getLogger(self._run.definition.function.__module__)
-        return logging.LoggerAdapter(logger, {**job_log_fields(self.job), "belay_chunk": len(self.jobs)})
+        fields = {**job_log_fields(self.job), "belay_chunk": len(self.jobs)}
+        return JobLog(logger, [job.id for job in self.jobs], fields)
 
     def succeed(self, index: int, result: JSON = None) -> None:
         """Mark the job at ``index`` as succeeded, with the JSON-serializable ``result``."""

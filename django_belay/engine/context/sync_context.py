@@ -63,7 +63,7 @@ class JobContext:
         """The logger of the job's module, adapted to add the job's id to each message."""
         if self._log is None:
             logger = logging.getLogger(self._run.definition.function.__module__)
-            self._log = JobLog(logger, job_log_fields(self.job))
+            self._log = JobLog(logger, [self.id], job_log_fields(self.job))
         return self._log
 
     def step(
@@ -326,9 +326,17 @@ class JobContext:
 
 
 class JobLog(logging.LoggerAdapter[logging.Logger]):
-    """A logger adapter that prefixes messages with the job's id and adds the job's log fields."""
+    """A logger adapter that prefixes messages with job ids and adds ``fields`` to the caller's ``extra``."""
+
+    MAX_IDS_SHOWN = 5
+
+    def __init__(self, logger: logging.Logger, job_ids: list[int], fields: dict[str, Any]) -> None:
+        super().__init__(logger, fields)
+        ids = ", ".join(map(str, job_ids[: self.MAX_IDS_SHOWN]))
+        self._prefix = f"job {ids}" if len(job_ids) == 1 else f"jobs {ids}"
+        if len(job_ids) > self.MAX_IDS_SHOWN:
+            self._prefix += f" and {len(job_ids) - self.MAX_IDS_SHOWN} more"
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
-        fields = dict(self.extra or {})
-        kwargs["extra"] = {**fields, **(kwargs.get("extra") or {})}
-        return f"job {fields.get('belay_job_id')}: {msg}", kwargs
+        kwargs["extra"] = {**(self.extra or {}), **(kwargs.get("extra") or {})}
+        return f"{self._prefix}: {msg}", kwargs
