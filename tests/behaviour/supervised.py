@@ -1,4 +1,4 @@
-"""A worker's child in the test's own process, and the supervisor's end of its channel."""
+"""Run a ``WorkerProcess`` inside the test process, with the test acting as its supervisor."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 from django_belay.contract.job import NewJob
 from django_belay.engine.ipc import Channel, Message
@@ -16,19 +17,20 @@ from tests.behaviour.workbench import Workbench
 
 DEADLINE_S = 20.0
 
-#: Children that have ended: their sockets and event loops are closed by the end of a process, which is not here.
-_ended: list[WorkerProcess] = []
+#: A worker process relies on process exit to close its sockets and event loop. Keeping a reference to each
+#: stopped instance avoids a ResourceWarning.
+_stopped: list[WorkerProcess] = []
 
 
 class Supervised:
-    """A child in a thread and the supervisor's end of its channel."""
+    """A ``WorkerProcess`` running in a thread, and the supervisor's end of its channel."""
 
     def __init__(self, bench: Workbench, *, once: bool = False) -> None:
-        ours, theirs = socket.socketpair()
+        supervisor_socket, worker_socket = socket.socketpair()
         self.bench = bench
-        self.channel = Channel(ours)
+        self.channel = Channel(supervisor_socket)
         self.messages: list[Message] = []
-        self.child = WorkerProcess(bench.services, Channel(theirs), incarnation="bench:1", once=once)
+        self.child = WorkerProcess(bench.services, Channel(worker_socket), incarnation="bench:1", once=once)
         self._threads = [
             threading.Thread(target=self.child.run, daemon=True),
             threading.Thread(target=self._read, daemon=True),
@@ -52,10 +54,16 @@ class Supervised:
         self._threads[0].join(DEADLINE_S)
         assert not self._threads[0].is_alive()
         self.channel.close()
-        _ended.append(self.child)
+        _stopped.append(self.child)
+
+    def wait_for_claim_loop(self) -> None:
+        """Wait for a complete iteration of the claim loop that starts after this call."""
+        producer = self.child.producer
+        with mock.patch.object(producer, "run_once", wraps=producer.run_once) as run_once:
+            eventually(lambda: run_once.call_count >= 2)
 
     def put_queue(self, name: str, **opts: Any) -> None:
-        """A row of ``belay_queues``, told as the supervisor does at its next sync."""
+        """Store a queue's options and send them to the worker process, as the supervisor would."""
         self.bench.storage.put_queue(name, opts, now=self.bench.clock.now())
         self.sync()
 
@@ -72,11 +80,12 @@ class Supervised:
 
 
 def eventually(condition: Callable[[], Any]) -> Any:
+    """Poll ``condition`` until it returns a true value, and return that value."""
     deadline = time.monotonic() + DEADLINE_S
-    while not (answer := condition()):
-        assert time.monotonic() < deadline, "not in time"
-        time.sleep(0.01)  # polls other threads and the storage
-    return answer
+    while not (value := condition()):
+        assert time.monotonic() < deadline, f"The condition was not met within {DEADLINE_S:g} s."
+        time.sleep(0.01)
+    return value
 
 
 MakeChild = Callable[..., Supervised]

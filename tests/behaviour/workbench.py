@@ -1,4 +1,4 @@
-"""Runs jobs through the engine in the test's own thread, on any storage."""
+"""Run jobs through the engine in the test's own thread, on any storage backend."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _rounds = itertools.count(1)
 
 
 class Workbench:
-    """A storage, a registry and a runner; no thread, no process."""
+    """A storage backend, a registry and a runner, without worker threads or processes."""
 
     def __init__(self, storage: Storage, clock: SimClock, **options: Any) -> None:
         self.clock = clock
@@ -39,7 +39,7 @@ class Workbench:
         return self.services.storage
 
     def hook(self, **hooks: Any) -> None:
-        """Use these hooks from now on."""
+        """Replace the engine's hooks."""
         self.services = replace(self.services, hooks=Hooks(**hooks))
         self.runner = Runner(self.services)
 
@@ -78,12 +78,12 @@ class Workbench:
         return self.runner.prepare(job, claimed_at=now)
 
     def execute(self) -> Ack | None:
-        """Claim the next job and run it; its ack is not written."""
+        """Claim and run the next job, and return its ack without writing it."""
         prepared = self.prepare()
         return self.runner.execute(prepared) if isinstance(prepared, Run) else prepared
 
     def run(self) -> Job:
-        """Claim the next job, run it, write its ack; the row afterwards."""
+        """Claim, run and ack the next job, and return its updated row."""
         ack = self.execute()
         assert ack is not None
         self.write(ack)

@@ -1,6 +1,5 @@
-"""The protocols of the contract in small worlds, every interleaving of them tried.
+"""Model checks that explore every interleaving of small instances of the contract's protocols.
 
-What decides is the product's own: the pure rules of ``django_belay/contract``. What a storage adds,
-transactions and what they see, is one move each. ``tests/behaviour/postgres/test_interleavings.py`` has the same
-protocols on PostgreSQL.
+The models call the real state transitions in ``django_belay.contract`` and simulate only locks and
+transactions. ``tests/behaviour/postgres/test_interleavings.py`` tests the same protocols on PostgreSQL.
 """

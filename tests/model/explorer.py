@@ -1,4 +1,7 @@
-"""Every interleaving of a small world, breadth first: the first wrong state has the shortest story."""
+"""A breadth-first model checker, which reports the shortest trace to a violation.
+
+A "world" is a state of the whole model, as opposed to the state of one job.
+"""
 
 from __future__ import annotations
 
@@ -12,73 +15,71 @@ World = TypeVar("World", bound=Hashable)
 MAX_WORLDS = 500_000
 
 
-class Refuted(AssertionError):
-    """A story that ends where it must not."""
+class Counterexample(AssertionError):
+    """A sequence of moves that leads to a violation."""
 
-    def __init__(self, wrong: str, story: list[str], last: object) -> None:
-        lines = [f"{number:3}. {line}" for number, line in enumerate(story, 1)]
-        super().__init__("\n".join([wrong, *lines, f"     {last}"]))
-        self.wrong = wrong
-        self.story = story
+    def __init__(self, violation: str, trace: list[str], last: object) -> None:
+        lines = [f"{number:3}. {line}" for number, line in enumerate(trace, 1)]
+        super().__init__("\n".join([violation, *lines, f"     {last}"]))
 
 
 @dataclass(frozen=True, slots=True)
-class Explored(Generic[World]):
-    """What was seen: all worlds, and those that are over."""
+class Exploration(Generic[World]):
+    """The number of reachable worlds, and the set of final worlds."""
 
     worlds: int
-    ends: frozenset[World]
+    final_worlds: frozenset[World]
 
 
 def explore(
     start: World,
     moves: Callable[[World], Iterable[tuple[str, World]]],
     *,
-    wrong: Callable[[World], str | None],
-    is_over: Callable[[World], bool],
-) -> Explored[World]:
-    """See every world that can come of ``start``.
+    find_violation: Callable[[World], str | None],
+    is_final: Callable[[World], bool],
+) -> Exploration[World]:
+    """Visit every world that is reachable from ``start``.
 
     Args:
-        moves: What may happen next, each as a sentence and the world after it. One move is
-            one transaction, or the part of one between two waits.
-        wrong: What is wrong with a world; ``None`` where nothing is.
-        is_over: Whether all that was begun has come to its end.
+        moves: Yields each possible next move as a description and the resulting world. A move is a
+            transaction, or the part of a transaction between two waits.
+        find_violation: Describes the invariant that a world violates, or returns ``None``.
+        is_final: Returns whether all work in a world has finished.
 
     Raises:
-        Refuted: A world is wrong, or stands still before it is over, or can only go round.
+        Counterexample: A world violates an invariant or cannot reach a final world.
     """
-    __tracebackhide__ = True  # the story says it all
+    __tracebackhide__ = True  # The trace is more useful than the traceback.
     came_from: dict[World, tuple[World, str] | None] = {start: None}
-    before: defaultdict[World, list[World]] = defaultdict(list)
+    predecessors: defaultdict[World, list[World]] = defaultdict(list)
     order = [start]
-    for world in order:  # grows while it is read
-        if (found := wrong(world)) is not None:
-            raise Refuted(found, _story(world, came_from), world)
-        found_moves = list(moves(world))
-        if not found_moves and not is_over(world):
-            raise Refuted("nothing moves any more", _story(world, came_from), world)
-        for line, after in found_moves:
-            before[after].append(world)
+    for world in order:  # The list grows during iteration.
+        if (violation := find_violation(world)) is not None:
+            raise Counterexample(violation, _build_trace(world, came_from), world)
+        next_moves = list(moves(world))
+        if not next_moves and not is_final(world):
+            raise Counterexample("Deadlock: no move is possible.", _build_trace(world, came_from), world)
+        for line, after in next_moves:
+            predecessors[after].append(world)
             if after not in came_from:
                 came_from[after] = (world, line)
                 order.append(after)
-        assert len(order) < MAX_WORLDS, "the model is not bounded, or too large"
-    ends = [world for world in order if is_over(world)]
-    hopeful = set(ends)
-    for world in (reached := list(ends)):
-        new = [one for one in before[world] if one not in hopeful]
-        hopeful.update(new)
+        assert len(order) < MAX_WORLDS, "The model is unbounded or too large."
+    final_worlds = [world for world in order if is_final(world)]
+    can_finish = set(final_worlds)
+    for world in (reached := list(final_worlds)):
+        new = [previous for previous in predecessors[world] if previous not in can_finish]
+        can_finish.update(new)
         reached += new
-    stuck = next((world for world in order if world not in hopeful), None)
+    stuck = next((world for world in order if world not in can_finish), None)
     if stuck is not None:
-        raise Refuted("from here on it cannot end well", _story(stuck, came_from), stuck)
-    return Explored(len(order), frozenset(ends))
+        raise Counterexample("Livelock: no final world is reachable.", _build_trace(stuck, came_from), stuck)
+    return Exploration(len(order), frozenset(final_worlds))
 
 
-def _story(world: World, came_from: dict[World, tuple[World, str] | None]) -> list[str]:
-    story = []
+def _build_trace(world: World, came_from: dict[World, tuple[World, str] | None]) -> list[str]:
+    trace = []
     while (step := came_from[world]) is not None:
         world, line = step
-        story.append(line)
-    return story[::-1]
+        trace.append(line)
+    return trace[::-1]

@@ -1,8 +1,8 @@
-"""Claim, lease, end, reclaim, cancel and retry of one job (§6, §7, §8.6; rules 15, 16, 19, 22, 34).
+"""A model of claiming, acking, reclaiming, cancelling and retrying one job (§6, §7, §8.6).
 
-Bound: one job, which touches no other, with two attempts, four claim rounds, a cancel and a retry. A run never learns that
-it lost its lease: it ends whenever it likes, and what it then sends arrives at any time, any number of times, or never.
-A lease may run out at any moment, so clocks and their skew need no model.
+It is limited to two attempts, four claim rounds, a cancellation and a retry. A run never notices a lost
+lease and can finish at any time. Its ack can arrive late, repeatedly or never. A lease can expire at any
+moment, so clocks and clock skew need not be modeled.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ MAX_ATTEMPTS: Final = 2
 ROUNDS: Final = 4
 
 NOW: Final = datetime(2030, 1, 1, tzinfo=UTC)
-AHEAD, PAST = NOW + timedelta(seconds=30), NOW - timedelta(seconds=1)
+FUTURE, PAST = NOW + timedelta(seconds=30), NOW - timedelta(seconds=1)
 
-ENDS: Final[Mapping[str, Outcome]] = {
+OUTCOMES: Final[Mapping[str, Outcome]] = {
     "succeeds": Succeeded(),
     "fails": Failed(error={}),
     "fails and will try again": Retried(ready_at=NOW, error={}),
@@ -41,18 +41,18 @@ ENDS: Final[Mapping[str, Outcome]] = {
 
 
 class Run(NamedTuple):
-    """The run of a claim round; ``end`` is what it sends since it ended."""
+    """The run started by a claim round. ``outcome`` is set once the run has finished."""
 
     round: int
     attempt: int
     leased_by: str
-    end: str | None = None
+    outcome: str | None = None
 
 
 class World(NamedTuple):
-    """The job's row, all runs that were ever begun, and what the sweeper saw before it took its locks.
+    """The job's row, all runs so far, and the expired run that the sweeper saw before locking the row.
 
-    ``wrong`` tells of a write that should not have been.
+    ``violation`` describes a write that should have been fenced.
     """
 
     state: State = "ready"
@@ -64,34 +64,36 @@ class World(NamedTuple):
     retries: int = 1
     runs: tuple[Run, ...] = ()
     seen: Run | None = None
-    wrong: str | None = None
+    violation: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leases:
-    """The protocol, and what may be taken away from it.
+    """The protocol, with options that each remove one safeguard.
 
     Attributes:
-        is_held: The fence of acks and reclaims.
-        looks_again: Whether the sweeper looks again at a row that it has locked.
-        leased_by: How rounds sign their leases; other SDKs name only the node.
-        ends: How runs end here.
+        is_held: The fencing check for acks and reclaims.
+        rechecks: Whether the sweeper checks a row again after locking it.
+        leased_by: The template for a lease holder's name. Other SDKs use only the node name.
+        outcomes: The outcomes that a run can have.
     """
 
     is_held: Callable[..., bool] = fence.is_held
-    looks_again: bool = True
+    rechecks: bool = True
     leased_by: str = "node:1:{round}"
-    ends: tuple[str, ...] = tuple(ENDS)
+    outcomes: tuple[str, ...] = tuple(OUTCOMES)
 
     def moves(self, world: World) -> Iterator[tuple[str, World]]:
         if world.state == "ready" and len(world.runs) < ROUNDS:
             yield self._claim(world)
         for run in world.runs:
-            if run.end is None:
-                yield from self._end(world, run)
+            if run.outcome is None:
+                yield from self._finish(world, run)
             elif self._is_held(world, run):
-                changes = apply_outcome(ENDS[run.end], now=NOW, cancel_requested=world.cancel_requested)
-                yield f"the end of round {run.round} arrives", _written(world, run, changes)
+                changes = apply_outcome(
+                    OUTCOMES[run.outcome], now=NOW, cancel_requested=world.cancel_requested
+                )
+                yield f"the ack of round {run.round} arrives", _apply_changes(world, run, changes)
         if world.state == "running":
             yield from self._pass_time(world)
         if world.seen is not None:
@@ -105,30 +107,30 @@ class Leases:
             state="running",
             attempt=run.attempt,
             leased_by=run.leased_by,
-            lease_until=AHEAD,
+            lease_until=FUTURE,
             runs=(*world.runs, run),
         )
 
-    def _end(self, world: World, run: Run) -> Iterator[tuple[str, World]]:
-        for end in self.ends:
-            if isinstance(ENDS[end], Retried) and run.attempt == world.max_attempts:
+    def _finish(self, world: World, run: Run) -> Iterator[tuple[str, World]]:
+        for outcome in self.outcomes:
+            if isinstance(OUTCOMES[outcome], Retried) and run.attempt == world.max_attempts:
                 continue
-            runs = tuple(run._replace(end=end) if one is run else one for one in world.runs)
-            yield f"the run of round {run.round} {end}", world._replace(runs=runs)
+            runs = tuple(run._replace(outcome=outcome) if other is run else other for other in world.runs)
+            yield f"the run of round {run.round} {outcome}", world._replace(runs=runs)
 
     def _pass_time(self, world: World) -> Iterator[tuple[str, World]]:
         if not fence.is_lease_expired(world.lease_until, NOW):
-            yield "the lease runs out", world._replace(lease_until=PAST)
+            yield "the lease expires", world._replace(lease_until=PAST)
             return
         holder = world.runs[-1]
-        if holder.end is None:
-            yield f"round {holder.round} renews its lease after all", world._replace(lease_until=AHEAD)
+        if holder.outcome is None:
+            yield f"round {holder.round} renews its expired lease", world._replace(lease_until=FUTURE)
         if world.seen is None:
-            yield "the sweeper sees that the lease ran out", world._replace(seen=holder)
+            yield "the sweeper finds the expired lease", world._replace(seen=holder)
 
     def _reclaim(self, world: World, seen: Run) -> tuple[str, World]:
         line, after = "the sweeper locks the row", world._replace(seen=None)
-        if self.looks_again and not (
+        if self.rechecks and not (
             self._is_held(world, seen) and fence.is_lease_expired(world.lease_until, NOW)
         ):
             return f"{line} and leaves it", after
@@ -137,37 +139,37 @@ class Leases:
         )
         changes = apply_outcome(outcome, now=NOW, cancel_requested=world.cancel_requested)
         if not fence.is_lease_expired(world.lease_until, NOW):
-            after = after._replace(wrong="a lease was taken back that is in force")
-        return f"{line} and takes the lease back", _written(after, seen, changes)
+            after = after._replace(violation="an unexpired lease was reclaimed")
+        return f"{line} and reclaims the job", _apply_changes(after, seen, changes)
 
     def _is_held(self, world: World, run: Run) -> bool:
         return self.is_held(run, state=world.state, attempt=world.attempt, leased_by=world.leased_by)
 
 
-def _written(world: World, run: Run, changes: Changes) -> World:
-    wrong = world.wrong
+def _apply_changes(world: World, run: Run, changes: Changes) -> World:
+    violation = world.violation
     if world.state != "running":
-        wrong = f"round {run.round} was ended twice"
+        violation = f"round {run.round} was acked twice"
     elif run.round != len(world.runs):
-        wrong = f"round {run.round} ended the run of round {len(world.runs)}"
+        violation = f"round {run.round} acked the run of round {len(world.runs)}"
     return world._replace(
         state=changes.state,
         attempt=world.attempt + changes.attempt_delta,
         leased_by=None,
         lease_until=None,
-        wrong=wrong,
+        violation=violation,
     )
 
 
 def _control(world: World) -> Iterator[tuple[str, World]]:
     if world.state == "running" and not world.cancel_requested:
-        yield "somebody asks to cancel the job", world._replace(cancel_requested=True)
+        yield "an operator requests cancellation", world._replace(cancel_requested=True)
     elif world.state in source_states("cancel"):
         changes = apply_outcome(Cancelled(reason="enough"), now=NOW, cancel_requested=False)
-        yield "somebody cancels the job", world._replace(state=changes.state)
+        yield "an operator cancels the job", world._replace(state=changes.state)
     elif world.state in source_states("retry") and world.retries:
         yield (
-            "somebody retries the job",
+            "an operator retries the job",
             world._replace(
                 state=transition.retry(workflow_id=None, has_deps=False, now=NOW).state,
                 max_attempts=max(world.max_attempts, world.attempt + 1),
@@ -177,17 +179,17 @@ def _control(world: World) -> Iterator[tuple[str, World]]:
         )
 
 
-def wrong(world: World) -> str | None:
-    """What must never be seen."""
-    if world.wrong is not None:
-        return world.wrong
+def find_violation(world: World) -> str | None:
+    """Describe the invariant that ``world`` violates, or return ``None``."""
+    if world.violation is not None:
+        return world.violation
     if world.cancel_requested and world.state == "ready":
-        return "the job will run again though it is to be cancelled"
+        return "the job is ready despite a cancellation request"
     if world.attempt > world.max_attempts:
         return f"attempt {world.attempt} of {world.max_attempts}"
     return None
 
 
-def is_over(world: World) -> bool:
-    """The job has ended, or can be claimed by whoever comes next."""
+def is_final(world: World) -> bool:
+    """Return whether the job has finished, or is ready after the last modeled claim round."""
     return is_terminal(world.state) or (world.state == "ready" and len(world.runs) == ROUNDS)

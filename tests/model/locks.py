@@ -1,25 +1,25 @@
-"""Advisory locks that a transaction holds to its end: who has which."""
+"""A model of advisory locks, which a transaction holds until it commits."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import TypeAlias
 
-Locks: TypeAlias = frozenset[tuple[str, str]]  # of the lock and of its holder
+Locks: TypeAlias = frozenset[tuple[str, str]]  # Pairs of lock name and holder.
 
 NO_LOCKS: Locks = frozenset()
 
 
-def next_of(wanted: Iterable[str], locks: Locks, who: str) -> str | None:
-    """The lock that a transaction has to take next; ``None`` when it has them all."""
-    return next((lock for lock in wanted if (lock, who) not in locks), None)
+def next_needed(wanted: Iterable[str], locks: Locks, holder: str) -> str | None:
+    """Return the next lock that ``holder`` must acquire, or ``None`` if it holds them all."""
+    return next((lock for lock in wanted if (lock, holder) not in locks), None)
 
 
-def taken(locks: Locks, lock: str, who: str) -> Locks | None:
-    """The locks with this one; ``None`` while another holds it."""
-    return None if any(held == lock for held, _ in locks) else locks | {(lock, who)}
+def acquire(locks: Locks, lock: str, holder: str) -> Locks | None:
+    """Return ``locks`` with ``lock`` acquired, or ``None`` if it is already held."""
+    return None if any(held == lock for held, _ in locks) else locks | {(lock, holder)}
 
 
-def released(locks: Locks, who: str) -> Locks:
-    """The locks once a transaction has ended."""
-    return frozenset(one for one in locks if one[1] != who)
+def release(locks: Locks, holder: str) -> Locks:
+    """Return ``locks`` without the locks of ``holder``."""
+    return frozenset(entry for entry in locks if entry[1] != holder)

@@ -1,30 +1,30 @@
-"""A parent goes on once all its children have ended, neither before nor never."""
+"""A parent job always resumes, but only after all of its child jobs have finished."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.model.children import Child, Families, World, is_over, wrong
-from tests.model.explorer import Explored, Refuted, explore
+from tests.model.children import Child, ChildJobs, World, find_violation, is_final
+from tests.model.explorer import Counterexample, Exploration, explore
 
 
-def explored(families: Families, children: int) -> Explored[World]:
+def check_model(model: ChildJobs, children: int) -> Exploration[World]:
     start = World(children=tuple(Child(f"child {number}") for number in range(1, children + 1)))
-    return explore(start, families.moves, wrong=wrong, is_over=is_over)
+    return explore(start, model.moves, find_violation=find_violation, is_final=is_final)
 
 
-def test_8_4_a_parent_ends_after_its_children() -> None:
-    found = explored(Families(), 3)
-    print(f"{found.worlds:,} worlds")
-    assert found.worlds > 500
+def test_parent_finishes_after_its_children() -> None:
+    result = check_model(ChildJobs(), 3)
+    print(f"{result.worlds:,} worlds")
+    assert result.worlds > 500
 
 
 @pytest.mark.parametrize(
-    "families",
-    [Families(locks=False), Families(looks_again=False), Families(all_signal=False)],
-    ids=["lock", "second look", "signal of each"],
+    "model",
+    [ChildJobs(locks=False), ChildJobs(rechecks=False), ChildJobs(all_signal=False)],
+    ids=["no lock", "no recheck", "only last child signals"],
 )
-def test_8_4_11_without_its_part_a_parent_waits_for_ever(families: Families) -> None:
-    with pytest.raises(Refuted, match="nothing moves") as refuted:
-        explored(families, 2)
-    print(refuted.value)
+def test_parent_waits_forever_without_safeguard(model: ChildJobs) -> None:
+    with pytest.raises(Counterexample, match="Deadlock") as excinfo:
+        check_model(model, 2)
+    print(excinfo.value)

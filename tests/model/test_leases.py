@@ -1,4 +1,4 @@
-"""Every end of a run counts once, whatever is late, lost or sent twice; and which fence sees to what."""
+"""Fencing applies each outcome at most once, even if acks are late, lost or duplicated."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from django_belay.contract.fence import Fence
-from tests.model.explorer import Explored, Refuted, explore
-from tests.model.leases import ENDS, Leases, World, is_over, wrong
+from tests.model.explorer import Counterexample, Exploration, explore
+from tests.model.leases import OUTCOMES, Leases, World, find_violation, is_final
 
-KEEPS_ITS_ATTEMPT = tuple(end for end in ENDS if end != "snoozes")
+CONSUMING_OUTCOMES = tuple(outcome for outcome in OUTCOMES if outcome != "snoozes")
 
 
-def explored(leases: Leases) -> Explored[World]:
-    return explore(World(), leases.moves, wrong=wrong, is_over=is_over)
+def check_model(leases: Leases) -> Exploration[World]:
+    return explore(World(), leases.moves, find_violation=find_violation, is_final=is_final)
 
 
 def by_attempt(fence: Fence, *, state: str, attempt: int, **_: Any) -> bool:
@@ -29,30 +29,30 @@ def by_nothing(fence: Fence, **_: Any) -> bool:
     return True
 
 
-def test_7_each_run_ends_once_and_every_job_ends() -> None:
-    found = explored(Leases())
-    print(f"{found.worlds:,} worlds, {len(found.ends):,} ends")
-    assert found.worlds > 10_000
-    assert {end.state for end in found.ends} == {"ready", "succeeded", "failed", "cancelled"}
+def test_each_run_is_acked_at_most_once() -> None:
+    result = check_model(Leases())
+    print(f"{result.worlds:,} worlds, {len(result.final_worlds):,} final")
+    assert result.worlds > 10_000
+    assert {world.state for world in result.final_worlds} == {"ready", "succeeded", "failed", "cancelled"}
 
 
-def test_7_the_attempt_alone_fences_runs_that_keep_theirs() -> None:
-    """Another SDK's leases name only the node."""
-    assert explored(Leases(leased_by="node", ends=KEEPS_ITS_ATTEMPT)).worlds > 200
+def test_attempt_number_is_sufficient_fence_without_snoozes() -> None:
+    """Other SDKs use only the node name as the lease holder."""
+    assert check_model(Leases(leased_by="node", outcomes=CONSUMING_OUTCOMES)).worlds > 200
 
 
 @pytest.mark.parametrize(
-    ("leases", "found"),
+    ("leases", "message"),
     [
-        (Leases(is_held=by_nothing), "ended twice"),
-        (Leases(leased_by="node", ends=KEEPS_ITS_ATTEMPT, is_held=by_name), "ended the run of round 2"),
-        (Leases(is_held=by_attempt), "ended the run of round 2"),
-        (Leases(leased_by="node"), "ended the run of round 2"),
-        (Leases(looks_again=False), "lease was taken back that is in force|ended twice"),
+        (Leases(is_held=by_nothing), "acked twice"),
+        (Leases(leased_by="node", outcomes=CONSUMING_OUTCOMES, is_held=by_name), "acked the run of round 2"),
+        (Leases(is_held=by_attempt), "acked the run of round 2"),
+        (Leases(leased_by="node"), "acked the run of round 2"),
+        (Leases(rechecks=False), "unexpired lease was reclaimed|acked twice"),
     ],
-    ids=["fence", "attempt", "claim round", "names of rounds", "second look"],
+    ids=["no fence", "no attempt check", "no holder check", "same holder for all rounds", "no recheck"],
 )
-def test_15_19_without_its_part_a_run_ends_what_it_must_not(leases: Leases, found: str) -> None:
-    with pytest.raises(Refuted, match=found) as refuted:
-        explored(leases)
-    print(refuted.value)
+def test_stale_write_is_applied_without_safeguard(leases: Leases, message: str) -> None:
+    with pytest.raises(Counterexample, match=message) as excinfo:
+        check_model(leases)
+    print(excinfo.value)

@@ -1,51 +1,52 @@
-"""No signal comes to a job that sleeps on; and what sees to that."""
+"""A parked job never misses its signal."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.model.explorer import Explored, Refuted, explore
-from tests.model.parks import Job, Parks, Send, World, is_over, wrong
+from tests.model.explorer import Counterexample, Exploration, explore
+from tests.model.parks import Job, Parks, Send, World, find_violation, is_final
 
-# A member that waits in a room, and what is sent to it there, as a job and as a member.
+# A workflow member that is signaled in its explicit scope, its workflow's scope and its own scope.
 MEMBER = World(
     jobs=(Job(1, explicit="room", workflow_id="w", waits=2, freezes=1),),
     sends=(Send(1, "room"), Send(2, "wf:w"), Send(3, "job:1", joined=True)),
 )
-# One that hears of the workflow alone; and two that wait in each other's scopes.
+# A workflow member that is signaled only in its workflow's scope.
 ALONE = World(jobs=(Job(1, explicit="room", workflow_id="w"),), sends=(Send(1, "wf:w"),))
+# Two jobs that wait in each other's scopes.
 PAIR = World(jobs=(Job(1, explicit="job:2"), Job(2, explicit="job:1")), sends=(Send(1, "job:1"),))
 
 
-def explored(parks: Parks, start: World) -> Explored[World]:
-    return explore(start, parks.moves, wrong=wrong, is_over=is_over)
+def check_model(parks: Parks, start: World) -> Exploration[World]:
+    return explore(start, parks.moves, find_violation=find_violation, is_final=is_final)
 
 
-def test_7_no_signal_is_lost() -> None:
-    found = explored(Parks(), MEMBER)
-    print(f"{found.worlds:,} worlds, {len(found.ends):,} ends")
-    assert found.worlds > 10_000
-    assert {end.jobs[0].state for end in found.ends} == {"awaiting", "succeeded"}
+def test_no_signal_is_lost() -> None:
+    result = check_model(Parks(), MEMBER)
+    print(f"{result.worlds:,} worlds, {len(result.final_worlds):,} final")
+    assert result.worlds > 10_000
+    assert {world.jobs[0].state for world in result.final_worlds} == {"awaiting", "succeeded"}
 
 
-def test_19_jobs_that_wait_in_each_others_scopes_do_not_block_each_other() -> None:
-    found = explored(Parks(), PAIR)
-    assert found.worlds > 50
-    assert {job.state for end in found.ends for job in end.jobs} == {"succeeded"}
+def test_jobs_waiting_in_each_others_scopes_do_not_deadlock() -> None:
+    result = check_model(Parks(), PAIR)
+    assert result.worlds > 50
+    assert {job.state for world in result.final_worlds for job in world.jobs} == {"succeeded"}
 
 
 @pytest.mark.parametrize(
-    ("parks", "start", "found"),
+    ("parks", "start", "message"),
     [
-        (Parks(looks_again=False), ALONE, "sleeps on"),
-        (Parks(locks_to_park=False), ALONE, "sleeps on"),
-        (Parks(locks_to_send=False), ALONE, "sleeps on"),
-        (Parks(locks_first=False), ALONE, "sleeps on"),
-        (Parks(in_order=False), PAIR, "nothing moves"),
+        (Parks(rechecks=False), ALONE, "missed its signal"),
+        (Parks(locks_to_park=False), ALONE, "missed its signal"),
+        (Parks(locks_to_send=False), ALONE, "missed its signal"),
+        (Parks(locks_first=False), ALONE, "missed its signal"),
+        (Parks(in_order=False), PAIR, "Deadlock"),
     ],
-    ids=["look", "lock of all scopes", "lock of the sender", "look after the lock", "order of locks"],
+    ids=["no recheck", "first scope locked only", "no sender lock", "read before lock", "unordered locks"],
 )
-def test_7_19_23_without_its_part_a_job_sleeps_on(parks: Parks, start: World, found: str) -> None:
-    with pytest.raises(Refuted, match=found) as refuted:
-        explored(parks, start)
-    print(refuted.value)
+def test_job_waits_forever_without_safeguard(parks: Parks, start: World, message: str) -> None:
+    with pytest.raises(Counterexample, match=message) as excinfo:
+        check_model(parks, start)
+    print(excinfo.value)

@@ -1,7 +1,7 @@
-"""Members of a workflow that end, are cancelled and retried at the same time (§7, §8.3, §8.6; rules 19, 34).
+"""A model of workflow members that finish, are cancelled and are retried concurrently (§7, §8.3, §8.6).
 
-Bound: the workflow, the cancels and the retries that a test gives. What is ``ready`` here runs already,
-and may succeed or fail. The sweeper settles nothing.
+Each test supplies the workflow and the numbers of cancellations and retries. A ``ready`` member counts as
+running and can succeed or fail. There is no sweeper.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ NOW: Final = datetime(2030, 1, 1, tzinfo=UTC)
 
 
 class Write(NamedTuple):
-    """A transaction that writes a member: from which state to which, and the states that it settles by."""
+    """A transaction that changes a member's state. ``snapshot`` holds the states it read for settlement."""
 
     name: str
     before: State
     after: State
-    sees: tuple[State, ...] | None = None
+    snapshot: tuple[State, ...] | None = None
 
 
 class World(NamedTuple):
-    """The members' states in order, the transactions under way, and which of them has the lock."""
+    """The members' states, the open transactions, and the holder of the workflow's lock."""
 
     states: tuple[State, ...]
     writes: frozenset[Write] = frozenset()
@@ -40,12 +40,12 @@ class World(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workflows:
-    """The protocol, and what may be taken away from it.
+    """The protocol, with options that each remove one safeguard.
 
     Attributes:
-        members: As they are inserted.
-        locks: Whether whoever settles the workflow locks it before it looks.
-        retry: What a retry writes.
+        members: The members in their initial states.
+        locks: Whether a transaction locks the workflow before reading it for settlement.
+        retry: Returns the changes that a retry makes.
     """
 
     members: tuple[Member, ...]
@@ -61,38 +61,38 @@ class Workflows:
             if member.name not in busy:
                 yield from self._begin(world, member, state)
         for write in sorted(world.writes, key=lambda write: write.name):
-            yield from self._go_on(world, write)
+            yield from self._advance(world, write)
 
     def _begin(self, world: World, member: Member, state: State) -> Iterator[tuple[str, World]]:
-        def begun(changes: Changes) -> frozenset[Write]:
+        def add_write(changes: Changes) -> frozenset[Write]:
             return world.writes | {Write(member.name, state, changes.state)}
 
         if state == "ready":
             for outcome in (Succeeded(), Failed(error={})):
                 changes = apply_outcome(outcome, now=NOW, cancel_requested=False)
-                yield f"{member.name} has {changes.state}", world._replace(writes=begun(changes))
+                yield f"{member.name} has {changes.state}", world._replace(writes=add_write(changes))
         elif state in source_states("cancel") and world.cancels:
             changes = apply_outcome(Cancelled(reason="enough"), now=NOW, cancel_requested=False)
             yield (
-                f"somebody cancels {member.name}",
-                world._replace(writes=begun(changes), cancels=world.cancels - 1),
+                f"an operator cancels {member.name}",
+                world._replace(writes=add_write(changes), cancels=world.cancels - 1),
             )
         elif state in source_states("retry") and world.retries:
             changes = self.retry(workflow_id="w", has_deps=bool(member.deps), now=NOW)
             yield (
-                f"somebody retries {member.name}",
-                world._replace(writes=begun(changes), retries=world.retries - 1),
+                f"an operator retries {member.name}",
+                world._replace(writes=add_write(changes), retries=world.retries - 1),
             )
 
-    def _go_on(self, world: World, write: Write) -> Iterator[tuple[str, World]]:
+    def _advance(self, world: World, write: Write) -> Iterator[tuple[str, World]]:
         if self.locks and world.locked_by != write.name:
             if world.locked_by is None:
                 yield f"{write.name}: has the workflow's lock", world._replace(locked_by=write.name)
-        elif write.sees is None:
-            seen = write._replace(sees=world.states)
+        elif write.snapshot is None:
+            seen = write._replace(snapshot=world.states)
             yield f"{write.name}: sees the workflow", world._replace(writes=world.writes - {write} | {seen})
         else:
-            states = self._settled(world.states, write, write.sees)
+            states = self._settled(world.states, write, write.snapshot)
             locked_by = None if world.locked_by == write.name else world.locked_by
             yield (
                 f"{write.name}: commits {', '.join(states)}",
@@ -100,41 +100,41 @@ class Workflows:
             )
 
     def _settled(self, states: tuple[State, ...], write: Write, seen: tuple[State, ...]) -> tuple[State, ...]:
-        """The states after a transaction: its own row, if nobody was there before, and what that moves."""
-        place = next(n for n, member in enumerate(self.members) if member.name == write.name)
-        if states[place] != write.before:
+        """Return the states after a write and its settlement. Skip the write if the member has changed."""
+        index = next(n for n, member in enumerate(self.members) if member.name == write.name)
+        if states[index] != write.before:
             return states
-        found = self.settlement((*seen[:place], write.after, *seen[place + 1 :]))
-        after = [*states[:place], write.after, *states[place + 1 :]]
+        settlement = self.settlement((*seen[:index], write.after, *seen[index + 1 :]))
+        after = [*states[:index], write.after, *states[index + 1 :]]
         for n, member in enumerate(self.members):
-            if after[n] == "held" and member.job_id in found.releases:
+            if after[n] == "held" and member.job_id in settlement.releases:
                 after[n] = "ready"
-            elif after[n] == "held" and member.job_id in found.dooms:
+            elif after[n] == "held" and member.job_id in settlement.dooms:
                 after[n] = "cancelled"
         return tuple(after)
 
     def settlement(self, states: tuple[State, ...]) -> Settlement:
-        """What settling moves where the members stand so."""
+        """Return the members to release or doom, given their states."""
         return settle(
             replace(member, state=state) for member, state in zip(self.members, states, strict=True)
         )
 
-    def wrong(self, world: World) -> str | None:
-        """What must never be seen."""
+    def find_violation(self, world: World) -> str | None:
+        """Describe the invariant that ``world`` violates, or return ``None``."""
         for member, state in zip(self.members, world.states, strict=True):
-            if state == "ready" and (dep := self.spoilt_dep(member, world.states)) is not None:
-                return f"{member.name} runs beside {dep}, which it needs"
+            if state == "ready" and (dep := self.find_failed_dependency(member, world.states)) is not None:
+                return f"{member.name} runs although its dependency {dep} did not succeed"
         if not world.writes and self.settlement(world.states) != Settlement():
-            return "everybody is done, and settling again would move a member"
+            return "the workflow is unsettled after all transactions committed"
         return None
 
-    def spoilt_dep(self, member: Member, states: tuple[State, ...]) -> str | None:
-        """A dep that ended so that the member must not run."""
-        ended = {one.name: state for one, state in zip(self.members, states, strict=True)}
-        bad = (dep for dep in member.deps if ended[dep] in ("failed", "cancelled"))
-        return next((dep for dep in bad if ended[dep] not in member.ignore), None)
+    def find_failed_dependency(self, member: Member, states: tuple[State, ...]) -> str | None:
+        """Return a failed or cancelled dependency that prevents ``member`` from running, if any."""
+        state_by_name = {other.name: state for other, state in zip(self.members, states, strict=True)}
+        bad = (dep for dep in member.deps if state_by_name[dep] in ("failed", "cancelled"))
+        return next((dep for dep in bad if state_by_name[dep] not in member.ignore), None)
 
 
-def is_over(world: World) -> bool:
-    """All have ended."""
+def is_final(world: World) -> bool:
+    """Return whether all members have finished and no transaction is open."""
     return not world.writes and all(map(is_terminal, world.states))

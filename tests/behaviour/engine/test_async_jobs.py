@@ -1,4 +1,4 @@
-"""``async def`` jobs in a worker's child: tasks of one event loop."""
+"""Async jobs, which run as tasks on a worker process's event loop."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import asyncio
 import contextvars
 import threading
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from django_belay.contract import envelope
 from django_belay.engine.context.async_context import AsyncJobContext
 from django_belay.engine.options import QueueOptions
+from django_belay.engine.worker import executor, process
 from django_belay.exceptions import Timeout
 from tests.behaviour.supervised import DEADLINE_S, MakeChild, Supervised, eventually
 from tests.behaviour.workbench import Workbench
@@ -22,51 +24,61 @@ def bench(store: Any, clock: Any) -> Workbench:
     return Workbench(store, clock)
 
 
-def result(child: Supervised, job_id: int) -> Any:
-    return envelope.decode(child.bench.storage.get_job(job_id).result)
+def result(worker: Supervised, job_id: int) -> Any:
+    return envelope.decode(worker.bench.storage.get_job(job_id).result)
 
 
-def test_many_jobs_share_one_thread_and_each_has_a_context_of_its_own(make_child: MakeChild) -> None:
+def start_and_time_out(worker: Supervised, started: threading.Event) -> None:
+    """Start the worker, deferring timeouts until ``started`` is set so that none fires too early."""
+    watchdog = worker.child.watchdog
+    with mock.patch.object(watchdog, "add") as add:
+        worker.start()
+        eventually(lambda: started.is_set() and add.called)
+    for call in add.call_args_list:
+        watchdog.add(*call.args)
+
+
+def test_jobs_share_a_thread_but_not_context_variables(make_child: MakeChild) -> None:
     variable: contextvars.ContextVar[int] = contextvars.ContextVar("variable", default=0)
-    together, threads, seen = [], set(), []
+    started_ids, threads, seen = [], set(), []
 
     async def job(ctx: AsyncJobContext) -> None:
         threads.add(threading.get_ident())
         seen.append(variable.get())
         variable.set(ctx.id)
-        together.append(ctx.id)
-        while len(together) < 30:
+        started_ids.append(ctx.id)
+        while len(started_ids) < 30:
             await asyncio.sleep(0.001)
 
-    child = make_child(job, queues={"default": QueueOptions(limit=30)})
-    ids = [child.add() for _ in range(30)]
-    child.start()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
+    worker = make_child(job, queues={"default": QueueOptions(limit=30)})
+    ids = [worker.add() for _ in range(30)]
+    worker.start()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
     assert (len(threads), set(seen)) == (1, {0})
 
 
-def test_the_queues_limit_is_the_concurrency(make_child: MakeChild) -> None:
-    running = most = 0
+def test_queue_concurrency_limits_async_jobs(make_child: MakeChild) -> None:
+    running = peak = 0
     go = threading.Event()
 
     async def job() -> None:
-        nonlocal running, most
+        nonlocal running, peak
         running += 1
-        most = max(most, running)
+        peak = max(peak, running)
         while not go.is_set():
             await asyncio.sleep(0.005)
         running -= 1
 
-    child = make_child(job, queues={"default": QueueOptions(limit=3)})
-    ids = [child.add() for _ in range(9)]
-    child.start()
+    worker = make_child(job, queues={"default": QueueOptions(limit=3)})
+    ids = [worker.add() for _ in range(9)]
+    worker.start()
     eventually(lambda: running == 3)
     go.set()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
-    assert most == 3
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
+    assert peak == 3
 
 
-def test_the_context_is_awaited(make_child: MakeChild) -> None:
+def test_steps_and_events_are_awaitable(make_child: MakeChild) -> None:
     calls: list[str] = []
 
     async def fetch(number: int) -> int:
@@ -86,105 +98,110 @@ def test_the_context_is_awaited(make_child: MakeChild) -> None:
             raise ValueError("again")
         return [first, *both]
 
-    child = make_child(job, {"backoff": [0.0]})
-    job_id = child.add(input={"value": 7})
-    child.start()
-    eventually(lambda: child.state(job_id) == "succeeded")
-    assert result(child, job_id) == [7, 1, 4]
-    assert sorted(calls) == ["async", "async", "sync"]  # the second attempt replays
-    assert [event.payload for event in child.bench.storage.list_events(job_id)] == [{"seen": 7}] * 2
+    worker = make_child(job, {"backoff": [0.0]})
+    job_id = worker.add(input={"value": 7})
+    worker.start()
+    eventually(lambda: worker.state(job_id) == "succeeded")
+    assert result(worker, job_id) == [7, 1, 4]
+    assert sorted(calls) == ["async", "async", "sync"]  # The second attempt replays the steps.
+    assert [event.payload for event in worker.bench.storage.list_events(job_id)] == [{"seen": 7}] * 2
 
 
-@pytest.mark.parametrize("how", ["raises", "parks"])
-def test_no_step_goes_on_beside_the_next_run(make_child: MakeChild, how: str) -> None:
-    """``gather`` leaves the others running when one ends it."""
-    begun: list[int] = []
-    ended: list[int] = []
+@pytest.mark.parametrize("action", ["raises", "parks"])
+def test_unfinished_step_is_cancelled_before_next_run(make_child: MakeChild, action: str) -> None:
+    """``gather()`` leaves its other tasks running when one of them raises."""
+    started: list[int] = []
+    finished: list[int] = []
 
-    async def slow(ctx: AsyncJobContext, is_there: asyncio.Event) -> None:
-        begun.append(ctx.attempt)
-        is_there.set()
+    async def slow(ctx: AsyncJobContext, step_started: asyncio.Event) -> None:
+        started.append(ctx.attempt)
+        step_started.set()
         try:
             await asyncio.sleep(DEADLINE_S)
         finally:
-            ended.append(ctx.attempt)
+            finished.append(ctx.attempt)
 
     async def job(ctx: AsyncJobContext) -> list[int]:
-        if begun:
-            return [len(begun), len(ended)]
-        is_there = asyncio.Event()
+        if started:
+            return [len(started), len(finished)]
+        step_started = asyncio.Event()
 
         async def other() -> None:
-            await is_there.wait()
-            if how == "raises":
+            await step_started.wait()
+            if action == "raises":
                 raise ValueError("again")
             await ctx.wait_signal("go")
 
-        await asyncio.gather(ctx.step("slow", slow, ctx, is_there), other())
+        await asyncio.gather(ctx.step("slow", slow, ctx, step_started), other())
         raise AssertionError("unreachable")
 
-    child = make_child(job, {"backoff": [0.0]})
-    job_id = child.add()
-    child.start()
-    if how == "parks":
-        eventually(lambda: child.state(job_id) == "awaiting")
-        child.bench.storage.put_signal(f"job:{job_id}", "go", None, now=child.bench.clock.now())
-    eventually(lambda: child.state(job_id) == "succeeded")
-    assert result(child, job_id) == [1, 1]
+    worker = make_child(job, {"backoff": [0.0]})
+    job_id = worker.add()
+    worker.start()
+    if action == "parks":
+        eventually(lambda: worker.state(job_id) == "awaiting")
+        worker.bench.storage.put_signal(f"job:{job_id}", "go", None, now=worker.bench.clock.now())
+    eventually(lambda: worker.state(job_id) == "succeeded")
+    assert result(worker, job_id) == [1, 1]
 
 
 @pytest.mark.parametrize(
-    ("how", "expected"), [("cancel", "cancelled"), ("fail", "failed"), ("snooze", "ready")]
+    ("action", "expected"), [("cancel", "cancelled"), ("fail", "failed"), ("snooze", "ready")]
 )
-def test_ends_are_no_errors(make_child: MakeChild, how: str, expected: str) -> None:
+def test_cancel_fail_and_snooze_bypass_except_exception(
+    make_child: MakeChild, action: str, expected: str
+) -> None:
     async def job(ctx: AsyncJobContext) -> None:
         try:
-            await getattr(ctx, how)(600 if how == "snooze" else "enough")
+            await getattr(ctx, action)(600 if action == "snooze" else "enough")
         except Exception as error:
-            raise AssertionError("an interrupt is no Exception") from error
+            raise AssertionError("An interrupt must not be an Exception.") from error
 
-    child = make_child(job)
-    job_id = child.add()
-    child.start()
-    eventually(lambda: child.state(job_id) == expected and child.bench.storage.get_job(job_id).started_at)
+    worker = make_child(job)
+    # Choose max attempts so that the AssertionError would lead to a different state.
+    job_id = worker.add(max_attempts=1 if action == "snooze" else 2)
+    worker.start()
+    eventually(lambda: worker.bench.storage.get_job(job_id).started_at and worker.state(job_id) != "running")
+    assert worker.state(job_id) == expected
 
 
-def test_a_wait_parks_the_job_and_a_signal_goes_on(make_child: MakeChild) -> None:
+def test_signal_resumes_parked_job(make_child: MakeChild) -> None:
     async def job(ctx: AsyncJobContext) -> Any:
         return await ctx.wait_signal("go")
 
-    child = make_child(job)
-    job_id = child.add()
-    child.start()
-    eventually(lambda: child.state(job_id) == "awaiting")
-    child.child.slots.apply_releases()
-    child.bench.storage.put_signal(f"job:{job_id}", "go", 5, now=child.bench.clock.now())
-    eventually(lambda: child.state(job_id) == "succeeded")
-    assert result(child, job_id) == 5
+    worker = make_child(job)
+    job_id = worker.add()
+    worker.start()
+    eventually(lambda: worker.state(job_id) == "awaiting")
+    worker.bench.storage.put_signal(f"job:{job_id}", "go", 5, now=worker.bench.clock.now())
+    eventually(lambda: worker.state(job_id) == "succeeded")
+    assert result(worker, job_id) == 5
 
 
-def test_a_wait_in_a_task_group_parks_the_job(make_child: MakeChild) -> None:
-    """The group raises an exception group of what its tasks raised."""
+def test_wait_in_task_group_parks_job(make_child: MakeChild) -> None:
+    """A task group wraps the interrupt in an exception group."""
 
     async def job(ctx: AsyncJobContext) -> Any:
         async with asyncio.TaskGroup() as group:
             task = group.create_task(ctx.wait_signal("go"))
         return task.result()
 
-    child = make_child(job)
-    job_id = child.add(max_attempts=1)
-    child.start()
-    eventually(lambda: child.state(job_id) not in ("ready", "running"))
-    assert child.state(job_id) == "awaiting"
-    child.bench.storage.put_signal(f"job:{job_id}", "go", 5, now=child.bench.clock.now())
-    eventually(lambda: child.state(job_id) == "succeeded")
-    assert result(child, job_id) == 5
+    worker = make_child(job)
+    job_id = worker.add(max_attempts=1)
+    worker.start()
+    eventually(lambda: worker.state(job_id) not in ("ready", "running"))
+    assert worker.state(job_id) == "awaiting"
+    worker.bench.storage.put_signal(f"job:{job_id}", "go", 5, now=worker.bench.clock.now())
+    eventually(lambda: worker.state(job_id) == "succeeded")
+    assert result(worker, job_id) == 5
 
 
-def test_an_overrun_is_cancelled_and_not_swallowed(make_child: MakeChild) -> None:
+def test_timeout_cancels_task(make_child: MakeChild) -> None:
     seen: list[str] = []
+    started = threading.Event()
 
     async def job() -> None:
+        started.set()
         try:
             await asyncio.sleep(DEADLINE_S)
         except Exception:
@@ -192,73 +209,78 @@ def test_an_overrun_is_cancelled_and_not_swallowed(make_child: MakeChild) -> Non
         finally:
             seen.append("cleaned up")
 
-    child = make_child(job, {"timeout": 0.05})
-    job_id = child.add(max_attempts=1)
-    child.start()
-    eventually(lambda: child.state(job_id) == "failed")
+    worker = make_child(job, {"timeout": 0.05})
+    job_id = worker.add(max_attempts=1)
+    start_and_time_out(worker, started)
+    eventually(lambda: worker.state(job_id) == "failed")
     assert seen == ["cleaned up"]
-    [entry] = child.bench.storage.get_job(job_id).errors
+    [entry] = worker.bench.storage.get_job(job_id).errors
     assert entry["type"] == f"{Timeout.__module__}.Timeout"
 
 
-def test_a_lost_lease_cancels_the_task_without_an_ack(make_child: MakeChild) -> None:
+def test_lost_lease_cancels_task_without_ack(make_child: MakeChild) -> None:
     async def job() -> None:
         await asyncio.sleep(DEADLINE_S)
 
-    child = make_child(job)
-    job_id = child.add()
-    child.start()
-    held = eventually(lambda: [m for m in child.messages if m["t"] == "held"])[0]
-    eventually(lambda: child.child.executor.active())
-    child.channel.send({"t": "lost", "j": [[job_id, held["r"]]]})
-    eventually(lambda: not child.child.executor.active())
-    assert child.state(job_id) == "running"
+    worker = make_child(job)
+    job_id = worker.add()
+    worker.start()
+    held = eventually(lambda: [m for m in worker.messages if m["t"] == "held"])[0]
+    eventually(lambda: worker.child.executor.active())
+    worker.channel.send({"t": "lost", "j": [[job_id, held["r"]]]})
+    eventually(lambda: not worker.child.executor.active())
+    assert worker.state(job_id) == "running"
 
 
-def test_a_stop_cancels_what_runs_and_hands_it_back(make_child: MakeChild) -> None:
-    ends: list[type[BaseException]] = []
+def test_shutdown_cancels_task_and_releases_job(make_child: MakeChild) -> None:
+    raised: list[type[BaseException]] = []
+    started = threading.Event()
 
     async def job() -> None:
+        started.set()
         try:
             await asyncio.sleep(DEADLINE_S)
         except BaseException as error:
-            ends.append(type(error))
+            raised.append(type(error))
             raise
 
-    child = make_child(job)
-    job_id = child.add()
-    child.start()
-    eventually(lambda: child.state(job_id) == "running" and child.child.executor.active())
-    child.stop()
-    row = child.bench.storage.get_job(job_id)
+    worker = make_child(job)
+    job_id = worker.add()
+    worker.start()
+    assert started.wait(DEADLINE_S)
+    worker.stop()
+    row = worker.bench.storage.get_job(job_id)
     assert (row.state, row.attempt, row.errors) == ("ready", 0, [])
-    assert ends in ([asyncio.CancelledError], [])
+    assert eventually(lambda: raised) == [asyncio.CancelledError]
 
 
-def test_a_blocked_loop_is_seen(make_child: MakeChild, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.slow
+@mock.patch.object(process, "BLOCKED_WARNING_S", 0.2)
+@mock.patch.object(process, "STATUS_S", 0.05)
+def test_blocked_event_loop_is_reported(make_child: MakeChild, caplog: pytest.LogCaptureFixture) -> None:
     go = threading.Event()
 
     async def job() -> None:
         blocks(go)
 
-    child = make_child(job, shutdown_grace_s=0.1)
-    job_id = child.add()
-    child.start()
-    eventually(lambda: any(m.get("blocked") for m in child.messages if m["t"] == "status"))
-    eventually(lambda: "blocks the event loop" in caplog.text)
+    worker = make_child(job, shutdown_grace_s=0.1)
+    job_id = worker.add()
+    worker.start()
+    eventually(lambda: any(m.get("blocked") for m in worker.messages if m["t"] == "status"))
+    eventually(lambda: "is blocking the event loop" in caplog.text)
     assert "blocks(go)" in caplog.text
     go.set()
-    eventually(lambda: child.state(job_id) == "succeeded")
+    eventually(lambda: worker.state(job_id) == "succeeded")
 
 
-def test_a_loop_that_is_busy_for_a_moment_is_not_lost(
+def test_briefly_busy_event_loop_is_not_reported(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without a grace its process was replaced again and again."""
-    child = make_child(lambda: None, shutdown_grace_s=0.0)
-    monkeypatch.setattr(child.child.executor, "blocked_s", lambda: 0.1)
-    child.start()
-    status = eventually(lambda: [message for message in child.messages if message["t"] == "status"])[0]
+    """Otherwise, a process with no shutdown grace period would be replaced repeatedly."""
+    worker = make_child(lambda: None, shutdown_grace_s=0.0)
+    monkeypatch.setattr(worker.child.executor, "blocked_s", lambda: 0.1)
+    worker.start()
+    status = eventually(lambda: [message for message in worker.messages if message["t"] == "status"])[0]
     assert not status["blocked"]
 
 
@@ -266,33 +288,38 @@ def blocks(go: threading.Event) -> None:
     assert go.wait(DEADLINE_S)
 
 
-def test_a_lost_loop_takes_its_other_jobs_along(make_child: MakeChild) -> None:
-    """The job that blocks the loop times out. The others are released with their attempt."""
-    go = threading.Event()
+@pytest.mark.slow
+@mock.patch.object(executor, "BLOCKED_S", 0.1)
+@mock.patch.object(process, "CLEANUP_S", 0.1)
+def test_other_jobs_on_blocked_event_loop_are_released(make_child: MakeChild) -> None:
+    """Only the job that blocks the loop times out and consumes an attempt."""
+    go, started, other_started = threading.Event(), threading.Event(), asyncio.Event()
 
     async def job() -> None:
+        await other_started.wait()
+        started.set()
         blocks(go)
 
-    async def patient() -> None:
+    async def sleeper() -> None:
+        other_started.set()
         await asyncio.sleep(DEADLINE_S)
 
-    child = make_child(job, {"timeout": 0.2, "backoff": [600]}, shutdown_grace_s=0.2)
-    child.bench.define(patient, "patient")
-    other = child.add(kind="patient")
-    child.start()
-    eventually(lambda: child.state(other) == "running")
-    blocking = child.add()
+    worker = make_child(job, {"timeout": 0.05, "backoff": [600]}, shutdown_grace_s=0.2)
+    worker.bench.define(sleeper, "sleeper")
+    other, blocking = worker.add(kind="sleeper"), worker.add()
+    start_and_time_out(worker, started)
     try:
-        eventually(lambda: child.child.executor.is_stalled())
-        child.stop()
-        rows = map(child.bench.storage.get_job, (other, blocking))
+        eventually(lambda: worker.child.executor.is_stalled() and worker.state(blocking) == "ready")
+        worker.stop()
+        rows = map(worker.bench.storage.get_job, (other, blocking))
         assert [(row.state, row.attempt) for row in rows] == [("ready", 0), ("ready", 1)]
     finally:
         go.set()
 
 
-def test_synchronous_middleware_surrounds_an_async_job_and_its_timeout(make_child: MakeChild) -> None:
+def test_sync_middleware_wraps_async_job_that_times_out(make_child: MakeChild) -> None:
     seen: list[str] = []
+    started = threading.Event()
 
     def handler(context: Any, call_next: Any) -> Any:
         try:
@@ -301,17 +328,18 @@ def test_synchronous_middleware_surrounds_an_async_job_and_its_timeout(make_chil
             seen.append("after")
 
     async def job() -> None:
+        started.set()
         try:
             await asyncio.sleep(2 * DEADLINE_S)
         finally:
             seen.append("job")
 
-    child = make_child(job, {"timeout": 0.5}, middleware=(handler, handler))
-    job_id = child.add(max_attempts=1)
-    child.start()
-    eventually(lambda: child.state(job_id) == "failed")
+    worker = make_child(job, {"timeout": 0.05}, middleware=(handler, handler))
+    job_id = worker.add(max_attempts=1)
+    start_and_time_out(worker, started)
+    eventually(lambda: worker.state(job_id) == "failed")
     assert seen == ["job", "after", "after"]
-    assert child.bench.storage.get_job(job_id).errors[0]["type"].endswith("Timeout")
+    assert worker.bench.storage.get_job(job_id).errors[0]["type"].endswith("Timeout")
 
 
 def test_middleware_gets_an_awaitable(make_child: MakeChild) -> None:
@@ -330,14 +358,14 @@ def test_middleware_gets_an_awaitable(make_child: MakeChild) -> None:
         seen.append("job")
         return "done"
 
-    child = make_child(job, middleware=(handler,))
-    job_id = child.add()
-    child.start()
-    eventually(lambda: child.state(job_id) == "succeeded")
-    assert (seen, result(child, job_id)) == (["before", "job", "after"], "done")
+    worker = make_child(job, middleware=(handler,))
+    job_id = worker.add()
+    worker.start()
+    eventually(lambda: worker.state(job_id) == "succeeded")
+    assert (seen, result(worker, job_id)) == (["before", "job", "after"], "done")
 
 
-def test_an_async_job_runs_without_a_loop_of_the_process_too(bench: Workbench) -> None:
+def test_async_job_runs_without_shared_event_loop(bench: Workbench) -> None:
     threads: set[int] = set()
 
     async def job(ctx: AsyncJobContext) -> int:
@@ -348,36 +376,40 @@ def test_an_async_job_runs_without_a_loop_of_the_process_too(bench: Workbench) -
     assert threads == {threading.get_ident()}
 
 
-def test_a_step_that_took_too_long_may_be_tried_again(store: Any, clock: Any) -> None:
+def test_timed_out_step_can_be_retried_in_same_run(store: Any, clock: Any) -> None:
     tries: list[int] = []
+    started = asyncio.Event()
 
     async def fetch() -> int:
         tries.append(1)
+        started.set()
         await asyncio.sleep(DEADLINE_S if len(tries) == 1 else 0)
         return len(tries)
 
     async def job(ctx: AsyncJobContext) -> int:
+        first_try = asyncio.ensure_future(ctx.step("fetch", fetch))
+        await started.wait()
         try:
-            return await asyncio.wait_for(ctx.step("fetch", fetch), 0.05)
+            return await asyncio.wait_for(first_try, 0.001)
         except TimeoutError:
             return await ctx.step("fetch", fetch)
 
-    ended = Workbench(store, clock, strict_steps=True).run_once(job)
-    assert (ended.state, ended.result) == ("succeeded", b"2")
+    row = Workbench(store, clock, strict_steps=True).run_once(job)
+    assert (row.state, row.result) == ("succeeded", b"2")
 
 
-def test_a_job_that_stops_the_event_loop_ends_no_other(make_child: MakeChild) -> None:
+def test_stopping_event_loop_does_not_affect_other_jobs(make_child: MakeChild) -> None:
     async def job() -> None:
         asyncio.get_running_loop().stop()
 
-    child = make_child(job)
-    ids = [child.add() for _ in range(3)]
-    child.start()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
+    worker = make_child(job)
+    ids = [worker.add() for _ in range(3)]
+    worker.start()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
 
 
-def test_a_task_that_exits_ends_no_event_loop(make_child: MakeChild) -> None:
-    """asyncio lets SystemExit through to whoever runs the loop: a command that a job calls may raise it."""
+def test_event_loop_survives_system_exit_in_task(make_child: MakeChild) -> None:
+    """A management command may raise SystemExit, which asyncio propagates out of the event loop."""
 
     async def exits() -> None:
         raise SystemExit(2)
@@ -387,18 +419,18 @@ def test_a_task_that_exits_ends_no_event_loop(make_child: MakeChild) -> None:
             await asyncio.gather(exits())
         return 1
 
-    child = make_child(job)
-    exiting = child.add(input={"value": 1}, max_attempts=1)
-    child.start()
-    eventually(lambda: child.state(exiting) == "failed")
-    after = child.add(input={"value": 0})
-    eventually(lambda: child.state(after) == "succeeded")
-    assert child.bench.storage.get_job(exiting).errors[0]["type"] == "SystemExit"
+    worker = make_child(job)
+    exiting = worker.add(input={"value": 1}, max_attempts=1)
+    worker.start()
+    eventually(lambda: worker.state(exiting) == "failed")
+    after = worker.add(input={"value": 0})
+    eventually(lambda: worker.state(after) == "succeeded")
+    assert worker.bench.storage.get_job(exiting).errors[0]["type"] == "SystemExit"
 
 
 @pytest.mark.parametrize("where", ["body", "cost"])
-def test_a_step_that_finds_nothing_next_fails(make_child: MakeChild, where: str) -> None:
-    """Python 3.11 carries no StopIteration from a thread to the event loop: the job waited for ever."""
+def test_stop_iteration_in_step_fails_job(make_child: MakeChild, where: str) -> None:
+    """Python 3.11 cannot pass StopIteration from a thread to the event loop, so the job could hang."""
 
     def find(value: Any = None) -> Any:
         return next(iter(()))
@@ -409,7 +441,7 @@ def test_a_step_that_finds_nothing_next_fails(make_child: MakeChild, where: str)
         else:
             await ctx.step("find", lambda: 1, cost=find)
 
-    child = make_child(job)
-    job_id = child.add(max_attempts=1)
-    child.start()
-    eventually(lambda: child.state(job_id) == "failed")
+    worker = make_child(job)
+    job_id = worker.add(max_attempts=1)
+    worker.start()
+    eventually(lambda: worker.state(job_id) == "failed")

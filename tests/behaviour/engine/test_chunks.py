@@ -1,4 +1,4 @@
-"""Chunk jobs in a worker's child: one call over many rows, an end for each."""
+"""Chunk jobs, where one function call handles several jobs and each job has its own outcome."""
 
 from __future__ import annotations
 
@@ -22,64 +22,66 @@ class Page:
     title: str = "none"
 
 
-def start(make_child: MakeChild, function: Callable[..., Any], count: int, **options: Any) -> Any:
-    """A child of one chunk kind with so many jobs, each with its number as input."""
+def start(
+    make_child: MakeChild, function: Callable[..., Any], count: int, **options: Any
+) -> tuple[Supervised, list[int]]:
+    """Start a worker with ``count`` numbered jobs of one chunk kind. Return the worker and the job ids."""
     chunk = options.pop("chunk", Chunk(size=count, gather=5.0))
     definition = {"chunk": chunk, "backoff": [0.0], **options.pop("definition", {})}
-    child: Supervised = make_child(function, definition, **options)
-    ids = [child.add(input={"number": number}) for number in range(count)]
-    child.start()
-    return child, ids
+    worker: Supervised = make_child(function, definition, **options)
+    ids = [worker.add(input={"number": number}) for number in range(count)]
+    worker.start()
+    return worker, ids
 
 
-def states(child: Supervised, ids: list[int]) -> list[str]:
-    return [child.state(job_id) for job_id in ids]
+def states(worker: Supervised, ids: list[int]) -> list[str]:
+    return [worker.state(job_id) for job_id in ids]
 
 
-def results(child: Supervised, ids: list[int]) -> list[Any]:
-    return [envelope.decode(child.bench.storage.get_job(job_id).result) for job_id in ids]
+def results(worker: Supervised, ids: list[int]) -> list[Any]:
+    return [envelope.decode(worker.bench.storage.get_job(job_id).result) for job_id in ids]
 
 
-def ended(child: Supervised, ids: list[int]) -> None:
-    eventually(lambda: not {"ready", "running"} & set(states(child, ids)))
+def wait_until_finished(worker: Supervised, ids: list[int]) -> None:
+    eventually(lambda: not {"ready", "running"} & set(states(worker, ids)))
 
 
-def test_one_call_runs_many_jobs_and_gives_each_its_result(make_child: MakeChild) -> None:
+def test_one_call_returns_a_result_per_job(make_child: MakeChild) -> None:
     calls: list[list[int]] = []
 
     def job(ctx: Any, items: list[dict[str, int]]) -> list[int]:
         calls.append([row.id for row in ctx.jobs])
         return [item["number"] * 10 for item in items]
 
-    child, ids = start(make_child, job, 5)
-    ended(child, ids)
+    worker, ids = start(make_child, job, 5)
+    wait_until_finished(worker, ids)
     assert calls == [ids]
-    assert results(child, ids) == [0, 10, 20, 30, 40]
+    assert results(worker, ids) == [0, 10, 20, 30, 40]
 
 
-def test_items_come_typed_as_the_dataclass(make_child: MakeChild) -> None:
+def test_items_are_decoded_to_dataclass(make_child: MakeChild) -> None:
     seen: list[Page] = []
 
     def job(items: list[Page]) -> None:
         seen.extend(items)
 
-    child, ids = start(make_child, job, 2)
-    ended(child, ids)
+    worker, ids = start(make_child, job, 2)
+    wait_until_finished(worker, ids)
     assert seen == [Page(0), Page(1)]
 
 
-def test_what_gathers_too_slowly_runs_after_its_time(make_child: MakeChild) -> None:
+def test_partial_chunk_runs_after_gather_time(make_child: MakeChild) -> None:
     calls: list[int] = []
 
     def job(items: list[Page]) -> None:
         calls.append(len(items))
 
-    child, ids = start(make_child, job, 3, chunk=Chunk(size=100, gather=0.1))
-    ended(child, ids)
+    worker, ids = start(make_child, job, 3, chunk=Chunk(size=100, gather=0.1))
+    wait_until_finished(worker, ids)
     assert sum(calls) == 3
 
 
-def test_each_job_has_an_end_of_its_own(make_child: MakeChild) -> None:
+def test_each_job_has_its_own_outcome(make_child: MakeChild) -> None:
     tries: list[int] = []
 
     def job(ctx: Any, items: list[Page]) -> list[Any]:
@@ -90,66 +92,66 @@ def test_each_job_has_an_end_of_its_own(make_child: MakeChild) -> None:
     def again(ctx: Any, items: list[Page]) -> list[Any]:
         return job(ctx, items) if len(items) > 1 else ["second try"]
 
-    child, ids = start(make_child, again, 5, chunk=Chunk(size=5, gather=0.3))
-    ended(child, ids)
-    assert states(child, ids) == ["succeeded", "cancelled", "succeeded", "failed", "cancelled"]
-    row = child.bench.storage.get_job(ids[2])
+    worker, ids = start(make_child, again, 5, chunk=Chunk(size=5, gather=0.05))
+    wait_until_finished(worker, ids)
+    assert states(worker, ids) == ["succeeded", "cancelled", "succeeded", "failed", "cancelled"]
+    row = worker.bench.storage.get_job(ids[2])
     assert (row.attempt, row.errors[0]["type"]) == (2, "ValueError")
-    assert results(child, [ids[2]]) == ["second try"]
+    assert results(worker, [ids[2]]) == ["second try"]
     assert tries == [5]
 
 
-def test_a_call_that_raises_fails_those_that_are_not_decided(make_child: MakeChild) -> None:
+def test_exception_fails_jobs_without_an_outcome(make_child: MakeChild) -> None:
     def job(ctx: Any, items: list[Page]) -> None:
         ctx.succeed(0, "done")
         ctx.fail_item(1, "bad")
         raise RuntimeError("broke")
 
-    child, ids = start(make_child, job, 3, definition={"give_up_on": (RuntimeError,)})
-    ended(child, ids)
-    assert states(child, ids) == ["succeeded", "failed", "failed"]
-    errors = [child.bench.storage.get_job(job_id).errors for job_id in ids]
-    assert [found[-1]["error"] if found else None for found in errors] == [None, "bad", "broke"]
+    worker, ids = start(make_child, job, 3, definition={"give_up_on": (RuntimeError,)})
+    wait_until_finished(worker, ids)
+    assert states(worker, ids) == ["succeeded", "failed", "failed"]
+    errors = [worker.bench.storage.get_job(job_id).errors for job_id in ids]
+    assert [entries[-1]["error"] if entries else None for entries in errors] == [None, "bad", "broke"]
 
 
-def test_a_mapping_names_jobs_and_a_forgotten_one_is_not_done(make_child: MakeChild) -> None:
+def test_job_missing_from_returned_mapping_fails(make_child: MakeChild) -> None:
     def job(ctx: Any, items: list[Page]) -> dict[int, str]:
         return {ctx.jobs[0].id: "first"}
 
-    child, ids = start(make_child, job, 2, definition={"give_up_on": (LookupError,)})
-    ended(child, ids)
-    assert states(child, ids) == ["succeeded", "failed"]
-    assert "does not name this job" in child.bench.storage.get_job(ids[1]).errors[0]["error"]
+    worker, ids = start(make_child, job, 2, definition={"give_up_on": (LookupError,)})
+    wait_until_finished(worker, ids)
+    assert states(worker, ids) == ["succeeded", "failed"]
+    assert "has no entry for this job's id" in worker.bench.storage.get_job(ids[1]).errors[0]["error"]
 
 
-def test_a_list_of_another_length_fails_all(make_child: MakeChild) -> None:
-    child, ids = start(make_child, lambda items: [1], 2, definition={"give_up_on": (TypeError,)})
-    ended(child, ids)
-    assert states(child, ids) == ["failed", "failed"]
-    assert "1 values for 2 jobs" in child.bench.storage.get_job(ids[0]).errors[0]["error"]
+def test_list_of_wrong_length_fails_all_jobs(make_child: MakeChild) -> None:
+    worker, ids = start(make_child, lambda items: [1], 2, definition={"give_up_on": (TypeError,)})
+    wait_until_finished(worker, ids)
+    assert states(worker, ids) == ["failed", "failed"]
+    assert "1 value for a chunk of 2 jobs" in worker.bench.storage.get_job(ids[0]).errors[0]["error"]
 
 
-def test_an_input_that_does_not_fit_spoils_no_other(make_child: MakeChild) -> None:
+def test_invalid_input_fails_only_its_own_job(make_child: MakeChild) -> None:
     def job(items: list[Page]) -> list[int]:
         return [item.number for item in items]
 
-    child: Supervised = make_child(job, {"chunk": Chunk(size=2, gather=5.0)})
-    bad = child.add(input={"number": "one"}, max_attempts=1)
-    good = child.add(input={"number": 7})
-    child.start()
-    ended(child, [bad, good])
-    assert states(child, [bad, good]) == ["failed", "succeeded"]
+    worker: Supervised = make_child(job, {"chunk": Chunk(size=2, gather=5.0)})
+    bad = worker.add(input={"number": "one"}, max_attempts=1)
+    good = worker.add(input={"number": 7})
+    worker.start()
+    wait_until_finished(worker, [bad, good])
+    assert states(worker, [bad, good]) == ["failed", "succeeded"]
 
 
-def test_a_call_is_one_slot_and_limits_count_rows(make_child: MakeChild) -> None:
-    """Rule 12: demand is free slots × size."""
+def test_chunk_occupies_one_slot(make_child: MakeChild) -> None:
+    """The worker claims a full chunk for each free slot."""
     go, sizes = threading.Event(), []
 
     def job(items: list[Page]) -> None:
         sizes.append(len(items))
         assert go.wait(DEADLINE_S)
 
-    child, ids = start(
+    worker, ids = start(
         make_child,
         job,
         30,
@@ -158,81 +160,92 @@ def test_a_call_is_one_slot_and_limits_count_rows(make_child: MakeChild) -> None
         queues={"default": QueueOptions(limit=2)},
     )
     eventually(lambda: len(sizes) == 2)
-    assert (sizes, child.child.slots.total) == ([10, 10], 2)
-    assert states(child, ids).count("running") == 20
+    assert (sizes, worker.child.slots.total) == ([10, 10], 2)
+    assert states(worker, ids).count("running") == 20
     go.set()
-    ended(child, ids)
+    wait_until_finished(worker, ids)
     assert sum(sizes) == 30
 
 
-def test_a_global_limit_counts_the_rows_of_a_chunk(make_child: MakeChild) -> None:
+def test_global_concurrency_counts_each_job_in_chunk(make_child: MakeChild) -> None:
     go, sizes = threading.Event(), []
 
     def job(items: list[Page]) -> None:
         sizes.append(len(items))
         assert go.wait(DEADLINE_S)
 
-    child: Supervised = make_child(job, {"chunk": Chunk(size=10, gather=0.1)})
-    child.bench.storage.put_queue("default", {"global_limit": 4}, now=child.bench.clock.now())
-    ids = [child.add(input={"number": number}) for number in range(12)]
-    child.start()
+    worker: Supervised = make_child(job, {"chunk": Chunk(size=10, gather=0.02)})
+    worker.bench.storage.put_queue("default", {"global_limit": 4}, now=worker.bench.clock.now())
+    ids = [worker.add(input={"number": number}) for number in range(12)]
+    worker.start()
     eventually(lambda: sum(sizes) == 4)
-    assert states(child, ids).count("running") == 4
+    assert states(worker, ids).count("running") == 4
     go.set()
-    ended(child, ids)
+    wait_until_finished(worker, ids)
 
 
-def test_gathered_jobs_are_leased_and_handed_back_by_a_stop(make_child: MakeChild) -> None:
-    ran: list[int] = []
-    child, ids = start(
-        make_child, lambda items: ran.append(len(items)), 2, chunk=Chunk(size=50, gather=600.0)
-    )
-    eventually(lambda: states(child, ids) == ["running", "running"])
-    held = eventually(lambda: [m for m in child.messages if m["t"] == "held"])
+def test_gathered_jobs_hold_leases_until_shutdown(make_child: MakeChild) -> None:
+    worker, ids = start(make_child, lambda items: None, 2, chunk=Chunk(size=50, gather=600.0))
+    eventually(lambda: states(worker, ids) == ["running", "running"])
+    held = eventually(lambda: [m for m in worker.messages if m["t"] == "held"])
     assert [entry[0] for message in held for entry in message["j"]] == ids
-    child.stop()
-    assert states(child, ids) in (["ready", "ready"], ["succeeded", "succeeded"])
-    assert child.bench.storage.get_job(ids[0]).attempt == (1 if ran else 0)
+    worker.stop()
+    # The chunk runs if the grace period allows. Otherwise its jobs are released.
+    rows = map(worker.bench.storage.get_job, ids)
+    assert {(row.state, row.attempt) for row in rows} in ({("succeeded", 1)}, {("ready", 0)})
 
 
-def test_another_job_in_the_queue_of_a_chunk_kind_waits_for_a_slot_unclaimed(make_child: MakeChild) -> None:
-    """Moved there by an operator, say: it must not be over its time limit before it has begun."""
-    running: list[int] = []
-    most = 0
+def test_ordinary_job_in_chunk_queue_is_released_until_slot_is_free(make_child: MakeChild) -> None:
+    """An operator can move such a job there. If it stayed claimed, it could time out before it starts."""
+    go, started = threading.Event(), []
 
     def other(ctx: Any) -> None:
-        nonlocal most
-        running.append(ctx.id)
-        most = max(most, len(running))
-        ctx.step("work", lambda: threading.Event().wait(0.15))
-        running.remove(ctx.id)
+        started.append(ctx.id)
+        assert go.wait(DEADLINE_S)
 
-    child = make_child(
+    worker = make_child(
         lambda items: None, {"chunk": Chunk(size=50)}, queues={"default": QueueOptions(limit=2)}
     )
-    child.bench.define(other, kind="other", timeout=0.25)
-    ids = [child.add(kind="other", max_attempts=1) for _ in range(8)]
-    child.start()
-    ended(child, ids)
-    assert (states(child, ids), most) == (["succeeded"] * 8, 2)
+    worker.bench.define(other, kind="other")
+    ids = [worker.add(kind="other", max_attempts=1) for _ in range(4)]
+    worker.start()
+    eventually(lambda: len(started) >= 2 and states(worker, ids).count("ready") == 2)
+    assert len(started) == 2
+    go.set()
+    wait_until_finished(worker, ids)
+    assert states(worker, ids) == ["succeeded"] * 4
 
 
 @pytest.mark.parametrize("limited", [False, True])
-def test_the_only_call_that_may_run_takes_what_comes_while_it_gathers(
-    make_child: MakeChild, limited: bool
-) -> None:
-    """With a limit of 1 it held the slot, so nothing more was claimed: each call ran one job."""
+def test_open_chunk_accepts_jobs_while_holding_the_only_slot(make_child: MakeChild, limited: bool) -> None:
     calls: list[int] = []
 
     def job(items: list[Page]) -> None:
         calls.append(len(items))
 
-    child, ids = start(
-        make_child, job, 1, chunk=Chunk(size=3, gather=2.0), queues={"default": QueueOptions(limit=1)}
+    worker, ids = start(
+        make_child, job, 1, chunk=Chunk(size=3, gather=600.0), queues={"default": QueueOptions(limit=1)}
     )
     if limited:
-        child.put_queue("default", global_limit=10)
-    eventually(lambda: states(child, ids) == ["running"])
-    ids += [child.add(input={"number": number}) for number in (1, 2)]
-    ended(child, ids)
+        worker.put_queue("default", global_limit=10)
+    eventually(lambda: states(worker, ids) == ["running"])
+    ids += [worker.add(input={"number": number}) for number in (1, 2)]
+    wait_until_finished(worker, ids)
     assert calls == [3]
+
+
+@pytest.mark.parametrize(
+    ("count", "prefix"),
+    [(1, "job {}"), (5, "jobs {}, {}, {}, {}, {}"), (7, "jobs {}, {}, {}, {}, {} and 2 more")],
+)
+def test_log_names_jobs_and_keeps_extra(
+    make_child: MakeChild, caplog: pytest.LogCaptureFixture, count: int, prefix: str
+) -> None:
+    def job(ctx: Any, items: list[Page]) -> None:
+        ctx.log.warning("hello %s", "you", extra={"tenant": "a"})
+
+    worker, ids = start(make_child, job, count)
+    wait_until_finished(worker, ids)
+    [record] = [record for record in caplog.records if record.name == __name__]
+    fields = [getattr(record, name, None) for name in ("tenant", "belay_job_id", "belay_chunk")]
+    assert (record.getMessage(), fields) == (f"{prefix.format(*ids)}: hello you", ["a", ids[0], count])

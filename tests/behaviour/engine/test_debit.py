@@ -1,4 +1,4 @@
-"""``ctx.debit``: what a job really used replaces the estimate of its claim (§6)."""
+"""``ctx.debit()`` replaces the estimate charged at claim time with the job's actual usage (§6)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def bench(store: Storage, clock: SimClock) -> Workbench:
 
 
 def run(bench: Workbench, function: Callable[..., Any], queue: str = "default") -> None:
-    """Insert a job, claim it under its queue's limits, run it."""
+    """Insert a job, claim it under its queue's limits and check that it succeeds."""
     bench.define(function)
     bench.add(queue=queue)
     now = bench.clock.now()
@@ -50,9 +50,7 @@ def used(connection: psycopg.Connection[Any], bucket: str) -> int:
     return int(rows[0][0] or 0)
 
 
-def test_first_debit_of_an_execution_gives_the_estimate_back(
-    bench: Workbench, connection: psycopg.Connection[Any]
-) -> None:
+def test_first_debit_refunds_estimate(bench: Workbench, connection: psycopg.Connection[Any]) -> None:
     def job(ctx: Any) -> None:
         assert used(connection, "resource:llm") == 10
         assert ctx.debit(25)
@@ -63,9 +61,7 @@ def test_first_debit_of_an_execution_gives_the_estimate_back(
     assert used(connection, "resource:llm") == 30
 
 
-def test_debit_of_nothing_gives_the_estimate_back(
-    bench: Workbench, connection: psycopg.Connection[Any]
-) -> None:
+def test_zero_debit_refunds_estimate(bench: Workbench, connection: psycopg.Connection[Any]) -> None:
     run(bench, lambda ctx: ctx.debit(0) and None)
     assert used(connection, "resource:llm") == 0
 
@@ -82,31 +78,31 @@ def test_estimate_is_credited_to_the_window_of_the_claim(
     assert [count for (count,) in counts] == [0, 25]
 
 
-def test_debit_of_another_resource_leaves_the_estimate(
+def test_debit_of_other_resource_keeps_estimate(
     bench: Workbench, connection: psycopg.Connection[Any]
 ) -> None:
     run(bench, lambda ctx: ctx.debit(7, resource="llm") and None, queue="calls")
     assert (used(connection, "resource:llm"), used(connection, "queue:calls")) == (7, 1)
 
 
-def test_debit_without_such_a_rate_counts_nothing_and_says_so(
+def test_debit_of_unknown_resource_is_logged_and_ignored(
     bench: Workbench, connection: psycopg.Connection[Any], caplog: pytest.LogCaptureFixture
 ) -> None:
-    answers: list[bool] = []
+    results: list[bool] = []
 
     def job(ctx: Any) -> None:
-        answers.append(ctx.debit(7, resource="nothing"))
+        results.append(ctx.debit(7, resource="nothing"))
 
     run(bench, job)
-    assert answers == [False]
+    assert results == [False]
     assert "resource:nothing" in caplog.text
     assert used(connection, "resource:nothing") == 0
 
 
-@pytest.mark.parametrize("amount", [-1, 1.5, True, 2**31, "7"])
-def test_amount_that_does_not_fit_is_refused(bench: Workbench, amount: Any) -> None:
+def test_invalid_amount_is_rejected(bench: Workbench) -> None:
     def job(ctx: Any) -> None:
-        with pytest.raises(ValueError, match="whole number from 0"):
-            ctx.debit(amount)
+        for amount in (-1, 1.5, True, 2**31, "7"):
+            with pytest.raises(ValueError, match="amount must be an integer from 0"):
+                ctx.debit(amount)
 
     run(bench, job)

@@ -1,4 +1,4 @@
-"""During a deployment, an old worker meets jobs that newer code has enqueued."""
+"""During a deployment, an old worker can claim jobs that newer code enqueued."""
 
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,9 +1,11 @@
-"""How a run ends, and what becomes of its job (§7, rules 4, 22, 25)."""
+"""The outcomes of an attempt and their effect on the job (§7)."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import sys
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any
 
@@ -27,12 +29,12 @@ def bench(store: Storage, clock: SimClock) -> Workbench:
     return Workbench(store, clock)
 
 
-def test_the_returned_value_is_the_result(bench: Workbench) -> None:
+def test_return_value_is_stored_as_result(bench: Workbench) -> None:
     row = bench.run_once(lambda ctx, n: {"n": n, "of": (1, 2)}, input={"n": 7})
     assert (row.state, envelope.decode(row.result)) == ("succeeded", {"n": 7, "of": [1, 2]})
 
 
-def test_a_job_without_a_value_has_no_result(bench: Workbench) -> None:
+def test_returning_none_stores_no_result(bench: Workbench) -> None:
     row = bench.run_once(lambda: None)
     assert (row.state, row.result) == ("succeeded", None)
 
@@ -54,33 +56,33 @@ def test_an_exception_is_retried_with_the_jobs_backoff(bench: Workbench, clock: 
     ]
 
 
-def test_a_result_that_cannot_be_stored_is_a_clear_failure(bench: Workbench) -> None:
+def test_unserializable_result_fails_job(bench: Workbench) -> None:
     row = bench.run_once(lambda: object())
     assert row.state == "failed"
     assert "object" in row.errors[0]["error"]
 
 
 def test_a_job_can_cancel_fail_and_snooze_itself(bench: Workbench, clock: SimClock) -> None:
-    def ends(ctx: JobContext, how: str) -> None:
+    def job(ctx: JobContext, action: str) -> None:
         try:
-            {"cancel": ctx.cancel, "fail": ctx.fail, "snooze": lambda _: ctx.snooze(90)}[how]("enough")
+            {"cancel": ctx.cancel, "fail": ctx.fail, "snooze": lambda _: ctx.snooze(90)}[action]("enough")
         except Exception:
-            ctx.log.error("an interrupt is no Exception")
+            pytest.fail("An interrupt must not be an Exception.")
 
-    bench.define(ends)
-    bench.add(input={"how": "cancel"})
+    bench.define(job)
+    bench.add(input={"action": "cancel"})
     row = bench.run()
     assert (row.state, row.errors) == ("cancelled", [{"reason": "enough"}])
-    bench.add(input={"how": "fail"})
+    bench.add(input={"action": "fail"})
     row = bench.run()
     assert (row.state, row.errors[0]["error"], row.attempt) == ("failed", "enough", 1)
-    bench.add(input={"how": "snooze"})
+    bench.add(input={"action": "snooze"})
     row = bench.run()
     assert (row.state, row.ready_at, row.attempt) == ("ready", clock.now() + timedelta(seconds=90), 0)
 
 
-def test_an_unknown_kind_is_put_back_with_its_attempt(bench: Workbench, clock: SimClock) -> None:
-    """Rule 4: a tenth of the row's age, from a second to five minutes."""
+def test_unknown_kind_is_snoozed_without_consuming_attempt(bench: Workbench, clock: SimClock) -> None:
+    """The delay is a tenth of the job's age, between one second and five minutes."""
     bench.add(kind="Elixir.Mailer")
     row = bench.run()
     assert (row.state, row.attempt, row.ready_at) == ("ready", 0, clock.now() + timedelta(seconds=1))
@@ -88,14 +90,13 @@ def test_an_unknown_kind_is_put_back_with_its_attempt(bench: Workbench, clock: S
     assert bench.run().ready_at == clock.now() + timedelta(seconds=60)
 
 
-def test_a_cancelled_job_starts_no_user_code(bench: Workbench) -> None:
-    """Rule 22."""
+def test_cancelled_job_does_not_start(bench: Workbench) -> None:
     ran: list[int] = []
     bench.define(lambda: ran.append(1))
     job_id = bench.add()
     job, now = bench.claim()
     bench.storage.request_cancel(job_id, reason="operator", now=now)
-    job.cancel_requested = True  # as a claim after the request reads it
+    job.cancel_requested = True  # Simulate a claim made after the request.
     prepared = bench.runner.prepare(job, claimed_at=now)
     assert isinstance(prepared, Ack)
     assert bench.write(prepared) == Applied(job_id, "cancelled")
@@ -115,7 +116,6 @@ def test_a_job_expires_before_its_first_run_only(bench: Workbench, clock: SimClo
 
 
 def test_a_job_does_not_expire_while_it_waits_for_its_dependencies(bench: Workbench, clock: SimClock) -> None:
-    """It could not have started any earlier."""
     bench.define(lambda: "late", expires=60.0)
     bench.define(lambda: None, kind="slow")
     bench.add("slow", workflow_id="w", wf_name="a")
@@ -127,7 +127,7 @@ def test_a_job_does_not_expire_while_it_waits_for_its_dependencies(bench: Workbe
     assert bench.run().state == "succeeded"
 
 
-def test_a_failed_job_enqueues_its_follow_up_with_the_ack(bench: Workbench) -> None:
+def test_on_failure_job_is_enqueued_with_ack(bench: Workbench) -> None:
     def fails() -> None:
         raise ValueError("broken")
 
@@ -139,8 +139,7 @@ def test_a_failed_job_enqueues_its_follow_up_with_the_ack(bench: Workbench) -> N
     assert (row.kind, envelope.decode(row.result)) == ("after", [job_id, "broken"])
 
 
-def test_a_follow_up_has_all_options_of_its_own_job(store: Storage, clock: SimClock) -> None:
-    """Its budget is a wall, too, and what an encrypted job is told of a failure is encrypted."""
+def test_on_failure_job_uses_its_own_options(store: Storage, clock: SimClock) -> None:
     keys = (b"k" * 32,)
     bench = Workbench(store, clock, encryption_keys=keys)
     bench.define(lambda: 1 / 0, on_failure="after")
@@ -161,15 +160,14 @@ def test_a_follow_up_has_all_options_of_its_own_job(store: Storage, clock: SimCl
     assert row.ready_at == clock.now() + timedelta(minutes=1)
 
 
-def test_a_job_whose_key_cannot_be_had_now_is_tried_again(store: Storage, clock: SimClock) -> None:
-    """A key service that is away for a moment."""
-    answers = [None, b"k" * 32]
+def test_job_is_retried_if_encryption_key_is_unavailable(store: Storage, clock: SimClock) -> None:
+    responses = [None, b"k" * 32]
 
     def key() -> bytes:
-        found = answers.pop(0)
-        if found is None:
+        response = responses.pop(0)
+        if response is None:
             raise TimeoutError
-        return found
+        return response
 
     bench = Workbench(store, clock, encryption_keys=(key,))
     bench.define(lambda n: n, backoff=[0.0])
@@ -178,8 +176,8 @@ def test_a_job_whose_key_cannot_be_had_now_is_tried_again(store: Storage, clock:
     assert bench.run().state == "succeeded"
 
 
-def test_a_job_that_swallows_the_end_of_its_budget_fails_all_the_same(bench: Workbench) -> None:
-    """§8.2; ``asyncio.gather(…, return_exceptions=True)`` swallows it, too."""
+def test_job_fails_even_if_it_catches_budget_stop(bench: Workbench) -> None:
+    """``gather(return_exceptions=True)`` catches even a BaseException."""
 
     async def job(ctx: AsyncJobContext) -> str:
         await asyncio.gather(ctx.step("dear", lambda: 1, cost=Cost(usd=2)), return_exceptions=True)
@@ -205,8 +203,8 @@ def test_a_run_that_lost_its_lease_writes_nothing(bench: Workbench) -> None:
     assert bench.storage.get_job(job_id).state == "running"
 
 
-def test_a_resent_park_does_not_hit_the_next_run(bench: Workbench, clock: SimClock) -> None:
-    """Rule 15: a snooze gives the attempt back, so the attempt alone would not fence it."""
+def test_resent_snooze_does_not_affect_next_run(bench: Workbench, clock: SimClock) -> None:
+    """A snooze does not consume an attempt, so the attempt number alone cannot fence the ack."""
     bench.define(lambda ctx: ctx.snooze(0))
     bench.add()
     first = bench.execute()
@@ -214,11 +212,11 @@ def test_a_resent_park_does_not_hit_the_next_run(bench: Workbench, clock: SimClo
     assert bench.write(first) == Applied(first.lease.job_id, "ready")
     second, _ = bench.claim()
     assert second.attempt == first.lease.attempt
-    assert bench.write(first) == Stale(first.lease.job_id)  # the first answer was lost
+    assert bench.write(first) == Stale(first.lease.job_id)  # Resent after a lost response.
     assert bench.storage.get_job(second.id).state == "running"
 
 
-def test_middleware_is_around_the_job_outermost_first(store: Storage, clock: SimClock) -> None:
+def test_first_middleware_is_outermost(store: Storage, clock: SimClock) -> None:
     trace: list[str] = []
 
     def outer(context: JobContext, call_next: Any) -> Any:
@@ -235,8 +233,6 @@ def test_middleware_is_around_the_job_outermost_first(store: Storage, clock: Sim
 
 
 def test_hooks_surround_a_job_and_see_its_exception(bench: Workbench) -> None:
-    import sys
-
     seen: list[Any] = []
     bench.hook(
         before_job=lambda: seen.append("before"),
@@ -253,35 +249,36 @@ def test_hooks_surround_a_job_and_see_its_exception(bench: Workbench) -> None:
     assert seen == ["before", ("started", 1), "after", ("finished", KeyError), "after"]
 
 
-def test_a_broken_hook_changes_nothing(bench: Workbench, caplog: pytest.LogCaptureFixture) -> None:
+def test_hook_exception_is_logged_and_ignored(bench: Workbench, caplog: pytest.LogCaptureFixture) -> None:
     bench.hook(before_job=lambda: 1 / 0)
     assert bench.run_once(lambda: 1).state == "succeeded"
-    assert "a hook failed" in caplog.text
+    assert "Ignoring an exception raised by hook" in caplog.text
 
 
 @pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), GeneratorExit()])
 @pytest.mark.parametrize("name", ["before_job", "job_started", "job_finished", "after_job"])
-def test_a_hook_that_exits_changes_nothing(bench: Workbench, name: str, error: BaseException) -> None:
+def test_base_exception_in_hook_is_ignored(
+    journal_store: Storage, clock: SimClock, name: str, error: BaseException
+) -> None:
     def hook(*_: Any) -> None:
         raise error
 
+    bench = Workbench(journal_store, clock)
     bench.hook(wants_outcome=lambda kind: True, **{name: hook})
     assert bench.run_once(lambda: 1).state == "succeeded"
 
 
-def test_a_retried_attempt_is_one_line_of_the_log(bench: Workbench, caplog: pytest.LogCaptureFixture) -> None:
+def test_retried_attempt_logs_one_line(bench: Workbench, caplog: pytest.LogCaptureFixture) -> None:
     def fails() -> None:
         raise TimeoutError("no answer\nfrom the bank")
 
     bench.run_once(fails)
     [record] = [record for record in caplog.records if record.levelno >= logging.WARNING]
-    assert "(k) failed on attempt 1 of 20 and runs again at 20" in record.getMessage()
+    assert "(k) failed on attempt 1 of 20 and will be retried at 20" in record.getMessage()
     assert record.getMessage().endswith("Z: TimeoutError: no answer")
 
 
-def test_a_job_that_fails_itself_is_one_line_of_the_log(
-    bench: Workbench, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_ctx_fail_logs_one_line(bench: Workbench, caplog: pytest.LogCaptureFixture) -> None:
     def fails(ctx: Any) -> None:
         ctx.fail("the shop is closed")
 
@@ -292,7 +289,7 @@ def test_a_job_that_fails_itself_is_one_line_of_the_log(
 
 
 @pytest.mark.parametrize(("max_attempts", "state"), [(2, "ready"), (1, "failed")])
-def test_of_an_encrypted_job_the_log_says_the_type_alone(
+def test_encrypted_job_logs_only_exception_type(
     store: Storage, clock: SimClock, caplog: pytest.LogCaptureFixture, max_attempts: int, state: str
 ) -> None:
     key = bytes(32)
@@ -309,8 +306,7 @@ def test_of_an_encrypted_job_the_log_says_the_type_alone(
 
 
 @pytest.mark.parametrize("level", [logging.DEBUG, logging.ERROR])
-def test_logging_that_raises_changes_no_outcome(bench: Workbench, level: int) -> None:
-    """A succeeded job is not run again because of it, a failed attempt has its own error."""
+def test_logging_error_does_not_change_outcome(bench: Workbench, level: int) -> None:
 
     def broken(_record: logging.LogRecord) -> bool:
         raise AttributeError("request")
@@ -318,7 +314,7 @@ def test_logging_that_raises_changes_no_outcome(bench: Workbench, level: int) ->
     def fails() -> None:
         raise KeyError("the job's own")
 
-    before = worker_log.level
+    original_level = worker_log.level
     worker_log.addFilter(broken)
     worker_log.setLevel(level)
     try:
@@ -328,32 +324,30 @@ def test_logging_that_raises_changes_no_outcome(bench: Workbench, level: int) ->
         row = bench.run()
     finally:
         worker_log.removeFilter(broken)
-        worker_log.setLevel(before)
+        worker_log.setLevel(original_level)
     assert (row.state, row.errors[0]["type"]) == ("failed", "KeyError")
 
 
 @pytest.mark.parametrize("base", [Exception, BaseException])
 @pytest.mark.parametrize("raised", [KeyError, SystemExit, RecursionError])
-def test_an_error_that_cannot_be_shown_is_retried_like_any_other(
+def test_unprintable_exception_is_retried(
     bench: Workbench, base: type[BaseException], raised: type[BaseException]
 ) -> None:
-    class Rude(base):  # type: ignore[misc, valid-type]
+    class UnprintableError(base):  # type: ignore[misc, valid-type]
         def __str__(self) -> str:
             raise raised
 
         __repr__ = __str__
 
     def fails() -> None:
-        raise Rude
+        raise UnprintableError
 
     row = bench.run_once(fails)
     assert row.state == "ready"
-    assert row.errors[0]["type"].endswith("Rude")
+    assert row.errors[0]["type"].endswith("UnprintableError")
 
 
-def test_each_job_has_a_context_of_its_own(bench: Workbench) -> None:
-    from contextvars import ContextVar
-
+def test_context_variables_do_not_leak_between_jobs(bench: Workbench) -> None:
     seen: list[str] = []
     variable = ContextVar("variable", default="clean")
 
@@ -368,19 +362,19 @@ def test_each_job_has_a_context_of_its_own(bench: Workbench) -> None:
     assert seen == ["clean", "clean"]
 
 
-def test_log_lines_of_a_job_carry_its_id(bench: Workbench, caplog: pytest.LogCaptureFixture) -> None:
+def test_log_records_include_job_id(bench: Workbench, caplog: pytest.LogCaptureFixture) -> None:
     def logs(ctx: JobContext) -> None:
         ctx.log.info("hello %s", "you", extra={"mine": 1})
 
     with caplog.at_level(logging.DEBUG):
         row = bench.run_once(logs)
-    ours = [record for record in caplog.records if str(row.id) in record.message]
-    assert f"job {row.id}: hello you" in [record.message for record in ours]
-    assert all(record.__dict__["belay_job_id"] == row.id for record in ours)
-    assert any(record.__dict__.get("mine") == 1 for record in ours)
+    job_records = [record for record in caplog.records if str(row.id) in record.message]
+    assert f"job {row.id}: hello you" in [record.message for record in job_records]
+    assert all(record.__dict__["belay_job_id"] == row.id for record in job_records)
+    assert any(record.__dict__.get("mine") == 1 for record in job_records)
 
 
-def test_async_functions_run_to_their_end(bench: Workbench) -> None:
+def test_async_job_receives_its_input(bench: Workbench) -> None:
     async def job(ctx: AsyncJobContext, n: int) -> int:
         return await ctx.step("a", lambda: n + 1)
 
@@ -389,14 +383,14 @@ def test_async_functions_run_to_their_end(bench: Workbench) -> None:
     assert envelope.decode(bench.run().result) == 2
 
 
-def test_input_that_does_not_fit_is_an_error_of_the_attempt(bench: Workbench) -> None:
+def test_missing_argument_fails_attempt(bench: Workbench) -> None:
     row = bench.run_once(lambda ctx, n: n, input={})
     assert row.state == "ready"
-    assert "n" in row.errors[0]["error"]
+    assert "missing n" in row.errors[0]["error"]
 
 
-def test_a_claim_of_a_fresh_job_is_its_first_run(bench: Workbench, clock: SimClock) -> None:
-    """Whatever the clock says: a journal's rows keep whole milliseconds."""
+def test_first_run_is_detected_with_submillisecond_clock(bench: Workbench, clock: SimClock) -> None:
+    """The journal backend stores timestamps in whole milliseconds."""
     bench.define(lambda ctx: ctx.snooze(0))
     bench.add()
     clock.advance(1.000_123)

@@ -1,10 +1,11 @@
-"""A child's queues at run time: rows over settings, adaptive limits, fairness under skew."""
+"""Queues in a running worker process: stored options, adaptive concurrency and fairness."""
 
 from __future__ import annotations
 
 import threading
 import time
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,275 +14,278 @@ from django_belay.contract.job import Lease
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.worker import producer
 from django_belay.exceptions import Contended, Unavailable
-from django_belay.storage.base import Claimed, ClaimRound, Demand
+from django_belay.storage.base import ClaimRound, Demand
 from tests.behaviour.supervised import DEADLINE_S, MakeChild, eventually
 
 
-class Counting:
-    """A job that counts how many of it run at once, and waits to be let go."""
+class ConcurrencyCounter:
+    """A job body that counts concurrent calls and blocks until ``go`` is set."""
 
     def __init__(self) -> None:
         self.go = threading.Event()
         self.running = 0
-        self.most = 0
+        self.peak = 0
         self._lock = threading.Lock()
 
     def __call__(self) -> None:
         with self._lock:
             self.running += 1
-            self.most = max(self.most, self.running)
+            self.peak = max(self.peak, self.running)
         assert self.go.wait(DEADLINE_S)
         with self._lock:
             self.running -= 1
 
 
-def counting() -> tuple[Counting, Any]:
-    state = Counting()
+def make_counted_job() -> tuple[ConcurrencyCounter, Any]:
+    counter = ConcurrencyCounter()
 
     def job() -> None:
-        state()
+        counter()
 
-    return state, job
-
-
-def test_a_row_that_is_there_at_the_start_holds_from_the_first_claim_on(make_child: MakeChild) -> None:
-    state, job = counting()
-    child = make_child(job)
-    child.bench.storage.put_queue("default", {"global_limit": 1}, now=child.bench.clock.now())
-    ids = [child.add() for _ in range(5)]
-    child.start()
-    eventually(lambda: state.running == 1)
-    state.go.set()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
-    assert state.most == 1
+    return counter, job
 
 
-def test_a_limit_is_raised_while_jobs_run(make_child: MakeChild) -> None:
-    state, job = counting()
-    child = make_child(job, queues={"default": QueueOptions(limit=1)})
-    ids = [child.add() for _ in range(5)]
-    child.start()
-    eventually(lambda: state.running == 1)
-    child.put_queue("default", limit=3)
-    eventually(lambda: state.running == 3)
-    state.go.set()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
-    assert state.most == 3
+def test_stored_options_apply_to_first_claim(make_child: MakeChild) -> None:
+    counter, job = make_counted_job()
+    worker = make_child(job)
+    worker.bench.storage.put_queue("default", {"global_limit": 1}, now=worker.bench.clock.now())
+    ids = [worker.add() for _ in range(5)]
+    worker.start()
+    eventually(lambda: counter.running == 1)
+    counter.go.set()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
+    assert counter.peak == 1
 
 
-def test_a_queue_that_a_row_brings_is_served_until_the_row_is_gone(make_child: MakeChild) -> None:
-    child = make_child(lambda: None)
-    child.start()
-    child.put_queue("new", limit=2)
-    job_id = child.add("new")
-    eventually(lambda: child.state(job_id) == "succeeded")
-    child.bench.storage.delete_queue("new")
-    child.sync()
-    eventually(lambda: "new" not in child.bench.services.queues.served)
-    late, marker = child.add("new"), child.add()
-    eventually(lambda: child.state(marker) == "succeeded")
-    assert child.state(late) == "ready"
+def test_concurrency_can_be_raised_while_jobs_run(make_child: MakeChild) -> None:
+    counter, job = make_counted_job()
+    worker = make_child(job, queues={"default": QueueOptions(limit=1)})
+    ids = [worker.add() for _ in range(5)]
+    worker.start()
+    eventually(lambda: counter.running == 1)
+    worker.put_queue("default", limit=3)
+    eventually(lambda: counter.running == 3)
+    counter.go.set()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
+    assert counter.peak == 3
 
 
-def test_a_broken_row_changes_nothing(make_child: MakeChild) -> None:
-    """Rule 4."""
-    child = make_child(lambda: None)
-    child.start()
-    child.put_queue("default", limit="lots", rate={"allowed": -1})
-    job_id = child.add()
-    eventually(lambda: child.state(job_id) == "succeeded")
+def test_dynamic_queue_is_served_until_deleted(make_child: MakeChild) -> None:
+    worker = make_child(lambda: None)
+    worker.start()
+    worker.put_queue("new", limit=2)
+    job_id = worker.add("new")
+    eventually(lambda: worker.state(job_id) == "succeeded")
+    worker.bench.storage.delete_queue("new")
+    worker.sync()
+    eventually(lambda: "new" not in worker.bench.services.queues.served)
+    worker.wait_for_claim_loop()
+    late, marker = worker.add("new"), worker.add()
+    eventually(lambda: worker.state(marker) == "succeeded")
+    assert worker.state(late) == "ready"
 
 
-def test_an_adaptive_limit_grows_with_the_work_and_shrinks_without(make_child: MakeChild) -> None:
-    """§3, limit: {min, max}."""
-    state, job = counting()
-    child = make_child(job, queues={"default": QueueOptions(limit=8, min_limit=1)})
-    ids = [child.add() for _ in range(20)]
-    child.start()
-    eventually(lambda: state.running == 8)
-    state.go.set()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
-    producer = child.child.producer
-    eventually(lambda: producer._adaptive.get_limits(child.bench.services.queues.served) == {"default": 1})
+def test_invalid_stored_options_are_ignored(make_child: MakeChild) -> None:
+    worker = make_child(lambda: None)
+    worker.put_queue("default", limit="lots", rate={"allowed": -1})
+    worker.start()
+    job_id = worker.add()
+    eventually(lambda: worker.state(job_id) == "succeeded")
 
 
-def test_a_process_that_is_held_claims_nothing(make_child: MakeChild) -> None:
-    child = make_child(lambda: None)
-    child.start()
-    child.channel.send({"t": "hold", "on": True})
-    eventually(lambda: child.child.producer._is_held)
-    child.child.producer.run_once()  # whatever round was under way is over
-    job_id = child.add()
-    child.channel.send({"t": "poke"})
-    child.child.producer.run_once()
-    assert child.state(job_id) == "ready"
-    child.channel.send({"t": "hold", "on": False})
-    eventually(lambda: child.state(job_id) == "succeeded")
+def test_adaptive_concurrency_follows_load(make_child: MakeChild) -> None:
+    counter, job = make_counted_job()
+    worker = make_child(job, queues={"default": QueueOptions(limit=8, min_limit=1)})
+    ids = [worker.add() for _ in range(20)]
+    worker.start()
+    eventually(lambda: counter.running == 8)
+    counter.go.set()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
+    producer = worker.child.producer
+    eventually(lambda: producer._adaptive.get_limits(worker.bench.services.queues.served) == {"default": 1})
 
 
-def test_a_backlog_thirty_times_as_long_starves_no_other_queue(make_child: MakeChild) -> None:
-    """Field lesson 56."""
-    ended: list[str] = []
+def test_paused_process_claims_nothing(make_child: MakeChild) -> None:
+    worker = make_child(lambda: None)
+    worker.start()
+    worker.channel.send({"t": "hold", "on": True})
+    eventually(lambda: worker.child.producer._is_paused)
+    worker.wait_for_claim_loop()
+    job_id = worker.add()
+    worker.channel.send({"t": "poke"})
+    worker.wait_for_claim_loop()
+    assert worker.state(job_id) == "ready"
+    worker.channel.send({"t": "hold", "on": False})
+    eventually(lambda: worker.state(job_id) == "succeeded")
+
+
+@pytest.mark.slow
+def test_long_backlog_does_not_starve_other_queues(make_child: MakeChild) -> None:
+    finished: list[str] = []
 
     def job(ctx: Any) -> None:
-        ended.append(ctx.job.queue)
+        finished.append(ctx.job.queue)
 
     queues = {name: QueueOptions(limit=4) for name in ("long", "short", "rated")}
-    child = make_child(job, queues=queues, concurrency=4)
-    child.bench.storage.put_queue("rated", {"global_limit": 4}, now=child.bench.clock.now())
-    ids = [child.add("long") for _ in range(300)]
-    ids += [child.add(queue) for queue in ("short", "rated") for _ in range(10)]
-    child.start()
-    eventually(lambda: len(ended) == len(ids))
+    worker = make_child(job, queues=queues, concurrency=4)
+    worker.bench.storage.put_queue("rated", {"global_limit": 4}, now=worker.bench.clock.now())
+    ids = [worker.add("long") for _ in range(300)]
+    ids += [worker.add(queue) for queue in ("short", "rated") for _ in range(10)]
+    worker.start()
+    eventually(lambda: len(finished) == len(ids))
     for queue in ("short", "rated"):
-        last = len(ended) - ended[::-1].index(queue)
-        assert ended[:last].count("long") < 150, f"{queue} had to wait for most of the long queue"
+        last = len(finished) - finished[::-1].index(queue)
+        assert finished[:last].count("long") < 150, f"Queue {queue!r} waited for most of the long backlog."
 
 
-def test_two_backlogs_share_one_slot_whatever_stands_between_them(make_child: MakeChild) -> None:
-    """The queue behind five empty ones had six turns of seven."""
-    ended: list[str] = []
+def test_two_backlogs_share_one_slot_equally(make_child: MakeChild) -> None:
+    """A queue must not get the shares of the empty queues that precede it."""
+    finished: list[str] = []
 
     def job(ctx: Any) -> None:
-        ended.append(ctx.job.queue)
+        finished.append(ctx.job.queue)
 
     names = ("one", *(f"empty {n}" for n in range(5)), "other")
-    child = make_child(job, queues={name: QueueOptions(limit=4) for name in names}, concurrency=1)
+    worker = make_child(job, queues={name: QueueOptions(limit=4) for name in names}, concurrency=1)
     for _ in range(60):
-        child.add("one")
-        child.add("other")
-    child.start()
-    eventually(lambda: len(ended) >= 60)
-    assert 20 <= ended[:60].count("one") <= 40
+        worker.add("one")
+        worker.add("other")
+    worker.start()
+    eventually(lambda: len(finished) >= 60)
+    assert 20 <= finished[:60].count("one") <= 40
 
 
-def test_a_backlog_beside_an_empty_queue_is_worked_off_without_pauses(make_child: MakeChild) -> None:
-    """Else two queues, one of them empty, get no more jobs a second than there are slots in a BUSY_POLL."""
+def test_empty_queue_does_not_slow_down_backlog(make_child: MakeChild) -> None:
     queues = {name: QueueOptions(limit=4) for name in ("full", "empty")}
-    child = make_child(lambda: None, queues=queues, concurrency=4, busy_poll_s=600.0, idle_poll_s=600.0)
-    ids = [child.add("full") for _ in range(30)]
-    child.start()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
+    worker = make_child(lambda: None, queues=queues, concurrency=4, busy_poll_s=600.0, idle_poll_s=600.0)
+    ids = [worker.add("full") for _ in range(30)]
+    worker.start()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
 
 
-def test_a_limited_queue_does_not_wait_for_ends_that_its_own_process_writes(
+def test_limited_queue_is_not_throttled_while_acks_are_pending(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else short jobs under a limit of four run at sixteen a second."""
+    """Otherwise, a global concurrency of 4 would allow only 16 short jobs per second."""
     monkeypatch.setattr(producer, "THROTTLE_PAUSE_S", 600.0)
-    child = make_child(lambda: None, concurrency=4)
-    child.bench.storage.put_queue("default", {"global_limit": 4}, now=child.bench.clock.now())
-    ids = [child.add() for _ in range(100)]
-    child.start()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
+    worker = make_child(lambda: None, concurrency=4)
+    worker.bench.storage.put_queue("default", {"global_limit": 4}, now=worker.bench.clock.now())
+    ids = [worker.add() for _ in range(100)]
+    worker.start()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
 
 
-def test_a_queue_at_its_global_limit_goes_on_as_soon_as_one_of_its_jobs_ends(
+def test_throttled_queue_resumes_when_a_job_finishes(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One after the other, jobs of 0.1 s ran every 0.4 s: each was followed by the rest of a pause."""
     monkeypatch.setattr(producer, "THROTTLE_PAUSE_S", 600.0)
-    child = make_child(lambda: time.sleep(0.05), idle_poll_s=600.0)
-    child.bench.storage.put_queue("default", {"global_limit": 1}, now=child.bench.clock.now())
-    ids = [child.add() for _ in range(5)]
-    child.start()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
+    worker = make_child(lambda: time.sleep(0.05), idle_poll_s=600.0)
+    worker.bench.storage.put_queue("default", {"global_limit": 1}, now=worker.bench.clock.now())
+    ids = [worker.add() for _ in range(5)]
+    worker.start()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
 
 
-def test_a_backlog_beside_more_empty_queues_than_there_are_slots_is_worked_off_without_pauses(
+def test_more_empty_queues_than_slots_do_not_slow_down_backlog(
     make_child: MakeChild,
 ) -> None:
-    """One slot asks each queue in its turn, and waited longer and longer between those that were empty."""
+    """The idle backoff must not grow while the only slot rotates through empty queues."""
     empty = [f"empty {n}" for n in range(12)]
     queues = {name: QueueOptions(limit=4) for name in (*empty, "full")}
-    child = make_child(lambda: None, queues=queues, concurrency=1, idle_poll_s=600.0)
-    ids = [child.add("full") for _ in range(10)]
-    child.start()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
-    late = child.add(empty[5])
-    child.channel.send({"t": "poke"})
-    eventually(lambda: child.state(late) == "succeeded")
+    worker = make_child(lambda: None, queues=queues, concurrency=1, idle_poll_s=600.0)
+    ids = [worker.add("full") for _ in range(10)]
+    worker.start()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
+    late = worker.add(empty[5])
+    worker.channel.send({"t": "poke"})
+    eventually(lambda: worker.state(late) == "succeeded")
 
 
-def test_a_process_that_asks_seldom_is_heard_of(
+def test_process_reports_status_during_long_poll_interval(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With an IDLE_POLL over half a minute idle workers counted as stuck, and a probe ended them."""
-    monkeypatch.setattr(producer, "ALIVE_INTERVAL_S", 0.02, raising=False)
-    child = make_child(lambda: None, busy_poll_s=600.0, idle_poll_s=600.0)
-    child.start()
-    eventually(lambda: sum(message["t"] == "status" for message in child.messages) > 3)
-    assert child.child.producer._rounds <= 2
+    """Otherwise, health checks would consider an idle worker with a long IDLE_POLL to be stuck."""
+    monkeypatch.setattr(producer, "ALIVE_INTERVAL_S", 0.02)
+    worker = make_child(lambda: None, busy_poll_s=600.0, idle_poll_s=600.0)
+    worker.start()
+    eventually(lambda: sum(message["t"] == "status" for message in worker.messages) > 3)
+    assert worker.child.producer._rounds <= 2
 
 
-def test_a_limit_holds_after_an_outage_that_was_longer_than_leases(
+def test_global_concurrency_holds_after_outage_longer_than_lease(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What runs counts again once its lease is renewed; until then nothing of the queue is claimed."""
-    child = make_child(lambda: None, lease_ttl=timedelta(seconds=3), busy_poll_s=0.005, idle_poll_s=0.01)
-    storage, clock = child.bench.storage, child.bench.clock
+    """A job with an expired lease does not count toward the limit, so its worker gets time to renew it."""
+    now_s, is_down, claimable = 1000.0, True, []
+    monkeypatch.setattr(producer, "time", SimpleNamespace(monotonic=lambda: now_s))
+    worker = make_child(lambda: None, busy_poll_s=0.005, idle_poll_s=0.01)
+    storage, clock, options = worker.bench.storage, worker.bench.clock, worker.bench.services.options
     storage.put_queue("default", {"global_limit": 1}, now=clock.now())
-    elsewhere, here = child.add(), child.add()
-    [job] = storage.claim(
-        ClaimRound(leased_by="other:1:1", lease_until=clock.now() + timedelta(seconds=1)),
-        demands=[Demand(queue="default", take=1)],
-        now=clock.now(),
-    ).jobs
-    assert job.id == elsewhere
-    claim, back_at, is_back, asked = storage.claim, time.monotonic() + 2.0, threading.Event(), []
+    running_id, waiting_id = worker.add(), worker.add()
+    claim, now = storage.claim, clock.now()
+    expiring = ClaimRound(leased_by="other:1:1", lease_until=now + timedelta(milliseconds=1))
+    [job] = claim(expiring, demands=[Demand(queue="default", take=1)], now=now).jobs
+    assert job.id == running_id
 
-    def answer() -> None:
-        if time.monotonic() < back_at:
-            raise Unavailable("the storage is away")
-        is_back.set()
+    def check_available() -> None:
+        if is_down:
+            raise Unavailable("connection refused")
 
-    def claim_when_back(*args: Any, **options: Any) -> Any:
-        answer()
-        asked.append(claim(*args, **options).claimable)
-        return Claimed(claimable=asked[-1])
+    def claim_if_available(*args: Any, **kwargs: Any) -> Any:
+        check_available()
+        result = claim(*args, **kwargs)
+        claimable.extend(result.claimable)
+        return result
 
-    monkeypatch.setattr(storage, "claim", claim_when_back)
-    monkeypatch.setattr(storage, "read_clock", answer)
-    child.start()
-    assert is_back.wait(DEADLINE_S)
-    time.sleep(0.1)  # whoever runs the other job is not the first to notice
+    monkeypatch.setattr(storage, "claim", claim_if_available)
+    monkeypatch.setattr(storage, "read_clock", check_available)
+    worker.start()
+    eventually(lambda: worker.child.producer.is_down)
+    now_s += options.lease_ttl.total_seconds()
+    worker.wait_for_claim_loop()
+    is_down = False
+    worker.wait_for_claim_loop()
+    assert worker.state(waiting_id) == "ready"
+
     storage.renew_leases([Lease.from_job(job)], until=clock.now() + timedelta(minutes=1))
-    eventually(lambda: sum(map(bool, asked)) > 2)
-    assert child.state(here) == "ready"
+    now_s += options.renew_interval_s
+    eventually(lambda: claimable)
+    worker.wait_for_claim_loop()
+    assert worker.state(waiting_id) == "ready"
 
 
-def test_a_queue_at_its_limit_goes_on_as_soon_as_one_of_its_jobs_ends(make_child: MakeChild) -> None:
-    """Whatever is free otherwise: it waited for the next poll, up to IDLE_POLL after each job."""
-    state, job = counting()
-    child = make_child(job, queues={"default": QueueOptions(limit=1)}, busy_poll_s=600.0, idle_poll_s=600.0)
-    ids = [child.add() for _ in range(2)]
-    child.start()
-    eventually(lambda: state.running == 1)
-    rounds = child.child.producer._rounds
-    child.channel.send({"t": "poke"})  # it looks, and finds no room
-    eventually(lambda: child.child.producer._rounds > rounds)
-    state.go.set()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
+def test_full_queue_resumes_when_a_job_finishes(make_child: MakeChild) -> None:
+    """The queue must not wait for the next poll, even if the process has other free slots."""
+    counter, job = make_counted_job()
+    worker = make_child(job, queues={"default": QueueOptions(limit=1)}, busy_poll_s=600.0, idle_poll_s=600.0)
+    ids = [worker.add() for _ in range(2)]
+    worker.start()
+    eventually(lambda: counter.running == 1)
+    rounds = worker.child.producer._rounds
+    worker.channel.send({"t": "poke"})  # Trigger a claim round while the queue is full.
+    eventually(lambda: worker.child.producer._rounds > rounds)
+    counter.go.set()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
 
 
-def test_a_queue_whose_lock_somebody_keeps_holds_up_no_other(
+def test_locked_queue_does_not_block_other_queues(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    child = make_child(lambda: None, queues={name: QueueOptions(limit=4) for name in ("kept", "free")})
-    storage = child.bench.storage
-    for name in ("kept", "free"):
-        storage.put_queue(name, {"global_limit": 4}, now=child.bench.clock.now())
-    claim_limited, asked = storage.claim_limited, []
+    worker = make_child(lambda: None, queues={name: QueueOptions(limit=4) for name in ("locked", "free")})
+    storage = worker.bench.storage
+    for name in ("locked", "free"):
+        storage.put_queue(name, {"global_limit": 4}, now=worker.bench.clock.now())
+    claim_limited, requested = storage.claim_limited, []
 
     def claim(round_: ClaimRound, *, demand: Demand, **options: Any) -> Any:
-        asked.append(demand.queue)
-        if demand.queue == "kept":
-            raise Contended("somebody holds the lock")
+        requested.append(demand.queue)
+        if demand.queue == "locked":
+            raise Contended("lock timeout")
         return claim_limited(round_, demand=demand, **options)
 
     monkeypatch.setattr(storage, "claim_limited", claim)
-    child.add("kept")
-    ids = [child.add("free") for _ in range(20)]
-    child.start()
-    eventually(lambda: all(child.state(job_id) == "succeeded" for job_id in ids))
-    assert asked.count("kept") < asked.count("free")
+    worker.add("locked")
+    ids = [worker.add("free") for _ in range(20)]
+    worker.start()
+    eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
+    assert requested.count("locked") < requested.count("free")

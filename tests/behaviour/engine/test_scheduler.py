@@ -1,4 +1,4 @@
-"""Firing cron entries: every slot once, from however many schedulers, past broken rows."""
+"""The scheduler fires each slot of a schedule once, regardless of other schedulers and invalid rows."""
 
 from __future__ import annotations
 
@@ -35,155 +35,151 @@ def entry(name: str = "tick", expression: str = "* * * * *", **fields: Any) -> C
 
 def build(row: CronRow, now: datetime) -> NewJob:
     if not isinstance(row.opts, dict) or row.opts.get("queue") == 1:
-        raise InvalidCron("the options do not fit")
+        raise InvalidCron("invalid options")
     return NewJob(kind=row.kind, input=row.input, queue=row.opts.get("queue", "default"))
 
 
-def scheduler(store: Storage, clock: SimClock, *entries: CronRow, interval_s: float = 20.0) -> Scheduler:
+def make_scheduler(store: Storage, clock: SimClock, *entries: CronRow, interval_s: float = 20.0) -> Scheduler:
     settings = {row.name: row for row in entries}
     return Scheduler(storage=store, clock=clock, build=build, settings=settings, interval_s=interval_s)
 
 
 def times(fired: list[FiredSlot]) -> list[str]:
-    return [f"{one.slot:%H:%M}" for one in fired]
+    return [f"{item.slot:%H:%M}" for item in fired]
 
 
-def slots_of(store: Storage, name: str = "tick") -> list[str]:
+def stored_slots(store: Storage, name: str = "tick") -> list[str]:
     jobs = store.list_jobs(JobFilter(), limit=10_000)
     return sorted(f"{job.cron_slot:%H:%M}" for job in jobs if job.cron_name == name and job.cron_slot)
 
 
-def run(one: Scheduler, clock: SimClock, *, for_: timedelta, every: float = 20.0) -> list[str]:
-    """Tick through a stretch of time."""
+def run(scheduler: Scheduler, clock: SimClock, *, duration: timedelta, every: float = 20.0) -> list[str]:
+    """Tick every ``every`` seconds for ``duration``, and return the times of the slots that fired."""
     fired = []
-    for _ in range(int(for_.total_seconds() / every)):
+    for _ in range(int(duration.total_seconds() / every)):
         clock.advance(every)
-        fired += times(one.fire_due())
+        fired += times(scheduler.fire_due())
     return fired
 
 
-# -- slots -----------------------------------------------------------------------------
-
-
-def test_every_slot_becomes_one_job_with_its_provenance(store: Storage, clock: SimClock) -> None:
-    one = scheduler(store, clock, entry(input={"a": 1}, opts={"queue": "mail"}, kind="shop.digest"))
-    one.fire_due()
-    assert run(one, clock, for_=3 * MINUTE) == ["12:01", "12:02", "12:03"]
+def test_each_slot_creates_one_job(store: Storage, clock: SimClock) -> None:
+    scheduler = make_scheduler(
+        store, clock, entry(input={"a": 1}, opts={"queue": "mail"}, kind="shop.digest")
+    )
+    scheduler.fire_due()
+    assert run(scheduler, clock, duration=3 * MINUTE) == ["12:01", "12:02", "12:03"]
     newest, *_ = store.list_jobs(JobFilter(), limit=10)
     assert (newest.kind, newest.queue, newest.input) == ("shop.digest", "mail", {"a": 1})
     assert (newest.cron_name, newest.cron_slot) == ("tick", NOON + 3 * MINUTE)
     assert newest.state == "ready"
-    assert slots_of(store) == ["12:01", "12:02", "12:03"]
+    assert stored_slots(store) == ["12:01", "12:02", "12:03"]
 
 
-def test_the_first_start_catches_nothing_up(store: Storage, clock: SimClock) -> None:
-    one = scheduler(store, clock, entry(catch_up="all"), entry("hourly", "@hourly"))
-    assert one.fire_due() == []
-    assert run(one, clock, for_=MINUTE) == ["12:01"]
+def test_first_start_does_not_catch_up(store: Storage, clock: SimClock) -> None:
+    scheduler = make_scheduler(store, clock, entry(catch_up="all"), entry("hourly", "@hourly"))
+    assert scheduler.fire_due() == []
+    assert run(scheduler, clock, duration=MINUTE) == ["12:01"]
 
 
-def test_a_slot_is_not_missed_however_ticks_fall(store: Storage, clock: SimClock) -> None:
-    one = scheduler(store, clock, entry(), interval_s=90)
-    one.fire_due()
-    assert run(one, clock, for_=9 * MINUTE, every=90) == [f"12:0{n}" for n in range(1, 10)]
+def test_long_tick_interval_misses_no_slot(store: Storage, clock: SimClock) -> None:
+    scheduler = make_scheduler(store, clock, entry(), interval_s=90)
+    scheduler.fire_due()
+    assert run(scheduler, clock, duration=9 * MINUTE, every=90) == [f"12:0{n}" for n in range(1, 10)]
 
 
-def test_an_entry_put_between_two_ticks_counts_from_when_it_was_put(store: Storage, clock: SimClock) -> None:
-    one = scheduler(store, clock)
-    one.fire_due()
+def test_schedule_added_between_ticks_fires_its_first_slot(store: Storage, clock: SimClock) -> None:
+    scheduler = make_scheduler(store, clock)
+    scheduler.fire_due()
     clock.advance(30)  # 12:00:50
     store.put_cron(entry(), now=clock.now())
     clock.advance(15)
-    assert times(one.fire_due()) == ["12:01"]
+    assert times(scheduler.fire_due()) == ["12:01"]
 
 
-def test_a_row_that_is_changed_is_not_fired_for_the_time_before(store: Storage, clock: SimClock) -> None:
+def test_changed_expression_fires_no_past_slot(store: Storage, clock: SimClock) -> None:
     store.put_cron(entry(expression="@yearly", catch_up="all"), now=clock.now())
-    one = scheduler(store, clock)
+    scheduler = make_scheduler(store, clock)
     store.fire_cron(NewJob(kind="k", cron_name="tick", cron_slot=NOON - timedelta(hours=2)), now=clock.now())
     store.put_cron(entry(catch_up="all"), now=clock.now())
-    assert one.fire_due() == []
+    assert scheduler.fire_due() == []
     clock.advance(60)
-    assert times(one.fire_due()) == ["12:01"]
+    assert times(scheduler.fire_due()) == ["12:01"]
 
 
-def test_a_slot_is_fired_whose_job_was_edited_before_a_scheduler_looked(
-    store: Storage, clock: SimClock
-) -> None:
-    """It was lost: of a daily entry the job of a whole day."""
+def test_editing_input_does_not_skip_due_slot(store: Storage, clock: SimClock) -> None:
     store.put_cron(entry(), now=clock.now())
-    one = scheduler(store, clock)
-    one.fire_due()
+    scheduler = make_scheduler(store, clock)
+    scheduler.fire_due()
     clock.advance(45)  # 12:01:05
     store.put_cron(entry(input={"edited": True}), now=clock.now())
     clock.advance(5)
-    assert times(one.fire_due()) == ["12:01"]
+    assert times(scheduler.fire_due()) == ["12:01"]
     [job] = store.list_jobs(JobFilter(), limit=2)
     assert job.input == {"edited": True}
-    assert run(one, clock, for_=MINUTE) == ["12:02"]
+    assert run(scheduler, clock, duration=MINUTE) == ["12:02"]
 
 
-def test_an_entry_of_the_settings_counts_again_from_when_its_row_is_deleted(
-    store: Storage, clock: SimClock
-) -> None:
-    """Its newest slot of the time before was fired at once, a nightly job in the afternoon for instance."""
+def test_deleting_override_fires_no_past_slot_of_settings_schedule(store: Storage, clock: SimClock) -> None:
+    """Otherwise, a nightly job could run in the afternoon."""
     store.put_cron(entry(expression="1 * * * *"), now=clock.now())
-    one = scheduler(store, clock, entry(expression="5,22 * * * *"))
-    one.fire_due()
-    assert run(one, clock, for_=20 * MINUTE) == ["12:01"]
+    scheduler = make_scheduler(store, clock, entry(expression="5,22 * * * *"))
+    scheduler.fire_due()
+    assert run(scheduler, clock, duration=20 * MINUTE) == ["12:01"]
     store.delete_cron("tick")
-    assert run(one, clock, for_=5 * MINUTE) == ["12:22"]
+    assert run(scheduler, clock, duration=5 * MINUTE) == ["12:22"]
 
 
-def test_a_slot_that_came_during_a_short_pause_is_not_fired(store: Storage, clock: SimClock) -> None:
+def test_slot_during_short_pause_is_skipped(store: Storage, clock: SimClock) -> None:
     store.put_cron(entry(), now=clock.now())
-    one = scheduler(store, clock)
-    one.fire_due()
+    scheduler = make_scheduler(store, clock)
+    scheduler.fire_due()
     clock.advance(35)  # 12:00:55
     store.pause_cron("tick", now=clock.now())
     clock.advance(10)
     store.resume_cron("tick", now=clock.now())
     clock.advance(5)
-    assert one.fire_due() == []
+    assert scheduler.fire_due() == []
 
 
 @pytest.mark.parametrize("updated_at", ["infinity", "-infinity", None, "2999-01-01"])
-def test_an_odd_instant_in_a_row_does_not_keep_it_from_firing(
+def test_schedule_with_unusual_updated_at_still_fires(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any], updated_at: str | None
 ) -> None:
-    one = scheduler(store, clock)
+    scheduler = make_scheduler(store, clock)
     store.put_cron(entry(), now=clock.now())
     connection.execute("UPDATE belay_crons SET updated_at = %s", (updated_at,))
-    one.fire_due()
+    scheduler.fire_due()
     clock.advance(60)
-    assert times(one.fire_due()) == ["12:01"]
+    assert times(scheduler.fire_due()) == ["12:01"]
 
 
-def test_a_fixed_time_in_a_zone_runs_once_a_local_day(store: Storage, clock: SimClock) -> None:
-    clock.set(datetime(2030, 3, 30, 0, 0, tzinfo=UTC))
-    one = scheduler(store, clock, entry(expression="30 2 * * *", timezone="Europe/Berlin"), interval_s=1200)
-    one.fire_due()
-    assert run(one, clock, for_=timedelta(days=3), every=1200) == ["01:30", "01:00", "00:30"]
-    clock.set(datetime(2030, 10, 26, 12, 0, tzinfo=UTC))
-    one = scheduler(
-        store, clock, entry("autumn", expression="30 2 * * *", timezone="Europe/Berlin"), interval_s=1200
-    )
-    one.fire_due()
-    assert run(one, clock, for_=timedelta(days=2), every=1200) == ["00:30", "01:30"]
+def test_daily_schedule_fires_once_across_dst_changes(store: Storage, clock: SimClock) -> None:
+    daily = entry(expression="30 2 * * *", timezone="Europe/Berlin")
+    for first_day, expected in [
+        (datetime(2030, 3, 30, tzinfo=UTC), ["01:30", "01:00", "00:30"]),
+        (datetime(2030, 10, 27, tzinfo=UTC), ["00:30", "01:30"]),
+    ]:
+        clock.set(first_day)
+        scheduler = make_scheduler(
+            store, clock, replace(daily, name=f"month-{first_day.month}"), interval_s=1200
+        )
+        scheduler.fire_due()
+        for time in expected:
+            # Tick often around the clock change, and once for the rest of the day.
+            assert run(scheduler, clock, duration=timedelta(hours=3), every=1200) == [time]
+            clock.advance(timedelta(hours=21))
+            assert scheduler.fire_due() == []
 
 
-def test_a_slot_is_offered_to_the_storage_once(store: Storage, clock: SimClock) -> None:
+def test_each_scheduler_tries_a_slot_once(store: Storage, clock: SimClock) -> None:
     spies = [Spy(store), Spy(store)]
-    both = [scheduler(spy, clock, entry()) for spy in spies]  # type: ignore[arg-type]
+    schedulers = [make_scheduler(spy, clock, entry()) for spy in spies]  # type: ignore[arg-type]
     for _ in range(9):  # from 12:00:20 to 12:03:00
-        for one in both:
-            one.fire_due()
+        for scheduler in schedulers:
+            scheduler.fire_due()
         clock.advance(20)
-    # Also who lost the slot asks no more.
-    assert [spy.offered for spy in spies] == [3, 3]
-
-
-# -- catching up --------------------------------------------------------------------------
+    # A scheduler does not retry a slot that the other scheduler fired first.
+    assert [spy.fire_calls for spy in spies] == [3, 3]
 
 
 @pytest.mark.parametrize(
@@ -195,17 +191,17 @@ def test_a_slot_is_offered_to_the_storage_once(store: Storage, clock: SimClock) 
         ("none", ["12:05"]),
     ],
 )
-def test_after_a_downtime_each_entry_follows_its_policy(
+def test_catch_up_policy_applies_after_downtime(
     store: Storage, clock: SimClock, catch_up: Any, expected: list[str]
 ) -> None:
-    run(first := scheduler(store, clock, entry(catch_up=catch_up)), clock, for_=MINUTE)
-    assert slots_of(store) == ["12:01"]
+    run(first := make_scheduler(store, clock, entry(catch_up=catch_up)), clock, duration=MINUTE)
+    assert stored_slots(store) == ["12:01"]
     del first
     clock.advance(4 * MINUTE)  # 12:05:20
-    one = scheduler(store, clock, entry(catch_up=catch_up))
-    assert times(one.fire_due()) == expected
-    assert one.fire_due() == []
-    assert run(one, clock, for_=MINUTE) == ["12:06"]
+    scheduler = make_scheduler(store, clock, entry(catch_up=catch_up))
+    assert times(scheduler.fire_due()) == expected
+    assert scheduler.fire_due() == []
+    assert run(scheduler, clock, duration=MINUTE) == ["12:06"]
 
 
 @pytest.mark.parametrize(("catch_up", "expected"), [("latest", ["12:00"]), ("none", []), ("all", ["12:00"])])
@@ -214,25 +210,23 @@ def test_a_single_slot_missed_by_hours(
 ) -> None:
     noon = entry(expression="0 12 * * *", catch_up=catch_up)
     clock.set(NOON - timedelta(days=1, minutes=1))
-    run(scheduler(store, clock, noon), clock, for_=2 * MINUTE)
+    run(make_scheduler(store, clock, noon), clock, duration=2 * MINUTE)
     clock.set(NOON + timedelta(hours=3))
-    assert times(scheduler(store, clock, noon).fire_due()) == expected
+    assert times(make_scheduler(store, clock, noon).fire_due()) == expected
 
 
 @pytest.mark.parametrize(
     ("catch_up", "expected"),
     [("all", ["12:01", "12:02", "12:03", "12:04", "12:05"]), ("latest", ["12:05"]), ("none", ["12:05"])],
 )
-def test_an_outage_of_the_storage_is_a_downtime_too(
+def test_catch_up_policy_applies_after_storage_outage(
     store: Storage, clock: SimClock, catch_up: Any, expected: list[str]
 ) -> None:
-    one = scheduler(store, clock, entry(catch_up=catch_up))
-    one.fire_due()
+    scheduler = make_scheduler(store, clock, entry(catch_up=catch_up))
+    scheduler.fire_due()
     clock.advance(5 * MINUTE)
-    assert times(one.fire_due()) == expected
+    assert times(scheduler.fire_due()) == expected
 
-
-# -- editing the settings -------------------------------------------------------------------
 
 DAILY = entry(expression="0 8 * * *")
 
@@ -240,8 +234,8 @@ DAILY = entry(expression="0 8 * * *")
 def deploy(store: Storage, clock: SimClock, hour: float, *entries: CronRow) -> list[str]:
     """Start a scheduler this many hours after midnight, and return the slots of its first two minutes."""
     clock.set(NOON + timedelta(hours=hour - 12))
-    one = scheduler(store, clock, *entries, interval_s=120)
-    return times(one.fire_due()) + run(one, clock, for_=2 * MINUTE, every=120)
+    scheduler = make_scheduler(store, clock, *entries, interval_s=120)
+    return times(scheduler.fire_due()) + run(scheduler, clock, duration=2 * MINUTE, every=120)
 
 
 @pytest.mark.parametrize(
@@ -271,12 +265,12 @@ def test_row_written_during_downtime_counts_from_when_it_was_written(store: Stor
 
 
 def test_old_and_new_settings_both_fire_during_a_rolling_deployment(store: Storage, clock: SimClock) -> None:
-    both = [scheduler(store, clock, entry(expression=f"{minute} * * * *")) for minute in (1, 2)]
+    schedulers = [make_scheduler(store, clock, entry(expression=f"{minute} * * * *")) for minute in (1, 2)]
     for _ in range(3):
-        for one in both:
-            one.fire_due()
+        for scheduler in schedulers:
+            scheduler.fire_due()
         clock.advance(60)
-    assert slots_of(store) == ["12:01", "12:02"]
+    assert stored_slots(store) == ["12:01", "12:02"]
 
 
 def test_recorded_timings_outlast_signal_pruning(store: Storage, clock: SimClock) -> None:
@@ -294,41 +288,38 @@ def test_without_recorded_timings_the_last_slot_reveals_an_edit(
     assert deploy(store, clock, 24 + 15, entry(expression=expression)) == expected
 
 
-# -- clocks ---------------------------------------------------------------------------------
-
-
 def test_a_clock_set_back_fires_nothing_twice(store: Storage, clock: SimClock) -> None:
-    one = scheduler(store, clock, entry())
-    one.fire_due()
-    run(one, clock, for_=3 * MINUTE)
+    scheduler = make_scheduler(store, clock, entry())
+    scheduler.fire_due()
+    run(scheduler, clock, duration=3 * MINUTE)
     clock.advance(-3 * MINUTE)
-    assert run(one, clock, for_=3 * MINUTE) == []
-    fresh = scheduler(store, clock, entry())
+    assert run(scheduler, clock, duration=3 * MINUTE) == []
+    fresh = make_scheduler(store, clock, entry())
     assert fresh.fire_due() == []
     clock.advance(-2 * MINUTE)
-    assert run(scheduler(store, clock, entry()), clock, for_=2 * MINUTE) == []
-    assert slots_of(store) == ["12:01", "12:02", "12:03"]
-    assert run(one, clock, for_=MINUTE) == ["12:04"]
+    assert run(make_scheduler(store, clock, entry()), clock, duration=2 * MINUTE) == []
+    assert stored_slots(store) == ["12:01", "12:02", "12:03"]
+    assert run(scheduler, clock, duration=MINUTE) == ["12:04"]
 
 
-def test_an_entry_put_after_the_clock_was_set_back_need_not_wait(store: Storage, clock: SimClock) -> None:
-    one = scheduler(store, clock)
-    one.fire_due()
+def test_schedule_added_after_clock_is_set_back_fires_on_time(store: Storage, clock: SimClock) -> None:
+    scheduler = make_scheduler(store, clock)
+    scheduler.fire_due()
     clock.advance(-30 * MINUTE)  # 11:30:20
     store.put_cron(entry(), now=clock.now())
-    assert run(one, clock, for_=MINUTE) == ["11:31"]
+    assert run(scheduler, clock, duration=MINUTE) == ["11:31"]
 
 
-def test_a_slot_far_ahead_is_said_once(
+def test_last_slot_in_future_is_logged_once(
     store: Storage, clock: SimClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     store.fire_cron(NewJob(kind="k", cron_name="tick", cron_slot=NOON + timedelta(days=9)), now=clock.now())
-    one = scheduler(store, clock, entry(), entry("other"))
-    one.fire_due()
-    assert run(one, clock, for_=2 * MINUTE) == ["12:01", "12:02"]  # the other one
+    scheduler = make_scheduler(store, clock, entry(), entry("other"))
+    scheduler.fire_due()
+    assert run(scheduler, clock, duration=2 * MINUTE) == ["12:01", "12:02"]  # Only "other" fires.
     assert [record.getMessage() for record in caplog.records] == [
-        "cron entry 'tick' waits until 2030-01-10 12:00:00+00:00: its newest slot was fired by a clock that "
-        "was ahead of this one"
+        "Schedule 'tick' will not run until after 2030-01-10 12:00:00+00:00, because it was last fired by a "
+        "clock set in the future."
     ]
 
 
@@ -342,10 +333,7 @@ def test_no_slot_is_fired_after_a_newer_one(
     assert [fire(5), fire(4), fire(5)] == [True, False, False]
     connection.execute("DELETE FROM belay_jobs")
     assert [fire(5), fire(4), fire(6)] == [False, False, True]
-    assert slots_of(store) == ["12:06"]
-
-
-# -- many schedulers --------------------------------------------------------------------------
+    assert stored_slots(store) == ["12:06"]
 
 
 def test_many_schedulers_fire_each_slot_once(
@@ -353,21 +341,21 @@ def test_many_schedulers_fire_each_slot_once(
 ) -> None:
     stores = [make_postgres_store(size=2) for _ in range(4)]
     entries = [entry(f"e{n}") for n in range(10)]
-    all_of = [scheduler(store, clock, *entries) for store in stores for _ in range(2)]
-    for one in all_of:
-        one.fire_due()
+    schedulers = [make_scheduler(store, clock, *entries) for store in stores for _ in range(2)]
+    for scheduler in schedulers:
+        scheduler.fire_due()
     rounds, fired = 5, []
     lock = threading.Lock()
-    move = threading.Barrier(len(all_of), action=lambda: clock.advance(MINUTE))
+    barrier = threading.Barrier(len(schedulers), action=lambda: clock.advance(MINUTE))
 
-    def work(one: Scheduler) -> None:
+    def work(scheduler: Scheduler) -> None:
         for _ in range(rounds):
-            move.wait(30)
-            found = one.fire_due()
+            barrier.wait(30)
+            slots = scheduler.fire_due()
             with lock:
-                fired.extend((each.name, each.slot) for each in found)
+                fired.extend((item.name, item.slot) for item in slots)
 
-    threads = [threading.Thread(target=work, args=(one,)) for one in all_of]
+    threads = [threading.Thread(target=work, args=(scheduler,)) for scheduler in schedulers]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -377,50 +365,46 @@ def test_many_schedulers_fire_each_slot_once(
     assert len(stores[0].list_jobs(JobFilter(), limit=1000)) == len(expected)
 
 
-def test_schedulers_with_clocks_of_their_own_fire_no_slot_twice(store: Storage) -> None:
-    seed = random.randrange(2**32)
-    print("seed", seed)
-    rng = random.Random(seed)
+def test_schedulers_with_skewed_clocks_fire_no_slot_twice(store: Storage) -> None:
+    rng = random.Random(0)
     clocks = [SimClock(NOON + timedelta(seconds=rng.uniform(-90, 90))) for _ in range(3)]
-    all_of = [scheduler(store, each, entry()) for each in clocks]
+    schedulers = [make_scheduler(store, clock, entry()) for clock in clocks]
     fired: list[str] = []
     for _ in range(100):
-        each = rng.randrange(3)
-        clocks[each].advance(rng.choice([-30.0, 5.0, 20.0, 40.0, 70.0]))
-        fired += times(all_of[each].fire_due())
+        index = rng.randrange(3)
+        clocks[index].advance(rng.choice([-30.0, 5.0, 20.0, 40.0, 70.0]))
+        fired += times(schedulers[index].fire_due())
+    assert len(fired) > 5
     assert fired == sorted(set(fired))
-    assert slots_of(store) == fired
+    assert stored_slots(store) == fired
 
 
 def test_a_slot_that_another_sdk_fired_is_not_fired_again(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    one = scheduler(store, clock, entry())
-    run(one, clock, for_=MINUTE)
+    scheduler = make_scheduler(store, clock, entry())
+    run(scheduler, clock, duration=MINUTE)
     clock.advance(60)
     foreign = NewJob(kind="My.Worker", cron_name="tick", cron_slot=NOON + 2 * MINUTE)
     store.insert_jobs([foreign], now=clock.now())
-    assert one.fire_due() == []
-    assert slots_of(store) == ["12:01", "12:02"]
-    # Also when its job is gone and all schedulers are new: the memory of slots is our own.
+    assert scheduler.fire_due() == []
+    assert stored_slots(store) == ["12:01", "12:02"]
+    # The last slot is stored separately from its job, so it survives pruning and restarts.
     connection.execute("DELETE FROM belay_jobs")
-    assert scheduler(store, clock, entry(catch_up="all")).fire_due() == []
+    assert make_scheduler(store, clock, entry(catch_up="all")).fire_due() == []
 
 
-def test_pruning_does_not_touch_the_memory_of_slots(
+def test_last_slot_survives_pruning(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    run(scheduler(store, clock, entry()), clock, for_=2 * MINUTE)
+    run(make_scheduler(store, clock, entry()), clock, duration=2 * MINUTE)
     connection.execute("DELETE FROM belay_jobs")
-    assert scheduler(store, clock, entry(catch_up="all")).fire_due() == []
+    assert make_scheduler(store, clock, entry(catch_up="all")).fire_due() == []
     clock.advance(-MINUTE)
-    assert scheduler(store, clock, entry(catch_up="all")).fire_due() == []
+    assert make_scheduler(store, clock, entry(catch_up="all")).fire_due() == []
 
 
-# -- rows over settings ---------------------------------------------------------------------------
-
-
-def test_rows_go_over_the_settings_by_name_and_paused_ones_are_skipped_then() -> None:
+def test_rows_override_settings_by_name() -> None:
     settings = {name: entry(name, timezone="Europe/Berlin", catch_up="all") for name in ("a", "b", "c")}
     rows = [entry("b", "@daily"), entry("c", paused=True, timezone="UTC", catch_up="none"), entry("d")]
     merged = merge_entries(settings, rows)
@@ -430,90 +414,91 @@ def test_rows_go_over_the_settings_by_name_and_paused_ones_are_skipped_then() ->
     assert merged["d"] == rows[2]
 
 
-def test_a_paused_row_stops_the_entry_of_the_settings(store: Storage, clock: SimClock) -> None:
-    one = scheduler(store, clock, entry())
-    one.fire_due()
+def test_paused_row_disables_settings_schedule(store: Storage, clock: SimClock) -> None:
+    scheduler = make_scheduler(store, clock, entry())
+    scheduler.fire_due()
     store.put_cron(entry(paused=True), now=clock.now())
-    assert run(one, clock, for_=2 * MINUTE) == []
+    assert run(scheduler, clock, duration=2 * MINUTE) == []
 
 
-def test_a_broken_row_stops_the_entry_of_the_settings(store: Storage, clock: SimClock) -> None:
-    one = scheduler(store, clock, entry())
-    one.fire_due()
+def test_invalid_row_disables_settings_schedule(store: Storage, clock: SimClock) -> None:
+    scheduler = make_scheduler(store, clock, entry())
+    scheduler.fire_due()
     store.put_cron(entry(expression="sometimes"), now=clock.now())
-    assert run(one, clock, for_=2 * MINUTE) == []
+    assert run(scheduler, clock, duration=2 * MINUTE) == []
 
 
 @pytest.mark.parametrize("is_new", [False, True])
-def test_what_came_while_paused_is_not_caught_up(store: Storage, clock: SimClock, is_new: bool) -> None:
+def test_slots_during_pause_are_not_caught_up(store: Storage, clock: SimClock, is_new: bool) -> None:
     store.put_cron(entry(catch_up="all"), now=clock.now())
-    one = scheduler(store, clock)
-    run(one, clock, for_=MINUTE)
+    scheduler = make_scheduler(store, clock)
+    run(scheduler, clock, duration=MINUTE)
     store.pause_cron("tick", now=clock.now())
-    run(one, clock, for_=5 * MINUTE)
+    run(scheduler, clock, duration=5 * MINUTE)
     clock.advance(1)
     store.resume_cron("tick", now=clock.now())
-    one = scheduler(store, clock) if is_new else one
-    assert one.fire_due() == []
-    assert run(one, clock, for_=MINUTE) == ["12:07"]
+    scheduler = make_scheduler(store, clock) if is_new else scheduler
+    assert scheduler.fire_due() == []
+    assert run(scheduler, clock, duration=MINUTE) == ["12:07"]
 
 
-def test_an_entry_paused_by_hand_is_not_caught_up_by_who_saw_it(
+def test_running_scheduler_does_not_catch_up_after_pause_by_sql(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     store.put_cron(entry(catch_up="all"), now=clock.now())
-    one = scheduler(store, clock)
-    run(one, clock, for_=MINUTE)
+    scheduler = make_scheduler(store, clock)
+    run(scheduler, clock, duration=MINUTE)
     connection.execute("UPDATE belay_crons SET paused = true")
-    run(one, clock, for_=5 * MINUTE)
+    run(scheduler, clock, duration=5 * MINUTE)
     connection.execute("UPDATE belay_crons SET paused = false")
-    assert one.fire_due() == []
+    assert scheduler.fire_due() == []
 
 
-def test_an_entry_deleted_and_put_again_fires_no_slot_twice(store: Storage, clock: SimClock) -> None:
+def test_recreated_schedule_fires_no_slot_twice(store: Storage, clock: SimClock) -> None:
     store.put_cron(entry(), now=clock.now())
-    one = scheduler(store, clock)
-    run(one, clock, for_=MINUTE)
+    scheduler = make_scheduler(store, clock)
+    run(scheduler, clock, duration=MINUTE)
     store.delete_cron("tick")
-    assert one.fire_due() == []
+    assert scheduler.fire_due() == []
     clock.advance(-50)
     store.put_cron(entry(), now=clock.now())
     clock.advance(50)
-    assert one.fire_due() == []
-    assert run(one, clock, for_=MINUTE) == ["12:02"]
+    assert scheduler.fire_due() == []
+    assert run(scheduler, clock, duration=MINUTE) == ["12:02"]
 
-
-# -- broken entries ----------------------------------------------------------------------------------
 
 BROKEN = {
     "expression": (
         "UPDATE belay_crons SET expression = repeat('*', 100000) WHERE name = 'broken'",
         "characters",
     ),
-    "grammar": ("UPDATE belay_crons SET expression = '* * * * * * *' WHERE name = 'broken'", "7 fields"),
+    "grammar": (
+        "UPDATE belay_crons SET expression = '* * * * * * *' WHERE name = 'broken'",
+        "5 fields, got 7",
+    ),
     "zone": ("UPDATE belay_x_crons SET timezone = 'Mars/Olympus' WHERE name = 'broken'", "Mars/Olympus"),
-    "policy": ("UPDATE belay_x_crons SET catch_up = 'some' WHERE name = 'broken'", "catch_up is 'some'"),
+    "policy": ("UPDATE belay_x_crons SET catch_up = 'some' WHERE name = 'broken'", "got 'some'"),
     "options": ("""UPDATE belay_crons SET opts = '[1]' WHERE name = 'broken'""", "options"),
     "queue": ("""UPDATE belay_crons SET opts = '{"queue": 1}' WHERE name = 'broken'""", "options"),
-    "input": ("""UPDATE belay_crons SET input = '1e9999' WHERE name = 'broken'""", "is skipped"),
+    "input": ("""UPDATE belay_crons SET input = '1e9999' WHERE name = 'broken'""", "was skipped"),
 }
 
 
-@pytest.mark.parametrize("what", BROKEN)
-def test_a_broken_row_is_logged_once_and_stops_nothing_else(
+@pytest.mark.parametrize("case", BROKEN)
+def test_invalid_row_is_logged_once_and_skipped(
     store: Storage,
     clock: SimClock,
     connection: psycopg.Connection[Any],
     caplog: pytest.LogCaptureFixture,
-    what: str,
+    case: str,
 ) -> None:
     for name in ("a", "broken", "c"):
         store.put_cron(entry(name), now=clock.now())
-    statement, message = BROKEN[what]
+    statement, message = BROKEN[case]
     connection.execute(statement)
-    one = scheduler(store, clock)
-    one.fire_due()
-    assert run(one, clock, for_=2 * MINUTE) == ["12:01", "12:01", "12:02", "12:02"]
+    scheduler = make_scheduler(store, clock)
+    scheduler.fire_due()
+    assert run(scheduler, clock, duration=2 * MINUTE) == ["12:01", "12:01", "12:02", "12:02"]
     [record] = [record for record in caplog.records if record.levelno >= logging.WARNING]
     assert record.name == "django_belay.cron"
     assert record.belay_cron == "broken"
@@ -521,53 +506,54 @@ def test_a_broken_row_is_logged_once_and_stops_nothing_else(
     assert len(record.getMessage()) < 1000
 
 
-def test_a_mended_row_fires_and_its_next_fault_is_logged_again(
+def test_corrected_row_fires_and_next_error_is_logged(
     store: Storage, clock: SimClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    one = scheduler(store, clock)
+    scheduler = make_scheduler(store, clock)
     for expression in ("never", "* * * * *", "never"):
         store.put_cron(entry(expression=expression), now=clock.now())
-        run(one, clock, for_=MINUTE)
-    assert slots_of(store) == ["12:02"]
+        run(scheduler, clock, duration=MINUTE)
+    assert stored_slots(store) == ["12:02"]
     assert [record.levelname for record in caplog.records] == ["ERROR", "ERROR"]
 
 
 class Spy:
-    """A storage that counts what is offered to it, and can be away when it should fire an entry."""
+    """Wraps a backend to count ``fire_cron()`` calls and simulate an outage for one schedule."""
 
-    def __init__(self, store: Storage, *, away_for: str | None = None) -> None:
+    def __init__(self, store: Storage, *, unavailable_for: str | None = None) -> None:
         self.store = store
-        self.away_for = away_for
-        self.offered = 0
+        self.unavailable_for = unavailable_for
+        self.fire_calls = 0
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.store, name)
 
     def fire_cron(self, job: NewJob, *, now: datetime) -> Any:
-        self.offered += 1
-        if job.cron_name == self.away_for:
+        self.fire_calls += 1
+        if job.cron_name == self.unavailable_for:
             raise Unavailable("gone")
         return self.store.fire_cron(job, now=now)
 
 
-def test_an_outage_in_the_middle_of_a_tick_leaves_the_slots_due(store: Storage, clock: SimClock) -> None:
-    spy = Spy(store, away_for="b")
-    one = scheduler(spy, clock, *(entry(name) for name in "abc"))  # type: ignore[arg-type]
-    one.fire_due()
+def test_slots_stay_due_after_outage_during_tick(store: Storage, clock: SimClock) -> None:
+    spy = Spy(store, unavailable_for="b")
+    scheduler = make_scheduler(spy, clock, *(entry(name) for name in "abc"))  # type: ignore[arg-type]
+    scheduler.fire_due()
     clock.advance(60)
     with pytest.raises(Unavailable):
-        one.fire_due()
-    spy.away_for = None
-    assert [each.name for each in one.fire_due()] == ["b"]
-    assert [slots_of(store, name) for name in "abc"] == [["12:01"]] * 3
+        scheduler.fire_due()
+    spy.unavailable_for = None
+    assert [slot.name for slot in scheduler.fire_due()] == ["b"]
+    assert [stored_slots(store, name) for name in "abc"] == [["12:01"]] * 3
 
 
-def test_an_entry_whose_key_somebody_has_not_committed_keeps_no_other_from_firing(
+@pytest.mark.slow
+def test_uncommitted_unique_key_does_not_block_other_schedules(
     make_postgres_store: Callable[..., PostgresStore], behaviour_params: dict[str, str], clock: SimClock
 ) -> None:
-    """An import that runs for an hour, and has enqueued a job with the key.
+    """A long transaction, such as an import, has enqueued a job with a schedule's unique key.
 
-    Each such entry cost a whole statement_timeout a tick: behind two of them others lost slots.
+    Waiting for the full statement timeout on each tick would make other schedules miss their slots.
     """
     store = make_postgres_store(statement_timeout_s=5.0)
 
@@ -575,8 +561,8 @@ def test_an_entry_whose_key_somebody_has_not_committed_keeps_no_other_from_firin
         return replace(build(row, now), unique_key=row.name, unique_mode="incomplete")
 
     entries = {name: entry(name) for name in ("blocked", "free")}
-    one = Scheduler(storage=store, clock=clock, build=build_unique, settings=entries)
-    one.tick()
+    scheduler = Scheduler(storage=store, clock=clock, build=build_unique, settings=entries)
+    scheduler.tick()
     clock.advance(60)
     with psycopg.connect(**behaviour_params) as importing:  # type: ignore[arg-type]
         importing.execute(
@@ -584,21 +570,21 @@ def test_an_entry_whose_key_somebody_has_not_committed_keeps_no_other_from_firin
             " VALUES ('k', 'default', 'blocked', 'incomplete', now())"
         )
         with pytest.raises(Contended):
-            one.tick()
+            scheduler.tick()
         assert list(store.last_cron_slots()) == ["free"]
 
 
-def test_a_held_unique_key_counts_as_fired(store: Storage, clock: SimClock) -> None:
+def test_slot_with_duplicate_unique_key_counts_as_fired(store: Storage, clock: SimClock) -> None:
     def with_key(row: CronRow, now: datetime) -> NewJob:
         return NewJob(kind="k", unique_key="one", unique_mode="incomplete")
 
-    one = Scheduler(storage=store, clock=clock, build=with_key, settings={"tick": entry()})
-    one.fire_due()
+    scheduler = Scheduler(storage=store, clock=clock, build=with_key, settings={"tick": entry()})
+    scheduler.fire_due()
     clock.advance(60)
-    [first] = one.fire_due()
+    [first] = scheduler.fire_due()
     clock.advance(60)
-    [second] = one.fire_due()
+    [second] = scheduler.fire_due()
     assert second.inserted.duplicate
     assert second.inserted.job_id == first.inserted.job_id
-    assert one.fire_due() == []
+    assert scheduler.fire_due() == []
     assert len(store.list_jobs(JobFilter(), limit=10)) == 1

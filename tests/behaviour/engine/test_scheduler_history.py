@@ -1,4 +1,4 @@
-"""Schedulers through random histories of ticks, restarts and downtimes, on a storage in memory."""
+"""Randomized sequences of scheduler ticks, restarts and downtime, on a fake storage backend."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ MINUTE = timedelta(minutes=1)
 NOON = datetime(2030, 1, 1, 12, 0, tzinfo=UTC)
 
 
-class Memory:
-    """As much of a storage as a scheduler asks for: the newest slot of an entry only grows."""
+class FakeStorage:
+    """The storage methods that a scheduler uses. A slot fires only if it is newer than all earlier ones."""
 
     def __init__(self) -> None:
         self.fired: list[datetime] = []
@@ -44,47 +44,47 @@ class Memory:
         return Inserted(job_id=len(self.fired), state="ready")
 
 
-def start(memory: Memory, clock: SimClock, catch_up: Any) -> Scheduler:
+def start(storage: FakeStorage, clock: SimClock, catch_up: Any) -> Scheduler:
     row = CronRow(name="tick", expression="* * * * *", kind="k", input={}, opts={}, catch_up=catch_up)
     return Scheduler(
-        storage=memory,  # type: ignore[arg-type]
+        storage=storage,  # type: ignore[arg-type]
         clock=clock,
         build=lambda row, now: NewJob(kind=row.kind),
         settings={"tick": row},
     )
 
 
-# Who acts, whether it starts anew, and how long after the act before.
-ACTS = st.tuples(st.integers(0, 2), st.booleans(), st.sampled_from([0, 1, 7, 20, 20, 45, 61, 300]))
+# The index of the scheduler that ticks, whether it restarts first, and the seconds since the previous tick.
+TICKS = st.tuples(st.integers(0, 2), st.booleans(), st.sampled_from([0, 1, 7, 20, 20, 45, 61, 300]))
 
 
-def play(catch_up: str, acts: list[tuple[int, bool, int]]) -> tuple[list[datetime], datetime, datetime]:
-    """What was fired, and the first and last look."""
-    memory, clock = Memory(), SimClock(NOON + timedelta(seconds=30))
-    all_of = [start(memory, clock, catch_up) for _ in range(3)]
-    for one in all_of:
-        one.fire_due()
-    # Once there is a memory, who comes later knows where to go on.
+def play(catch_up: str, ticks: list[tuple[int, bool, int]]) -> tuple[list[datetime], datetime, datetime]:
+    """Run the ticks. Return the fired slots, the first due slot and the time of the last tick."""
+    storage, clock = FakeStorage(), SimClock(NOON + timedelta(seconds=30))
+    schedulers = [start(storage, clock, catch_up) for _ in range(3)]
+    for scheduler in schedulers:
+        scheduler.fire_due()
+    # Fire one slot, so that restarted schedulers have a point to catch up from.
     clock.advance(30)
-    all_of[0].fire_due()
+    schedulers[0].fire_due()
     last = clock.now()
-    for who, is_new, seconds in acts:
+    for index, restarts, seconds in ticks:
         last = clock.advance(seconds)
-        if is_new:
-            all_of[who] = start(memory, clock, catch_up)
-        all_of[who].fire_due()
-    return memory.fired, NOON + MINUTE, last
+        if restarts:
+            schedulers[index] = start(storage, clock, catch_up)
+        schedulers[index].fire_due()
+    return storage.fired, NOON + MINUTE, last
 
 
-@given(st.lists(ACTS, max_size=25))
-def test_all_fires_every_slot_in_order(acts: list[tuple[int, bool, int]]) -> None:
-    fired, first, last = play("all", acts)
+@given(st.lists(TICKS, max_size=25))
+def test_all_fires_every_slot_in_order(ticks: list[tuple[int, bool, int]]) -> None:
+    fired, first, last = play("all", ticks)
     assert fired == [first + MINUTE * n for n in range(int((last - first) / MINUTE) + 1)]
 
 
-@given(st.lists(ACTS, max_size=25))
-def test_latest_fires_no_slot_twice_and_always_the_newest(acts: list[tuple[int, bool, int]]) -> None:
-    fired, _, last = play("latest", acts)
+@given(st.lists(TICKS, max_size=25))
+def test_latest_fires_no_slot_twice_and_always_the_newest(ticks: list[tuple[int, bool, int]]) -> None:
+    fired, _, last = play("latest", ticks)
     assert fired == sorted(set(fired))
     assert fired[-1] == last.replace(second=0)
 
@@ -93,8 +93,8 @@ def test_latest_fires_no_slot_twice_and_always_the_newest(acts: list[tuple[int, 
     st.lists(st.tuples(st.just(0), st.just(False), st.integers(0, 40)), max_size=40),
     st.sampled_from(["latest", "none"]),
 )
-def test_a_scheduler_that_keeps_looking_misses_nothing_whatever_the_policy(
-    acts: list[tuple[int, bool, int]], catch_up: str
+def test_running_scheduler_misses_no_slot_under_any_policy(
+    ticks: list[tuple[int, bool, int]], catch_up: str
 ) -> None:
-    fired, first, last = play(catch_up, acts)
+    fired, first, last = play(catch_up, ticks)
     assert fired == [first + MINUTE * n for n in range(int((last - first) / MINUTE) + 1)]

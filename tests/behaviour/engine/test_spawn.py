@@ -1,4 +1,4 @@
-"""Children as a job spawns and awaits them (§8.4; rules 3, 21, 32, 36)."""
+"""Spawning child jobs and waiting for their results (§8.4)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def double(n: int) -> int:
     return 2 * n
 
 
-def picky(n: int) -> int:
+def reject_negative(n: int) -> int:
     if n < 0:
         raise ValueError(f"{n} is negative")
     return n
@@ -38,22 +38,22 @@ def inputs(count: int) -> list[dict[str, Any]]:
     return [{"n": n} for n in range(count)]
 
 
-def parent_of(bench: Workbench, function: Any, **fields: Any) -> int:
-    """A parent in the queue ``parents``, with children of the kinds ``double`` and ``picky`` at hand."""
+def add_parent(bench: Workbench, function: Any, **fields: Any) -> int:
+    """Insert a parent job that runs ``function``, and register the kinds of its child jobs."""
     bench.define(function, "parent")
     bench.define(double, "double")
-    bench.define(picky, "picky")
+    bench.define(reject_negative, "reject_negative")
     return bench.add("parent", priority=-1, **fields)
 
 
 def run_all(bench: Workbench, limit: int = 1000) -> int:
-    """Run whatever is due, one by one; how many runs."""
+    """Run jobs until none is due, and return the number of runs."""
     for runs in range(limit):
         try:
             bench.run()
         except ValueError:  # nothing was claimed
             return runs
-    raise AssertionError("does not end")
+    raise AssertionError(f"Jobs are still due after {limit} runs.")
 
 
 def result(bench: Workbench, job_id: int) -> Any:
@@ -66,21 +66,22 @@ def children(bench: Workbench, job_id: int) -> list[Job]:
     return bench.storage.children(job_id)
 
 
-def test_8_4_results_come_in_the_order_of_the_inputs(bench: Workbench) -> None:
-    parent = parent_of(bench, lambda ctx: ctx.map_children("fan", "double", [{"n": n} for n in (5, 1, 9)]))
+def test_results_are_in_input_order(bench: Workbench) -> None:
+    parent = add_parent(bench, lambda ctx: ctx.map_children("fan", "double", [{"n": n} for n in (5, 1, 9)]))
     row = bench.run()
     assert (row.state, row.await_scope, row.await_name, row.attempt) == (
         "awaiting", f"job:{parent}", "$children", 0,
     )  # fmt: skip
-    for place, child in enumerate(children(bench, parent)):
-        bench.storage.move(child.id, priority=-place, now=bench.clock.now())
+    for index, child in enumerate(children(bench, parent)):
+        bench.storage.move(child.id, priority=-index, now=bench.clock.now())
     run_all(bench)
     assert result(bench, parent) == [10, 2, 18]
     assert [c.unique_key for c in children(bench, parent)] == [spawn_key(parent, "fan", n) for n in range(3)]
     assert {c.unique_mode for c in children(bench, parent)} == {"always"}
 
 
-def test_ten_thousand_children_of_one_call_come_back_in_order(bench: Workbench, connection: Any) -> None:
+@pytest.mark.slow
+def test_ten_thousand_results_are_in_input_order(bench: Workbench, connection: Any) -> None:
     count = 10_000
     bench.define(lambda ctx: ctx.map_children("fan", "double", inputs(count)), "parent")
     bench.define(double, "double", queue="children")
@@ -103,27 +104,27 @@ def claim_children(bench: Workbench, *, take: int) -> list[Job]:
 
 
 def test_zero_children_return_at_once(bench: Workbench) -> None:
-    parent = parent_of(bench, lambda ctx: [ctx.map_children("fan", "double", []), ctx.wait_children()])
+    parent = add_parent(bench, lambda ctx: [ctx.map_children("fan", "double", []), ctx.wait_children()])
     assert bench.run().state == "succeeded"
     assert result(bench, parent) == [[], []]
 
 
-def test_8_4_a_crash_between_insert_and_journal_spawns_nothing_twice(
+def test_crash_during_spawn_creates_no_duplicates(
     bench: Workbench, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also when the insert was a part of the children only."""
+    """The crash happens after some child jobs are inserted, before the spawn is recorded."""
     monkeypatch.setattr("django_belay.engine.context.child_jobs.INSERT_BATCH", 4)
-    parent = parent_of(bench, lambda ctx: ctx.map_children("fan", "double", inputs(10)))
-    insert, chunks = bench.storage.insert_jobs, []
+    parent = add_parent(bench, lambda ctx: ctx.map_children("fan", "double", inputs(10)))
+    insert, batches = bench.storage.insert_jobs, []
 
-    def dies(jobs: Any, *, now: Any) -> Any:
-        chunks.append(insert(jobs, now=now))
-        if len(chunks) == 2:
+    def insert_then_crash(jobs: Any, *, now: Any) -> Any:
+        batches.append(insert(jobs, now=now))
+        if len(batches) == 2:
             raise KeyboardInterrupt
-        return chunks[-1]
+        return batches[-1]
 
-    monkeypatch.setattr(bench.storage, "insert_jobs", dies)
-    bench.execute()  # the process dies; its ack is lost
+    monkeypatch.setattr(bench.storage, "insert_jobs", insert_then_crash)
+    bench.execute()  # Discard the ack to simulate a crash.
     assert len(children(bench, parent)) == 8
     monkeypatch.setattr(bench.storage, "insert_jobs", insert)
     clock.advance(60)
@@ -133,9 +134,9 @@ def test_8_4_a_crash_between_insert_and_journal_spawns_nothing_twice(
     assert len(children(bench, parent)) == 10
 
 
-def test_8_4_an_answer_that_was_lost_spawns_nothing_twice(bench: Workbench, clock: SimClock) -> None:
-    parent = parent_of(bench, lambda ctx: ctx.map_children("fan", "double", inputs(3)))
-    bench.execute()  # journaled, its park is lost
+def test_crash_before_park_creates_no_duplicates(bench: Workbench, clock: SimClock) -> None:
+    parent = add_parent(bench, lambda ctx: ctx.map_children("fan", "double", inputs(3)))
+    bench.execute()  # The spawn is recorded, but the ack is discarded.
     clock.advance(60)
     bench.storage.reclaim_expired(now=clock.now(), backoff=lambda n: timedelta(0))
     run_all(bench)
@@ -143,10 +144,8 @@ def test_8_4_an_answer_that_was_lost_spawns_nothing_twice(bench: Workbench, cloc
     assert len(children(bench, parent)) == 3
 
 
-def test_a_spawn_that_an_earlier_attempt_began_with_more_inputs_fails_loudly(
-    bench: Workbench, clock: SimClock
-) -> None:
-    parent = parent_of(bench, lambda ctx: ctx.map_children("fan", "double", inputs(3)))
+def test_spawn_with_fewer_inputs_than_earlier_attempt_fails(bench: Workbench, clock: SimClock) -> None:
+    parent = add_parent(bench, lambda ctx: ctx.map_children("fan", "double", inputs(3)))
     bench.add(
         "double",
         input={"n": 1},
@@ -159,15 +158,15 @@ def test_a_spawn_that_an_earlier_attempt_began_with_more_inputs_fails_loudly(
     assert row.errors[0]["type"].endswith("SpawnChanged")
 
 
-def test_a_key_that_another_job_holds_is_no_child(bench: Workbench) -> None:
-    parent = parent_of(bench, lambda ctx: ctx.map_children("fan", "double", inputs(1)))
+def test_spawn_key_held_by_unrelated_job_is_a_conflict(bench: Workbench) -> None:
+    parent = add_parent(bench, lambda ctx: ctx.map_children("fan", "double", inputs(1)))
     bench.add("double", queue="x", unique_key=spawn_key(parent, "fan", 0), unique_mode="always")
     row = bench.run()
     assert row.errors[0]["type"].endswith("Conflict")
 
 
 def test_a_child_inherits_nothing(bench: Workbench) -> None:
-    parent = parent_of(
+    parent = add_parent(
         bench, lambda ctx: ctx.spawn("one", "double", {"n": 1}), queue="default", meta={"m": 1},
         workflow_id="w", wf_name="a", budget_tokens=9, max_attempts=3, partition_key="p",
     )  # fmt: skip
@@ -180,23 +179,23 @@ def test_a_child_inherits_nothing(bench: Workbench) -> None:
     assert child.max_attempts == 20
 
 
-class Function:
-    """What ``@job`` makes, as far as the engine knows it."""
+class FakeJobFunction:
+    """The attributes of a ``@job`` function that the engine reads."""
 
     def __init__(self, bench: Workbench, kind: str, **options: Any) -> None:
         self.definition = bench.services.registry.get(kind)
         self.options = JobOptions(**options)
 
 
-def test_a_child_has_the_options_of_its_own_job(bench: Workbench, clock: SimClock) -> None:
+def test_child_job_uses_its_own_options(bench: Workbench, clock: SimClock) -> None:
     def parent(ctx: JobContext) -> int:
-        job = Function(
+        job = FakeJobFunction(
             bench, "double", queue="side", priority=7, meta={"of": "child"}, max_attempts=2,
             run_after=timedelta(seconds=9), partition_key=lambda n: f"p{n}",
         )  # fmt: skip
         return ctx.spawn("one", job, {"n": 1})
 
-    job_id = parent_of(bench, parent)
+    job_id = add_parent(bench, parent)
     bench.run()
     [child] = children(bench, job_id)
     assert (child.queue, child.priority, child.meta, child.max_attempts, child.partition_key) == (
@@ -205,62 +204,62 @@ def test_a_child_has_the_options_of_its_own_job(bench: Workbench, clock: SimCloc
     assert child.ready_at == clock.now() + timedelta(seconds=9)
 
 
-def test_a_foreign_kind_is_spawned_with_its_input_as_it_is(bench: Workbench) -> None:
-    parent = parent_of(bench, lambda ctx: ctx.spawn("mail", "MyApp.Mailer", {"to": [7]}))
+def test_unregistered_kind_is_spawned_with_unchanged_input(bench: Workbench) -> None:
+    parent = add_parent(bench, lambda ctx: ctx.spawn("mail", "MyApp.Mailer", {"to": [7]}))
     bench.run()
     [child] = children(bench, parent)
     assert (child.kind, child.input) == ("MyApp.Mailer", {"to": [7]})
 
 
-def test_one_input_that_does_not_fit_spawns_nothing(bench: Workbench) -> None:
-    parent = parent_of(bench, lambda ctx: ctx.spawn_many("fan", "double", [{"n": 1}, {"n": "x"}]))
+def test_one_invalid_input_prevents_whole_spawn(bench: Workbench) -> None:
+    parent = add_parent(bench, lambda ctx: ctx.spawn_many("fan", "double", [{"n": 1}, {"n": "x"}]))
     row = bench.run()
     assert "inputs[1]" in row.errors[0]["error"]
     assert children(bench, parent) == []
 
 
 @pytest.mark.parametrize("key", ["", 7, b"p"])
-def test_a_callable_partition_key_gives_a_text_as_at_any_enqueue(bench: Workbench, key: Any) -> None:
+def test_invalid_partition_key_is_rejected(bench: Workbench, key: Any) -> None:
     def spawning(ctx: JobContext) -> int:
-        return ctx.spawn("one", Function(bench, "double", partition_key=lambda n: key), {"n": 1})
+        return ctx.spawn("one", FakeJobFunction(bench, "double", partition_key=lambda n: key), {"n": 1})
 
-    parent = parent_of(bench, spawning)
+    parent = add_parent(bench, spawning)
     row = bench.run()
-    assert "give a text or None" in row.errors[0]["error"]
+    assert "must return a non-empty string or None" in row.errors[0]["error"]
     assert children(bench, parent) == []
 
 
-def test_an_oversized_input_is_refused(store: Storage, clock: SimClock) -> None:
+def test_oversized_input_is_rejected(store: Storage, clock: SimClock) -> None:
     bench = Workbench(store, clock, max_input_bytes=20)
-    parent_of(bench, lambda ctx: ctx.spawn("fan", "Foreign", {"text": "x" * 20}))
+    add_parent(bench, lambda ctx: ctx.spawn("fan", "Foreign", {"text": "x" * 20}))
     assert bench.run().errors[0]["type"].endswith("PayloadTooLarge")
 
 
-@pytest.mark.parametrize("name", ["", "$x", 7, "n" * 256])
-def test_a_bad_name_is_refused(bench: Workbench, name: Any) -> None:
-    def parent(ctx: JobContext) -> None:
-        with pytest.raises(ValueError, match="name"):
-            ctx.spawn(name, "double", {"n": 1})
+def test_invalid_spawn_name_is_rejected(bench: Workbench) -> None:
+    def parent(ctx: Any) -> None:
+        for name in ("", "$x", 7, "n" * 256):
+            with pytest.raises(ValueError, match="name"):
+                ctx.spawn(name, "double", {"n": 1})
 
-    parent_of(bench, parent)
+    add_parent(bench, parent)
     assert bench.run().state == "succeeded"
 
 
-def test_what_is_no_job_is_refused(bench: Workbench) -> None:
-    parent_of(bench, lambda ctx: ctx.spawn("a", double, {"n": 1}))  # type: ignore[arg-type]
+def test_plain_function_is_rejected(bench: Workbench) -> None:
+    add_parent(bench, lambda ctx: ctx.spawn("a", double, {"n": 1}))  # type: ignore[arg-type]
     assert bench.run().errors[0]["type"] == "TypeError"
 
 
-def test_a_job_with_a_unique_key_of_its_own_is_refused(bench: Workbench) -> None:
-    parent_of(bench, lambda ctx: ctx.spawn("a", Function(bench, "double", unique=Unique("k")), {"n": 1}))
+def test_child_job_with_unique_key_is_rejected(bench: Workbench) -> None:
+    add_parent(
+        bench, lambda ctx: ctx.spawn("a", FakeJobFunction(bench, "double", unique=Unique("k")), {"n": 1})
+    )
     assert bench.run().errors[0]["type"].endswith("ConfigurationError")
 
 
-# -- failures are seen
-
-
-def failing(bench: Workbench, function: Any) -> int:
-    parent = parent_of(bench, function)
+def run_with_failures(bench: Workbench, function: Any) -> int:
+    """Run a parent whose three child jobs succeed, fail and are cancelled, and return its id."""
+    parent = add_parent(bench, function)
     bench.run()
     good, bad, gone = children(bench, parent)
     bench.storage.request_cancel(gone.id, reason="enough", now=bench.clock.now())
@@ -269,22 +268,21 @@ def failing(bench: Workbench, function: Any) -> int:
     return parent
 
 
-def three(ctx: JobContext, **options: Any) -> Any:
-    job = [{"n": 1}, {"n": -1}, {"n": 2}]
-    return ctx.map_children("fan", "picky", job, **options)
+def map_three_children(ctx: JobContext, **options: Any) -> Any:
+    return ctx.map_children("fan", "reject_negative", [{"n": 1}, {"n": -1}, {"n": 2}], **options)
 
 
-def once(bench: Workbench) -> None:
+def disable_retries(bench: Workbench) -> None:
     for definition in list(bench.services.registry):
         object.__setattr__(definition, "options", JobOptions(max_attempts=1, give_up_on=(ValueError,)))
 
 
-def test_children_that_failed_fail_their_parent_once(bench: Workbench) -> None:
+def test_failed_children_fail_parent_without_retry(bench: Workbench) -> None:
     def parent(ctx: JobContext) -> Any:
-        once(bench)
-        return three(ctx)
+        disable_retries(bench)
+        return map_three_children(ctx)
 
-    job_id = failing(bench, parent)
+    job_id = run_with_failures(bench, parent)
     row = bench.storage.get_job(job_id)
     assert (row.state, row.attempt) == ("failed", 1)
     assert row.errors[0]["type"].endswith("ChildrenFailed")
@@ -292,18 +290,18 @@ def test_children_that_failed_fail_their_parent_once(bench: Workbench) -> None:
     assert "enough" in row.errors[0]["error"]
 
 
-def test_the_error_lists_the_children_and_has_the_other_results(bench: Workbench) -> None:
+def test_children_failed_error_has_failures_and_results(bench: Workbench) -> None:
     seen: list[ChildrenFailed] = []
 
     def parent(ctx: JobContext) -> Any:
-        once(bench)
+        disable_retries(bench)
         try:
-            return three(ctx)
+            return map_three_children(ctx)
         except ChildrenFailed as error:
             seen.append(error)
             return "handled"
 
-    job_id = failing(bench, parent)
+    job_id = run_with_failures(bench, parent)
     assert result(bench, job_id) == "handled"
     [error] = seen
     _, bad, gone = children(bench, job_id)
@@ -311,16 +309,16 @@ def test_the_error_lists_the_children_and_has_the_other_results(bench: Workbench
     assert error.results == [1, *error.failures]
 
 
-def test_failed_children_can_be_taken_as_values(bench: Workbench) -> None:
+def test_return_exceptions_returns_failures_as_values(bench: Workbench) -> None:
     def parent(ctx: JobContext) -> Any:
-        once(bench)
-        return [str(type(r).__name__) for r in three(ctx, return_exceptions=True)]
+        disable_retries(bench)
+        return [str(type(r).__name__) for r in map_three_children(ctx, return_exceptions=True)]
 
-    assert result(bench, failing(bench, parent)) == ["int", "JobFailed", "JobCancelled"]
+    assert result(bench, run_with_failures(bench, parent)) == ["int", "JobFailed", "JobCancelled"]
 
 
 def test_a_retried_child_and_then_its_parent_succeed(bench: Workbench, clock: SimClock) -> None:
-    fail = [True]
+    fail = [False, True]
 
     def parent(ctx: JobContext) -> Any:
         return ctx.map_children("fan", "flaky", [{}])
@@ -330,8 +328,7 @@ def test_a_retried_child_and_then_its_parent_succeed(bench: Workbench, clock: Si
             ctx.fail("not yet")
         return "done"
 
-    fail.insert(0, False)
-    job_id = parent_of(bench, parent)
+    job_id = add_parent(bench, parent)
     bench.define(flaky, "flaky")
     run_all(bench)
     assert bench.storage.get_job(job_id).state == "failed"
@@ -342,8 +339,8 @@ def test_a_retried_child_and_then_its_parent_succeed(bench: Workbench, clock: Si
     assert result(bench, job_id) == ["done"]
 
 
-def test_an_erased_result_is_no_result(bench: Workbench) -> None:
-    parent = parent_of(
+def test_erased_child_result_fails_parent(bench: Workbench) -> None:
+    parent = add_parent(
         bench, lambda ctx: ctx.map_children("fan", "double", inputs(2), return_exceptions=True)
     )
     bench.run()
@@ -355,8 +352,8 @@ def test_an_erased_result_is_no_result(bench: Workbench) -> None:
     assert "was erased" in row.errors[-1]["error"]
 
 
-def test_32_a_child_that_is_gone_fails_loudly(bench: Workbench, connection: Any) -> None:
-    parent = parent_of(bench, lambda ctx: ctx.map_children("fan", "double", inputs(2)))
+def test_deleted_child_fails_parent(bench: Workbench, connection: Any) -> None:
+    parent = add_parent(bench, lambda ctx: ctx.map_children("fan", "double", inputs(2)))
     bench.run()
     [gone, _] = children(bench, parent)
     connection.execute("DELETE FROM belay_jobs WHERE id = %s", [gone.id])
@@ -366,10 +363,7 @@ def test_32_a_child_that_is_gone_fails_loudly(bench: Workbench, connection: Any)
     assert str(gone.id) in row.errors[0]["error"]
 
 
-# -- rule 32
-
-
-def test_32_a_parent_that_one_child_woke_does_not_run_while_another_is_left(bench: Workbench) -> None:
+def test_woken_parent_does_not_run_until_all_children_finish(bench: Workbench) -> None:
     runs: list[int] = []
     started: list[int] = []
 
@@ -378,7 +372,7 @@ def test_32_a_parent_that_one_child_woke_does_not_run_while_another_is_left(benc
         return ctx.map_children("fan", "double", inputs(3))
 
     bench.hook(job_started=lambda ctx: started.append(ctx.id))
-    job_id = parent_of(bench, parent)
+    job_id = add_parent(bench, parent)
     claims = run_all(bench)
     assert claims == 1 + 3 + 3
     assert result(bench, job_id) == [0, 2, 4]
@@ -386,12 +380,12 @@ def test_32_a_parent_that_one_child_woke_does_not_run_while_another_is_left(benc
     assert bench.storage.get_job(job_id).attempt == 1
 
 
-def test_32_a_parent_that_waits_for_a_signal_runs_though_a_child_is_left(bench: Workbench) -> None:
+def test_signal_resumes_parent_with_unfinished_children(bench: Workbench) -> None:
     def parent(ctx: JobContext) -> Any:
         ctx.spawn_many("fan", "double", inputs(2))
         return ctx.wait_signal("go")
 
-    job_id = parent_of(bench, parent)
+    job_id = add_parent(bench, parent)
     bench.run()
     bench.storage.put_signal(f"job:{job_id}", "go", 7, now=bench.clock.now())
     bench.run()
@@ -399,13 +393,13 @@ def test_32_a_parent_that_waits_for_a_signal_runs_though_a_child_is_left(bench: 
 
 
 @pytest.mark.parametrize("name", ["b", "b:1"])
-def test_32_a_wait_for_one_spawn_is_not_held_up_by_another(bench: Workbench, name: str) -> None:
+def test_wait_for_one_spawn_ignores_other_spawns(bench: Workbench, name: str) -> None:
     def parent(ctx: JobContext) -> Any:
         ctx.spawn("b:1" if name == "b" else "b", "Foreign.Kind", {})
         ctx.spawn_many(name, "double", inputs(2))
         return ctx.wait_children(name)
 
-    job_id = parent_of(bench, parent)
+    job_id = add_parent(bench, parent)
     bench.run()
     [other, *_] = children(bench, job_id)
     bench.storage.move(other.id, queue="elsewhere", now=bench.clock.now())
@@ -414,21 +408,21 @@ def test_32_a_wait_for_one_spawn_is_not_held_up_by_another(bench: Workbench, nam
     assert bench.storage.get_job(other.id).state == "ready"
 
 
-def test_32_a_wait_that_is_over_does_not_look_at_later_children(bench: Workbench) -> None:
+def test_completed_wait_ignores_later_children(bench: Workbench) -> None:
     def parent(ctx: JobContext) -> Any:
         first = ctx.map_children("a", "double", inputs(2))
         later = ctx.spawn("b", "Foreign.Kind", {})
         bench.storage.move(later, queue="elsewhere", now=bench.clock.now())
         return [first, ctx.wait_signal("go")]
 
-    job_id = parent_of(bench, parent)
+    job_id = add_parent(bench, parent)
     run_all(bench)
     bench.storage.put_signal(f"job:{job_id}", "go", 7, now=bench.clock.now())
     run_all(bench)
     assert result(bench, job_id) == [[0, 2], 7]
 
 
-def test_wait_children_takes_all_spawns_so_far(bench: Workbench) -> None:
+def test_wait_children_defaults_to_all_earlier_spawns(bench: Workbench) -> None:
     def parent(ctx: JobContext) -> Any:
         ctx.spawn_many("a", "double", inputs(2))
         ctx.spawn("b", "double", {"n": 10})
@@ -436,17 +430,17 @@ def test_wait_children_takes_all_spawns_so_far(bench: Workbench) -> None:
         ctx.spawn("c", "double", {"n": 20})
         return [first, ctx.wait_children(), ctx.wait_children("a")]
 
-    job_id = parent_of(bench, parent)
+    job_id = add_parent(bench, parent)
     run_all(bench)
     assert result(bench, job_id) == [[0, 2, 20], [0, 2, 20, 40], [0, 2]]
 
 
-def test_waiting_for_a_spawn_that_was_not_made_is_an_error(bench: Workbench) -> None:
-    parent_of(bench, lambda ctx: ctx.wait_children("x"))
-    assert "'x'" in bench.run().errors[0]["error"]
+def test_waiting_for_unknown_spawn_fails(bench: Workbench) -> None:
+    add_parent(bench, lambda ctx: ctx.wait_children("x"))
+    assert "Unknown spawn 'x'" in bench.run().errors[0]["error"]
 
 
-def test_trees_nest(bench: Workbench) -> None:
+def test_child_jobs_can_spawn_children(bench: Workbench) -> None:
     def tree(ctx: JobContext, depth: int) -> int:
         if depth == 0:
             return 1
@@ -458,7 +452,7 @@ def test_trees_nest(bench: Workbench) -> None:
     assert result(bench, root) == 8
 
 
-def test_36_cancelling_with_the_tree_cancels_every_descendant(bench: Workbench, clock: SimClock) -> None:
+def test_cancelling_tree_cancels_all_descendants(bench: Workbench, clock: SimClock) -> None:
     def tree(ctx: JobContext, depth: int) -> Any:
         return (
             ctx.map_children("down", "tree", [{"depth": depth - 1}] * 2) if depth else ctx.wait_signal("go")
@@ -468,18 +462,22 @@ def test_36_cancelling_with_the_tree_cancels_every_descendant(bench: Workbench, 
     root = bench.add("tree", input={"depth": 2})
     run_all(bench)
     bench.storage.request_cancel(root, reason="enough", tree=True, now=clock.now())
-    below = children(bench, root)
-    rows = [bench.storage.get_job(root), *below, *(leaf for row in below for leaf in children(bench, row.id))]
+    child_jobs = children(bench, root)
+    rows = [
+        bench.storage.get_job(root),
+        *child_jobs,
+        *(leaf for row in child_jobs for leaf in children(bench, row.id)),
+    ]
     assert [row.state for row in rows] == ["cancelled"] * 7
 
 
-def test_3_a_foreign_spawn_is_not_interpreted(bench: Workbench, clock: SimClock) -> None:
+def test_spawn_recorded_by_other_sdk_is_rejected(bench: Workbench, clock: SimClock) -> None:
     def parent(ctx: JobContext) -> Any:
         if ctx.job.ready_at == ctx.job.inserted_at:
             ctx.snooze(1)
         return ctx.map_children("fan", "double", inputs(2))
 
-    job_id = parent_of(bench, parent)
+    job_id = add_parent(bench, parent)
     step = NewStep(name="$spawn:fan", value=envelope.encode({"ids": [1]}))
     bench.storage.put_step(job_id, step, now=clock.now())
     bench.run()

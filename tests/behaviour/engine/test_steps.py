@@ -1,4 +1,4 @@
-"""Durable steps as a job sees them (§8.2, rules 16, 17, 22, 25, 29, 30)."""
+"""Durable steps: recording, replay and budgets (§8.2)."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def bench(store: Storage, clock: SimClock) -> Workbench:
     return Workbench(store, clock)
 
 
-class Watched:
-    """A storage that counts calls and can lose answers; everything else is the real one."""
+class StorageSpy:
+    """Wraps a backend to record calls and drop one response for each method name in ``lost_responses``."""
 
     def __init__(self, storage: Storage) -> None:
         self.storage = storage
         self.calls: list[str] = []
-        self.lose_answers_of: list[str] = []
+        self.lost_responses: list[str] = []
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self.storage, name)
@@ -37,23 +37,23 @@ class Watched:
 
         def call(*args: Any, **kwargs: Any) -> Any:
             self.calls.append(name)
-            answer = method(*args, **kwargs)
-            if name in self.lose_answers_of:
-                self.lose_answers_of.remove(name)
-                raise Unavailable("the answer was lost")
-            return answer
+            response = method(*args, **kwargs)
+            if name in self.lost_responses:
+                self.lost_responses.remove(name)
+                raise Unavailable("the response was lost")
+            return response
 
         return call
 
 
 def resume(bench: Workbench, job_id: int, clock: SimClock) -> None:
-    """Make the job due again as a lost lease does."""
+    """Expire and reclaim the job's lease, so that the job is ready again."""
     clock.advance(bench.services.options.lease_ttl * 2)
     bench.storage.reclaim_expired(now=clock.now(), backoff=lambda n: clock.now() - clock.now())
     assert bench.storage.get_job(job_id).state == "ready"
 
 
-def test_a_journaled_step_is_not_executed_again(bench: Workbench, clock: SimClock) -> None:
+def test_recorded_step_does_not_run_again(bench: Workbench, clock: SimClock) -> None:
     calls: list[str] = []
 
     def body(name: str) -> Any:
@@ -74,14 +74,13 @@ def test_a_journaled_step_is_not_executed_again(bench: Workbench, clock: SimCloc
     assert envelope.decode(row.result) == [{"name": n, "pair": [1, 2]} for n in "ab"]
 
 
-def test_a_step_gives_what_a_replay_would_give(bench: Workbench) -> None:
-    """The first run must not see a value that the second does not."""
+def test_step_returns_same_value_as_its_replay(bench: Workbench) -> None:
     seen: list[Any] = []
-    bench.run_once(lambda ctx: seen.append(ctx.step("a", lambda: (1, {2: "x"}.keys().__len__()))))
-    assert seen == [[1, 1]]
+    bench.run_once(lambda ctx: seen.append(ctx.step("a", lambda: (1, 2))))
+    assert seen == [[1, 2]]
 
 
-def test_a_step_that_raises_leaves_nothing(bench: Workbench) -> None:
+def test_failed_step_is_not_recorded(bench: Workbench) -> None:
     def job(ctx: JobContext) -> int:
         return ctx.step("a", lambda: 1 // (ctx.attempt - 1))
 
@@ -92,10 +91,10 @@ def test_a_step_that_raises_leaves_nothing(bench: Workbench) -> None:
     assert envelope.decode(bench.run().result) == 1
 
 
-def test_a_first_run_asks_for_no_journal_and_a_resumed_one_asks_once(store: Storage, clock: SimClock) -> None:
-    """Rule 17, and two round trips for each new step."""
-    watched: Any = Watched(store)
-    bench = Workbench(watched, clock)
+def test_step_history_is_loaded_once_and_only_when_resuming(store: Storage, clock: SimClock) -> None:
+    """Each new step takes two round trips."""
+    spy: Any = StorageSpy(store)
+    bench = Workbench(spy, clock)
 
     def job(ctx: JobContext) -> None:
         for name in "abc":
@@ -107,24 +106,24 @@ def test_a_first_run_asks_for_no_journal_and_a_resumed_one_asks_once(store: Stor
     bench.add()
     clock.advance(1)
     run = bench.prepare()
-    watched.calls.clear()
+    spy.calls.clear()
     ack = bench.runner.execute(run)  # type: ignore[arg-type]
-    assert watched.calls == ["get_run_status", "put_step"] * 3
+    assert spy.calls == ["get_run_status", "put_step"] * 3
     bench.write(ack)  # type: ignore[arg-type]
     clock.advance(1)
     run = bench.prepare()
-    watched.calls.clear()
+    spy.calls.clear()
     bench.runner.execute(run)  # type: ignore[arg-type]
-    assert watched.calls == ["get_steps"]
+    assert spy.calls == ["get_steps"]
 
 
-def test_a_snoozed_job_is_no_first_run(bench: Workbench, clock: SimClock) -> None:
-    """Rule 17: its attempt is 1 again, its steps are there."""
+def test_snoozed_job_replays_its_steps(bench: Workbench, clock: SimClock) -> None:
+    """The job has recorded steps even though its attempt number is 1 again."""
     calls: list[int] = []
 
     def job(ctx: JobContext) -> None:
         ctx.step("a", lambda: calls.append(1))
-        if not ctx.meta.get("x") and clock.now() < until:
+        if clock.now() < until:
             ctx.snooze(10)
 
     until = clock.now() + bench.services.options.lease_ttl / 10
@@ -136,7 +135,7 @@ def test_a_snoozed_job_is_no_first_run(bench: Workbench, clock: SimClock) -> Non
     assert calls == [1]
 
 
-def test_a_clock_that_stands_still_makes_no_second_run_a_first_one(bench: Workbench) -> None:
+def test_steps_are_replayed_when_clock_is_frozen(bench: Workbench) -> None:
     calls: list[int] = []
 
     def job(ctx: JobContext) -> None:
@@ -153,14 +152,14 @@ def test_a_clock_that_stands_still_makes_no_second_run_a_first_one(bench: Workbe
 
 
 def test_the_budget_stops_the_job_at_the_step_that_crosses_it(bench: Workbench) -> None:
-    """§11, invariant 4; exactly three steps of 0.20 cross 0.50."""
+    """The third step of $0.20 exceeds the budget of $0.50."""
 
     def job(ctx: JobContext) -> None:
         for number in range(5):
             try:
                 ctx.step(f"b{number}", int, cost=Cost(usd="0.20", tokens=10))
             except Exception:
-                ctx.log.error("a budget stop is no Exception")
+                pytest.fail("BudgetStop must not be an Exception.")
 
     row = bench.run_once(job, budget_usd_micros=500_000)
     assert (row.state, row.spent_usd_micros, row.spent_tokens) == ("failed", 600_000, 30)
@@ -169,8 +168,8 @@ def test_the_budget_stops_the_job_at_the_step_that_crosses_it(bench: Workbench) 
     assert [step.name for step in bench.storage.get_steps(row.id)] == ["b0", "b1", "b2"]
 
 
-def test_a_crash_after_the_crossing_step_executes_no_further_one(bench: Workbench, clock: SimClock) -> None:
-    """§8.2, the pre-flight check."""
+def test_no_step_runs_after_crash_with_exceeded_budget(bench: Workbench, clock: SimClock) -> None:
+    """The budget is also checked before each step (§8.2)."""
     calls: list[str] = []
 
     def job(ctx: JobContext) -> None:
@@ -192,7 +191,7 @@ def test_a_cost_may_depend_on_the_value(bench: Workbench) -> None:
     assert row.spent_tokens == 120
 
 
-def test_a_cancel_is_honoured_at_the_next_step(bench: Workbench, clock: SimClock) -> None:
+def test_cancellation_takes_effect_at_next_step(bench: Workbench, clock: SimClock) -> None:
     def job(ctx: JobContext) -> None:
         bench.storage.request_cancel(ctx.id, reason="operator", now=clock.now())
         ctx.step("never", lambda: pytest.fail("ran after the request"))
@@ -214,8 +213,8 @@ def test_a_lost_lease_is_noticed_at_the_next_step(bench: Workbench, clock: SimCl
     assert [step.name for step in bench.storage.get_steps(job_id)] == ["before"]
 
 
-def test_the_first_value_of_a_step_stays(bench: Workbench, clock: SimClock) -> None:
-    """Rule 29: another run journaled it meanwhile; both bodies ran, both are paid."""
+def test_first_recorded_step_value_wins(bench: Workbench, clock: SimClock) -> None:
+    """Another run records the step first. Both runs executed it, so both costs are charged."""
 
     def body(ctx: JobContext) -> str:
         other = NewStep(name="a", value=b'"theirs"', usd_micros=3)
@@ -227,39 +226,38 @@ def test_the_first_value_of_a_step_stays(bench: Workbench, clock: SimClock) -> N
 
 
 def test_a_resent_step_is_charged_once(store: Storage, clock: SimClock) -> None:
-    """Rule 29: spend equals the steps where no body ran twice."""
-    watched: Any = Watched(store)
-    bench = Workbench(watched, clock)
-    watched.lose_answers_of = ["put_step"]
+    spy: Any = StorageSpy(store)
+    bench = Workbench(spy, clock)
+    spy.lost_responses = ["put_step"]
     row = bench.run_once(lambda ctx: ctx.step("a", lambda: "v", cost=Cost(tokens=5)))
     assert (row.state, envelope.decode(row.result), row.spent_tokens) == ("succeeded", "v", 5)
 
 
-def test_steps_wait_for_a_storage_that_is_away(store: Storage, clock: SimClock) -> None:
-    watched: Any = Watched(store)
-    bench = Workbench(watched, clock)
-    watched.lose_answers_of = ["get_run_status", "get_standing"]
+def test_step_is_retried_during_storage_outage(store: Storage, clock: SimClock) -> None:
+    spy: Any = StorageSpy(store)
+    bench = Workbench(spy, clock)
+    spy.lost_responses = ["get_run_status"] * 2
     assert bench.run_once(lambda ctx: ctx.step("a", int)).state == "succeeded"
+    assert spy.calls.count("get_run_status") == 3
 
 
-def test_a_value_over_the_ceiling_fails_the_job(store: Storage, clock: SimClock) -> None:
+def test_oversized_step_value_fails_job(store: Storage, clock: SimClock) -> None:
     bench = Workbench(store, clock, max_step_bytes=100)
     row = bench.run_once(lambda ctx: ctx.step("a", lambda: "x" * 200))
     assert (row.state, bench.storage.get_steps(row.id)) == ("failed", [])
     assert row.errors[0]["type"].endswith(StepTooLarge.__name__)
 
 
-@pytest.mark.parametrize("name", ["", "$mine", "a" * 256, "a\x00", "\ud800", 7, None])
-def test_names_that_do_not_fit_are_refused(bench: Workbench, name: Any) -> None:
-    def job(ctx: JobContext) -> None:
-        with pytest.raises(ValueError, match="name"):
-            ctx.step(name, int)
+def test_invalid_step_name_is_rejected(bench: Workbench) -> None:
+    def job(ctx: Any) -> None:
+        for name in ("", "$mine", "a" * 256, "a\x00", "\ud800", 7, None):
+            with pytest.raises(ValueError, match="step name"):
+                ctx.step(name, int)
 
     assert bench.run_once(job).state == "succeeded"
 
 
 def test_reserved_steps_of_another_sdk_are_not_interpreted(bench: Workbench, clock: SimClock) -> None:
-    """Rule 3."""
     bench.define(lambda ctx: ctx.step("a", int))
     job_id = bench.add()
     bench.claim()
@@ -270,7 +268,7 @@ def test_reserved_steps_of_another_sdk_are_not_interpreted(bench: Workbench, clo
 
 
 def test_steps_of_another_sdk_are_read(bench: Workbench, clock: SimClock) -> None:
-    bench.define(lambda ctx: ctx.step("a", lambda: pytest.fail("was journaled")))
+    bench.define(lambda ctx: ctx.step("a", lambda: pytest.fail("A recorded step ran again.")))
     job_id = bench.add()
     bench.claim()
     bench.storage.put_step(job_id, NewStep(name="a", value=b"\x83a\x07"), now=clock.now())
@@ -278,8 +276,8 @@ def test_steps_of_another_sdk_are_read(bench: Workbench, clock: SimClock) -> Non
     assert envelope.decode(bench.run().result) == 7
 
 
-def test_a_closed_gate_lets_no_step_through(bench: Workbench, clock: SimClock) -> None:
-    """What is handed back must not write any more."""
+def test_no_step_is_recorded_after_shutdown_gate_closes(bench: Workbench, clock: SimClock) -> None:
+    """A job that is being released must not write to storage."""
 
     def job(ctx: JobContext) -> None:
         ctx.step("before", int)
@@ -294,7 +292,7 @@ def test_a_closed_gate_lets_no_step_through(bench: Workbench, clock: SimClock) -
 def test_a_name_used_twice_in_a_run_is_reported(bench: Workbench, caplog: pytest.LogCaptureFixture) -> None:
     row = bench.run_once(lambda ctx: [ctx.step("a", lambda: 1), ctx.step("a", lambda: 2)])
     assert envelope.decode(row.result) == [1, 1]
-    assert "uses the step name 'a' again" in caplog.text
+    assert "used the step name 'a' twice" in caplog.text
 
 
 def test_events_are_numbered(bench: Workbench) -> None:

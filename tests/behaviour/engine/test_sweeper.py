@@ -1,4 +1,4 @@
-"""The sweeper: expired leases, clocks that are off, one part failing beside the others."""
+"""The sweeper: reclaiming expired leases, pruning, and handling clock skew and outages."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from tests.behaviour.supervised import DEADLINE_S
 from tests.behaviour.workbench import Workbench
 
 
-class SameClock:
-    """The real storage, whose own clock is the test's give or take ``skew``."""
+class StorageProxy:
+    """Wraps a backend so that its clock is the test's plus ``skew``, and the methods in ``broken`` raise."""
 
     def __init__(self, storage: Storage, clock: SimClock) -> None:
         self.storage = storage
@@ -44,7 +44,7 @@ class SameClock:
 
 @pytest.fixture
 def storage(store: Storage, clock: SimClock) -> Any:
-    return SameClock(store, clock)
+    return StorageProxy(store, clock)
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def bench(storage: Any, clock: SimClock) -> Workbench:
 
 
 def close(supervisor: Supervisor) -> None:
-    """What the end of its process does."""
+    """Close the resources that a supervisor leaves to process exit."""
     for opened in (supervisor._selector, supervisor._wake_in, supervisor._wake_out):
         opened.close()
 
@@ -64,8 +64,8 @@ def expire(bench: Workbench, job_id: int) -> None:
     bench.clock.advance(bench.services.options.lease_ttl * 2)
 
 
-def test_expired_leases_come_back_by_policy_v1(bench: Workbench, clock: SimClock) -> None:
-    """Rule 16: reclaim consumes an attempt and never asks the job's own backoff."""
+def test_expired_lease_is_reclaimed_with_fixed_retry_policy(bench: Workbench, clock: SimClock) -> None:
+    """Reclaiming consumes an attempt and never calls the job's own backoff function."""
     bench.define(lambda: None, backoff=lambda n: 1 / 0)
     job_id = bench.add()
     expire(bench, job_id)
@@ -76,8 +76,7 @@ def test_expired_leases_come_back_by_policy_v1(bench: Workbench, clock: SimClock
     assert timedelta(seconds=1) <= row.ready_at - clock.now() <= timedelta(seconds=1.25)
 
 
-def test_expired_rows_of_other_sdks_come_back_too(bench: Workbench) -> None:
-    """Rule 4."""
+def test_jobs_of_unknown_kinds_are_reclaimed(bench: Workbench) -> None:
     ids = [bench.add(kind="Elixir.Mailer"), bench.add(kind="k")]
     for job_id in ids:
         expire(bench, job_id)
@@ -85,10 +84,8 @@ def test_expired_rows_of_other_sdks_come_back_too(bench: Workbench) -> None:
     assert [bench.storage.get_job(job_id).state for job_id in ids] == ["ready", "ready"]
 
 
-def test_a_job_whose_last_attempt_died_has_its_follow_up_enqueued_with_its_failure(
-    bench: Workbench, storage: Any
-) -> None:
-    """A sweeper may die right after it."""
+def test_reclaiming_last_attempt_enqueues_on_failure_atomically(bench: Workbench, storage: Any) -> None:
+    """A separate insert would be lost if the sweeper crashed right after the reclaim."""
     bench.define(lambda: None, on_failure="after")
     bench.define(lambda job_id, error: [job_id, error], kind="after")
     job_id = bench.add(max_attempts=1)
@@ -139,20 +136,20 @@ def test_deferred_on_failure_is_dropped_if_the_job_was_retried(bench: Workbench)
     assert row.input == {"error": "division by zero"}
 
 
-def test_a_node_whose_clock_is_off_says_so_and_does_not_sweep(
+def test_clock_skew_is_logged_and_pauses_sweeping(
     bench: Workbench, storage: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Rule 18: by more than a third of the lease."""
+    """The threshold is a third of the lease duration."""
     job_id = bench.add()
     expire(bench, job_id)
     storage.skew = bench.services.options.lease_ttl / 2
     assert Sweeper(bench.services).run_once() == 0
-    assert "does not sweep" in caplog.text
+    assert "Sweeping is paused on this node" in caplog.text
     storage.skew = -bench.services.options.lease_ttl / 4
     assert Sweeper(bench.services).run_once() == 1
 
 
-def test_a_part_that_fails_stops_no_other(
+def test_failing_task_does_not_stop_other_tasks(
     bench: Workbench, storage: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     storage.broken = {"reclaim_expired", "resettle_signals", "prune_signals"}
@@ -160,12 +157,12 @@ def test_a_part_that_fails_stops_no_other(
     bench.add()
     assert bench.run().state == "succeeded"
     bench.clock.advance(timedelta(days=2))
-    assert Sweeper(bench.services).run_once() == 1  # the pruned job
-    assert caplog.text.count("the other parts go on") == 3
+    assert Sweeper(bench.services).run_once() == 1  # One job was pruned.
+    assert caplog.text.count("continuing with its other tasks") == 3
 
 
-def test_pruning_keeps_up_with_what_ends(bench: Workbench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node deleted 10,000 jobs and 500 signals a minute: where more came, the tables grew for ever."""
+def test_pruning_backlog_continues_in_next_sweep(bench: Workbench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Waiting for the next pruning interval would let the tables of a busy site grow without limit."""
     monkeypatch.setattr(sweeper, "PRUNE_BATCH", 2)
     monkeypatch.setattr(sweeper, "MAX_BATCHES", 2)
     bench.define(lambda: None)
@@ -174,15 +171,12 @@ def test_pruning_keeps_up_with_what_ends(bench: Workbench, monkeypatch: pytest.M
         bench.run()
         bench.storage.put_signal("shop", f"s{number}", 1, now=bench.clock.now())
     bench.clock.advance(timedelta(days=30))
-    one = Sweeper(bench.services)
-    assert [one.run_once() for _ in range(3)] == [8, 6, 0]
+    instance = Sweeper(bench.services)
+    assert [instance.run_once() for _ in range(3)] == [8, 6, 0]
 
 
-# -- after an outage --------------------------------------------------------------------
-
-
-class Monotonic:
-    """The monotonic clock of the sweeper, which a call to the storage may move."""
+class FakeTime:
+    """A replacement for the sweeper's ``time`` module, advanced by the test."""
 
     def __init__(self) -> None:
         self.seconds = 1000.0
@@ -192,94 +186,91 @@ class Monotonic:
 
 
 @pytest.fixture
-def time_of_sweeper(monkeypatch: pytest.MonkeyPatch) -> Monotonic:
-    found = Monotonic()
-    monkeypatch.setattr("django_belay.engine.supervisor.sweeper.time", found)
-    return found
+def sweeper_time(monkeypatch: pytest.MonkeyPatch) -> FakeTime:
+    fake_time = FakeTime()
+    monkeypatch.setattr("django_belay.engine.supervisor.sweeper.time", fake_time)
+    return fake_time
 
 
-@pytest.mark.parametrize("how", ["an error", "silence"])
-def test_leases_that_ran_out_while_the_storage_was_away_may_be_renewed_first(
-    bench: Workbench, storage: Any, time_of_sweeper: Monotonic, monkeypatch: pytest.MonkeyPatch, how: str
+@pytest.mark.parametrize("failure", ["error", "hang"])
+def test_leases_can_be_renewed_after_outage(
+    bench: Workbench, storage: Any, sweeper_time: FakeTime, monkeypatch: pytest.MonkeyPatch, failure: str
 ) -> None:
     ttl = bench.services.options.lease_ttl
     sweeper = Sweeper(bench.services)
 
     def outage(**_: Any) -> list[Any]:
-        time_of_sweeper.seconds += ttl.total_seconds()
-        if how == "an error":
+        sweeper_time.seconds += ttl.total_seconds()
+        if failure == "error":
             raise Unavailable("the network is gone")
         return []
 
     with monkeypatch.context() as patch:
-        patch.setattr(storage, "reclaim_expired", outage, raising=False)
+        patch.setattr(storage, "reclaim_expired", outage)
         with contextlib.suppress(Unavailable):
             sweeper.run_once()
     alive, dead = bench.add(), bench.add()
     job, _ = bench.claim()
-    expire(bench, dead)  # both ran out: nobody could renew
+    expire(bench, dead)  # This expires both leases.
     assert sweeper.run_once() == 0
     storage.renew_leases([Lease.from_job(job)], until=bench.clock.now() + ttl)
-    time_of_sweeper.seconds += ttl.total_seconds() / 2
+    sweeper_time.seconds += ttl.total_seconds() / 2
     assert sweeper.run_once() == 1
-    assert [storage.get_job(one).state for one in (alive, dead)] == ["running", "ready"]
+    assert [storage.get_job(job_id).state for job_id in (alive, dead)] == ["running", "ready"]
 
 
+@pytest.mark.slow
 @pytest.mark.postgres
-def test_a_worker_that_begins_in_an_outage_takes_back_nothing_that_may_be_renewed(
+def test_worker_started_during_outage_delays_reclaiming(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A worker that was restarted meanwhile asks sooner than the others renew."""
-    storage: Any = SameClock(make_postgres_store(), clock)
+    """The new worker may reach storage before the other workers have renewed their leases."""
+    storage: Any = StorageProxy(make_postgres_store(), clock)
     bench = Workbench(storage, clock, sweep_interval_s=0.01)
     expire(bench, alive := bench.add())
     tries: list[str] = []
-    passed = threading.Event()
+    swept = threading.Event()
 
-    def answer_again() -> None:
+    def fail_once() -> None:
         tries.append("schema")
         if len(tries) == 1:
-            raise Unavailable("it is away")
+            raise Unavailable("connection refused")
 
-    def see_the_pass(**_: Any) -> int:
-        passed.set()
+    def record_sweep(**_: Any) -> int:
+        swept.set()
         return 0
 
     def spawn() -> Any:
         raise OSError("no process is needed")
 
-    monkeypatch.setattr(storage, "check_schema", answer_again, raising=False)
-    monkeypatch.setattr(storage, "listener", lambda: None, raising=False)
-    monkeypatch.setattr(storage, "resettle_workflows", see_the_pass, raising=False)
+    monkeypatch.setattr(storage, "check_schema", fail_once)
+    monkeypatch.setattr(storage, "listener", lambda: None)
+    monkeypatch.setattr(storage, "resettle_workflows", record_sweep)
     supervisor = Supervisor(bench.services, spawn, SupervisorOptions())
     worker = threading.Thread(target=supervisor.run, daemon=True)
     worker.start()
-    assert passed.wait(DEADLINE_S)
+    assert swept.wait(DEADLINE_S)
     supervisor._on_signal(15, None)
     worker.join(DEADLINE_S)
     close(supervisor)
     assert storage.get_job(alive).state == "running"
 
 
-def test_a_machine_that_was_suspended_takes_back_none_of_its_own_jobs(
-    bench: Workbench, clock: SimClock
-) -> None:
-    """A laptop that was closed, a server while its snapshot was made: nobody renewed meanwhile."""
+def test_suspended_worker_does_not_reclaim_its_own_jobs(bench: Workbench, clock: SimClock) -> None:
+    """Leases are not renewed while a laptop sleeps or a virtual machine is paused."""
     bench.add()
     job, _ = bench.claim()
     supervisor = Supervisor(bench.services, lambda: 1 / 0, SupervisorOptions())
-    supervisor._held.add(1, job.leased_by or "", [(job.id, job.attempt, None)])
+    supervisor._leases.add(1, job.leased_by or "", [(job.id, job.attempt, None)])
     clock.advance(bench.services.options.lease_ttl * 2)
     [sweep] = [loop for loop in supervisor._loops if loop.name == "sweep"]
-    sweep._turn()
+    sweep._callback()
     close(supervisor)
     assert bench.storage.get_job(job.id).state == "running"
 
 
-def test_a_sweeper_that_stood_still_lets_other_workers_renew_first(
-    bench: Workbench, time_of_sweeper: Monotonic
-) -> None:
-    """Its process may own the journal: nobody could renew while it was stopped."""
+def test_leases_can_be_renewed_after_sweeper_stalls(bench: Workbench, sweeper_time: FakeTime) -> None:
+    """If the stalled process is the journal owner, no worker could renew its leases."""
     ttl = bench.services.options.lease_ttl
     sweeper = Sweeper(bench.services)
     sweeper.run_once()
@@ -288,24 +279,22 @@ def test_a_sweeper_that_stood_still_lets_other_workers_renew_first(
     expire(bench, dead)
     assert sweeper.run_once() == 0
     bench.storage.renew_leases([Lease.from_job(job)], until=bench.clock.now() + ttl)
-    time_of_sweeper.seconds += ttl.total_seconds() / 2
+    sweeper_time.seconds += ttl.total_seconds() / 2
     assert sweeper.run_once() == 1
-    assert [bench.storage.get_job(one).state for one in (alive, dead)] == ["running", "ready"]
+    assert [bench.storage.get_job(job_id).state for job_id in (alive, dead)] == ["running", "ready"]
 
 
-def test_a_sweeper_that_is_always_late_takes_back_all_the_same(
-    bench: Workbench, time_of_sweeper: Monotonic
-) -> None:
+def test_repeatedly_stalled_sweeper_still_reclaims(bench: Workbench, sweeper_time: FakeTime) -> None:
     sweeper = Sweeper(bench.services)
     sweeper.run_once()
     expire(bench, bench.add())
     assert sweeper.run_once() == 0
     expire(bench, bench.add())
-    time_of_sweeper.seconds += bench.services.options.lease_ttl.total_seconds()
+    sweeper_time.seconds += bench.services.options.lease_ttl.total_seconds()
     assert sweeper.run_once() == 2
 
 
-def test_a_sweeper_that_seldom_passes_has_not_stood_still(storage: Any, clock: SimClock) -> None:
+def test_long_sweep_interval_is_not_a_stall(storage: Any, clock: SimClock) -> None:
     bench = Workbench(storage, clock, sweep_interval_s=600.0)
     sweeper = Sweeper(bench.services)
     sweeper.run_once()
@@ -315,45 +304,45 @@ def test_a_sweeper_that_seldom_passes_has_not_stood_still(storage: Any, clock: S
     assert sweeper.run_once() == 1
 
 
-@pytest.mark.parametrize("share", [0, 1])
-def test_a_clock_that_is_asked_through_a_stall_is_not_wrong_and_leases_may_be_renewed_first(
-    bench: Workbench, storage: Any, clock: SimClock, time_of_sweeper: Monotonic, share: int
+@pytest.mark.parametrize("delayed", ["request", "response"])
+def test_slow_clock_read_counts_as_stall_not_skew(
+    bench: Workbench, storage: Any, clock: SimClock, sweeper_time: FakeTime, delayed: str
 ) -> None:
-    """Whichever way the answer was held up, there or back: sweeps would end for a minute."""
+    """Mistaking the delay for clock skew would pause sweeping for a minute."""
     job_id, ttl = bench.add(), bench.services.options.lease_ttl
     bench.claim()
 
-    def answer_late() -> datetime:
-        there = clock.now() + share * 2 * ttl
-        clock.advance(2 * ttl)
-        return there
+    def read_clock_slowly() -> datetime:
+        sent_at = clock.now()
+        received_at = clock.advance(2 * ttl)
+        return received_at if delayed == "request" else sent_at
 
-    storage.read_clock = answer_late
+    storage.read_clock = read_clock_slowly
     sweeper = Sweeper(bench.services)
     assert sweeper.run_once() == 0
-    time_of_sweeper.seconds += ttl.total_seconds() / 2
+    sweeper_time.seconds += ttl.total_seconds() / 2
     assert sweeper.run_once() == 1
     assert storage.get_job(job_id).state == "ready"
 
 
 @pytest.mark.postgres
-def test_lesson_44_a_transaction_that_stays_open_is_said_once(
+def test_old_transaction_is_logged_once(
     make_postgres_store: Callable[..., PostgresStore],
     connection: psycopg.Connection[Any],
     clock: SimClock,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Dead rows pile up behind it."""
+    """An open transaction prevents vacuum from removing dead rows."""
     monkeypatch.setattr(sweeper, "OLD_TRANSACTION_S", 0.0)
     monkeypatch.setattr(sweeper, "PRUNE_INTERVAL_S", 0.0)
-    services = Workbench(SameClock(make_postgres_store(), clock), clock).services
-    sweeping = Sweeper(services)
+    services = Workbench(StorageProxy(make_postgres_store(), clock), clock).services
+    instance = Sweeper(services)
     with connection.transaction():
         connection.execute("SELECT 1")
-        sweeping.run_once()
-        sweeping.run_once()
-        [said] = [record.getMessage() for record in caplog.records]
-        assert f"(process {connection.info.backend_pid} of the server) has been open" in said
-    sweeping.run_once()
+        instance.run_once()
+        instance.run_once()
+        [message] = [record.getMessage() for record in caplog.records]
+        assert f"(PostgreSQL pid {connection.info.backend_pid}) has been open" in message
+    instance.run_once()
     assert len(caplog.records) == 1

@@ -1,4 +1,4 @@
-"""Waiting for signals as a job does it (§7, §8.1; rules 3, 22, 23, 26-28, 38)."""
+"""Waiting for signals, steering and sleeping inside a job (§7, §8.1)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def steps(bench: Workbench, job_id: int) -> dict[str, Any]:
     return {step.name: envelope.decode(step.value) for step in bench.storage.get_steps(job_id)}
 
 
-def test_7_a_wait_parks_and_gets_the_payload_when_it_is_sent(bench: Workbench, clock: SimClock) -> None:
+def test_wait_parks_job_until_signal_is_sent(bench: Workbench, clock: SimClock) -> None:
     effects: list[int] = []
 
     def job(ctx: JobContext) -> Any:
@@ -54,7 +54,7 @@ def test_7_a_wait_parks_and_gets_the_payload_when_it_is_sent(bench: Workbench, c
     assert (row.attempt, effects) == (1, [1])
 
 
-def test_a_wait_that_finds_its_signal_does_not_park(bench: Workbench) -> None:
+def test_wait_for_existing_signal_does_not_park(bench: Workbench) -> None:
     bench.define(lambda ctx: ctx.wait_signal("go"))
     job_id = bench.add()
     send(bench, f"job:{job_id}", [1])
@@ -62,7 +62,7 @@ def test_a_wait_that_finds_its_signal_does_not_park(bench: Workbench) -> None:
 
 
 @pytest.mark.parametrize("payload", [None, False, 0, "", {}])
-def test_an_empty_payload_is_a_payload(bench: Workbench, payload: Any) -> None:
+def test_falsy_payload_is_delivered(bench: Workbench, payload: Any) -> None:
     bench.define(lambda ctx: [ctx.wait_signal("go")])
     job_id = bench.add()
     send(bench, f"job:{job_id}", payload)
@@ -70,10 +70,7 @@ def test_an_empty_payload_is_a_payload(bench: Workbench, payload: Any) -> None:
 
 
 @pytest.mark.parametrize("timeout", [10, 10.0, timedelta(seconds=10)])
-def test_26_a_timeout_is_observed_at_the_first_deadline_whatever_happened_since(
-    bench: Workbench, clock: SimClock, timeout: Any
-) -> None:
-    """The deadline counts from the first time; a failed attempt does not move it."""
+def test_recorded_timeout_is_replayed_on_retry(bench: Workbench, clock: SimClock, timeout: Any) -> None:
 
     def job(ctx: JobContext) -> str:
         try:
@@ -90,30 +87,28 @@ def test_26_a_timeout_is_observed_at_the_first_deadline_whatever_happened_since(
     clock.advance(10)
     assert bench.run().state == "ready"
     assert steps(bench, job_id)["$await:go:1"] == {"timeout": True}
-    # The outcome is the one first observed, though a signal came meanwhile.
+    # A signal that arrives after the timeout was recorded does not change the result.
     send(bench, f"job:{job_id}", 1)
     row = bench.run()
     assert result(row) == "timed out"
     assert (row.await_scope, row.await_name) == (None, None)
 
 
-def test_26_the_deadline_stands_in_the_journal_before_the_first_park(
-    bench: Workbench, clock: SimClock
-) -> None:
+def test_deadline_is_recorded_before_parking(bench: Workbench, clock: SimClock) -> None:
     bench.define(lambda ctx: ctx.wait_signal("go", timeout=60))
     job_id = bench.add()
     ack = bench.execute()
     assert ack is not None
     until = (clock.now() + timedelta(seconds=60)).isoformat().replace("+00:00", "Z")
     assert steps(bench, job_id)["$await:go:1:until"]["until"] == until
-    # This process dies before its park is written; the next one keeps the deadline.
+    # Simulate a crash before the ack is written. The next attempt keeps the deadline.
     clock.advance(40)
     bench.storage.reclaim_expired(now=clock.now(), backoff=lambda n: timedelta(0))
     row = bench.run()
     assert (row.state, row.ready_at) == ("awaiting", clock.now() + timedelta(seconds=20))
 
 
-def test_26_a_run_that_repeats_sees_the_payload_first_observed(bench: Workbench, clock: SimClock) -> None:
+def test_recorded_payload_is_replayed_on_retry(bench: Workbench, clock: SimClock) -> None:
     def job(ctx: JobContext) -> Any:
         value = ctx.wait_signal("go")
         if ctx.attempt == 1:
@@ -128,7 +123,7 @@ def test_26_a_run_that_repeats_sees_the_payload_first_observed(bench: Workbench,
     assert result(bench.run()) == 1
 
 
-def test_27_after_a_timeout_a_second_wait_waits_again(bench: Workbench, clock: SimClock) -> None:
+def test_second_wait_after_timeout_parks_again(bench: Workbench, clock: SimClock) -> None:
     def job(ctx: JobContext) -> Any:
         seen = []
         for _ in range(3):
@@ -147,10 +142,8 @@ def test_27_after_a_timeout_a_second_wait_waits_again(bench: Workbench, clock: S
     assert result(bench.run()) == ["late", "x"]
 
 
-def test_27_after_a_timeout_a_crash_before_the_second_park_does_not_end_the_second_wait(
-    bench: Workbench, clock: SimClock
-) -> None:
-    """The row still shows the await columns of the first wait then."""
+def test_crash_before_second_park_does_not_time_out_second_wait(bench: Workbench, clock: SimClock) -> None:
+    """After the crash, the job's await columns still describe the first wait."""
 
     def job(ctx: JobContext) -> Any:
         try:
@@ -160,7 +153,7 @@ def test_27_after_a_timeout_a_crash_before_the_second_park_does_not_end_the_seco
 
     row = bench.run_once(job)
     clock.advance(10)
-    assert bench.execute() is not None  # its ack is lost with the process
+    assert bench.execute() is not None  # Discard the ack to simulate a crash.
     assert "$await:go:2:until" in steps(bench, row.id)
     clock.advance(60)
     bench.storage.reclaim_expired(now=clock.now(), backoff=lambda n: timedelta(0))
@@ -170,7 +163,7 @@ def test_27_after_a_timeout_a_crash_before_the_second_park_does_not_end_the_seco
 
 
 @pytest.mark.parametrize("timeout", [1000, None])
-def test_38_an_operator_can_time_a_wait_out_now(
+def test_rescheduling_times_out_current_wait(
     bench: Workbench, clock: SimClock, timeout: float | None
 ) -> None:
     def job(ctx: JobContext) -> Any:
@@ -192,20 +185,20 @@ def test_38_an_operator_can_time_a_wait_out_now(
     assert steps(bench, row.id)["$await:go:2"] == {"timeout": True}
 
 
-def test_27_a_second_wait_returns_the_signal_that_stayed(bench: Workbench) -> None:
+def test_second_wait_returns_same_signal(bench: Workbench) -> None:
     bench.define(lambda ctx: [ctx.wait_signal("go"), ctx.wait_signal("go")])
     job_id = bench.add()
     send(bench, f"job:{job_id}", 1)
     assert result(bench.run()) == [1, 1]
 
 
-def test_27_a_cleared_signal_is_waited_for_again_and_cleared_once(bench: Workbench, clock: SimClock) -> None:
-    """A run that repeats must not clear what was sent since, or the job would wait for ever."""
+def test_clear_signal_is_not_repeated_on_replay(bench: Workbench, clock: SimClock) -> None:
+    """Clearing again would delete a newer signal, and the job would wait forever."""
 
     def job(ctx: JobContext) -> Any:
         first = ctx.wait_signal("go")
-        was_there = ctx.clear_signal("go")
-        return [first, was_there, ctx.wait_signal("go")]
+        existed = ctx.clear_signal("go")
+        return [first, existed, ctx.wait_signal("go")]
 
     bench.define(job)
     job_id = bench.add()
@@ -215,7 +208,7 @@ def test_27_a_cleared_signal_is_waited_for_again_and_cleared_once(bench: Workben
     assert result(bench.run()) == [1, True, 2]
 
 
-def test_clearing_names_a_scope_and_says_whether_there_was_one(bench: Workbench) -> None:
+def test_clear_signal_returns_whether_scope_had_signal(bench: Workbench) -> None:
     bench.define(lambda ctx: [ctx.clear_signal("go", scope="orders"), ctx.clear_signal("go")])
     bench.add()
     send(bench, "orders", 1)
@@ -235,7 +228,7 @@ def test_a_run_that_lost_its_lease_clears_nothing(bench: Workbench, clock: SimCl
     assert result(bench.run()) is True
 
 
-def test_27_newer_waits_for_a_payload_sent_after_the_one_observed(bench: Workbench, clock: SimClock) -> None:
+def test_newer_waits_for_later_payload(bench: Workbench, clock: SimClock) -> None:
     def job(ctx: JobContext) -> Any:
         return [ctx.wait_signal("go", newer=True) for _ in range(3)]
 
@@ -244,15 +237,13 @@ def test_27_newer_waits_for_a_payload_sent_after_the_one_observed(bench: Workben
     send(bench, f"job:{job_id}", 1)
     assert bench.run().state == "awaiting"
     assert bench.storage.resettle_signals(now=clock.now()) == 0
-    assert send(bench, f"job:{job_id}", 2) == [job_id]  # the clock stands still, or was set back
+    assert send(bench, f"job:{job_id}", 2) == [job_id]  # The clock has not advanced.
     assert bench.run().state == "awaiting"
     send(bench, f"job:{job_id}", 3)
     assert result(bench.run()) == [1, 2, 3]
 
 
-def test_27_newer_passes_over_an_older_payload_of_a_scope_that_would_win(
-    bench: Workbench, clock: SimClock
-) -> None:
+def test_newer_skips_old_payload_in_higher_priority_scope(bench: Workbench, clock: SimClock) -> None:
     bench.define(lambda ctx: [ctx.wait_signal("go"), ctx.wait_signal("go", newer=True)])
     job_id = bench.add(workflow_id="w", wf_name="a")
     send(bench, f"job:{job_id}", "job")
@@ -262,7 +253,7 @@ def test_27_newer_passes_over_an_older_payload_of_a_scope_that_would_win(
 
 
 @pytest.mark.parametrize("sent_to", ["orders", "job", "wf:w"])
-def test_23_a_wait_reads_its_scope_the_jobs_and_the_workflows(bench: Workbench, sent_to: str) -> None:
+def test_wait_reads_explicit_job_and_workflow_scopes(bench: Workbench, sent_to: str) -> None:
     bench.define(lambda ctx: ctx.wait_signal("go", scope="orders"))
     job_id = bench.add(workflow_id="w", wf_name="a")
     assert bench.run().await_scope == "orders"
@@ -270,7 +261,7 @@ def test_23_a_wait_reads_its_scope_the_jobs_and_the_workflows(bench: Workbench, 
     assert result(bench.run()) == sent_to
 
 
-def test_23_the_explicit_scope_wins_then_the_job_then_the_workflow(bench: Workbench) -> None:
+def test_scope_precedence_is_explicit_then_job_then_workflow(bench: Workbench) -> None:
     def job(ctx: JobContext) -> Any:
         seen = []
         for scope in ("orders", f"job:{ctx.id}", "wf:w"):
@@ -285,7 +276,7 @@ def test_23_the_explicit_scope_wins_then_the_job_then_the_workflow(bench: Workbe
     assert result(bench.run()) == ["orders", f"job:{job_id}", "wf:w"]
 
 
-def test_timeout_zero_only_looks(bench: Workbench) -> None:
+def test_zero_timeout_does_not_park(bench: Workbench) -> None:
     def job(ctx: JobContext) -> Any:
         try:
             return ctx.wait_signal("go", timeout=0)
@@ -295,13 +286,13 @@ def test_timeout_zero_only_looks(bench: Workbench) -> None:
     assert result(bench.run_once(job)) == "not there"
 
 
-def test_22_a_waiting_job_can_be_cancelled(bench: Workbench, clock: SimClock) -> None:
+def test_waiting_job_can_be_cancelled(bench: Workbench, clock: SimClock) -> None:
     row = bench.run_once(lambda ctx: ctx.wait_signal("go"))
     bench.storage.request_cancel(row.id, reason="enough", now=clock.now())
     assert bench.storage.get_job(row.id).state == "cancelled"
 
 
-def test_22_a_cancellation_that_comes_before_the_park_is_honoured(bench: Workbench, clock: SimClock) -> None:
+def test_cancellation_before_park_takes_effect(bench: Workbench, clock: SimClock) -> None:
     def job(ctx: JobContext) -> Any:
         bench.storage.request_cancel(ctx.id, reason="enough", now=clock.now())
         return ctx.wait_signal("go")
@@ -309,7 +300,7 @@ def test_22_a_cancellation_that_comes_before_the_park_is_honoured(bench: Workben
     assert bench.run_once(job).state == "cancelled"
 
 
-def test_no_code_of_the_job_can_swallow_a_park(bench: Workbench) -> None:
+def test_park_bypasses_except_exception(bench: Workbench) -> None:
     def job(ctx: JobContext) -> Any:
         try:
             return ctx.wait_signal("go")
@@ -320,9 +311,7 @@ def test_no_code_of_the_job_can_swallow_a_park(bench: Workbench) -> None:
 
 
 @pytest.mark.parametrize("name", ["$await:go:1", "$await:go:1:until", "$spawn:x", "$sleep:x"])
-def test_3_a_foreign_reserved_step_fails_the_job_clearly(
-    bench: Workbench, clock: SimClock, name: str
-) -> None:
+def test_reserved_step_from_other_sdk_fails_job(bench: Workbench, clock: SimClock, name: str) -> None:
     bench.define(lambda ctx: ctx.wait_signal("go"), backoff=[0.0])
     job_id = bench.add()
     bench.storage.put_step(job_id, NewStep(name=name, value=ETF_ATOM_OK), now=clock.now())
@@ -340,7 +329,7 @@ def test_3_a_foreign_reserved_step_fails_the_job_clearly(
     ("name", "value"),
     [("$await:go:1", 7), ("$await:go:1:until", "soon"), ("$await:go:1:until", {"until": "soon"})],
 )
-def test_3_a_reserved_step_of_another_form_is_foreign_too(
+def test_malformed_reserved_step_is_rejected(
     bench: Workbench, clock: SimClock, name: str, value: Any
 ) -> None:
     bench.define(
@@ -370,11 +359,13 @@ def test_3_a_reserved_step_of_another_form_is_foreign_too(
         {"name": "go", "scope": ""},
         {"name": "go", "scope": "\ud800"},
     ],
-    ids=repr,
+    ids=lambda arguments: repr(arguments)[:40],
 )
-def test_bad_arguments_are_named_errors_and_nothing_is_written(
-    bench: Workbench, arguments: dict[str, Any]
+def test_invalid_wait_arguments_are_rejected(
+    journal_store: Storage, clock: SimClock, arguments: dict[str, Any]
 ) -> None:
+    bench = Workbench(journal_store, clock)
+
     def job(ctx: JobContext) -> None:
         with pytest.raises(ValueError):  # noqa: PT011 - the message differs by argument
             ctx.wait_signal(**arguments)
@@ -384,10 +375,22 @@ def test_bad_arguments_are_named_errors_and_nothing_is_written(
     assert steps(bench, row.id) == {}
 
 
-# -- steering
+@pytest.mark.parametrize("argument", ["name", "scope"])
+def test_signal_name_and_scope_are_limited_to_1000_bytes(bench: Workbench, argument: str) -> None:
+    """Clients cannot send a longer name or scope, so the job would wait forever."""
+    longest = "é" * 500
+    bench.define(lambda ctx, value: ctx.wait_signal(**{"name": "go", argument: value}))
+    bench.add(input={"value": longest})
+    assert bench.run().state == "awaiting"
+
+    bench.add(input={"value": longest + "x"}, max_attempts=1)
+    row = bench.run()
+    assert (row.state, steps(bench, row.id)) == ("failed", {})
+    assert row.errors[0]["type"] == "ValueError"
+    assert row.errors[0]["error"] == f"Signal {argument}: is 1,001 bytes long; the limit is 1,000"
 
 
-def test_steering_is_the_latest_guidance_and_stays(bench: Workbench) -> None:
+def test_steering_returns_latest_payload_without_consuming_it(bench: Workbench) -> None:
     def job(ctx: JobContext) -> Any:
         seen = [ctx.steering()]
         for text in ("shorter", "longer"):
@@ -399,27 +402,24 @@ def test_steering_is_the_latest_guidance_and_stays(bench: Workbench) -> None:
     assert result(bench.run_once(job)) == [None, shorter, shorter, longer, longer]
 
 
-# -- sleeping
-
-
-def test_a_sleep_ends_at_its_journaled_instant(bench: Workbench, clock: SimClock) -> None:
+def test_sleep_lasts_until_recorded_time(bench: Workbench, clock: SimClock) -> None:
     def job(ctx: JobContext) -> Any:
         ctx.sleep("night", 100)
         return clock.now().isoformat()
 
     row = bench.run_once(job)
-    wakes = clock.now() + timedelta(seconds=100)
-    assert (row.state, row.ready_at, row.attempt) == ("ready", wakes, 0)
+    wake_at = clock.now() + timedelta(seconds=100)
+    assert (row.state, row.ready_at, row.attempt) == ("ready", wake_at, 0)
     clock.advance(40)
     bench.storage.reschedule(row.id, ready_at=clock.now(), now=clock.now())
-    assert bench.run().ready_at == wakes
+    assert bench.run().ready_at == wake_at
     clock.advance(60)
     row = bench.run()
-    assert result(row) == wakes.isoformat()
+    assert result(row) == wake_at.isoformat()
     assert row.attempt == 1
 
 
-def test_sleeps_of_other_names_follow_each_other(bench: Workbench, clock: SimClock) -> None:
+def test_differently_named_sleeps_run_in_sequence(bench: Workbench, clock: SimClock) -> None:
     def job(ctx: JobContext) -> None:
         ctx.sleep("a", timedelta(seconds=5))
         ctx.sleep("b", 5.0)
@@ -433,10 +433,10 @@ def test_sleeps_of_other_names_follow_each_other(bench: Workbench, clock: SimClo
     assert row.state == "succeeded"
 
 
-@pytest.mark.parametrize(("name", "seconds"), [("", 1), ("$x", 1), ("a", -1), ("a", None), ("a", "1")])
-def test_bad_sleeps_are_named_errors(bench: Workbench, name: str, seconds: Any) -> None:
-    def job(ctx: JobContext) -> None:
-        with pytest.raises(ValueError):  # noqa: PT011 - the message differs by argument
-            ctx.sleep(name, seconds)
+def test_invalid_sleep_arguments_are_rejected(bench: Workbench) -> None:
+    def job(ctx: Any) -> None:
+        for name, seconds in [("", 1), ("$x", 1), ("a", -1), ("a", None), ("a", "1")]:
+            with pytest.raises(ValueError, match=r"step name|duration|number of seconds"):
+                ctx.sleep(name, seconds)
 
     assert bench.run_once(job).state == "succeeded"

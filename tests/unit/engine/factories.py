@@ -1,4 +1,4 @@
-"""Records for tests of the engine without a storage."""
+"""Factories for engine tests that need no storage backend."""
 
 from __future__ import annotations
 

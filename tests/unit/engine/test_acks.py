@@ -1,4 +1,4 @@
-"""The acknowledger against a storage that fails in every way the protocol allows."""
+"""The ack writer's handling of each failure that the storage protocol allows."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from tests.unit.engine.factories import make_lease
 
 
 class FakeStorage:
-    """Only what the acknowledger asks; no other part can be made to fail like this on purpose."""
+    """The storage methods that the ack writer uses, with switches to make them fail."""
 
     def __init__(self) -> None:
         self.is_down = False
         self.poison: set[int] = set()
         self.stale: set[int] = set()
-        self.held: set[int] = set()
-        self.names_members = True
-        self.refuses_follow_ups = False
+        self.locked: set[int] = set()
+        self.reports_each_failure = True
+        self.rejects_follow_ups = False
         self.written: list[Ack] = []
         self.groups: list[int] = []
 
@@ -34,17 +34,17 @@ class FakeStorage:
         job_id = ack.lease.job_id
         if self.is_down:
             raise Unavailable("down")
-        if job_id in self.held:
+        if job_id in self.locked:
             raise Contended("held")
-        if self._refuses(ack):
-            raise StorageError("refused")
+        if self._rejects(ack):
+            raise StorageError("rejected")
         if job_id in self.stale:
             return Stale(job_id)
         self.written.append(ack)
         return Applied(job_id, "succeeded")
 
-    def _refuses(self, ack: Ack) -> bool:
-        if ack.enqueue and self.refuses_follow_ups:
+    def _rejects(self, ack: Ack) -> bool:
+        if ack.enqueue and self.rejects_follow_ups:
             return True
         return ack.lease.job_id in self.poison and isinstance(ack.outcome, Succeeded)
 
@@ -52,8 +52,8 @@ class FakeStorage:
         self.groups.append(len(acks))
         if self.is_down:
             raise Unavailable("down")
-        if not self.names_members and any(self._refuses(ack) for ack in acks):
-            raise StorageError("refused")
+        if not self.reports_each_failure and any(self._rejects(ack) for ack in acks):
+            raise StorageError("rejected")
         results: list[AckResult | None] = []
         failures: dict[int, Exception] = {}
         for index, ack in enumerate(acks):
@@ -110,15 +110,15 @@ def put(acks: AckWriter, *job_ids: int) -> None:
         acks.put(Ack(lease=make_lease(job_id), outcome=Succeeded(b"1")))
 
 
-def turn_until_written(acks: AckWriter, turns: int = 200) -> None:
-    for _ in range(turns):
+def run_until_written(acks: AckWriter, max_iterations: int = 200) -> None:
+    for _ in range(max_iterations):
         if not acks.pending:
             return
         acks.run_once()
-    raise AssertionError(f"{acks.pending} acks are left")
+    raise AssertionError(f"Acks still pending: {acks.pending}")
 
 
-def test_what_waits_is_written_as_one_group(
+def test_pending_acks_are_written_as_one_group(
     make_acks: MakeAcks, storage: FakeStorage, done: list[Lease]
 ) -> None:
     acks = make_acks()
@@ -140,7 +140,7 @@ def test_stale_acks_are_discarded_silently(
     assert not caplog.records
 
 
-def test_an_outage_keeps_acks_and_is_said_once(
+def test_outage_delays_acks_and_is_logged_once(
     make_acks: MakeAcks, storage: FakeStorage, late: list[Lease], caplog: pytest.LogCaptureFixture
 ) -> None:
     acks = make_acks()
@@ -153,98 +153,90 @@ def test_an_outage_keeps_acks_and_is_said_once(
     assert acks.pending == 3
     assert {lease.job_id for lease in late} == {1, 2, 3}
     storage.is_down = False
-    turn_until_written(acks)
+    run_until_written(acks)
     assert sorted(ack.lease.job_id for ack in storage.written) == [1, 2, 3]
-    assert sum("kept back" in record.message for record in caplog.records) == 1
+    assert caplog.text.count("keeping job outcomes in memory") == 1
 
 
-def test_acks_are_given_up_after_their_time(
+def test_acks_are_dropped_after_retry_period(
     make_acks: MakeAcks, storage: FakeStorage, done: list[Lease], caplog: pytest.LogCaptureFixture
 ) -> None:
     acks = make_acks(retry_s=0.0)
     storage.is_down = True
     put(acks, 1)
-    turn_until_written(acks)
+    run_until_written(acks)
     assert not storage.written
     assert [lease.job_id for lease in done] == [1]
-    assert "are dropped" in caplog.text
+    assert "Dropped the outcome of 1 job" in caplog.text
 
 
-def test_an_end_outlasts_a_moments_contention_whatever_outages_it_is_kept_for(
-    make_acks: MakeAcks, storage: FakeStorage
-) -> None:
-    """With ACK_RETRY=0 a renewal that held the row let a finished job run again."""
+def test_contended_ack_is_retried_with_zero_retry_period(make_acks: MakeAcks, storage: FakeStorage) -> None:
+    """With ACK_RETRY=0, a lease renewal that briefly locks the row must not make the job run again."""
     acks = make_acks(retry_s=0.0)
-    storage.held, storage.poison = {1}, {2}
+    storage.locked, storage.poison = {1}, {2}
     put(acks, 1, 2)
     acks.run_once()
-    storage.held = set()
-    turn_until_written(acks)
+    storage.locked = set()
+    run_until_written(acks)
     outcomes = {ack.lease.job_id: type(ack.outcome) for ack in storage.written}
     assert outcomes == {1: Succeeded, 2: Failed}
 
 
-@pytest.mark.parametrize("names_members", [True, False])
-def test_a_poison_ack_becomes_a_failure_and_holds_up_no_other(
-    make_acks: MakeAcks, storage: FakeStorage, names_members: bool
+@pytest.mark.parametrize("reports_each_failure", [True, False])
+def test_rejected_ack_fails_only_its_own_job(
+    make_acks: MakeAcks, storage: FakeStorage, reports_each_failure: bool
 ) -> None:
-    """Rule 25: failing to store an end must not keep a job alive."""
     acks = make_acks()
-    storage.poison, storage.names_members = {2}, names_members
+    storage.poison, storage.reports_each_failure = {2}, reports_each_failure
     put(acks, 1, 2, 3)
-    turn_until_written(acks)
+    run_until_written(acks)
     outcomes = {ack.lease.job_id: (type(ack.outcome), len(ack.enqueue)) for ack in storage.written}
     assert outcomes == {1: (Succeeded, 0), 3: (Succeeded, 0), 2: (Failed, 1)}
 
 
-def test_a_failure_is_written_without_what_follows_it_where_that_is_refused(
-    make_acks: MakeAcks, storage: FakeStorage
-) -> None:
+def test_failure_is_stored_without_rejected_follow_up(make_acks: MakeAcks, storage: FakeStorage) -> None:
     acks = make_acks()
-    storage.poison, storage.refuses_follow_ups = {1}, True
+    storage.poison, storage.rejects_follow_ups = {1}, True
     put(acks, 1)
-    turn_until_written(acks)
+    run_until_written(acks)
     assert [(type(ack.outcome), ack.enqueue) for ack in storage.written] == [(Failed, ())]
 
 
-def test_an_outage_while_a_refused_end_is_simplified_delays_it(
-    make_acks: MakeAcks, storage: FakeStorage
-) -> None:
-    answers = [Unavailable("down")]
+def test_fallback_ack_is_retried_after_outage(make_acks: MakeAcks, storage: FakeStorage) -> None:
+    errors = [Unavailable("down")]
 
     def simplify_later(ack: Ack, error: Exception) -> Ack:
-        if answers:
-            raise answers.pop()
+        if errors:
+            raise errors.pop()
         return simplify(ack, error)
 
     acks = make_acks(simplify=simplify_later)
     storage.poison = {1}
     put(acks, 1)
-    turn_until_written(acks)
+    run_until_written(acks)
     assert [type(ack.outcome) for ack in storage.written] == [Failed]
 
 
 def test_a_job_claimed_again_drops_its_pending_ack(
     make_acks: MakeAcks, storage: FakeStorage, done: list[Lease]
 ) -> None:
-    """Rule 15."""
     acks = make_acks()
     storage.is_down = True
     put(acks, 1, 2)
     acks.run_once()
     acks.forget({1})
     storage.is_down = False
-    turn_until_written(acks)
+    run_until_written(acks)
     assert [ack.lease.job_id for ack in storage.written] == [2]
     assert sorted(lease.job_id for lease in done) == [1, 2]
 
 
-def test_a_held_row_holds_back_no_other_end(
+def test_locked_row_does_not_delay_other_acks(
     make_acks: MakeAcks, storage: FakeStorage, late: list[Lease], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Somebody looks at one job with FOR UPDATE: that is no outage."""
+    """A row that another session has locked with FOR UPDATE does not count as an outage."""
     acks = make_acks()
-    storage.held = {1}
+    storage.locked = {1}
     put(acks, 1, 2)
     acks.run_once()
     put(acks, 3)
@@ -252,14 +244,14 @@ def test_a_held_row_holds_back_no_other_end(
     assert [ack.lease.job_id for ack in storage.written] == [2, 3]
     assert [lease.job_id for lease in late] == [1]
     assert not caplog.records
-    storage.held = set()
-    turn_until_written(acks)
+    storage.locked = set()
+    run_until_written(acks)
     assert [ack.lease.job_id for ack in storage.written] == [2, 3, 1]
 
 
-def test_an_end_that_is_held_alone_is_no_outage(make_acks: MakeAcks, storage: FakeStorage) -> None:
+def test_single_locked_row_is_not_an_outage(make_acks: MakeAcks, storage: FakeStorage) -> None:
     acks = make_acks()
-    storage.held = {1}
+    storage.locked = {1}
     put(acks, 1)
     acks.run_once()
     put(acks, 2)
@@ -267,17 +259,17 @@ def test_an_end_that_is_held_alone_is_no_outage(make_acks: MakeAcks, storage: Fa
     assert [ack.lease.job_id for ack in storage.written] == [2]
 
 
-def test_a_held_row_holds_back_no_other_end_after_an_outage(
-    make_acks: MakeAcks, storage: FakeStorage
-) -> None:
+def test_locked_row_does_not_delay_other_acks_after_outage(make_acks: MakeAcks, storage: FakeStorage) -> None:
     acks = make_acks()
     storage.is_down = True
     put(acks, 1, 2)
     acks.run_once()
-    storage.is_down, storage.held = False, {1}
+    storage.is_down, storage.locked = False, {1}
     while not storage.written:
         acks.run_once()
     put(acks, 3)
     for _ in range(20):
         acks.run_once()
+        if acks.pending == 1:
+            break
     assert [ack.lease.job_id for ack in storage.written] == [2, 3]

@@ -1,4 +1,4 @@
-"""Gathering jobs into calls, by a clock of the test's own."""
+"""Collecting claimed jobs into chunks."""
 
 from __future__ import annotations
 
@@ -27,43 +27,43 @@ def ids(calls: list[ChunkRun]) -> list[list[int]]:
     return [[member.job.id for member in call.members] for call in calls]
 
 
-def make(longest_s: float = 15.0) -> tuple[ChunkCollector, Clock]:
+def make(max_wait_s: float = 15.0) -> tuple[ChunkCollector, Clock]:
     clock = Clock()
-    return ChunkCollector(max_wait_s=longest_s, monotonic=clock), clock
+    return ChunkCollector(max_wait_s=max_wait_s, monotonic=clock), clock
 
 
-def test_full_call_is_due_at_once_and_each_call_takes_one_slot() -> None:
-    gatherer, _ = make()
-    assert [gatherer.add(run(number)) for number in range(1, 6)] == [True, False, False, True, False]
-    assert gatherer.seconds_until_due() == 0.0
-    assert ids(gatherer.pop_due()) == [[1, 2, 3]]
-    assert gatherer.pop_due() == []
-    assert gatherer.capacity("q") == 1
+def test_full_chunk_is_due_immediately_and_takes_one_slot() -> None:
+    collector, _ = make()
+    assert [collector.add(run(number)) for number in range(1, 6)] == [True, False, False, True, False]
+    assert collector.seconds_until_due() == 0.0
+    assert ids(collector.pop_due()) == [[1, 2, 3]]
+    assert collector.pop_due() == []
+    assert collector.capacity("q") == 1
 
 
-def test_other_call_is_due_after_its_time() -> None:
-    gatherer, clock = make()
-    gatherer.add(run(1))
+def test_partial_chunk_is_due_after_gather_time() -> None:
+    collector, clock = make()
+    collector.add(run(1))
     clock.now = 0.75
-    gatherer.add(run(2))
-    assert (gatherer.seconds_until_due(), gatherer.pop_due()) == (0.25, [])
+    collector.add(run(2))
+    assert (collector.seconds_until_due(), collector.pop_due()) == (0.25, [])
     clock.now = 1.0
-    assert ids(gatherer.pop_due()) == [[1, 2]]
-    assert gatherer.seconds_until_due() is None
+    assert ids(collector.pop_due()) == [[1, 2]]
+    assert collector.seconds_until_due() is None
 
 
-def test_gathering_is_bounded_by_half_the_lease() -> None:
-    gatherer, clock = make(longest_s=0.5)
-    gatherer.add(run(1))
+def test_gather_time_is_capped() -> None:
+    collector, clock = make(max_wait_s=0.5)
+    collector.add(run(1))
     clock.now = 0.5
-    assert ids(gatherer.pop_due()) == [[1]]
+    assert ids(collector.pop_due()) == [[1]]
 
 
-def test_queues_are_gathered_apart() -> None:
-    gatherer, _ = make()
+def test_each_queue_has_its_own_chunk() -> None:
+    collector, _ = make()
     for number, queue in enumerate(("a", "b", "a")):
-        gatherer.add(run(number, queue))
-    assert sorted(ids(gatherer.pop_due(all_=True))) == [[0, 2], [1]]
+        collector.add(run(number, queue))
+    assert sorted(ids(collector.pop_due(all_=True))) == [[0, 2], [1]]
 
 
 def test_call_stops_when_all_its_leases_are_lost() -> None:
@@ -75,10 +75,10 @@ def test_call_stops_when_all_its_leases_are_lost() -> None:
     assert call.is_interrupted
 
 
-def test_job_whose_lease_is_lost_while_it_waits_is_known() -> None:
-    gatherer, _ = make()
-    gatherer.add(run(1))
-    gatherer.add(run(2))
-    gatherer.interrupt((1, "n:1:1"), LeaseLost)
-    [call] = gatherer.pop_due(all_=True)
+def test_job_in_open_chunk_can_be_interrupted() -> None:
+    collector, _ = make()
+    collector.add(run(1))
+    collector.add(run(2))
+    collector.interrupt((1, "n:1:1"), LeaseLost)
+    [call] = collector.pop_due(all_=True)
     assert [member.is_interrupted for member in call.members] == [True, False]

@@ -14,7 +14,7 @@ def test_system_clock_is_aware_and_in_utc() -> None:
     assert clock.now().utcoffset() == timedelta(0)
 
 
-def test_sim_clock_moves_only_when_told() -> None:
+def test_sim_clock_does_not_advance_by_itself() -> None:
     clock: Clock = SimClock()
     assert clock.now() == clock.now() == START
 
@@ -25,10 +25,10 @@ def test_sim_clock_advances_by_seconds_or_timedelta() -> None:
     assert clock.advance(timedelta(days=1)) == clock.now() == START + timedelta(days=1, seconds=1.5)
 
 
-def test_sim_clock_refuses_naive_instants() -> None:
-    with pytest.raises(ValueError, match="time zone"):
+def test_sim_clock_rejects_naive_datetimes() -> None:
+    with pytest.raises(ValueError, match="must be an aware datetime"):
         SimClock(datetime(2030, 1, 1))
-    with pytest.raises(ValueError, match="time zone"):
+    with pytest.raises(ValueError, match="must be an aware datetime"):
         SimClock().set(datetime(2030, 1, 1))
 
 

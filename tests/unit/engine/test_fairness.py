@@ -10,7 +10,7 @@ def test_free_slots_are_shared_equally() -> None:
     assert share_slots(9, [("a", 100), ("b", 100), ("c", 100)]) == {"a": 3, "b": 3, "c": 3}
 
 
-def test_what_a_queue_cannot_use_goes_to_the_others() -> None:
+def test_unused_slots_go_to_other_queues() -> None:
     assert share_slots(10, [("a", 2), ("b", 100)]) == {"a": 2, "b": 8}
 
 
@@ -18,40 +18,44 @@ def test_too_few_slots_go_to_the_first_queues() -> None:
     assert share_slots(2, [("b", 5), ("c", 5), ("a", 5)]) == {"b": 1, "c": 1}
 
 
-def test_quiet_queues_are_asked_for_one_row() -> None:
+def test_quiet_queue_gets_one_slot() -> None:
     assert share_slots(10, [("a", 9), ("busy", 20)], quiet={"a"}) == {"a": 1, "busy": 9}
 
 
-def test_when_all_are_quiet_none_gives_way() -> None:
+def test_slots_are_shared_equally_if_all_queues_are_quiet() -> None:
     assert share_slots(10, [("a", 9), ("b", 9)], quiet={"a", "b"}) == {"a": 5, "b": 5}
 
 
 @given(
     st.integers(0, 50),
-    st.lists(st.integers(-3, 30), max_size=8).map(lambda rooms: [(f"q{n}", r) for n, r in enumerate(rooms)]),
+    st.lists(st.integers(-3, 30), max_size=8).map(
+        lambda capacities: [(f"q{n}", r) for n, r in enumerate(capacities)]
+    ),
 )
-def test_shares_fit_slots_and_rooms_and_leave_none_unused(free: int, rooms: list[tuple[str, int]]) -> None:
-    shares = share_slots(free, rooms)
-    room = dict(rooms)
-    assert all(0 < take <= room[queue] for queue, take in shares.items())
-    assert sum(shares.values()) == min(free, sum(max(r, 0) for r in room.values()))
+def test_shares_use_all_slots_within_capacity(free: int, capacities: list[tuple[str, int]]) -> None:
+    shares = share_slots(free, capacities)
+    capacity = dict(capacities)
+    assert all(0 < take <= capacity[queue] for queue, take in shares.items())
+    assert sum(shares.values()) == min(free, sum(max(r, 0) for r in capacity.values()))
 
 
-def test_each_turn_starts_at_another_queue() -> None:
-    rooms = [("a", 1), ("b", 1), ("c", 1)]
-    assert [rotate_queues(rooms, turn)[0][0] for turn in range(4)] == ["a", "b", "c", "a"]
+def test_rotation_starts_at_next_queue() -> None:
+    capacities = [("a", 1), ("b", 1), ("c", 1)]
+    assert [rotate_queues(capacities, offset)[0][0] for offset in range(4)] == ["a", "b", "c", "a"]
     assert rotate_queues([], 3) == []
 
 
-def test_queues_that_ask_for_no_slot_take_no_turn() -> None:
-    """Else the queue behind them gets theirs."""
-    rooms = [("a", 1), ("full", 0), ("quiet", 1), ("over", -1), ("b", 1)]
-    assert [[queue for queue, _ in rotate_queues(rooms, turn, quiet={"quiet"})] for turn in range(3)] == [
+def test_rotation_skips_full_and_quiet_queues() -> None:
+    """Otherwise, the queue that follows them would come first more often than the others."""
+    capacities = [("a", 1), ("full", 0), ("quiet", 1), ("over", -1), ("b", 1)]
+    assert [
+        [queue for queue, _ in rotate_queues(capacities, offset, quiet={"quiet"})] for offset in range(3)
+    ] == [
         ["a", "b", "quiet"],
         ["b", "a", "quiet"],
         ["a", "b", "quiet"],
     ]
 
 
-def test_rooms_are_limits_less_running() -> None:
+def test_capacity_is_limit_minus_running_jobs() -> None:
     assert get_capacities({"a": 5, "b": 1}, {"a": 3}, ["b", "a"]) == [("b", 1), ("a", 2)]

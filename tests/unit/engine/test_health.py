@@ -1,4 +1,4 @@
-"""What a probe is told of a worker: only processes that should claim can be late."""
+"""A worker's health depends only on the processes that are expected to claim jobs."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 def member(state: Any, minutes_ago: int | None) -> PoolMember:
     claimed_at = None if minutes_ago is None else NOW - timedelta(minutes=minutes_ago)
-    nobody: Any = None
+    unused: Any = None
     return PoolMember(
-        number=1, process=nobody, channel=nobody, started_at=0.0, state=state, claimed_at=claimed_at
+        number=1, process=unused, channel=unused, started_at=0.0, state=state, claimed_at=claimed_at
     )
 
 
@@ -27,10 +27,12 @@ def member(state: Any, minutes_ago: int | None) -> PoolMember:
         ([], 0),
         ([member("starting", None)], 0),
         ([member("ready", 1), member("ready", 3)], 3),
-        # It was replaced, and ends a job that takes an hour.
+        # The draining process has been replaced and is finishing an hour-long job.
         ([member("ready", 1), member("draining", 60)], 1),
         ([member("draining", 60)], 0),
     ],
 )
-def test_the_slowest_process_that_claims_decides(members: list[PoolMember], minutes_ago: int) -> None:
+def test_oldest_claim_time_considers_only_ready_processes(
+    members: list[PoolMember], minutes_ago: int
+) -> None:
     assert oldest_claim_time(members, now=NOW) == NOW - timedelta(minutes=minutes_ago)

@@ -1,4 +1,4 @@
-"""Children start whatever state the worker's own files are in."""
+"""Worker processes start regardless of the supervisor's standard streams and working directory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[3]
+from tests.prerequisites import ROOT
 
 CHILD = """
 import os, socket, sys
@@ -24,19 +24,20 @@ sys.exit(3 if channel.receive() == [{{"t": "ready"}}] and process.wait() == 0 el
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", ["", "<&-", "<&- >&-", "<&- >&- 2>&-", "2>&-"])
-def test_closed_standard_files_cost_no_child_its_channel(closed: str) -> None:
-    ended = subprocess.run(
+def test_channel_works_with_closed_standard_streams(closed: str) -> None:
+    result = subprocess.run(
         ["/bin/sh", "-c", f'exec "$0" -c "$1" {closed}', sys.executable, SUPERVISOR],
         cwd=ROOT,
         timeout=60,
         check=False,
     )
-    assert ended.returncode == 3
+    assert result.returncode == 3
 
 
 def test_the_working_directory_shadows_no_module(tmp_path: Path) -> None:
-    """``python /srv/site/manage.py`` has the site in its path, not where it was started."""
+    """``python /srv/site/manage.py`` puts the script's directory on the path, not the working directory."""
     for name in ("secrets", "queue", "django_belay"):
         (tmp_path / f"{name}.py").write_text("raise ImportError('shadowed')")
     script = tmp_path / "elsewhere" / "manage.py"
@@ -45,5 +46,5 @@ def test_the_working_directory_shadows_no_module(tmp_path: Path) -> None:
     script.write_text(
         f"import sys; sys.path.append({str(ROOT)!r})\n{SUPERVISOR.replace(repr(CHILD), repr(child))}"
     )
-    ended = subprocess.run([sys.executable, str(script)], cwd=tmp_path, timeout=60, check=False)
-    assert ended.returncode == 3
+    result = subprocess.run([sys.executable, str(script)], cwd=tmp_path, timeout=60, check=False)
+    assert result.returncode == 3

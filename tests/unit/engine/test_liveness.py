@@ -1,4 +1,4 @@
-"""Worker processes that live, that claim, and that do neither."""
+"""Deriving a worker's status from its heartbeat."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ def node(
 
 
 @pytest.mark.parametrize(
-    ("found", "standing"),
+    ("row", "status"),
     [
         (node(), "working"),
-        (node(beat_ago=15, claimed_ago=40), "working"),  # late by its last heartbeats alone
+        (node(beat_ago=15, claimed_ago=40), "working"),  # The claim's age is relative to the heartbeat.
         (node(claimed_ago=31), "stuck"),
         (node(claimed_ago=None, started_ago=5), "working"),
         (node(claimed_ago=None), "stuck"),
@@ -38,5 +38,5 @@ def node(
         (node(beat_ago=21, claimed_ago=600), "gone"),
     ],
 )
-def test_a_process_that_lives_without_claiming_is_stuck(found: NodeRow, standing: str) -> None:
-    assert get_worker_status(found, now=NOW) == standing
+def test_worker_status(row: NodeRow, status: str) -> None:
+    assert get_worker_status(row, now=NOW) == status

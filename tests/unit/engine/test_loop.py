@@ -15,50 +15,51 @@ from django_belay.engine.worker.slots import Slots
 from django_belay.exceptions import Unavailable
 
 
-def test_a_loop_survives_what_its_turns_raise(caplog: pytest.LogCaptureFixture) -> None:
-    turns, worked = iter([Unavailable("away"), Unavailable("away"), KeyError("bug")]), threading.Event()
+def test_loop_logs_errors_and_continues(caplog: pytest.LogCaptureFixture) -> None:
+    errors, worked = iter([Unavailable("down"), Unavailable("down"), KeyError("bug")]), threading.Event()
 
-    def turn() -> None:
-        error = next(turns, None)
+    def callback() -> None:
+        error = next(errors, None)
         if error is not None:
             raise error
         worked.set()
 
-    with caplog.at_level(logging.WARNING):  # who is told of an outage is told of its end
-        loop = Loop("test", turn, interval_s=0.01)
+    with caplog.at_level(logging.WARNING):  # Recovery is logged at the same level as the outage.
+        loop = Loop("test", callback, interval_s=0.01)
         loop.start()
         assert worked.wait(10)
         loop.stop()
         assert loop.join(5)
-    said = [record.message for record in caplog.records]
-    assert sum("waits for the storage" in line for line in said) == 1
-    assert sum("failed; it goes on" in line for line in said) == 1
-    assert sum(line.endswith("loop goes on") for line in said) == 1
+    assert [record.message for record in caplog.records] == [
+        "Storage is unavailable; the test loop will retry: down",
+        "Unexpected error in the test loop; retrying.",
+        "Storage is available again; the test loop has resumed.",
+    ]
 
 
-def test_nothing_that_a_turn_raises_ends_a_loop_in_silence() -> None:
-    """User code runs in turns too, the build of a cron's job for instance."""
-    turns, worked = iter([SystemExit(1), KeyboardInterrupt(), GeneratorExit()]), threading.Event()
+def test_loop_survives_base_exceptions() -> None:
+    """Loops also run user code, for example when building a scheduled job."""
+    errors, worked = iter([SystemExit(1), KeyboardInterrupt(), GeneratorExit()]), threading.Event()
 
-    def turn() -> None:
-        error = next(turns, None)
+    def callback() -> None:
+        error = next(errors, None)
         if error is not None:
             raise error
         worked.set()
 
-    loop = Loop("test", turn, max_delay_s=0.01)
+    loop = Loop("test", callback, max_delay_s=0.01)
     loop.start()
     assert worked.wait(10)
     loop.stop()
     assert loop.join(5)
 
 
-def test_logging_that_raises_stops_no_loop() -> None:
-    """A project's filter or handler may be broken; logging lets what a filter raises through."""
-    turns, worked = iter([KeyError("bug"), Unavailable("away")]), threading.Event()
+def test_loop_survives_logging_errors() -> None:
+    """The logging module propagates exceptions raised by a project's filters."""
+    errors, worked = iter([KeyError("bug"), Unavailable("down")]), threading.Event()
 
-    def turn() -> None:
-        error = next(turns, None)
+    def callback() -> None:
+        error = next(errors, None)
         if error is not None:
             raise error
         worked.set()
@@ -68,7 +69,7 @@ def test_logging_that_raises_stops_no_loop() -> None:
 
     worker_log.addFilter(broken)
     try:
-        loop = Loop("test", turn, max_delay_s=0.01)
+        loop = Loop("test", callback, max_delay_s=0.01)
         loop.start()
         assert worked.wait(10)
         loop.stop()
@@ -77,24 +78,24 @@ def test_logging_that_raises_stops_no_loop() -> None:
         worker_log.removeFilter(broken)
 
 
-def test_patience_grows_to_its_cap_and_starts_again() -> None:
-    patience = ExponentialBackoff(1.0, 4.0)
-    delays = [patience.next_s() for _ in range(4)]
+def test_backoff_grows_to_cap_and_resets() -> None:
+    backoff = ExponentialBackoff(1.0, 4.0)
+    delays = [backoff.next_s() for _ in range(4)]
     assert all(0.75 * base <= delay <= 1.25 * base for base, delay in zip([1, 2, 4, 4], delays, strict=True))
-    patience.reset()
-    assert patience.next_s() <= 1.25
+    backoff.reset()
+    assert backoff.next_s() <= 1.25
 
 
-def test_messages_come_whole_and_in_order() -> None:
-    left, right = (Channel(end) for end in socket.socketpair())
+def test_messages_arrive_complete_and_in_order() -> None:
+    left, right = (Channel(sock) for sock in socket.socketpair())
     large = {"t": "held", "j": list(range(20_000))}
     sender = threading.Thread(target=lambda: [left.send(large), left.send({"t": "poke"})])
     sender.start()
-    got: list[object] = []
-    while len(got) < 2:
-        got += right.receive()
+    received: list[object] = []
+    while len(received) < 2:
+        received += right.receive()
     sender.join()
-    assert got == [large, {"t": "poke"}]
+    assert received == [large, {"t": "poke"}]
     left.close()
     with pytest.raises(ChannelClosed):
         right.receive()
@@ -105,13 +106,13 @@ def test_messages_come_whole_and_in_order() -> None:
 
 @pytest.fixture
 def channels() -> Iterator[tuple[Channel, Channel]]:
-    left, right = (Channel(end) for end in socket.socketpair())
+    left, right = (Channel(sock) for sock in socket.socketpair())
     yield left, right
     left.close()
     right.close()
 
 
-def test_a_side_that_does_not_read_is_told_nothing_by_halves(channels: tuple[Channel, Channel]) -> None:
+def test_send_timeout_closes_channel(channels: tuple[Channel, Channel]) -> None:
     """Half a message would garble all later ones, so the channel is closed instead."""
     left, right = channels
     left.set_send_timeout(0.05)
@@ -123,11 +124,11 @@ def test_a_side_that_does_not_read_is_told_nothing_by_halves(channels: tuple[Cha
             left.send({"t": "lost", "j": list(range(sent, sent + 5_000))})
             sent += 1
 
-    got: list[Message] = []
+    received: list[Message] = []
 
     def receive_all() -> None:
         while True:
-            got.extend(right.receive())
+            received.extend(right.receive())
 
     with pytest.raises(ChannelClosed):
         send_until_full()
@@ -135,23 +136,23 @@ def test_a_side_that_does_not_read_is_told_nothing_by_halves(channels: tuple[Cha
         left.send({"t": "stop"})
     with pytest.raises(ChannelClosed):
         receive_all()
-    assert [message["j"][0] for message in got] == list(range(sent))
+    assert [message["j"][0] for message in received] == list(range(sent))
 
 
-def test_a_hint_is_dropped_where_it_would_wait(channels: tuple[Channel, Channel]) -> None:
+def test_try_send_drops_message_instead_of_blocking(channels: tuple[Channel, Channel]) -> None:
     left, right = channels
     sent = 0
     while left.try_send({"t": "poke", "n": sent}):
         sent += 1
-    got: list[Message] = []
-    while len(got) < sent:
-        got += right.receive()
+    received: list[Message] = []
+    while len(received) < sent:
+        received += right.receive()
     left.send({"t": "stop"})
-    assert [message["n"] for message in got] == list(range(sent))
+    assert [message["n"] for message in received] == list(range(sent))
     assert right.receive() == [{"t": "stop"}]
 
 
-def test_slots_count_ends_that_other_threads_report() -> None:
+def test_slots_count_releases() -> None:
     slots = Slots()
     for _ in range(3):
         slots.take("a")

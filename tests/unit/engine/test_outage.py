@@ -1,4 +1,4 @@
-"""Runs wait for the storage, and somebody hears of it."""
+"""Running jobs retry storage calls during an outage and log that they are waiting."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from tests.unit.engine.factories import make_run
 
 
 def failing(times: int, then: Callable[[], str] = lambda: "written") -> Callable[[], str]:
-    """An operation that works once the storage is there again."""
-    left = iter(range(times))
+    """Return an operation that raises ``Unavailable`` the given number of times and then calls ``then``."""
+    remaining = iter(range(times))
 
     def operation() -> str:
-        if next(left, None) is not None:
-            raise Unavailable("no room")
+        if next(remaining, None) is not None:
+            raise Unavailable("disk full")
         return then()
 
     return operation
 
 
-def test_runs_that_wait_say_so_once_for_all(
+def test_outage_is_logged_once_for_all_waiting_jobs(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Both at one level: who is told of an outage is told of its end."""
+    """Recovery is logged at the same level as the outage."""
     caplog.set_level("WARNING", "django_belay")
     monkeypatch.setattr(outage, "LOG_AFTER_S", 0.0)
 
@@ -36,12 +36,12 @@ def test_runs_that_wait_say_so_once_for_all(
 
     assert retry_during_outage(make_run(), failing(2, then=inner), timeout_s=10) == "written"
     assert [record.getMessage() for record in caplog.records] == [
-        "running jobs wait for the storage: no room",
-        "no running job waits for the storage any more",
+        "Storage is unavailable; running jobs are waiting for it: disk full",
+        "Running jobs are no longer waiting for storage.",
     ]
 
 
-def test_a_moment_is_not_worth_a_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_brief_outage_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "django_belay")
     assert retry_during_outage(make_run(), failing(1), timeout_s=10) == "written"
     assert not caplog.records

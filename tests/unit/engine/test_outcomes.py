@@ -24,72 +24,72 @@ from django_belay.registry import JobOptions
 from tests.unit.engine.factories import NOW, make_job
 
 
-def verdict(error: BaseException, *, attempt: int = 1, **options: Any) -> Any:
+def classify(error: BaseException, *, attempt: int = 1, **options: Any) -> Any:
     return classify_exception(error, make_job(attempt=attempt), JobOptions(**options), now=NOW)
 
 
 def test_an_error_is_retried_while_attempts_are_left() -> None:
-    outcome = verdict(ValueError("no"), backoff=[7.0])
+    outcome = classify(ValueError("no"), backoff=[7.0])
     assert isinstance(outcome, Retried)
     assert outcome.ready_at == NOW + timedelta(seconds=7)
     assert (outcome.error["error"], outcome.error["attempt"]) == ("no", 1)
 
 
 def test_the_last_attempt_fails() -> None:
-    assert isinstance(verdict(ValueError("no"), attempt=3), Failed)
+    assert isinstance(classify(ValueError("no"), attempt=3), Failed)
 
 
 @pytest.mark.parametrize("error", [StepTooLarge("x"), EnvelopeError("x"), ConfigurationError("x")])
-def test_what_would_only_happen_again_fails_at_once(error: Exception) -> None:
-    assert isinstance(verdict(error), Failed)
+def test_permanent_error_is_not_retried(error: Exception) -> None:
+    assert isinstance(classify(error), Failed)
 
 
-def test_give_up_on_and_retry_on_decide() -> None:
-    assert isinstance(verdict(KeyError("x"), give_up_on=(LookupError,)), Failed)
-    assert isinstance(verdict(KeyError("x"), retry_on=(OSError,)), Failed)
-    assert isinstance(verdict(OSError("x"), retry_on=(OSError,)), Retried)
+def test_give_up_on_and_retry_on() -> None:
+    assert isinstance(classify(KeyError("x"), give_up_on=(LookupError,)), Failed)
+    assert isinstance(classify(KeyError("x"), retry_on=(OSError,)), Failed)
+    assert isinstance(classify(OSError("x"), retry_on=(OSError,)), Retried)
 
 
-def test_interrupts_are_what_they_say() -> None:
+def test_interrupts_map_to_outcomes() -> None:
     later = NOW + timedelta(hours=1)
-    assert verdict(Snooze(later)) == Snoozed(until=later)
-    assert verdict(Shutdown()) == Snoozed(until=NOW)
-    assert verdict(Cancel("enough")) == Cancelled(reason="enough")
-    assert verdict(LeaseLost()) is None
-    assert verdict(Fail("broken")).error["error"] == "broken"
-    assert isinstance(verdict(Timeout()), Retried)
-    assert isinstance(verdict(SystemExit(3)), Retried)
-    budget = verdict(BudgetStop("spent $1 of $0.5"))
+    assert classify(Snooze(later)) == Snoozed(until=later)
+    assert classify(Shutdown()) == Snoozed(until=NOW)
+    assert classify(Cancel("enough")) == Cancelled(reason="enough")
+    assert classify(LeaseLost()) is None
+    assert classify(Fail("broken")).error["error"] == "broken"
+    assert isinstance(classify(Timeout()), Retried)
+    assert isinstance(classify(SystemExit(3)), Retried)
+    budget = classify(BudgetStop("spent $1 of $0.5"))
     assert (budget.error["error"], budget.error["detail"]) == ("budget_exceeded", "spent $1 of $0.5")
 
 
-def test_a_group_of_a_task_group_is_what_was_raised_in_it() -> None:
+def test_exception_group_is_classified_by_its_members() -> None:
     later = NOW + timedelta(hours=1)
     nested = BaseExceptionGroup("", [BaseExceptionGroup("", [Snooze(later)])])
-    assert verdict(nested) == Snoozed(until=later)
-    assert verdict(BaseExceptionGroup("", [ValueError("no"), Cancel("enough")])) == Cancelled(reason="enough")
-    budget = verdict(BaseExceptionGroup("", [Snooze(later), BudgetStop("spent")]))
+    assert classify(nested) == Snoozed(until=later)
+    assert classify(BaseExceptionGroup("", [ValueError("no"), Cancel("enough")])) == Cancelled(
+        reason="enough"
+    )
+    budget = classify(BaseExceptionGroup("", [Snooze(later), BudgetStop("spent")]))
     assert (type(budget), budget.error["error"]) == (Failed, "budget_exceeded")
-    assert isinstance(verdict(BaseExceptionGroup("", [Snooze(later), ValueError("no")])), Retried)
+    assert isinstance(classify(BaseExceptionGroup("", [Snooze(later), ValueError("no")])), Retried)
 
 
-def test_give_up_on_and_retry_on_look_into_groups() -> None:
+def test_give_up_on_and_retry_on_match_group_members() -> None:
     group = ExceptionGroup("", [OSError("x"), KeyError("x")])
-    assert isinstance(verdict(group, give_up_on=(LookupError,)), Failed)
-    assert isinstance(verdict(group, retry_on=(OSError,)), Failed)
-    assert isinstance(verdict(group, retry_on=(OSError, LookupError)), Retried)
-    assert isinstance(verdict(group, retry_on=(ExceptionGroup,)), Retried)
+    assert isinstance(classify(group, give_up_on=(LookupError,)), Failed)
+    assert isinstance(classify(group, retry_on=(OSError,)), Failed)
+    assert isinstance(classify(group, retry_on=(OSError, LookupError)), Retried)
+    assert isinstance(classify(group, retry_on=(ExceptionGroup,)), Retried)
 
 
-def test_an_error_that_cannot_be_described_still_ends_the_attempt() -> None:
-    """Rule 25."""
-
-    class Nasty(Exception):
+def test_unprintable_exception_gets_storable_message() -> None:
+    class UnprintableError(Exception):
         def __str__(self) -> str:
             raise RuntimeError("not even this")
 
-    assert verdict(Nasty(), attempt=3).error["error"]
-    assert "\x00" not in verdict(ValueError("a\x00\ud800b"), attempt=3).error["error"]
+    assert classify(UnprintableError(), attempt=3).error["error"]
+    assert "\x00" not in classify(ValueError("a\x00\ud800b"), attempt=3).error["error"]
 
 
 def test_backoff_forms() -> None:

@@ -1,4 +1,4 @@
-"""Rows of ``belay_queues`` over the settings, as one process takes them."""
+"""Merging ``belay_queues`` rows with the settings, and adaptive concurrency."""
 
 from __future__ import annotations
 
@@ -12,44 +12,44 @@ from django_belay.storage.base import QueueRow
 
 
 def table(*rows: QueueRow, **options: object) -> QueueTable:
-    made = QueueTable(WorkerOptions(queues={"a": QueueOptions(limit=4)}, **options), reports=True)  # type: ignore[arg-type]
-    made.apply(rows)
-    return made
+    queues = QueueTable(WorkerOptions(queues={"a": QueueOptions(limit=4)}, **options), reports=True)  # type: ignore[arg-type]
+    queues.apply(rows)
+    return queues
 
 
-def test_row_goes_over_the_settings_key_by_key() -> None:
-    found = table(QueueRow(name="a", opts={"global_limit": 7})).served["a"]
-    assert (found.limit, found.limits) == (4, Limits(global_limit=7))
+def test_row_overrides_settings_per_key() -> None:
+    options = table(QueueRow(name="a", opts={"global_limit": 7})).served["a"]
+    assert (options.limit, options.limits) == (4, Limits(global_limit=7))
 
 
-def test_deleted_row_leaves_the_settings() -> None:
-    found = table(QueueRow(name="a", opts={"limit": 9}))
-    assert found.apply([])
-    assert found.served == {"a": QueueOptions(limit=4)}
+def test_deleting_row_restores_settings() -> None:
+    queues = table(QueueRow(name="a", opts={"limit": 9}))
+    assert queues.apply([])
+    assert queues.served == {"a": QueueOptions(limit=4)}
 
 
-def test_queue_that_only_a_row_names_is_served_unless_queues_were_chosen() -> None:
+def test_dynamic_queue_is_served_unless_queues_were_selected() -> None:
     row = QueueRow(name="b", opts={"limit": {"min": 2, "max": 8}})
     assert table(row).served["b"] == QueueOptions(limit=8, min_limit=2)
-    chosen = QueueTable(WorkerOptions(queues={"a": QueueOptions()}).with_queues({"a": None}))
-    chosen.apply([row])
-    assert list(chosen.served) == ["a"]
+    queues = QueueTable(WorkerOptions(queues={"a": QueueOptions()}).with_queues({"a": None}))
+    queues.apply([row])
+    assert list(queues.served) == ["a"]
 
 
-def test_limit_of_the_command_line_stays_above_the_row() -> None:
-    chosen = QueueTable(WorkerOptions(queues={"a": QueueOptions()}).with_queues({"a": 3}))
-    chosen.apply([QueueRow(name="a", opts={"limit": 50, "global_limit": 5})])
-    assert (chosen.served["a"].limit, chosen.served["a"].limits.global_limit) == (3, 5)
+def test_command_line_concurrency_overrides_row() -> None:
+    queues = QueueTable(WorkerOptions(queues={"a": QueueOptions()}).with_queues({"a": 3}))
+    queues.apply([QueueRow(name="a", opts={"limit": 50, "global_limit": 5})])
+    assert (queues.served["a"].limit, queues.served["a"].limits.global_limit) == (3, 5)
 
 
-def test_pause_is_the_settings_or_a_row() -> None:
+def test_queue_is_paused_by_settings_or_row() -> None:
     paused = QueueTable(WorkerOptions(queues={"a": QueueOptions(paused=True), "b": QueueOptions()}))
     assert paused.paused == {"a"}
     paused.apply([QueueRow(name="b", opts={}, paused=True)])
     assert paused.paused == {"a", "b"}
 
 
-def test_pause_of_one_node_is_that_nodes_alone() -> None:
+def test_node_pause_affects_only_that_node() -> None:
     row = QueueRow(name="a", opts={}, paused_nodes=("mars", "venus"))
     assert table(row, node_name="venus").paused == {"a"}
     assert table(row, node_name="earth").paused == frozenset()
@@ -57,18 +57,18 @@ def test_pause_of_one_node_is_that_nodes_alone() -> None:
     assert [paused for _, _, paused in rows_to_json([row], node="earth")] == [False]
 
 
-def test_broken_row_is_logged_once_and_spoils_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_option_is_logged_once_and_ignored(caplog: pytest.LogCaptureFixture) -> None:
     broken = QueueRow(name="a", opts={"limit": "many", "global_limit": 2})
-    found = table(broken)
-    found.apply([broken])
-    assert (found.served["a"].limit, found.served["a"].limits.global_limit) == (4, 2)
+    queues = table(broken)
+    queues.apply([broken])
+    assert (queues.served["a"].limit, queues.served["a"].limits.global_limit) == (4, 2)
     [record] = caplog.records
     assert "'many'" in record.getMessage()
-    found.apply([QueueRow(name="a", opts={"limit": 0})])
+    queues.apply([QueueRow(name="a", opts={"limit": 0})])
     assert len(caplog.records) == 2
 
 
-def test_foreign_opts_of_any_shape_travel_to_a_child() -> None:
+def test_rows_with_malformed_options_can_be_serialized() -> None:
     rows = [QueueRow(name="a", opts=object()), QueueRow(name="b", opts={"limit": 3}, paused=True)]
     assert rows_from_json(rows_to_json(rows, node="n")) == [
         QueueRow(name="a", opts={}),
@@ -76,51 +76,49 @@ def test_foreign_opts_of_any_shape_travel_to_a_child() -> None:
     ]
 
 
-def test_rates_begin_with_the_queue_itself() -> None:
+def test_rates_lists_own_queue_first() -> None:
     rate = Rate(allowed=5, period_s=60)
     rated = QueueOptions(limits=Limits(rate=rate))
-    found = QueueTable(WorkerOptions(queues={"a": rated, "b": rated, "c": QueueOptions()}))
-    assert [name for name, _ in found.rates("b")] == ["b", "a"]
+    queues = QueueTable(WorkerOptions(queues={"a": rated, "b": rated, "c": QueueOptions()}))
+    assert [name for name, _ in queues.rates("b")] == ["b", "a"]
 
-
-# -- adaptive limits -----------------------------------------------------------------
 
 ADAPTIVE = {"q": QueueOptions(limit=20, min_limit=2)}
 
 
-def rounds(limits: AdaptiveLimits, *gots: int | None) -> list[int]:
-    """The limit after each round; a number is what it brought, ``None`` is "all that was asked for"."""
+def rounds(limits: AdaptiveLimits, *counts: int | None) -> list[int]:
+    """Record a claim round per job count (``None`` for a full round), and return the limit after each."""
     seen = []
-    for got in gots:
-        room = limits.get_limits(ADAPTIVE)["q"]
-        found = room if got is None else got
+    for count in counts:
+        capacity = limits.get_limits(ADAPTIVE)["q"]
+        claimed = capacity if count is None else count
         limits.record_round(
-            "q", ADAPTIVE["q"], capacity=room, requested=room, claimed=found, is_idle=not found
+            "q", ADAPTIVE["q"], capacity=capacity, requested=capacity, claimed=claimed, is_idle=not claimed
         )
         seen.append(limits.get_limits(ADAPTIVE)["q"])
     return seen
 
 
-def test_limit_doubles_while_rounds_come_back_full_and_halves_when_idle() -> None:
+def test_limit_doubles_after_full_round_and_halves_when_idle() -> None:
     assert rounds(AdaptiveLimits(), None, None, None, None, None, 3, 0, 0, 0, 0, 0) == [
         4, 8, 16, 20, 20, 20, 10, 5, 2, 2, 2,
     ]  # fmt: skip
 
 
-def test_round_that_was_short_of_slots_proves_nothing() -> None:
+def test_round_limited_by_free_slots_does_not_raise_limit() -> None:
     limits = AdaptiveLimits()
     limits.record_round("q", ADAPTIVE["q"], capacity=2, requested=1, claimed=1, is_idle=False)
     assert limits.get_limits(ADAPTIVE) == {"q": 2}
 
 
-def test_queue_that_admits_none_is_not_idle() -> None:
+def test_throttled_queue_keeps_its_limit() -> None:
     limits = AdaptiveLimits()
     rounds(limits, None, None)
     limits.record_round("q", ADAPTIVE["q"], capacity=8, requested=8, claimed=0, is_idle=False)
     assert limits.get_limits(ADAPTIVE) == {"q": 8}
 
 
-def test_bounds_that_change_at_run_time_hold_at_once() -> None:
+def test_changed_bounds_apply_immediately() -> None:
     limits = AdaptiveLimits()
     rounds(limits, None, None, None)
     assert limits.get_limits({"q": QueueOptions(limit=5, min_limit=1)}) == {"q": 5}

@@ -13,15 +13,15 @@ from django_belay.testing.clock import SimClock
 
 
 class FakeStorage:
-    def __init__(self, *answers: Renewal) -> None:
-        self.answers = list(answers)
-        self.asked: list[list[int]] = []
+    def __init__(self, *responses: Renewal) -> None:
+        self.responses = list(responses)
+        self.requests: list[list[int]] = []
         self.until: datetime | None = None
 
     def renew_leases(self, leases: Sequence[Lease], *, until: datetime) -> Renewal:
-        self.asked.append(sorted(lease.job_id for lease in leases))
+        self.requests.append(sorted(lease.job_id for lease in leases))
         self.until = until
-        return self.answers.pop(0)
+        return self.responses.pop(0)
 
 
 def renewal(renewed: set[LeaseKey], lost: set[LeaseKey] | None = None) -> Renewal:
@@ -35,33 +35,33 @@ def make(storage: Any, held: HeldLeases) -> tuple[Renewer, list[tuple[int, list[
     def on_lost(owner: int, leases: Sequence[Lease]) -> None:
         lost.append((owner, [lease.job_id for lease in leases]))
 
-    # A time to live of zero: even a lease of this moment is old enough to renew.
+    # With a zero TTL, every lease is due for renewal.
     return Renewer(storage, clock, held, ttl=timedelta(0), on_lost=on_lost), lost, clock
 
 
-def test_locked_rows_are_asked_again_and_lost_ones_are_told_to_their_owner() -> None:
-    """Rule 16: an id that a renewal does not return is not lost for that alone."""
+def test_locked_leases_are_retried_and_lost_leases_reported() -> None:
+    """A lease that is reported as neither renewed nor lost had a locked row."""
     held = HeldLeases()
     held.add(7, "n:1:1", [(1, 1, None), (2, 1, None)])
     held.add(8, "n:2:1", [(3, 1, None)])
     storage = FakeStorage(renewal({(1, "n:1:1")}, {(3, "n:2:1")}), renewal({(2, "n:1:1")}))
     renewer, lost, clock = make(storage, held)
     renewer.run_once()
-    assert storage.asked == [[1, 2, 3], [2]]
+    assert storage.requests == [[1, 2, 3], [2]]
     assert storage.until == clock.now()
     assert lost == [(8, [3])]
     assert len(held) == 2
 
 
-def test_renewal_ends_with_the_time_a_job_may_take() -> None:
+def test_renewal_stops_after_job_timeout() -> None:
     held = HeldLeases()
     held.add(1, "n:1:1", [(1, 1, -1.0), (2, 1, 100.0)])
     storage = FakeStorage(renewal({(2, "n:1:1")}))
     make(storage, held)[0].run_once()
-    assert storage.asked == [[2]]
+    assert storage.requests == [[2]]
 
 
-def test_an_ack_that_is_kept_back_limits_the_renewal() -> None:
+def test_delayed_ack_limits_renewal() -> None:
     held = HeldLeases()
     held.add(1, "n:1:1", [(1, 1, None)])
     held.limit([(1, "n:1:1")], duration_s=-1.0)
@@ -69,8 +69,8 @@ def test_an_ack_that_is_kept_back_limits_the_renewal() -> None:
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_job_that_went_from_one_child_to_another_is_renewed_for_that_one(order: int) -> None:
-    """Each child has a line of its own: who claimed first may be heard last."""
+def test_job_is_renewed_for_process_that_claimed_it_last(order: int) -> None:
+    """Each worker process has its own channel, so their messages can arrive in either order."""
     held = HeldLeases()
     for owner, leased_by in [(1, "n:1:1"), (2, "n:2:5")][::order]:
         held.add(owner, leased_by, [(1, 1, None)])
@@ -78,8 +78,8 @@ def test_a_job_that_went_from_one_child_to_another_is_renewed_for_that_one(order
     assert [(lease.leased_by, owner) for lease, owner in held.older_than(0)] == [("n:2:5", 2)]
 
 
-def test_a_run_is_told_that_another_child_has_its_job() -> None:
-    """Rule 16: it would go on beside that one."""
+def test_lost_lease_is_reported_when_sibling_process_claims_job() -> None:
+    """Otherwise, both attempts would keep running."""
     held = HeldLeases()
     held.add(1, "n:1:1", [(1, 1, None)])
     held.add(2, "n:2:5", [(1, 2, None)])
@@ -89,7 +89,7 @@ def test_a_run_is_told_that_another_child_has_its_job() -> None:
     assert [lease.leased_by for lease, _ in held.older_than(0)] == ["n:2:5"]
 
 
-def test_a_dead_childs_leases_are_not_renewed() -> None:
+def test_leases_of_dead_process_are_not_renewed() -> None:
     held = HeldLeases()
     held.add(1, "n:1:1", [(1, 1, None)])
     held.add(2, "n:2:1", [(2, 1, None)])

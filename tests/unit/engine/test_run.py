@@ -1,4 +1,4 @@
-"""Interrupts reach a run only in user code."""
+"""Interrupts and timeouts, which are raised only while a run is in user code."""
 
 from __future__ import annotations
 
@@ -16,9 +16,16 @@ import pytest
 
 from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run
+from django_belay.engine.worker import timeouts
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import LeaseLost, Timeout
 from tests.unit.engine.factories import NOW, make_definition, make_job, make_run
+
+
+@pytest.fixture(autouse=True)
+def fast_watchdog(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timeouts, "RESEND_S", 0.05)
+    monkeypatch.setattr(timeouts, "IDLE_WAIT_S", 0.05)
 
 
 def in_thread(body: Callable[[], None]) -> threading.Thread:
@@ -35,8 +42,8 @@ def spin_until(condition: Callable[[], bool], timeout_s: float = 10.0) -> bool:
     return True
 
 
-def test_first_run_is_told_by_started_at() -> None:
-    """Rule 17: not by the attempt, which a snooze gives back."""
+def test_first_run_is_detected_by_started_at() -> None:
+    """The attempt number is not enough, because a snooze does not consume an attempt."""
     assert make_run(attempt=1, started_at=NOW).is_first
     assert not make_run(attempt=1, started_at=NOW.replace(year=2029)).is_first
 
@@ -61,7 +68,7 @@ def test_interrupt_stops_user_code_at_once() -> None:
     assert len(caught) == 1
 
 
-def test_interrupt_waits_for_the_end_of_engine_code() -> None:
+def test_interrupt_is_deferred_during_engine_code() -> None:
     run, inside, go, trace = make_run(), threading.Event(), threading.Event(), []
 
     def body() -> None:
@@ -94,20 +101,20 @@ def test_interrupt_before_the_start_is_raised_at_the_start() -> None:
     run.end()
 
 
-def test_an_ended_run_is_never_interrupted() -> None:
+def test_finished_run_cannot_be_interrupted() -> None:
     run = make_run()
     run.begin()
     run.end()
     assert not run.interrupt(Timeout)
 
 
-def test_a_swallowed_interrupt_comes_again_at_the_next_border() -> None:
+def test_caught_interrupt_is_raised_again_on_entering_engine() -> None:
     run, inside, trace = make_run(), threading.Event(), []
 
     def body() -> None:
         run.begin()
-        inside.set()
         try:
+            inside.set()
             spin_until(lambda: False)
         except BaseException:
             trace.append("swallowed")
@@ -126,7 +133,7 @@ def test_a_swallowed_interrupt_comes_again_at_the_next_border() -> None:
 
 
 def test_interrupts_never_leak_out_of_their_run() -> None:
-    """Whatever the timing, code after ``end`` runs undisturbed."""
+    """Code that runs after ``Run.end()`` is not interrupted, regardless of timing."""
     for _ in range(300):
         run, inside, leaked = make_run(), threading.Event(), []
 
@@ -154,7 +161,7 @@ def test_interrupts_never_leak_out_of_their_run() -> None:
 
 
 def test_traced_code_runs_after_an_interrupt() -> None:
-    """Jobs are debugged, and measured for coverage: on Python 3.11 no traced function would begin any more."""
+    """On Python 3.11, an interrupt can make traced functions hang, which affects debuggers and coverage."""
     code = """
 import sys
 from django_belay.exceptions import Timeout
@@ -174,30 +181,33 @@ sys.settrace(lambda *_event: None)
     subprocess.run([sys.executable, "-c", code], check=True, timeout=30)
 
 
-def test_watch_interrupts_an_overrun_and_counts_it_as_stuck_after_the_grace() -> None:
-    watch, run, go, times = Watchdog(grace_s=0.5), make_run(), threading.Event(), []
+def test_watchdog_counts_run_as_stuck_after_grace_period() -> None:
+    watchdog, run = Watchdog(grace_s=0.02), make_run()
+    inside, go, caught = threading.Event(), threading.Event(), []
 
     def body() -> None:
-        run.begin()
-        while not go.is_set():
-            try:
-                spin_until(go.is_set)
-            except Timeout:
-                times.append(1)
-        run.end()
+        try:
+            run.begin()
+            with run.engine():  # Interrupts are deferred here, so the run cannot stop.
+                inside.set()
+                go.wait(20)
+        except Timeout as error:
+            caught.append(error)
+        finally:
+            run.end()
 
     thread = in_thread(body)
-    watch.add(run, 0.02)
-    assert spin_until(lambda: watch.run_once() is None and watch.stuck == 1, 5)
-    assert times
+    assert inside.wait(5)
+    watchdog.add(run, 0.02)
+    assert spin_until(lambda: watchdog.run_once() is None and watchdog.stuck == 1, 5)
     go.set()
     thread.join(5)
-    assert watch.stuck == 0
+    assert (len(caught), watchdog.stuck) == (1, 0)
 
 
-def test_watch_interrupts_an_overrun_though_it_comes_after_the_grace() -> None:
-    """There may be none, and a job that holds the interpreter holds up the watch as well."""
-    watch, run, caught = Watchdog(grace_s=0.0), make_run(), []
+def test_watchdog_interrupts_even_if_grace_period_has_passed() -> None:
+    """The grace period may be zero, and a job that holds the GIL also delays the watchdog."""
+    watchdog, run, caught = Watchdog(grace_s=0.0), make_run(), []
 
     def body() -> None:
         try:
@@ -209,59 +219,59 @@ def test_watch_interrupts_an_overrun_though_it_comes_after_the_grace() -> None:
             run.end()
 
     thread = in_thread(body)
-    watch.add(run, 0.02)
-    assert spin_until(lambda: watch.run_once() is None and run.has_ended, 5)
+    watchdog.add(run, 0.02)
+    assert spin_until(lambda: watchdog.run_once() is None and run.has_ended, 5)
     thread.join(5)
     assert len(caught) == 1
 
 
-def test_watch_kills_an_isolated_job_without_a_grace() -> None:
+def test_watchdog_kills_isolated_job_with_zero_grace_period() -> None:
     run = IsolatedRun(make_job(), make_definition(lambda: None), claimed_at=NOW)
     killed = threading.Event()
     ours, theirs = Pipe()
     with ours, theirs:
         run.attach(ours, killed.set)
-        watch = Watchdog(grace_s=0.0)
-        watch.add(run, 0.0)
-        assert spin_until(lambda: watch.run_once() is None and killed.is_set(), 5)
-        assert (theirs.recv(), watch.stuck) == ("Timeout", 0)
+        watchdog = Watchdog(grace_s=0.0)
+        watchdog.add(run, 0.0)
+        assert spin_until(lambda: watchdog.run_once() is None and killed.is_set(), 5)
+        assert (theirs.recv(), watchdog.stuck) == ("Timeout", 0)
 
 
-def test_watch_keeps_no_ended_run_until_its_deadline() -> None:
-    """With an hour for each of fifty jobs a second, their inputs filled the memory."""
+def test_watchdog_frees_finished_runs_before_their_deadline() -> None:
+    """Otherwise, the inputs of many short jobs with long timeouts would fill the memory."""
 
     class Input(dict[str, int]):
-        """One that can be referred to weakly."""
+        """A dictionary that supports weak references."""
 
-    watch, inputs = Watchdog(grace_s=15), []
+    watchdog, inputs = Watchdog(grace_s=15), []
     for _ in range(3000):
         run = make_run(input=Input())
         inputs.append(weakref.ref(run.job.input))
-        watch.add(run, 3600.0)
+        watchdog.add(run, 3600.0)
         run.end()
-    assert sum(one() is not None for one in inputs) < 1500
+    assert sum(ref() is not None for ref in inputs) < 1500
 
 
 def test_leases_are_renewed_for_the_timeout_and_the_grace() -> None:
-    watch = Watchdog(grace_s=15)
-    assert watch.renew_for_s(300) == 315
-    assert watch.renew_for_s(None) is None
+    watchdog = Watchdog(grace_s=15)
+    assert watchdog.renew_for_s(300) == 315
+    assert watchdog.renew_for_s(None) is None
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_process_cannot_reach_the_engine(tmp_path: Path) -> None:
-    """It shares the sockets of its parent's connections; and it does not come back as the job."""
-    run, told = make_run(), tmp_path / "told"
+    """A forked process shares its parent's connections, and must exit instead of finishing the job."""
+    run, output = make_run(), tmp_path / "told"
     if not (pid := os.fork()):
         try:
             with run.engine():
-                told.write_text("reached")
+                output.write_text("reached")
         except RuntimeError as error:
-            told.write_text(str(error))
+            output.write_text(str(error))
         finally:
             run.exit_if_forked()
             os._exit(99)
     _, status = os.waitpid(pid, 0)
     assert os.waitstatus_to_exitcode(status) == 1
-    assert "forked" in told.read_text()
-    run.exit_if_forked()  # the job's own process stays
+    assert "forked" in output.read_text()
+    run.exit_if_forked()  # This has no effect in the original process.
