@@ -1,13 +1,13 @@
-"""Sets up what the two commands of the README need, with nothing but Python.
+"""Create the virtual environment for the demo and the tests, using only the standard library.
 
-``python3 -m example_project`` and ``python3 -m tests`` call :func:`enter` first: it makes a virtual
-environment in ``.venv/`` of the checkout, installs the project into it and starts the command anew
-inside. Only the standard library is imported here.
+``python3 -m example_project`` and ``python3 -m tests`` first call ``enter()``, which creates an environment
+under ``.venv/``, installs the project and restarts the command there.
+Your own project doesn't need this module.
 
-An environment counts as whole only with its state file, which is written last and removed before any
-change; without it the environment is made anew. A lock keeps concurrent starts apart.
+A state file marks the environment as complete. It is removed before any change and written last, so an
+interrupted installation is rebuilt from scratch. A file lock prevents concurrent installations.
 
-``python3 -m example_project.bootstrap dev`` sets up for development and prints the interpreter's path.
+``python3 -m example_project.bootstrap dev`` sets up a development environment and prints its Python path.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from typing import Any, NoReturn
 
 ROOT = Path(__file__).resolve().parent.parent
 NO_VENV_OPTION = "--no-venv"
-NO_VENV_VARIABLE = "BELAY_NO_VENV"  # the same as the option, for the processes that a command starts
-REPORT_EVERY_S = 10
+NO_VENV_VARIABLE = "BELAY_NO_VENV"  # Equivalent to --no-venv, and inherited by subprocesses.
+REPORT_INTERVAL_S = 10
 NETWORK_ERRORS = re.compile(
     r"NewConnectionError|ConnectTimeout|ReadTimeout|ConnectionError|Connection refused|Network is unreachable"
     r"|name resolution|Name or service not known|ProxyError|SSLError|No matching distribution"
@@ -41,15 +41,17 @@ NETWORK_ERRORS = re.compile(
 
 
 class BootstrapError(Exception):
-    """The environment cannot be made; the message says why and what to do."""
+    """The virtual environment could not be set up."""
 
 
 def enter(extra: str, *, module: str, arguments: list[str]) -> list[str]:
-    """Go on inside an environment that has ``extra``: returns the arguments, or starts ``module`` there.
+    """Ensure that the command runs in an environment with its dependencies installed.
+
+    Return the command's arguments if it already does. Otherwise, prepare the virtual environment and replace
+    this process with ``python -m module`` in that environment.
 
     Args:
-        extra: The optional dependencies of ``pyproject.toml`` that the command needs.
-        module: What to run with ``-m`` once the environment stands.
+        extra: The group of optional dependencies in ``pyproject.toml`` that the command needs.
     """
     os.chdir(ROOT)
     try:
@@ -57,18 +59,18 @@ def enter(extra: str, *, module: str, arguments: list[str]) -> list[str]:
             require_distributions(extra)
             os.environ[NO_VENV_VARIABLE] = "1"
             return [argument for argument in arguments if argument != NO_VENV_OPTION]
-        environment = Environment.of_this_interpreter()
+        environment = Environment.for_current_interpreter()
         if not (environment.is_ready(extra) and environment.is_active()):
             prepare(environment, extra)
-            _start(environment, module, arguments)
+            _restart_in(environment, module, arguments)
     except BootstrapError as error:
         sys.exit(f"{error}")
     except KeyboardInterrupt:
-        sys.exit("interrupted; the next start makes the environment anew")
+        sys.exit("Setup was interrupted. Run the command again to rebuild the virtual environment.")
     return arguments
 
 
-def _start(environment: Environment, module: str, arguments: list[str]) -> NoReturn:
+def _restart_in(environment: Environment, module: str, arguments: list[str]) -> NoReturn:
     sys.stdout.flush()
     sys.stderr.flush()
     command = [str(environment.python), "-m", module, *arguments]
@@ -76,8 +78,8 @@ def _start(environment: Environment, module: str, arguments: list[str]) -> NoRet
 
 
 def _clean_environ() -> dict[str, str]:
-    """The environment variables without those that lead an interpreter or pip out of its environment."""
-    misleading = {
+    """Return ``os.environ`` without the variables that could point Python or pip at another environment."""
+    excluded = {
         "PYTHONHOME",
         "PIP_USER",
         "PIP_TARGET",
@@ -85,15 +87,12 @@ def _clean_environ() -> dict[str, str]:
         "PIP_REQUIRE_VIRTUALENV",
         "__PYVENV_LAUNCHER__",
     }
-    return {key: value for key, value in os.environ.items() if key not in misleading}
-
-
-# -- what is wanted, and what is there ----------------------------------------------
+    return {key: value for key, value in os.environ.items() if key not in excluded}
 
 
 @dataclass(frozen=True, kw_only=True)
 class State:
-    """What an environment was made from."""
+    """The interpreter, project metadata and extras that an environment was built from."""
 
     interpreter: str
     project: str
@@ -102,12 +101,12 @@ class State:
 
 @dataclass(frozen=True)
 class Environment:
-    """One virtual environment of the checkout."""
+    """A virtual environment under ``.venv/``."""
 
     path: Path
 
     @classmethod
-    def of_this_interpreter(cls) -> Environment:
+    def for_current_interpreter(cls) -> Environment:
         return cls(ROOT / ".venv" / f"py{sys.version_info.major}{sys.version_info.minor}")
 
     @property
@@ -130,55 +129,53 @@ class Environment:
         return (
             state is not None
             and state.project == project_fingerprint()
-            and self.is_of_this_interpreter(state)
-            and set(distributions(extra)) <= {name for had in state.extras for name in distributions(had)}
+            and self.matches_interpreter(state)
+            and set(distributions(extra))
+            <= {name for installed in state.extras for name in distributions(installed)}
         )
 
-    def is_of_this_interpreter(self, state: State) -> bool:
+    def matches_interpreter(self, state: State) -> bool:
         return state.interpreter == interpreter_fingerprint() and self.python.exists()
 
     def read_state(self) -> State | None:
-        """What it was made from; ``None`` if it was never finished."""
+        """Return the saved state, or ``None`` if the environment is incomplete."""
         try:
             return State(**json.loads(self.state_file.read_text(encoding="utf-8")))
         except (OSError, ValueError, TypeError):
             return None
 
     def write_state(self, state: State) -> None:
-        half = self.state_file.with_suffix(".new")
-        half.write_text(json.dumps(asdict(state)), encoding="utf-8")
-        half.replace(self.state_file)
+        temp_file = self.state_file.with_suffix(".new")
+        temp_file.write_text(json.dumps(asdict(state)), encoding="utf-8")
+        temp_file.replace(self.state_file)
 
 
 def interpreter_fingerprint() -> str:
-    """Changes when the environment must be made anew: another Python, or the checkout was moved."""
+    """Return a string that changes if Python is replaced or the checkout is moved."""
     return f"{sys.version} at {os.path.realpath(sys.base_prefix)} for {ROOT}"
 
 
 def project_fingerprint() -> str:
-    """Changes with the parts of ``pyproject.toml`` that decide what is installed and how."""
-    whole = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    parts = [whole["project"], whole.get("build-system"), whole.get("tool", {}).get("hatch")]
+    """Return a hash of the ``pyproject.toml`` sections that affect installation."""
+    pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    parts = [pyproject["project"], pyproject.get("build-system"), pyproject.get("tool", {}).get("hatch")]
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()
 
 
-# -- making it ------------------------------------------------------------------------
-
-
 def prepare(environment: Environment, extra: str) -> None:
-    """Make or refresh the environment unless it is ready; waits for another process that does.
+    """Create or update the environment if necessary, waiting for any other process that is doing so.
 
     Raises:
-        BootstrapError: It cannot be made. It is not taken as whole then.
+        BootstrapError: Setup failed. The next call rebuilds the environment.
     """
     if environment.is_ready(extra):
         return
     with _locked(environment):
-        if environment.is_ready(extra):  # by the process that held the lock
+        if environment.is_ready(extra):  # Another process finished the setup in the meantime.
             return
         state = environment.read_state()
         environment.state_file.unlink(missing_ok=True)
-        if state is None or not environment.is_of_this_interpreter(state):
+        if state is None or not environment.matches_interpreter(state):
             create(environment)
             extras = [extra]
         else:
@@ -196,55 +193,55 @@ def _locked(environment: Environment) -> Iterator[None]:
         lock = environment.path.with_suffix(".lock").open("a")
     except OSError as error:
         raise BootstrapError(
-            f"cannot write to {environment.path.parent} ({error.strerror}); make the checkout writable, or use "
-            f"{NO_VENV_OPTION} in an environment with the dependencies"
+            f"Cannot write to {environment.path.parent}: {error.strerror}. Make the checkout writable, or "
+            f"install the dependencies yourself and use {NO_VENV_OPTION}."
         ) from error
     with lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            say(f"waiting for another process that makes {_shown(environment.path)}")
+            _report(f"Waiting for another process to set up {_display_path(environment.path)}")
             fcntl.flock(lock, fcntl.LOCK_EX)
-        # pip inherits the lock: should this process be killed, nobody builds while pip still writes.
+        # pip inherits the lock, so the lock is held until pip exits even if this process is killed.
         os.set_inheritable(lock.fileno(), True)
         yield
 
 
 def create(environment: Environment) -> None:
-    """An empty environment with pip, in place of whatever is there."""
+    """Create an empty environment with pip, replacing any existing one."""
     for module in ("venv", "ensurepip"):
         if importlib.util.find_spec(module) is None:
             raise BootstrapError(_explain_missing(module))
-    say(f"making the virtual environment {_shown(environment.path)}")
+    _report(f"Creating the virtual environment {_display_path(environment.path)}")
     try:
         shutil.rmtree(environment.path)
     except FileNotFoundError:
         pass
     except OSError as error:
         raise BootstrapError(
-            f"cannot remove the unfinished {environment.path}: {error}; remove it"
+            f"Cannot remove the old environment {environment.path}: {error}. Delete it manually."
         ) from error
-    # The interpreter below an active environment: that one may be the one just removed.
+    # Use the base interpreter, because sys.executable may be in the directory that was just removed.
     python = getattr(sys, "_base_executable", None) or sys.executable
     code, output = _run_logged([python, "-I", "-m", "venv", str(environment.path)], environment)
     if code != 0:
         raise BootstrapError(
-            f"python -m venv ended with {code}:\n{_end_of(output)}\n{_explain_missing('venv')}"
+            f"python -m venv exited with status {code}:\n{_tail(output)}\n{_explain_missing('venv')}"
         )
 
 
 def _explain_missing(module: str) -> str:
     package = f"python{sys.version_info.major}.{sys.version_info.minor}-venv"
     return (
-        f"This Python ({sys.executable}) needs its module {module!r} to make virtual environments.\n"
-        f"On Debian and Ubuntu: apt-get install {package} (or python3-venv); elsewhere install a complete Python."
+        f"{sys.executable} needs the {module!r} module to create a virtual environment.\n"
+        f"On Debian or Ubuntu, run 'apt-get install {package}'. Otherwise, install a full Python distribution."
     )
 
 
 def install(environment: Environment, extras: list[str]) -> None:
-    """Install the checkout with its extras; shows what pip is at, keeps its whole output in a log."""
-    say(f"installing django-belay[{','.join(extras)}]; this takes a minute or two, once")
-    begin = time.monotonic()
+    """Install the project and the given extras in editable mode."""
+    _report(f"Installing django-belay[{','.join(extras)}]. The first installation takes a minute or two.")
+    start = time.monotonic()
     pip = [str(environment.python), "-m", "pip", "install", "--no-input", "--disable-pip-version-check"]
     options = ["--root-user-action=ignore", "--progress-bar=off", "--editable", f".[{','.join(extras)}]"]
     code, output = _run_logged([*pip, *options], environment)
@@ -252,19 +249,19 @@ def install(environment: Environment, extras: list[str]) -> None:
         hint = ""
         if NETWORK_ERRORS.search(output):
             hint = (
-                "\nThe package index could not be reached, or lacks a package: check the network, the proxy "
-                "(HTTPS_PROXY) and pip's settings (PIP_INDEX_URL), then start again."
+                "\nThe package index could not be reached or is missing a package. Check your network "
+                "connection, HTTPS_PROXY and PIP_INDEX_URL, then try again."
             )
         raise BootstrapError(
-            f"pip ended with {code}; its whole output is in {environment.log}. It ends:\n{_end_of(output)}{hint}"
+            f"pip exited with status {code} (full output in {environment.log}):\n{_tail(output)}{hint}"
         )
-    say(f"the environment is ready after {time.monotonic() - begin:.0f} s")
+    _report(f"Installed in {time.monotonic() - start:.0f} s.")
 
 
 def _run_logged(command: list[str], environment: Environment) -> tuple[int, str]:
-    """Run a command, telling from time to time what it prints."""
+    """Run a command, log its output and show its progress. Return the exit status and the output."""
     lines: list[str] = []
-    reported = time.monotonic()
+    reported_at = time.monotonic()
     with (
         environment.log.open("w", encoding="utf-8") as log,
         subprocess.Popen(
@@ -274,7 +271,7 @@ def _run_logged(command: list[str], environment: Environment) -> tuple[int, str]
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            close_fds=False,  # it inherits the lock
+            close_fds=False,  # Let the subprocess inherit the lock.
             text=True,
             errors="replace",
         ) as process,
@@ -283,9 +280,9 @@ def _run_logged(command: list[str], environment: Environment) -> tuple[int, str]
         for line in process.stdout:
             log.write(line)
             lines.append(line)
-            is_news = line.startswith(("Collecting", "Building", "Installing"))
-            if is_news and (sys.stderr.isatty() or time.monotonic() - reported > REPORT_EVERY_S):
-                reported = time.monotonic()
+            is_progress = line.startswith(("Collecting", "Building", "Installing"))
+            if is_progress and (sys.stderr.isatty() or time.monotonic() - reported_at > REPORT_INTERVAL_S):
+                reported_at = time.monotonic()
                 _show_progress(line)
     if sys.stderr.isatty():
         _show_progress("")
@@ -298,58 +295,51 @@ def _show_progress(line: str) -> None:
         sys.stderr.write(f"\r\x1b[K  {text}" if text else "\r\x1b[K")
         sys.stderr.flush()
     else:
-        say(f"  {text}")
+        _report(f"  {text}")
 
 
-def _end_of(output: str, lines: int = 15) -> str:
+def _tail(output: str, lines: int = 15) -> str:
     return "\n".join(output.strip().splitlines()[-lines:])
 
 
-def _shown(path: Path) -> Path:
+def _display_path(path: Path) -> Path:
     return path.relative_to(ROOT) if path.is_relative_to(ROOT) else path
 
 
-def say(message: str) -> None:
+def _report(message: str) -> None:
     sys.stderr.write(f"belay: {message}\n")
     sys.stderr.flush()
 
 
-# -- without an environment of our own ------------------------------------------------
-
-
 def require_distributions(extra: str) -> None:
-    """Refuse to go on in the running environment if one of the extra's packages is missing.
-
-    Raises:
-        BootstrapError: With the names of what is missing.
-    """
+    """Raise ``BootstrapError`` if the current environment lacks a package that ``extra`` requires."""
     missing = [name for name in distributions(extra) if not _is_installed(name)]
     if missing:
         raise BootstrapError(
-            f"{NO_VENV_OPTION}: {sys.executable} lacks {', '.join(missing)}; pip install -e '.[{extra}]', "
-            f"or leave out {NO_VENV_OPTION}"
+            f"{sys.executable} is missing required packages: {', '.join(missing)}. "
+            f"Run pip install -e '.[{extra}]', or omit {NO_VENV_OPTION}."
         )
 
 
 def distributions(extra: str) -> list[str]:
-    """The names of the packages that the project with ``extra`` depends on directly."""
+    """Return the names of the project's direct dependencies, including those of ``extra``."""
     project = read_project()
     optional = project["optional-dependencies"]
     if extra not in optional:
-        raise BootstrapError(f"pyproject.toml has no extra {extra!r}; it has {', '.join(optional)}")
+        raise BootstrapError(f"Unknown extra {extra!r}. Available extras: {', '.join(optional)}")
     names: set[str] = set()
     requirements = [*project["dependencies"], *optional[extra]]
     while requirements:
         name, extras = re.match(r"([\w.-]+)(?:\[([\w,-]+)\])?", requirements.pop()).groups("")  # type: ignore[union-attr]
         if name == project["name"]:
-            requirements += [nested for own in extras.split(",") for nested in optional[own]]
+            requirements += [nested for included in extras.split(",") for nested in optional[included]]
         else:
             names.add(name)
     return sorted(names)
 
 
 def read_project() -> dict[str, Any]:
-    """The table ``project`` of ``pyproject.toml``."""
+    """Return the ``[project]`` table of ``pyproject.toml``."""
     project: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     return project
 
@@ -363,11 +353,11 @@ def _is_installed(name: str) -> bool:
 
 
 def main(arguments: list[str]) -> None:
-    """Set up for the named extra (``dev`` by default) and print the interpreter's path."""
+    """Install the given extra (``dev`` by default) and print the interpreter's path."""
     extra = arguments[0] if arguments else "dev"
-    environment = Environment.of_this_interpreter()
+    environment = Environment.for_current_interpreter()
     try:
-        distributions(extra)  # refuses an unknown extra, which pip only warns about
+        distributions(extra)  # Reject an unknown extra. pip would only warn about it.
         prepare(environment, extra)
     except BootstrapError as error:
         sys.exit(f"{error}")

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Django's command line for the example project, for an environment that is set up already."""
+"""Django's command-line utility. It expects the dependencies to be installed already."""
 
 import os
 import sys

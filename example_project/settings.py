@@ -1,7 +1,7 @@
-"""Settings of the example project. Start it with ``python3 -m example_project <command>``.
+"""Settings for the example project.
 
-Without a database server everything is in ``var/``: SQLite, and the jobs in a journal. With
-``--storage postgres`` that line finds or starts a PostgreSQL and passes it in ``DATABASE_URL``.
+By default, models are kept in SQLite and jobs in a journal, both under ``var/``. If ``DATABASE_URL`` is set,
+both are stored in PostgreSQL. ``python3 -m example_project --storage postgres`` sets that variable for you.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ JOURNAL = VAR_DIR / "belay"
 
 
 def _postgres(url: str) -> dict[str, object]:
-    found = conninfo_to_dict(parse_url(url, variable="DATABASE_URL"))
-    named = {key.upper(): str(found.pop(key, "")) for key in ("host", "port", "user", "password")}
+    options = conninfo_to_dict(parse_url(url, variable="DATABASE_URL"))
+    connection = {key.upper(): str(options.pop(key, "")) for key in ("host", "port", "user", "password")}
     return {
         "ENGINE": "django.db.backends.postgresql",
-        "NAME": found.pop("dbname", "postgres"),
-        **named,
-        "OPTIONS": found,
+        "NAME": options.pop("dbname", "postgres"),
+        **connection,
+        "OPTIONS": options,
         "CONN_MAX_AGE": 60,
         "CONN_HEALTH_CHECKS": True,
     }
@@ -37,7 +37,7 @@ def _postgres(url: str) -> dict[str, object]:
 
 def _sqlite() -> dict[str, object]:
     VAR_DIR.mkdir(parents=True, exist_ok=True)
-    # Several workers write: each takes its turn from the begin of a transaction.
+    # Take the write lock when a transaction begins, so that concurrent workers wait instead of failing.
     options = {"timeout": 30, "transaction_mode": "IMMEDIATE", "init_command": "PRAGMA journal_mode=wal"}
     return {"ENGINE": "django.db.backends.sqlite3", "NAME": VAR_DIR / "example.sqlite3", "OPTIONS": options}
 
@@ -83,16 +83,16 @@ DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 LOGIN_URL = "admin:login"
 STATIC_URL = "static/"
 USE_TZ = True
-TIME_ZONE = "UTC"  # as the commands print it
+TIME_ZONE = "UTC"  # Matches the timestamps that the belay commands print.
 
 BELAY: dict[str, Any] = {
     "QUEUES": {"default": 4, "index": 4, "ai": {"limit": 4, "global_limit": 6}},
-    # Short, so that the demo need not wait long for the jobs of a worker that it kills.
+    # These intervals are short so that the demo quickly reclaims the jobs of the worker it kills.
     "LEASE_TTL": 3,
     "SWEEP_INTERVAL": 1,
     "SHUTDOWN_GRACE": 5,
     "CRONS": {
-        # Reads again what has changed; python3 -m example_project belay_cron run nightly-refresh does it now.
+        # To run this schedule now: python3 -m example_project belay_cron run nightly-refresh
         "nightly-refresh": {
             "expression": "0 3 * * *",
             "kind": "codesearch.refresh_index",
@@ -103,6 +103,7 @@ BELAY: dict[str, Any] = {
 if not DATABASE_URL:
     BELAY["STORAGE"] = {
         "BACKEND": "django_belay.storage.journal",
-        # A checkout may lie on any file system; for data of yours, read what the setting says.
+        # validated_filesystem lets the demo run on any file system. Before using it for real data, read
+        # docs/reference/settings.md.
         "OPTIONS": {"directory": JOURNAL, "validated_filesystem": True},
     }

@@ -1,5 +1,3 @@
-"""The search page with its approvals, and the admin."""
-
 from django.contrib import admin
 from django.urls import path
 

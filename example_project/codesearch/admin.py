@@ -1,4 +1,4 @@
-"""The index in the admin, to look at: jobs write it, and the search page decides about versions."""
+"""Admin pages for browsing the index. Adding and editing are disabled because jobs write these models."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Building the index: a child a package, a step a file, and a human who lets it out. And what costs money."""
+"""Jobs that build a search index, using steps, child jobs, a signal, a budget and a schedule."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from django.conf import settings
 from django_belay import Budget, job
 from django_belay.exceptions import SignalTimeout
 
-from . import building, describing
+from . import building, llm
 
-#: Where the jobs are in the database of the models, a step commits together with its rows. A journal is
-#: no such database: there a worker that dies between the two does the step again, and nothing is counted
-#: twice because each step finds what it has done before.
+#: On PostgreSQL, an atomic step is recorded in the same transaction as its model changes. The journal can't
+#: join that transaction, so a crash may repeat a step. The steps below are idempotent for that reason.
 ATOMIC = "STORAGE" not in settings.BELAY
 
-#: The signal that a waiting version is decided by: ``{"approved": true, "by": "ann"}``.
+#: The signal that publishes or discards a version. Example payload: ``{"approved": true, "by": "ann"}``.
 APPROVAL = "approval"
-#: Shorter than a day, so that a version nobody looked at is gone before the next nightly one.
+#: Less than a day, so that an unreviewed version expires before the next nightly build.
 APPROVAL_TIMEOUT = timedelta(hours=20)
 
 
 @job(queue="default", max_attempts=10, unique="build")
 def build_index(ctx, full: bool = False) -> dict:
-    """Build a version and publish it once somebody approves; one build at a time.
+    """Build a new index version and publish it once it is approved.
 
-    Each ``ctx.…`` below is remembered: wherever a worker dies, the next one goes on there. While
-    the children run, and while the human thinks, this job holds no thread and no connection.
+    Each ``ctx`` call records its result, so a retry skips the work that is already done. The job holds no
+    thread or database connection while it waits for child jobs or approval. The unique key allows only one
+    build at a time.
 
     Args:
-        full: Read every file, also those that have not changed since the published version.
+        full: Also index the files that haven't changed since the published version.
     """
     plan = ctx.step("plan", building.plan, ctx.id, full=full, atomic=ATOMIC)
     version = plan["version"]
@@ -44,41 +44,40 @@ def build_index(ctx, full: bool = False) -> dict:
     )
     totals = ctx.step("totals", building.store_totals, version, plan["kept"], counts, atomic=ATOMIC)
     try:
-        answer = ctx.wait_signal(APPROVAL, timeout=APPROVAL_TIMEOUT)
+        decision = ctx.wait_signal(APPROVAL, timeout=APPROVAL_TIMEOUT)
     except SignalTimeout:
-        answer = None
-    state = ctx.step("decide", building.decide, version, answer, atomic=ATOMIC)
+        decision = None
+    state = ctx.step("decide", building.decide, version, decision, atomic=ATOMIC)
     return {"version": version, "state": state, **totals}
 
 
 @job(queue="index", max_attempts=10)
 def index_package(ctx, version: int, package: str, files: list[str]) -> dict:
-    """Count the terms of a package's files.
-
-    A file's rows are committed together with the step that says it is done, or found again: a worker
-    that dies between two files costs nothing and counts nothing twice.
-    """
+    """Index a package with one step per file, so that a retry continues at the first unfinished file."""
     terms = [ctx.step(f"file:{path}", building.index_file, version, path, atomic=ATOMIC) for path in files]
     return {"package": package, "files": len(terms), "terms": sum(terms)}
 
 
 @job(queue="ai", max_attempts=3, budget=Budget(usd="0.05"))
 def describe_package(ctx, package: str, files: list[str]) -> dict:
-    """Ask a model about each file of a package. An answer is paid for once, and at the budget it ends."""
-    answers = [ctx.step(f"ask:{path}", describing.ask, path, cost=describing.price_of) for path in files]
-    return {"package": package, "described": sum(bool(answer["says"]) for answer in answers)}
+    """Summarize each file with a simulated language model.
+
+    A retry reuses recorded responses instead of paying for them again. Exceeding the budget fails the job.
+    """
+    responses = [ctx.step(f"ask:{path}", llm.summarize, path, cost=llm.calculate_cost) for path in files]
+    return {"package": package, "described": sum(bool(response["summary"]) for response in responses)}
 
 
 @job(queue="default", max_attempts=3)
 def refresh_index(ctx) -> dict:
-    """Every night: start a build where a file has changed since the published version."""
+    """Start a build if any file has changed. The ``nightly-refresh`` schedule runs this job."""
     return ctx.step("start", start_refresh, atomic=ATOMIC)
 
 
 def start_refresh() -> dict:
-    """How many files differ, and the id of the job that builds; ``None`` where none is needed."""
+    """Enqueue a build if necessary. Return the number of changes and the build's job ID, if any."""
     changes = building.find_changes()
     if not changes.count:
         return {"changes": 0, "build": None}
-    # While the build before has not ended, its key makes this the same job.
+    # If a build is still in progress, its unique key makes enqueue() return that job.
     return {"changes": changes.count, "build": build_index.enqueue().id}

@@ -1,4 +1,4 @@
-"""The index: ordinary Django models, written by jobs."""
+"""The search index, stored in ordinary Django models."""
 
 from __future__ import annotations
 
@@ -6,12 +6,11 @@ from django.db import models
 
 
 class IndexVersion(models.Model):
-    """One build of the index; search reads the newest published one.
+    """A build of the index. Searches use the latest published version.
 
     Attributes:
-        job_id: The job that builds it, and that waits for its approval.
-        files_indexed: How many of its files were read for this version; the others are
-            as they were in the version before.
+        job_id: The job that builds this version and waits for its approval.
+        files_indexed: The number of files indexed by this build. The rest were unchanged and reused.
     """
 
     class State(models.TextChoices):
@@ -38,12 +37,11 @@ class IndexVersion(models.Model):
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether something is still to happen to it."""
         return self.state in (self.State.BUILDING, self.State.WAITING)
 
 
 class Content(models.Model):
-    """What a file holds, by its digest; versions and files that hold the same share it."""
+    """A file's content, identified by its hash and shared by identical files in all versions."""
 
     digest = models.CharField(max_length=64, unique=True)
     terms = models.PositiveIntegerField()
@@ -53,7 +51,7 @@ class Content(models.Model):
 
 
 class IndexedFile(models.Model):
-    """A source file of one version."""
+    """A source file in an index version."""
 
     version = models.ForeignKey(IndexVersion, models.CASCADE)
     package = models.CharField(max_length=200)
@@ -68,7 +66,7 @@ class IndexedFile(models.Model):
 
 
 class Posting(models.Model):
-    """How often a term occurs in a content."""
+    """The number of times a term occurs in a file's content."""
 
     content = models.ForeignKey(Content, models.CASCADE)
     term = models.CharField(max_length=200, db_index=True)

@@ -1,4 +1,4 @@
-"""Asking the index."""
+"""Queries for the search page."""
 
 from __future__ import annotations
 
@@ -21,43 +21,43 @@ class Hit:
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
-    """A version, and whether its job still builds it or waits."""
+class VersionStatus:
+    """An index version and whether its build job is still active."""
 
     version: IndexVersion
-    is_at_work: bool
+    has_active_job: bool
 
     @property
     def status(self) -> str:
-        """A version that its job left unfinished, cancelled or failed, says so."""
-        if self.version.is_unfinished and not self.is_at_work:
-            return "stopped: its job has ended"
+        if self.version.is_unfinished and not self.has_active_job:
+            return "build stopped"  # The job failed or was cancelled.
         return str(self.version.get_state_display())
 
     @property
-    def may_be_decided(self) -> bool:
-        return self.is_at_work and self.version.state == IndexVersion.State.WAITING
+    def awaits_approval(self) -> bool:
+        return self.has_active_job and self.version.state == IndexVersion.State.WAITING
 
 
 def published_version() -> IndexVersion | None:
-    """The version that searches use."""
+    """Return the latest published version, if any."""
     return IndexVersion.objects.filter(state=IndexVersion.State.PUBLISHED).order_by("-pk").first()
 
 
-def recent_versions(limit: int = 5) -> list[Listed]:
-    """The newest versions, newest first."""
-    return listed(list(IndexVersion.objects.order_by("-pk")[:limit]))
+def recent_versions(limit: int = 5) -> list[VersionStatus]:
+    return get_statuses(list(IndexVersion.objects.order_by("-pk")[:limit]))
 
 
-def listed(versions: Sequence[IndexVersion]) -> list[Listed]:
-    """The versions, each with what its job is at."""
+def get_statuses(versions: Sequence[IndexVersion]) -> list[VersionStatus]:
+    """Look up each version's build job, using a single query."""
     jobs = Job.objects.incomplete().filter(pk__in=[version.job_id for version in versions])
-    at_work = set(jobs.values_list("pk", flat=True))
-    return [Listed(version=version, is_at_work=version.job_id in at_work) for version in versions]
+    active_ids = set(jobs.values_list("pk", flat=True))
+    return [
+        VersionStatus(version=version, has_active_job=version.job_id in active_ids) for version in versions
+    ]
 
 
 def find(term: str, *, limit: int = 10) -> list[Hit]:
-    """The files of the published version where ``term`` occurs most, best first."""
+    """Return the files in the published version that contain ``term`` most often."""
     version = published_version()
     if version is None:
         return []

@@ -1,4 +1,4 @@
-"""The input: Python files of the installed Django, and how their terms are counted."""
+"""Reads the files to index, which by default are Django's own source files."""
 
 from __future__ import annotations
 
@@ -12,47 +12,47 @@ from pathlib import Path
 
 import django
 
-ROOT_VARIABLE = "CODESEARCH_ROOT"  # another folder to index; the demo names its working copy here
+ROOT_VARIABLE = "CODESEARCH_ROOT"  # Set this environment variable to index another directory.
 
 _TERM = re.compile(r"[A-Za-z][a-z]{2,}|[A-Z]{3,}")
 
 
 @dataclass(frozen=True, slots=True)
 class SourceFile:
-    """A file as it was when it was read."""
+    """A file's hash and term counts."""
 
     digest: str
     terms: Counter[str]
 
 
 def root() -> Path:
-    """The folder that is indexed."""
+    """Return the directory to index."""
     return Path(os.environ.get(ROOT_VARIABLE) or Path(django.__file__).parent).resolve()
 
 
 def paths() -> list[str]:
-    """The Python files below the root, relative to it, sorted; about 900 of them."""
+    """Return the sorted paths of all Python files, relative to ``root()``."""
     folder = root()
     return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*.py"))
 
 
 def digests() -> Iterator[tuple[str, str]]:
-    """Each path with the digest of what the file holds now."""
+    """Yield each file's path and the hash of its current content."""
     for path in paths():
-        yield path, digest_of((root() / path).read_bytes())
+        yield path, hash_content((root() / path).read_bytes())
 
 
-def package_of(path: str) -> str:
-    """The first two folders: ``django.db.models``, ``django.core.cache``."""
+def get_package(path: str) -> str:
+    """Return a file's package, at most two levels below ``django``, such as ``django.db.models``."""
     return ".".join(("django", *Path(path).parent.parts[:2]))
 
 
 def read(path: str) -> SourceFile:
-    """Read a file and count how often each term occurs; ``TestCase`` counts as ``test`` and ``case``."""
+    """Read a file and count its terms. For example, ``TestCase`` counts as ``test`` and ``case``."""
     data = (root() / path).read_bytes()
     words = _TERM.findall(data.decode("utf-8"))
-    return SourceFile(digest=digest_of(data), terms=Counter(word.lower() for word in words))
+    return SourceFile(digest=hash_content(data), terms=Counter(word.lower() for word in words))
 
 
-def digest_of(data: bytes) -> str:
+def hash_content(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()

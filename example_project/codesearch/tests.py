@@ -1,6 +1,6 @@
-"""The example's own tests: ``python3 -m example_project test example_project``.
+"""Run these tests with ``python3 -m example_project test example_project``.
 
-They run the jobs on PostgreSQL in the test's process; approvals, time-outs and nights need no waiting.
+``drain()`` runs jobs in the test process, and a simulated clock skips ahead to timeouts and scheduled runs.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ FILES = {
 
 
 class IndexTestCase(BelayTestMixin, TestCase):
-    """A small source tree in place of Django's."""
+    """A test case that indexes a small temporary directory instead of Django's source."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -47,48 +47,48 @@ class IndexTestCase(BelayTestMixin, TestCase):
         (self.folder / path).write_text(text, encoding="utf-8")
 
     def build(self) -> IndexVersion:
-        """A version that waits for approval."""
+        """Build a version and leave it waiting for approval."""
         handle = build_index.enqueue()
         self.drain(raise_failures=True)
         return IndexVersion.objects.get(job_id=handle.id)
 
-    def answer(self, version: IndexVersion, **payload: object) -> None:
+    def send_decision(self, version: IndexVersion, **payload: object) -> None:
         client.signal(version.job_id, APPROVAL, payload)
         self.drain(raise_failures=True)
         version.refresh_from_db()
 
     def publish(self) -> IndexVersion:
         version = self.build()
-        self.answer(version, approved=True, by="ann")
+        self.send_decision(version, approved=True, by="ann")
         return version
 
 
 class BuildTests(IndexTestCase):
-    def test_a_child_a_package_and_the_parent_adds_up(self) -> None:
+    def test_build_adds_up_one_child_job_per_package(self) -> None:
         version = self.build()
         self.assertEnqueued(index_package, count=2)
         self.assertEnqueued(index_package, version=version.pk, package="django", files=["apps.py"])
         self.assertEqual((version.state, version.files, version.terms), ("waiting", 5, 6))
         self.assertEqual(building.count_rows(version), {"files": 5, "terms": 6})
 
-    def test_nothing_is_found_before_somebody_approves(self) -> None:
+    def test_version_is_searchable_only_after_approval(self) -> None:
         version = self.build()
         self.assertEqual(find("alpha"), [])
-        self.answer(version, approved=True, by="ann")
+        self.send_decision(version, approved=True, by="ann")
         self.assertEqual((version.state, version.decided_by), ("published", "ann"))
         self.assertEqual(
             [(hit.path, hit.count) for hit in find("alpha")], [("db/models/query.py", 2), ("apps.py", 1)]
         )
 
-    def test_a_discarded_version_leaves_the_published_one(self) -> None:
+    def test_discarding_keeps_the_published_version(self) -> None:
         first = self.publish()
         self.write("apps.py", "delta")
         second = self.build()
-        self.answer(second, approved=False, by="bob")
+        self.send_decision(second, approved=False, by="bob")
         self.assertEqual((second.state, second.decided_by), ("discarded", "bob"))
         self.assertEqual(published_version(), first)
 
-    def test_an_answer_that_is_no_approval_publishes_nothing(self) -> None:
+    def test_malformed_approval_does_not_publish(self) -> None:
         for payload in (True, {"approved": "yes"}, None):
             with self.subTest(payload=payload):
                 version = self.build()
@@ -97,7 +97,7 @@ class BuildTests(IndexTestCase):
                 version.refresh_from_db()
                 self.assertNotEqual(version.state, "published")
 
-    def test_a_version_that_nobody_decides_about_expires(self) -> None:
+    def test_unreviewed_version_expires(self) -> None:
         clock = self.stop_clock()
         version = self.build()
         clock.advance(APPROVAL_TIMEOUT - timedelta(minutes=1))
@@ -106,31 +106,31 @@ class BuildTests(IndexTestCase):
         self.drain(raise_failures=True)
         version.refresh_from_db()
         self.assertEqual(version.state, "expired")
-        # Too late.
-        self.answer(version, approved=True, by="ann")
+        # A late approval has no effect.
+        self.send_decision(version, approved=True, by="ann")
         self.assertEqual(version.state, "expired")
 
-    def test_a_package_that_fails_half_way_reads_no_file_twice(self) -> None:
-        reading = mock.Mock(side_effect=source.read)
-        failing = mock.Mock(
+    def test_retry_skips_files_that_are_already_indexed(self) -> None:
+        read = mock.Mock(side_effect=source.read)
+        bulk_create = mock.Mock(
             side_effect=[OSError("disk"), *[mock.DEFAULT] * 9], wraps=Posting.objects.bulk_create
         )
         with (
-            mock.patch.object(source, "read", reading),
-            mock.patch.object(Posting.objects, "bulk_create", failing),
+            mock.patch.object(source, "read", read),
+            mock.patch.object(Posting.objects, "bulk_create", bulk_create),
         ):
             handle = build_index.enqueue()
             with self.assertLogs("django_belay.worker", "WARNING"):
                 self.drain(with_scheduled=True)
         version = IndexVersion.objects.get(job_id=handle.id)
         self.assertEqual((version.state, version.files, version.terms), ("waiting", 5, 6))
-        self.assertEqual(reading.call_count, len(FILES) + 1)  # the one that failed, once more
+        self.assertEqual(read.call_count, len(FILES) + 1)  # Only the failed file is read twice.
         self.assertEqual(building.count_rows(version), {"files": 5, "terms": 6})
 
     def test_one_build_at_a_time(self) -> None:
         version = self.build()
         self.assertEqual(build_index.enqueue().id, version.job_id)
-        self.answer(version, approved=True, by="ann")
+        self.send_decision(version, approved=True, by="ann")
         self.assertFalse(build_index.enqueue().duplicate)
 
 
@@ -140,34 +140,34 @@ class RefreshTests(IndexTestCase):
         self.drain(raise_failures=True)
         return handle.result(timeout=0)
 
-    def test_nothing_changed_builds_nothing(self) -> None:
+    def test_no_build_without_changes(self) -> None:
         self.publish()
         self.assertEqual(self.refresh(), {"changes": 0, "build": None})
 
-    def test_only_what_changed_is_read(self) -> None:
+    def test_only_changed_files_are_indexed(self) -> None:
         first = self.publish()
         self.write("apps.py", "alpha beta delta")
         self.write("core/new.py", "delta")
         (self.folder / "db/models/sql/where.py").unlink()
-        with mock.patch.object(source, "read", side_effect=source.read) as reading:
-            answer = self.refresh()
-        self.assertEqual(answer["changes"], 3)
-        self.assertEqual({call.args[0] for call in reading.call_args_list}, {"apps.py", "core/new.py"})
-        second = IndexVersion.objects.get(job_id=answer["build"])
+        with mock.patch.object(source, "read", side_effect=source.read) as read:
+            result = self.refresh()
+        self.assertEqual(result["changes"], 3)
+        self.assertEqual({call.args[0] for call in read.call_args_list}, {"apps.py", "core/new.py"})
+        second = IndexVersion.objects.get(job_id=result["build"])
         self.assertEqual((second.files, second.files_indexed, second.terms), (5, 2, 7))
         self.assertEqual(building.count_rows(second), {"files": 5, "terms": 7})
         self.assertEqual(building.count_rows(first), {"files": 5, "terms": 6})
-        self.answer(second, approved=True, by="ann")
+        self.send_decision(second, approved=True, by="ann")
         self.assertEqual([hit.path for hit in find("delta")], ["apps.py", "core/new.py"])
         self.assertEqual([hit.path for hit in find("gamma")], ["db/models/query.py"])
 
-    def test_a_removed_file_alone_is_a_change(self) -> None:
+    def test_deleted_file_triggers_a_build(self) -> None:
         self.publish()
         (self.folder / "apps.py").unlink()
         version = IndexVersion.objects.get(job_id=self.refresh()["build"])
         self.assertEqual((version.state, version.files, version.files_indexed), ("waiting", 4, 0))
 
-    def test_the_schedule_fires_once_a_night(self) -> None:
+    def test_schedule_runs_once_per_night(self) -> None:
         clock = self.stop_clock()
         crons = self.watch_crons()
         night = schedules.next_runs("nightly-refresh", count=1)[0]
@@ -182,9 +182,9 @@ class RefreshTests(IndexTestCase):
 
 
 class PageTests(IndexTestCase):
-    def log_in(self, *, may_approve: bool = True) -> None:
+    def log_in(self, *, can_approve: bool = True) -> None:
         user = User.objects.create_user("ann")
-        if may_approve:
+        if can_approve:
             user.user_permissions.add(Permission.objects.get(codename="approve_index"))
         self.client.force_login(user)
 
@@ -197,18 +197,18 @@ class PageTests(IndexTestCase):
         self.assertContains(page, "db/models/query.py")
         self.assertContains(page, "published")
 
-    def test_nothing_is_there_yet(self) -> None:
+    def test_search_without_an_index(self) -> None:
         self.assertContains(self.client.get(reverse("search"), {"q": "alpha"}), "No index is published yet")
 
     def test_approve(self) -> None:
         version = self.build()
         self.log_in()
         self.assertContains(self.client.get(reverse("search")), f"Approve index {version.pk}")
-        self.assertContains(self.decide(version), f"Sent: approve index {version.pk}")
+        self.assertContains(self.decide(version), f"A worker will approve index {version.pk}")
         self.drain(raise_failures=True)
         version.refresh_from_db()
         self.assertEqual((version.state, version.decided_by), ("published", "ann"))
-        self.assertContains(self.decide(version), "does not wait for anybody")
+        self.assertContains(self.decide(version), "is not waiting for approval (published)")
 
     def test_discard(self) -> None:
         version = self.build()
@@ -218,47 +218,47 @@ class PageTests(IndexTestCase):
         version.refresh_from_db()
         self.assertEqual(version.state, "discarded")
 
-    def test_who_may_not_gets_no_button_and_no_effect(self) -> None:
+    def test_decision_requires_permission(self) -> None:
         version = self.build()
         self.assertContains(self.client.get(reverse("search")), "Log in to approve")
         self.assertRedirects(
             self.client.post(reverse("decide", args=[version.pk]), {"decision": "approve"}),
             f"{reverse('admin:login')}?next={reverse('decide', args=[version.pk])}",
         )
-        self.log_in(may_approve=False)
+        self.log_in(can_approve=False)
         self.assertNotContains(self.client.get(reverse("search")), "<button name")
         self.assertEqual(self.decide(version).status_code, 403)
         self.assertEqual(len(self.drain()), 0)
 
-    def test_only_a_post_with_a_token_decides(self) -> None:
+    def test_decision_requires_a_valid_post_with_csrf_token(self) -> None:
         version = self.build()
         self.log_in()
         self.assertEqual(self.client.get(reverse("decide", args=[version.pk])).status_code, 405)
         self.assertEqual(self.decide(version, "perhaps").status_code, 400)
-        careful = Client(enforce_csrf_checks=True)
-        careful.force_login(User.objects.get(username="ann"))
-        answer = careful.post(reverse("decide", args=[version.pk]), {"decision": "approve"})
-        self.assertEqual(answer.status_code, 403)
+        csrf_client = Client(enforce_csrf_checks=True)
+        csrf_client.force_login(User.objects.get(username="ann"))
+        response = csrf_client.post(reverse("decide", args=[version.pk]), {"decision": "approve"})
+        self.assertEqual(response.status_code, 403)
         self.assertEqual(len(self.drain()), 0)
 
-    def test_a_version_whose_job_was_cancelled_says_so(self) -> None:
+    def test_cancelled_build_cannot_be_approved(self) -> None:
         version = self.build()
         client.cancel(version.job_id, reason="no")
-        self.assertEqual(recent_versions()[0].status, "stopped: its job has ended")
+        self.assertEqual(recent_versions()[0].status, "build stopped")
         self.log_in()
         self.assertNotContains(self.client.get(reverse("search")), "<button name")
-        self.assertContains(self.decide(version), "does not wait for anybody: stopped")
+        self.assertContains(self.decide(version), "is not waiting for approval (build stopped)")
 
 
 class DescribeTests(IndexTestCase):
-    def test_it_spends_what_the_answers_cost(self) -> None:
+    def test_cost_is_recorded(self) -> None:
         self.write("apps.py", '"""Holds apps."""\n' + "x" * 4000)
         handle = describe_package.enqueue(package="django", files=["apps.py"])
         self.drain(raise_failures=True)
         self.assertEqual(handle.result()["described"], 1)
         self.assertGreater(handle.job.spent_usd_micros, 2000)
 
-    def test_a_package_over_its_budget_stops(self) -> None:
+    def test_job_fails_when_over_budget(self) -> None:
         self.write("apps.py", "x" * 120_000)
         handle = describe_package.enqueue(package="django", files=["apps.py", "db/models/query.py"])
         self.drain()

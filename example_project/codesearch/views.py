@@ -1,5 +1,3 @@
-"""The search page, and the button that publishes a version."""
-
 from __future__ import annotations
 
 from django.contrib import messages
@@ -12,21 +10,21 @@ from django_belay import client
 
 from .jobs import APPROVAL
 from .models import IndexVersion
-from .search import find, listed, published_version, recent_versions
+from .search import find, get_statuses, published_version, recent_versions
 
 DECISIONS = {"approve": True, "discard": False}
 
 
 @require_GET
 def search(request: HttpRequest) -> HttpResponse:
-    """Files of the published index where the term occurs most, and the newest versions."""
+    """Show search results and the most recent index versions."""
     term = request.GET.get("q", "").strip()
     context = {
         "term": term,
         "hits": find(term) if term else [],
         "version": published_version(),
         "versions": recent_versions(),
-        "may_decide": request.user.has_perm("codesearch.approve_index"),
+        "can_approve": request.user.has_perm("codesearch.approve_index"),
     }
     return render(request, "codesearch/search.html", context)
 
@@ -35,17 +33,17 @@ def search(request: HttpRequest) -> HttpResponse:
 @login_required
 @permission_required("codesearch.approve_index", raise_exception=True)
 def decide(request: HttpRequest, version_id: int) -> HttpResponse:
-    """Send the waiting job its signal; the job publishes or discards the version."""
+    """Signal the waiting build job to publish or discard its version."""
     version = get_object_or_404(IndexVersion, pk=version_id)
     decision = request.POST.get("decision", "")
     if decision not in DECISIONS:
-        return HttpResponseBadRequest(f"decision is one of {', '.join(DECISIONS)}", content_type="text/plain")
-    [found] = listed([version])
-    if not found.may_be_decided:
-        messages.error(request, f"Index {version.pk} does not wait for anybody: {found.status}.")
+        return HttpResponseBadRequest("decision must be 'approve' or 'discard'.", content_type="text/plain")
+    [build] = get_statuses([version])
+    if not build.awaits_approval:
+        messages.error(request, f"Index {version.pk} is not waiting for approval ({build.status}).")
         return redirect("search")
     client.signal(
         version.job_id, APPROVAL, {"approved": DECISIONS[decision], "by": request.user.get_username()}
     )
-    messages.success(request, f"Sent: {decision} index {version.pk}. A worker does it as soon as one runs.")
+    messages.success(request, f"Decision sent. A worker will {decision} index {version.pk}.")
     return redirect("search")

@@ -1,4 +1,4 @@
-"""Versions share what has not changed. The index is made anew by its jobs, so old rows are dropped."""
+"""Share unchanged content between versions. Existing rows are dropped, because jobs can rebuild the index."""
 
 import django.db.models.deletion
 from django.db import migrations, models

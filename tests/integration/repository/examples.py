@@ -1,8 +1,7 @@
-"""Checks the code blocks of a page without running them: syntax, names, arguments, commands, settings.
+"""Checks the code blocks in a documentation page without running them.
 
-A block stands for a part of somebody's project, so names of that project are unknown here. What
-belongs to this package is checked: imports, what is asked of its modules, contexts and handles, the
-arguments of such calls, options of ``@job`` and ``.using()``, ``BELAY``, and command lines.
+Examples are fragments of a user's project, so only their syntax and their use of django_belay are checked.
+This covers imports, attributes, call arguments, job options, the ``BELAY`` setting and command lines.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from django_belay.workflows import WorkflowHandle
 
 PACKAGE = "django_belay"
 MODULES = ("batches", "bulk", "client", "queues", "schedules", "workflows")
-#: What a reader has to import, whichever block of the page does it.
+#: A page that uses one of these names must import it in at least one block.
 PUBLIC = {
     *django_belay.__all__,
     *(name for name in vars(exceptions) if name[0].isupper() and name not in ("Any", "TYPE_CHECKING")),
@@ -56,40 +55,38 @@ class Block:
 
 
 def blocks(page: Path) -> Iterator[Block]:
-    """The fenced blocks of a page, each with the line that its text begins at."""
+    """Yield the fenced code blocks in a page."""
     text = page.read_text(encoding="utf-8")
-    for found in _BLOCK.finditer(text):
-        yield Block(found[1], text.count("\n", 0, found.start(2)) + 1, found[2])
+    for match in _BLOCK.finditer(text):
+        yield Block(match[1], text.count("\n", 0, match.start(2)) + 1, match[2])
 
 
-def faults(page: Path) -> list[str]:
-    """What is wrong with the blocks of a page, each with its line."""
-    checked = Page()
+def find_errors(page: Path) -> list[str]:
+    """Return the errors in a page's code blocks, each prefixed with its location."""
+    checker = PageChecker()
     for block in blocks(page):
         if block.language == "python":
-            checked.read_python(block)
+            checker.read_python(block)
         elif block.language in ("console", "sh"):
-            checked.read_commands(block)
-    return [f"{page.name}:{line}: {fault}" for line, fault in sorted(checked.all_faults())]
+            checker.read_commands(block)
+    return [f"{page.name}:{line}: {error}" for line, error in sorted(checker.all_errors())]
 
 
 @dataclass(slots=True)
-class Page:
-    """What the blocks read so far have imported, used and got wrong."""
+class PageChecker:
+    """Collects the imports, names and errors in a page's code blocks."""
 
     imported: dict[str, Any] = field(default_factory=dict)
     used: dict[str, int] = field(default_factory=dict)
-    found: list[tuple[int, str]] = field(default_factory=list)
+    errors: list[tuple[int, str]] = field(default_factory=list)
 
-    def all_faults(self) -> list[tuple[int, str]]:
+    def all_errors(self) -> list[tuple[int, str]]:
         missing = [
             (line, f"{name} is not imported in any block of the page")
             for name, line in self.used.items()
             if name in PUBLIC | sys.stdlib_module_names and name not in self.imported
         ]
-        return [*self.found, *missing]
-
-    # -- Python --------------------------------------------------------------------------
+        return [*self.errors, *missing]
 
     def read_python(self, block: Block) -> None:
         try:
@@ -100,10 +97,10 @@ class Page:
                 flags=ast.PyCF_ONLY_AST | ast.PyCF_ALLOW_TOP_LEVEL_AWAIT,
                 dont_inherit=True,
             )
-            # What parses alone may still not compile: a return outside of a function.
+            # Some errors, such as a return outside a function, are only detected after parsing.
             compile(tree, "block", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
         except SyntaxError as error:
-            self.found.append((block.line + (error.lineno or 1) - 1, f"does not compile: {error.msg}"))
+            self.errors.append((block.line + (error.lineno or 1) - 1, f"does not compile: {error.msg}"))
             return
         ast.increment_lineno(tree, block.line - 1)
         bound = {node.arg for node in ast.walk(tree) if isinstance(node, ast.arg)}
@@ -126,15 +123,15 @@ class Page:
                 self.imported[alias.asname or alias.name.partition(".")[0]] = None
         if not isinstance(node, ast.ImportFrom):
             return
-        ours = (node.module or "").split(".")[0] == PACKAGE
+        is_belay = (node.module or "").split(".")[0] == PACKAGE
         for alias in node.names:
-            found = _import(node.module or "", alias.name) if ours else None
-            if ours and found is None and not _needs_newer_django(node.module or ""):
-                self.found.append((node.lineno, f"{node.module} has no {alias.name}"))
-            self.imported[alias.asname or alias.name] = found
+            imported = _import(node.module or "", alias.name) if is_belay else None
+            if is_belay and imported is None and not _needs_newer_django(node.module or ""):
+                self.errors.append((node.lineno, f"{node.module} has no {alias.name}"))
+            self.imported[alias.asname or alias.name] = imported
 
     def _owners(self, value: ast.expr) -> tuple[Any, ...]:
-        """What a name of ours may stand for; nothing for names of the reader's project."""
+        """Return the django_belay modules or classes that a name could refer to."""
         if not isinstance(value, ast.Name):
             return ()
         if value.id in ("ctx", "context"):
@@ -148,16 +145,16 @@ class Page:
     def _check_attribute(self, node: ast.Attribute) -> None:
         owners = self._owners(node.value)
         if owners and not any(_has(owner, node.attr) for owner in owners):
-            self.found.append((node.lineno, f"{ast.unparse(node)}: there is no {node.attr}"))
+            self.errors.append((node.lineno, f"{ast.unparse(node)}: unknown attribute {node.attr}"))
 
     def _check_call(self, node: ast.Call) -> None:
         if isinstance(node.func, ast.Attribute):
-            found = [getattr(owner, node.func.attr, None) for owner in self._owners(node.func.value)]
-            own = isinstance(node.func.value, ast.Name) and not inspect.ismodule(
+            attributes = [getattr(owner, node.func.attr, None) for owner in self._owners(node.func.value)]
+            is_method = isinstance(node.func.value, ast.Name) and not inspect.ismodule(
                 self.imported.get(node.func.value.id)
             )
-            functions = [one for one in found if callable(one)]
-            self._check_arguments(node, functions, has_self=own and node.func.value.id != PACKAGE)  # type: ignore[attr-defined]
+            functions = [attribute for attribute in attributes if callable(attribute)]
+            self._check_arguments(node, functions, has_self=is_method and node.func.value.id != PACKAGE)  # type: ignore[attr-defined]
             if node.func.attr == "using":
                 self._check_options(node)
         elif isinstance(node.func, ast.Name):
@@ -170,26 +167,26 @@ class Page:
     def _check_options(self, node: ast.Call) -> None:
         for keyword in node.keywords:
             if keyword.arg is not None and keyword.arg not in JOB_OPTIONS:
-                self.found.append((node.lineno, f"{keyword.arg} is no option of a job"))
+                self.errors.append((node.lineno, f"{keyword.arg} is not a job option"))
 
     def _check_arguments(self, node: ast.Call, functions: list[Any], *, has_self: bool) -> None:
-        """Any of the functions must take the call; with ``*`` or ``…`` nothing can be said."""
-        spread = [a for a in node.args if isinstance(a, ast.Starred) or _is_ellipsis(a)]
-        if not functions or spread or any(keyword.arg is None for keyword in node.keywords):
+        """Check that any of the functions accepts the call. Skip calls with ``*``, ``**`` or ``...``."""
+        placeholders = [a for a in node.args if isinstance(a, ast.Starred) or _is_ellipsis(a)]
+        if not functions or placeholders or any(keyword.arg is None for keyword in node.keywords):
             return
         positional = [None] * (len(node.args) + has_self)
         named = {keyword.arg: None for keyword in node.keywords if keyword.arg is not None}
-        why = ""
+        message = ""
         for function in functions:
             try:
                 inspect.signature(function).bind(*positional, **named)
             except TypeError as error:
-                why = str(error)
+                message = str(error)
             except ValueError:
-                return  # no signature to be had
+                return  # The signature is unavailable.
             else:
                 return
-        self.found.append((node.lineno, f"{ast.unparse(node)[:80]}: {why}"))
+        self.errors.append((node.lineno, f"{ast.unparse(node)[:80]}: {message}"))
 
     def _check_settings(self, node: ast.Assign) -> None:
         if [ast.unparse(target) for target in node.targets] != ["BELAY"]:
@@ -197,40 +194,38 @@ class Page:
         try:
             value = ast.literal_eval(node.value)
         except ValueError:
-            return  # computed: os.environ and the like
+            return  # The value isn't a literal.
         for problem in conf.read(value)[1]:
-            self.found.append((node.lineno, f"BELAY: {problem}"))
-
-    # -- command lines -------------------------------------------------------------------
+            self.errors.append((node.lineno, f"BELAY: {problem}"))
 
     def read_commands(self, block: Block) -> None:
         joined = re.sub(r"\\\n\s*", " ", block.text)
         for line in joined.splitlines():
             command = line.removeprefix("$ ") if block.language == "console" else line
             if block.language == "console" and command == line:
-                continue  # what the command prints
+                continue  # This line is output.
             self._check_command(block, command)
 
     def _check_command(self, block: Block, line: str) -> None:
         for part in re.split(r"\s\|\s", line):
             words = shlex.split(part, comments=True)
-            at = next((i for i, word in enumerate(words) if word.endswith("manage.py")), None)
-            if at is None or not words[at + 1].startswith("belay_"):
+            index = next((i for i, word in enumerate(words) if word.endswith("manage.py")), None)
+            if index is None or not words[index + 1].startswith("belay_"):
                 continue
-            # xargs puts the last argument there.
-            arguments = [*words[at + 2 :], *(["1"] if words[0] == "xargs" else [])]
+            # xargs appends an argument.
+            arguments = [*words[index + 2 :], *(["1"] if words[0] == "xargs" else [])]
             try:
-                load_command_class(PACKAGE, words[at + 1]).create_parser(
-                    "manage.py", words[at + 1]
+                load_command_class(PACKAGE, words[index + 1]).create_parser(
+                    "manage.py", words[index + 1]
                 ).parse_args(arguments)
             except (CommandError, ModuleNotFoundError) as error:
-                self.found.append((block.line, f"{part.strip()}: {error}"))
+                self.errors.append((block.line, f"{part.strip()}: {error}"))
 
 
 def _import(module: str, name: str) -> Any:
     try:
-        found = import_module(module)
-        return getattr(found, name, None) or import_module(f"{module}.{name}")
+        imported = import_module(module)
+        return getattr(imported, name, None) or import_module(f"{module}.{name}")
     except ImportError:
         return None
 

@@ -1,8 +1,9 @@
-"""The example project as its readers run it: its own tests, and the demo with real processes."""
+"""Runs the example project's tests and demo from the command line."""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -18,12 +19,12 @@ from django_belay.testing.postgres import PostgresServer
 from example_project.codesearch.source import ROOT_VARIABLE
 from soak.database import fresh_database
 from tests.integration.workers import eventually
+from tests.prerequisites import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
-TIMEOUT_S = 120
+TIMEOUT_S = 330  # Longer than the demo's own timeout.
 Demo = subprocess.Popen[str]
 
-# Totals that the jobs write wrong, as a bug in the fan-in would.
+# Corrupts the saved totals to simulate a bug in the build job.
 WRONG_TOTALS = """
 CREATE FUNCTION one_too_many() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -44,10 +45,11 @@ def example_url(postgres_server: PostgresServer) -> Iterator[str]:
 
 @pytest.fixture(params=["postgres", "journal"])
 def example(request: pytest.FixtureRequest, tmp_path: Path) -> dict[str, str]:
-    """The environment of an example project on one of the storages."""
-    if request.param == "journal":
-        return {"BELAY_EXAMPLE_VAR": str(tmp_path)}
-    return {"DATABASE_URL": request.getfixturevalue("example_url")}
+    """Environment variables that select each storage backend."""
+    environment = {"BELAY_EXAMPLE_VAR": str(tmp_path)}
+    if request.param == "postgres":
+        environment["DATABASE_URL"] = request.getfixturevalue("example_url")
+    return environment
 
 
 def start(example: dict[str, str], *arguments: str) -> Demo:
@@ -62,6 +64,8 @@ def start(example: dict[str, str], *arguments: str) -> Demo:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
+        # A shell starts background commands with SIGINT ignored, and subprocesses would inherit that.
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
 
 
@@ -69,93 +73,87 @@ def finish(process: Demo) -> str:
     try:
         return process.communicate(timeout=TIMEOUT_S)[0]
     finally:
-        for left in [process, *psutil.Process(process.pid).children()] if process.poll() is None else []:
-            left.kill()
+        for leftover in [process, *psutil.Process(process.pid).children()] if process.poll() is None else []:
+            leftover.kill()
 
 
 def read_until(process: Demo, text: str) -> str:
     assert process.stdout is not None
-    read = ""
+    output = ""
     for line in process.stdout:
-        read += line
+        output += line
         if text in line:
-            return read
-    raise AssertionError(f"{text!r} was not said:\n{read}")
+            return output
+    raise AssertionError(f"{text!r} not found in the output:\n{output}")
 
 
-def workers_of(process: Demo) -> list[psutil.Process]:
-    """Its worker processes and theirs."""
-    return psutil.Process(process.pid).children(recursive=True)
+def is_running(process: psutil.Process) -> bool:
+    # In a container without an init process, exited orphans remain as zombies.
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
 
 
-def test_a_storage_that_is_none_is_refused(tmp_path: Path) -> None:
-    for arguments, said in (
-        (["--storage", "redis"], "one of journal, postgres"),
-        (["--storage=journal", "--postgres=embedded"], "leave out one"),
-    ):
-        process = start({"BELAY_EXAMPLE_VAR": str(tmp_path)}, "check", *arguments)
-        assert said in finish(process)
-        assert process.returncode == 1
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("check --storage redis", "--storage must be journal or postgres, got 'redis'."),
+        ("check --storage=journal --postgres=embedded", "--postgres cannot be used with --storage journal."),
+        ("demo --workers 1", "--workers must be at least 2"),
+    ],
+)
+def test_invalid_options_are_rejected(tmp_path: Path, arguments: str, message: str) -> None:
+    process = start({"BELAY_EXAMPLE_VAR": str(tmp_path)}, *arguments.split())
+    assert message in finish(process)
+    assert process.returncode == 1
 
 
-def runs(process: psutil.Process) -> bool:
-    # A machine without an init process that reaps keeps what has ended as a zombie.
-    return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-
-
-def test_its_own_tests_pass(example: dict[str, str]) -> None:
+def test_example_tests_pass(example: dict[str, str]) -> None:
     process = start(example, "test", "example_project", "--noinput")
-    said = finish(process)
-    assert process.returncode == 0, said
-    assert "Found 0 test" not in said
+    output = finish(process)
+    assert process.returncode == 0, output
+    assert "Found 0 test" not in output
 
 
-def test_demo_shows_every_part_and_succeeds(example: dict[str, str]) -> None:
+def test_demo_succeeds_with_short_output(example: dict[str, str]) -> None:
     process = start(example, "demo")
-    said = finish(process)
-    assert process.returncode == 0, said
-    for part in (
-        "1  Fan out",
-        "kill -9",
-        "came from the journal",
-        "2  Approve",
-        "3  Refresh",
-        "is published",
-    ):
-        assert part in said
-    assert said.count("ok: ") == 2
-    assert "read 4 of" in said
+    output = finish(process)
+    assert process.returncode == 0, output
+    story = (
+        r"1\. Index.*kill -9.*Recovered [1-9].*A recount confirms.*2\. Wait.*published index 1.*top search result"
+        r".*3\. Edit.*only the 4 changed files.*4\. Summarize.*All checks passed.*approve index 3"
+    )
+    assert re.match(story, output, re.S), output
+    assert len(output.splitlines()) <= 20, output
 
 
-def test_demo_fails_where_the_totals_differ(example_url: str, tmp_path: Path) -> None:
+def test_demo_fails_if_totals_differ(example_url: str, tmp_path: Path) -> None:
     migrated = start({"DATABASE_URL": example_url}, "migrate", "-v0")
     assert finish(migrated) == ""
     with psycopg.connect(example_url, autocommit=True) as connection:
         connection.execute(WRONG_TOTALS)
-    (tmp_path / "some.py").write_text("durable work")  # it need not be all of Django
-    process = start({"DATABASE_URL": example_url, ROOT_VARIABLE: str(tmp_path)}, "demo", "--no-kill")
-    said = finish(process)
-    assert process.returncode == 1, said
-    assert "the totals differ" in said
-    assert "2  Approve" not in said
+    (tmp_path / "some.py").write_text("durable work")
+    example = {"DATABASE_URL": example_url, "BELAY_EXAMPLE_VAR": str(tmp_path), ROOT_VARIABLE: str(tmp_path)}
+    process = start(example, "demo", "--no-kill")
+    output = finish(process)
+    assert process.returncode == 1, output
+    assert "The totals differ" in output
+    assert "2. Wait" not in output
 
 
 def test_interrupted_demo_leaves_nothing_running(example: dict[str, str]) -> None:
-    # One signal for each storage: what follows on either does not depend on it.
+    # Signal handling doesn't depend on the backend, so test one signal with each.
     number, code = (signal.SIGTERM, 143) if "DATABASE_URL" in example else (signal.SIGINT, 130)
     process = start(example, "demo", "--no-kill")
-    read_until(process, "1  Fan out")
-    # Two supervisors, each with a child.
-    started = eventually(lambda: found if len(found := workers_of(process)) >= 4 else None)
+    read_until(process, "1. Index")
+    demo = psutil.Process(process.pid)
+    # Wait until every supervisor has a worker process and the journal owner has its writer process.
+    eventually(lambda: all(child.children() for child in demo.children()))
+    started = demo.children(recursive=True)
+    assert len(started) >= 4
     process.send_signal(number)
-    said = finish(process)
-    assert process.returncode == code, said
-    assert "Traceback" not in said
-    # Killed, a process is there for another moment.
-    eventually(lambda: not any(runs(left) for left in started), what=started)
-
-
-def test_demo_whose_worker_cannot_be_killed_is_refused(example_url: str) -> None:
-    process = start({"DATABASE_URL": example_url}, "demo", "--workers", "1")
-    assert "two are needed" in finish(process)
-    assert process.returncode == 1
+    output = finish(process)
+    assert process.returncode == code, output
+    assert "Traceback" not in output
+    eventually(lambda: not any(map(is_running, started)), what=started)

@@ -1,4 +1,4 @@
-"""Follows a tutorial as a reader would: writes its files, runs its commands, compares its outputs."""
+"""Runs a tutorial by writing its files, running its commands and checking their output."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+
+from tests.prerequisites import ROOT
 
 TIMEOUT_S = 120
 
@@ -29,38 +31,36 @@ class Block:
 
 
 def blocks(page: Path) -> Iterator[Block]:
-    """The fenced blocks of a page, in order."""
-    for found in _BLOCK.finditer(page.read_text(encoding="utf-8")):
+    """Yield the fenced code blocks in a page."""
+    for match in _BLOCK.finditer(page.read_text(encoding="utf-8")):
         yield Block(
-            language=found["language"], title=found["title"] or "", at=found["at"] or "", text=found["text"]
+            language=match["language"], title=match["title"] or "", at=match["at"] or "", text=match["text"]
         )
 
 
 class Tutorial:
-    """A reader in an empty folder.
-
-    Attributes:
-        output: Everything that the commands have printed.
-    """
+    """Runs tutorial blocks in a directory and collects the commands' output in ``output``."""
 
     def __init__(self, folder: Path, environment: dict[str, str]) -> None:
         self.folder = folder
         self.environment = environment
         self.output = ""
-        self._last = ""
+        self._last_output = ""
 
     def follow(self, block: Block) -> None:
-        """Do what a block asks for; an ``AssertionError`` where the result is another one."""
+        """Run a shell block, check an output block or write a file block."""
         if block.language == "sh":
-            self._last = "".join(self._run(line) for line in block.text.splitlines())
-            self.output += self._last
+            self._last_output = "".join(self._run(line) for line in block.text.splitlines())
+            self.output += self._last_output
         elif block.language == "text":
-            assert matches(block.text, self._last), f"expected:\n{block.text}\nfound:\n{self._last}"
+            assert matches(block.text, self._last_output), (
+                f"expected:\n{block.text}\nfound:\n{self._last_output}"
+            )
         elif block.title:
             self._write(block)
 
     def _write(self, block: Block) -> None:
-        """A title names a file: it is made, or the block is added to it."""
+        """Add the block to the file named in its title, creating the file if necessary."""
         path = self.folder / block.title
         before = path.read_text(encoding="utf-8") if path.exists() else ""
         text = block.text + before if block.at == "top" else f"{before}\n{block.text}"
@@ -68,17 +68,16 @@ class Tutorial:
 
     def _run(self, line: str) -> str:
         words = shlex.split(line)
-        if "12345" in words:  # stands for the ID that belay_enqueue printed
+        if "12345" in words:  # A placeholder for the ID that belay_enqueue printed.
             words[words.index("12345")] = re.findall(r"^(\d+) ready$", self.output, re.M)[-1]
         if words[0] == "pip":
-            return ""  # the package under test is installed
+            return ""  # The package is provided through PYTHONPATH.
         if words[0] == "django-admin":
             words = ["python", "-m", "django", *words[1:]]
-        assert words[0] == "python", f"a tutorial runs python, pip and django-admin, not {words[0]!r}"
-        # The project's folder comes first, then the package under test.
-        environment = {**self.environment, "PYTHONPATH": str(Path(__file__).resolve().parents[3])}
+        assert words[0] == "python", f"Unsupported tutorial command {words[0]!r}."
+        environment = {**self.environment, "PYTHONPATH": str(ROOT)}
         environment.pop("DJANGO_SETTINGS_MODULE", None)
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, *words[1:]],
             cwd=self.folder,
             env=environment,
@@ -88,13 +87,13 @@ class Tutorial:
             timeout=TIMEOUT_S,
             check=False,
         )
-        assert done.returncode == 0, f"{line}\nended with {done.returncode}:\n{done.stdout}"
-        return done.stdout
+        assert result.returncode == 0, f"{line}\nexited with status {result.returncode}:\n{result.stdout}"
+        return result.stdout
 
 
-def matches(expected: str, found: str) -> bool:
-    """Whether the lines of ``expected`` stand in ``found`` in order; ``…`` stands for anything."""
-    lines = iter(found.splitlines())
+def matches(expected: str, output: str) -> bool:
+    """Return whether the expected lines appear in the output in order. ``…`` matches any text."""
+    lines = iter(output.splitlines())
     return all(
         any(_line_matches(line, candidate) for candidate in lines)
         for line in expected.splitlines()
@@ -102,5 +101,5 @@ def matches(expected: str, found: str) -> bool:
     )
 
 
-def _line_matches(expected: str, found: str) -> bool:
-    return re.fullmatch(".*".join(map(re.escape, expected.split("…"))), found) is not None
+def _line_matches(expected: str, actual: str) -> bool:
+    return re.fullmatch(".*".join(map(re.escape, expected.split("…"))), actual) is not None
