@@ -1,4 +1,4 @@
-"""What the tests of actions have in common: pressing the buttons of their pages."""
+"""Helpers that submit admin actions and read the resulting pages."""
 
 from __future__ import annotations
 
@@ -14,56 +14,56 @@ from django.utils import timezone
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed
 from tests.app import jobs
-from tests.integration.manual_worker import run as end_next
+from tests.integration.manual_worker import run as finish_next
 from tests.integration.manual_worker import storage
 
 
 def act(client: Client, action: str, **data: Any) -> Any:
-    """Post to an action's address."""
+    """POST to a job action's URL."""
     return client.post(reverse("admin:belay_job_act", args=[action]), data)
 
 
-def text_of(page: Any) -> str:
-    """A page in one line, without its tags."""
+def page_text(page: Any) -> str:
+    """Return a response's text without tags or line breaks."""
     return " ".join(re.sub(r"<[^>]+>", " ", page.content.decode()).split())
 
 
-def choices(page: Any) -> tuple[str, str]:
-    """What the button of a question and the link beside it say."""
-    found = re.search(r'class="default" value="([^"]*)">\s*<a[^>]*>([^<]*)</a>', page.content.decode())
-    assert found, text_of(page)
-    return found[1], found[2]
+def button_labels(page: Any) -> tuple[str, str]:
+    """Return the labels of a confirmation page's submit button and back link."""
+    match = re.search(r'class="default" value="([^"]*)">\s*<a[^>]*>([^<]*)</a>', page.content.decode())
+    assert match, page_text(page)
+    return match[1], match[2]
 
 
-def signed(page: Any) -> str:
-    """The run that a page goes on with."""
-    found = re.search(r'name="run" value="([^"]+)"', page.content.decode())
-    assert found, text_of(page)
-    return found[1]
+def signed_state(page: Any) -> str:
+    """Return the signed state in a confirmation or progress page."""
+    match = re.search(r'name="run" value="([^"]+)"', page.content.decode())
+    assert match, page_text(page)
+    return match[1]
 
 
-def go_on(client: Client, action: str, page: Any) -> tuple[list[str], int]:
-    """Press the button until all is done; what is reported, and how many requests it took."""
+def finish_action(client: Client, action: str, page: Any) -> tuple[list[str], int]:
+    """Submit progress pages until the action finishes. Return its messages and the number of requests."""
     requests = 0
     while page.status_code == 200:
-        page = act(client, action, run=signed(page))
+        page = act(client, action, run=signed_state(page))
         requests += 1
     assert page.status_code == 302
     return [str(message) for message in get_messages(page.wsgi_request)], requests
 
 
-def confirm(client: Client, action: str, page: Any, **given: Any) -> list[str]:
-    """Confirm an action and see it through; what is reported."""
-    return go_on(client, action, act(client, action, run=signed(page), **given))[0]
+def confirm(client: Client, action: str, page: Any, **data: Any) -> list[str]:
+    """Confirm an action, run it to completion and return its messages."""
+    return finish_action(client, action, act(client, action, run=signed_state(page), **data))[0]
 
 
-def do(client: Client, action: str, *ids: int, **given: Any) -> list[str]:
-    """Choose jobs by id, confirm, see it through; what is reported."""
-    return confirm(client, action, act(client, action, ids=ids), **given)
+def run_action(client: Client, action: str, *ids: int, **data: Any) -> list[str]:
+    """Run an action on the given jobs, including its confirmation, and return its messages."""
+    return confirm(client, action, act(client, action, ids=ids), **data)
 
 
-def user_with(*codenames: str, name: str = "somebody") -> Client:
-    """Somebody of the staff with these permissions."""
+def user_with(*codenames: str, name: str = "staff") -> Client:
+    """Return a client logged in as a new staff user with the given permissions."""
     user = User.objects.create_user(name, is_staff=True)
     user.user_permissions.set(
         Permission.objects.filter(content_type__app_label="belay", codename__in=codenames)
@@ -73,15 +73,15 @@ def user_with(*codenames: str, name: str = "somebody") -> Client:
     return client
 
 
-def insert(**facts: Any) -> int:
-    """A job as any SDK may write it."""
-    job = NewJob(**{"kind": "belay_testapp.echo", "input": {"value": 1}, **facts})
-    (answer,) = storage().insert_jobs([job], now=timezone.now())
-    return answer.job_id
+def insert(**fields: Any) -> int:
+    """Insert a job directly into storage and return its ID."""
+    job = NewJob(**{"kind": "belay_testapp.echo", "input": {"value": 1}, **fields})
+    (inserted,) = storage().insert_jobs([job], now=timezone.now())
+    return inserted.job_id
 
 
-def failed() -> int:
-    """A job that has failed."""
+def make_failed_job() -> int:
+    """Create a failed job and return its ID."""
     job = jobs.echo.enqueue(1)
-    end_next(Failed(error={"error": "boom"}))
+    finish_next(Failed(error={"error": "boom"}))
     return job.id

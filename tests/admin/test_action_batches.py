@@ -1,4 +1,4 @@
-"""An action on many jobs: cut into requests, interrupted, gone on with."""
+"""Bulk actions that span several requests, and their recovery from interruptions."""
 
 from __future__ import annotations
 
@@ -24,33 +24,33 @@ from django_belay.contract.outcome import Failed, Retried, Succeeded
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from django_belay.storage.base import Ack
-from tests.admin.helpers import act, confirm, failed, go_on, insert, signed, text_of
+from tests.admin.helpers import act, confirm, finish_action, insert, make_failed_job, page_text, signed_state
 from tests.app import jobs
 from tests.integration.manual_worker import claim, end, storage
 
 pytestmark = pytest.mark.django_db
 
 FAILED = Failed(error={"error": "boom"})
-Cut = Callable[..., None]
+LimitBatches = Callable[..., None]
 
 
 @pytest.fixture
-def cut(monkeypatch: pytest.MonkeyPatch) -> Cut:
-    """Makes batches of so many jobs, one a request."""
+def limit_batches(monkeypatch: pytest.MonkeyPatch) -> LimitBatches:
+    """A function that sets an action's batch size and limits it to one batch per request."""
 
-    def cut_(name: str, batch_size: int, *, page: int = 500, members: int = 5_000) -> None:
+    def limit(name: str, batch_size: int, *, page: int = 500, members: int = 5_000) -> None:
         monkeypatch.setattr(progress, "REQUEST_S", 0.0)
         monkeypatch.setattr(scope, "MAX_PINNED_IDS", 0)
         monkeypatch.setattr(progress, "PAGE_SIZE", page)
         monkeypatch.setattr(progress, "MAX_MEMBERS", members)
         monkeypatch.setitem(ACTIONS, name, replace(ACTIONS[name], batch_size=batch_size))  # type: ignore[arg-type]
 
-    return cut_
+    return limit
 
 
 def states(ids: Sequence[int]) -> list[str]:
-    found = {row.id: row.state for row in belay.list_jobs(ids=ids)}
-    return [found[job_id] for job_id in ids]
+    state_by_id = {row.id: row.state for row in belay.list_jobs(ids=ids)}
+    return [state_by_id[job_id] for job_id in ids]
 
 
 def fail_all(count: int) -> list[int]:
@@ -61,56 +61,56 @@ def fail_all(count: int) -> list[int]:
     return ids
 
 
-def ask_for_failed(client: Client, name: str = "retry") -> Any:
+def select_failed(client: Client, name: str = "retry") -> Any:
     return act(client, name, query="state__exact=failed")
 
 
-def test_all_that_match_are_done_request_by_request(admin_client: Client, cut: Cut) -> None:
+def test_action_processes_one_batch_per_request(admin_client: Client, limit_batches: LimitBatches) -> None:
     ids = fail_all(7)
-    cut("retry", 2)
-    page = ask_for_failed(admin_client)
-    assert "Retry 7 jobs" in text_of(page)
-    half = act(admin_client, "retry", run=signed(page))
-    assert "Jobs processed: 2 of 7." in text_of(half)
+    limit_batches("retry", 2)
+    page = select_failed(admin_client)
+    assert "Retry 7 jobs" in page_text(page)
+    progress_page = act(admin_client, "retry", run=signed_state(page))
+    assert "Jobs processed: 2 of 7." in page_text(progress_page)
     assert states(ids) == ["ready"] * 2 + ["failed"] * 5
-    said, _ = go_on(admin_client, "retry", half)
-    assert said == ["7 jobs were retried."]
+    messages, _ = finish_action(admin_client, "retry", progress_page)
+    assert messages == ["7 jobs were retried."]
     assert states(ids) == ["ready"] * 7
     assert LogEntry.objects.count() == 7
 
 
-def test_the_lists_menu_takes_all_that_match(admin_client: Client) -> None:
+def test_select_across_includes_all_matching_jobs(admin_client: Client) -> None:
     ids = fail_all(3)
     other = jobs.echo.enqueue(1)
     menu = {"action": "retry", "select_across": "1", "_selected_action": ids[:1], "index": "0"}
     page = admin_client.post(reverse("admin:belay_job_changelist") + "?state__exact=failed", menu)
-    assert "Retry 3 jobs" in text_of(page)
-    answer = act(admin_client, "retry", run=signed(page))
-    assert answer.url == reverse("admin:belay_job_changelist") + "?state__exact=failed"
+    assert "Retry 3 jobs" in page_text(page)
+    response = act(admin_client, "retry", run=signed_state(page))
+    assert response.url == reverse("admin:belay_job_changelist") + "?state__exact=failed"
     assert states([*ids, other.id]) == ["ready"] * 4
 
 
 @pytest.mark.parametrize("batch_size", [1, 100])
-def test_what_no_index_serves_is_looked_for_part_by_part(
-    admin_client: Client, cut: Cut, monkeypatch: pytest.MonkeyPatch, batch_size: int
+def test_unindexed_filter_is_scanned_in_batches(
+    admin_client: Client, limit_batches: LimitBatches, monkeypatch: pytest.MonkeyPatch, batch_size: int
 ) -> None:
     monkeypatch.setattr(job_query, "SCAN_LIMIT", 2)
     monkeypatch.setattr(job_query, "INDEXED_SCAN_LIMIT", 2)
     ids = fail_all(9)
-    cut("retry", batch_size)
+    limit_batches("retry", batch_size)
     page = act(admin_client, "retry", query="errors=yes&q=value%3D0")
-    assert "Retry 3 jobs" in text_of(page)
+    assert "Retry 3 jobs" in page_text(page)
     assert confirm(admin_client, "retry", page) == ["3 jobs were retried."]
     assert [state == "ready" for state in states(ids)] == [n % 4 == 0 for n in range(9)]
 
 
-def test_a_count_that_ended_early_says_so(admin_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_capped_counts_are_marked(admin_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scope, "MAX_COUNTED", 2)
     monkeypatch.setattr(scope, "MAX_COUNTED_SKIPS", 1)
     ids = [*fail_all(3), *jobs.echo.enqueue_many([{"value": n} for n in range(2)]).ids]
     wait_for_index()
     page = act(admin_client, "retry", query="")
-    assert "Retry 2+ jobs" in text_of(page)
+    assert "Retry 2+ jobs" in page_text(page)
     assert confirm(admin_client, "retry", page) == [
         "3 jobs were retried.",
         "1+ job was skipped because its state is “ready”.",
@@ -118,32 +118,30 @@ def test_a_count_that_ended_early_says_so(admin_client: Client, monkeypatch: pyt
     assert states(ids) == ["ready"] * 5
 
 
-def test_what_was_not_searched_is_left_alone_and_told(
-    admin_client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_jobs_beyond_search_limit_are_excluded(admin_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scope, "MAX_COUNTED", 2)
     ids = fail_all(5)
     page = act(admin_client, "retry", query="errors=yes")
-    assert "Retry 2 jobs" in text_of(page)
-    assert f"only jobs with ID {ids[3]} or higher are included" in text_of(page)
+    assert "Retry 2 jobs" in page_text(page)
+    assert f"only jobs with ID {ids[3]} or higher are included" in page_text(page)
     assert confirm(admin_client, "retry", page) == ["2 jobs were retried."]
     assert states(ids) == ["failed"] * 3 + ["ready"] * 2
 
 
-def test_after_a_stop_the_same_action_goes_on_with_the_rest(admin_client: Client, cut: Cut) -> None:
+def test_restarted_action_processes_remaining_jobs(admin_client: Client, limit_batches: LimitBatches) -> None:
     ids = fail_all(5)
-    cut("retry", 2)
-    act(admin_client, "retry", run=signed(ask_for_failed(admin_client)))
+    limit_batches("retry", 2)
+    act(admin_client, "retry", run=signed_state(select_failed(admin_client)))
     wait_for_index()
-    page = ask_for_failed(admin_client)
-    assert "Retry 3 jobs" in text_of(page)
+    page = select_failed(admin_client)
+    assert "Retry 3 jobs" in page_text(page)
     assert confirm(admin_client, "retry", page) == ["3 jobs were retried."]
     assert states(ids) == ["ready"] * 5
 
 
 @pytest.fixture
 def tree() -> list[int]:
-    """A job that has ended, five children, one of which has ended, and a child of each of these."""
+    """A root job with five children and five grandchildren. The root and its first child have succeeded."""
     root = jobs.echo.enqueue(1).id
     end(claim(take=1)[0], Succeeded(b"1"))
     children = [insert(parent_id=root) for _ in range(5)]
@@ -153,56 +151,58 @@ def tree() -> list[int]:
     return ids
 
 
-def test_a_tree_is_cancelled_request_by_request(admin_client: Client, cut: Cut, tree: list[int]) -> None:
-    cut("cancel_tree", 1, page=2)
+def test_tree_is_cancelled_across_requests(
+    admin_client: Client, limit_batches: LimitBatches, tree: list[int]
+) -> None:
+    limit_batches("cancel_tree", 1, page=2)
     page = act(admin_client, "cancel_tree", ids=tree[0])
-    half = act(admin_client, "cancel_tree", run=signed(page))
-    assert "Processed 1 job. Now processing descendants." in text_of(half)
+    progress_page = act(admin_client, "cancel_tree", run=signed_state(page))
+    assert "Processed 1 job. Now processing descendants." in page_text(progress_page)
     assert 0 < states(tree).count("cancelled") < 4
-    said, requests = go_on(admin_client, "cancel_tree", half)
-    assert said[0] == "9 jobs were cancelled."
+    messages, requests = finish_action(admin_client, "cancel_tree", progress_page)
+    assert messages[0] == "9 jobs were cancelled."
     assert requests > 4
     assert states(tree) == ["succeeded"] * 2 + ["cancelled"] * 9
     assert LogEntry.objects.count() == 9
 
 
-def test_a_tree_that_was_cancelled_in_part_is_gone_on_with(
-    admin_client: Client, cut: Cut, tree: list[int]
+def test_restarted_tree_cancellation_completes(
+    admin_client: Client, limit_batches: LimitBatches, tree: list[int]
 ) -> None:
-    cut("cancel_tree", 1, page=2)
-    act(admin_client, "cancel_tree", run=signed(act(admin_client, "cancel_tree", ids=tree[0])))
+    limit_batches("cancel_tree", 1, page=2)
+    act(admin_client, "cancel_tree", run=signed_state(act(admin_client, "cancel_tree", ids=tree[0])))
     wait_for_index()
     confirm(admin_client, "cancel_tree", act(admin_client, "cancel_tree", ids=tree[0]))
     assert states(tree) == ["succeeded"] * 2 + ["cancelled"] * 9
 
 
-def test_a_page_sent_twice_does_nothing_twice(admin_client: Client, cut: Cut) -> None:
+def test_resubmitted_page_does_not_repeat_work(admin_client: Client, limit_batches: LimitBatches) -> None:
     ids = fail_all(4)
-    cut("retry", 2)
-    page = ask_for_failed(admin_client)
-    act(admin_client, "retry", run=signed(page))
+    limit_batches("retry", 2)
+    page = select_failed(admin_client)
+    act(admin_client, "retry", run=signed_state(page))
     wait_for_index()
-    said = confirm(admin_client, "retry", page)
-    assert said == [
+    messages = confirm(admin_client, "retry", page)
+    assert messages == [
         "2 jobs were retried.",
         "2 jobs were skipped because their state changed in the meantime.",
     ]
     assert states(ids) == ["ready"] * 4
 
 
-def test_what_came_after_the_question_is_left_alone(admin_client: Client) -> None:
+def test_jobs_that_fail_after_selection_are_excluded(admin_client: Client) -> None:
     running_now = jobs.echo.enqueue(0)
     (claimed,) = claim()
     ids = fail_all(2)
-    page = ask_for_failed(admin_client)
-    end(claimed, FAILED)  # an older job, but it failed later
-    late = failed()
+    page = select_failed(admin_client)
+    end(claimed, FAILED)  # This job has a lower ID than the selected jobs.
+    late = make_failed_job()
     wait_for_index()
     assert confirm(admin_client, "retry", page) == ["2 jobs were retried."]
     assert states([*ids, running_now.id, late]) == ["ready", "ready", "failed", "failed"]
 
 
-def test_what_matches_only_after_the_question_is_left_alone(admin_client: Client) -> None:
+def test_jobs_that_become_ready_after_selection_are_excluded(admin_client: Client) -> None:
     running_now = insert()
     (claimed,) = claim()
     waiting = insert()
@@ -214,55 +214,57 @@ def test_what_matches_only_after_the_question_is_left_alone(admin_client: Client
     assert states([running_now, waiting]) == ["ready", "cancelled"]
 
 
-@pytest.mark.postgres  # a journal drops what it prunes at once
-def test_a_search_for_a_key_that_is_gone_by_now_means_no_kind(admin_client: Client) -> None:
+@pytest.mark.postgres  # The test relies on PostgreSQL's pruning.
+def test_search_for_pruned_key_does_not_fall_back_to_kind(admin_client: Client) -> None:
     others = fail_all(2)
     old = timezone.now() - timedelta(days=2)
     storage().insert_jobs([NewJob(kind="k", unique_key="belay_testapp.echo")], now=old)
     storage().ack(Ack(lease=Lease.from_job(*claim(now=old)), outcome=FAILED), now=old)
     wait_for_index()
     page = act(admin_client, "erase", query="q=belay_testapp.echo")
-    assert "Erase the payload of 1 job" in text_of(page)
+    assert "Erase the payload of 1 job" in page_text(page)
     assert storage().prune_jobs({"failed": timedelta(days=1)}, now=timezone.now()) == 1
     wait_for_index()
     assert confirm(admin_client, "erase", page)[0] == "The payloads of 0 jobs were erased."
     assert [belay.get_row(job_id).input for job_id in others] == [{"value": 0}, {"value": 1}]
 
 
-def test_an_outage_half_way_loses_nothing(
-    admin_client: Client, cut: Cut, monkeypatch: pytest.MonkeyPatch
+def test_action_continues_after_outage(
+    admin_client: Client, limit_batches: LimitBatches, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from django_belay.exceptions import Unavailable
 
     fail_all(4)
-    cut("retry", 2)
+    limit_batches("retry", 2)
     action = ACTIONS["retry"]
-    half = act(admin_client, "retry", run=signed(ask_for_failed(admin_client)))
+    progress_page = act(admin_client, "retry", run=signed_state(select_failed(admin_client)))
 
-    def refuse(ids: Any, given: Any) -> Any:
-        raise Unavailable("the database does not answer")
+    def raise_unavailable(ids: Any, data: Any) -> Any:
+        raise Unavailable("the database is unavailable")
 
-    monkeypatch.setitem(ACTIONS, "retry", replace(action, perform=refuse))  # type: ignore[arg-type]
-    halted = act(admin_client, "retry", run=signed(half))
-    assert "the database does not answer" in text_of(halted)
-    assert "Jobs processed: 2 of 4." in text_of(halted)
+    monkeypatch.setitem(ACTIONS, "retry", replace(action, perform=raise_unavailable))  # type: ignore[arg-type]
+    halted = act(admin_client, "retry", run=signed_state(progress_page))
+    assert "the database is unavailable" in page_text(halted)
+    assert "Jobs processed: 2 of 4." in page_text(halted)
     monkeypatch.setitem(ACTIONS, "retry", action)  # type: ignore[arg-type]
-    assert go_on(admin_client, "retry", halted)[0] == ["4 jobs were retried."]
+    assert finish_action(admin_client, "retry", halted)[0] == ["4 jobs were retried."]
 
 
-def test_a_script_learns_that_all_is_done(admin_client: Client) -> None:
+def test_javascript_request_gets_204_when_finished(admin_client: Client) -> None:
     page = act(admin_client, "retry", ids=fail_all(1))
-    answer = admin_client.post(
-        reverse("admin:belay_job_act", args=["retry"]), {"run": signed(page)}, headers={"X-Belay-Run": "1"}
+    response = admin_client.post(
+        reverse("admin:belay_job_act", args=["retry"]),
+        {"run": signed_state(page)},
+        headers={"X-Belay-Run": "1"},
     )
-    assert answer.status_code == 204
+    assert response.status_code == 204
     listing = admin_client.get(reverse("admin:belay_job_changelist"))
-    assert "1 job was retried." in text_of(listing)
+    assert "1 job was retried." in page_text(listing)
 
 
-def test_a_request_costs_the_same_for_any_number_of_jobs(admin_client: Client) -> None:
+def test_action_query_count_is_constant(admin_client: Client) -> None:
     counts = []
-    for number in (1, 2, 40):  # the first one may have to look up content types
+    for number in (1, 2, 40):  # The first run warms the content type cache.
         page = act(
             admin_client, "cancel", ids=jobs.echo.enqueue_many([{"value": n} for n in range(number)]).ids
         )
@@ -272,12 +274,9 @@ def test_a_request_costs_the_same_for_any_number_of_jobs(admin_client: Client) -
     assert counts[1] == counts[2]
 
 
-# -- workflows --------------------------------------------------------------------------
-
-
-def insert_chain(length: int, *, ignore: tuple[str, ...] = (), first_has_least: bool = False) -> list[int]:
-    """Members that each wait for the one before; their ids, first to run first."""
-    order = range(length) if first_has_least else reversed(range(length))
+def insert_chain(length: int, *, ignore: tuple[str, ...] = (), ascending_ids: bool = False) -> list[int]:
+    """Insert a workflow in which each job depends on the previous job. Return the IDs in execution order."""
+    order = range(length) if ascending_ids else reversed(range(length))
     members = [
         NewJob(
             kind="belay_testapp.echo",
@@ -290,53 +289,55 @@ def insert_chain(length: int, *, ignore: tuple[str, ...] = (), first_has_least: 
         )
         for n in order
     ]
-    ids = [answer.job_id for answer in storage().insert_jobs(members, now=timezone.now())]
-    return ids if first_has_least else ids[::-1]
+    ids = [inserted.job_id for inserted in storage().insert_jobs(members, now=timezone.now())]
+    return ids if ascending_ids else ids[::-1]
 
 
 @pytest.mark.parametrize("sizes", [(1, 500, 5_000), (2, 3, 5_000), (3, 2, 2), (100, 500, 5_000)])
-def test_a_workflow_is_retried_whole_wherever_batches_end(
-    admin_client: Client, cut: Cut, sizes: tuple[int, int, int]
+def test_workflow_is_retried_across_batch_boundaries(
+    admin_client: Client, limit_batches: LimitBatches, sizes: tuple[int, int, int]
 ) -> None:
     chain = insert_chain(6)
     (first,) = claim()
     end(first, FAILED)
-    alone = fail_all(3)
+    standalone = fail_all(3)
     assert states(chain) == ["failed"] + ["cancelled"] * 5
-    cut("retry", sizes[0], page=sizes[1], members=sizes[2])
+    limit_batches("retry", sizes[0], page=sizes[1], members=sizes[2])
     page = act(admin_client, "retry", query="")
     assert confirm(admin_client, "retry", page) == ["9 jobs were retried."]
     assert states(chain) == ["ready"] + ["held"] * 5
-    assert states(alone) == ["ready"] * 3
+    assert states(standalone) == ["ready"] * 3
 
 
-def test_members_that_cannot_run_are_named(admin_client: Client, cut: Cut) -> None:
+def test_retry_reports_jobs_with_failed_dependencies(
+    admin_client: Client, limit_batches: LimitBatches
+) -> None:
     chain = insert_chain(3)
     (first,) = claim()
     end(first, FAILED)
     wait_for_index()
-    cut("retry", 1)
-    said = confirm(admin_client, "retry", act(admin_client, "retry", ids=chain[1:]))
-    assert said[0] == "0 jobs were retried."
-    assert "2 jobs were cancelled again because a dependency failed" in said[1]
+    limit_batches("retry", 1)
+    messages = confirm(admin_client, "retry", act(admin_client, "retry", ids=chain[1:]))
+    assert messages[0] == "0 jobs were retried."
+    assert "2 jobs were cancelled again because a dependency failed" in messages[1]
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 100])
-def test_no_member_runs_before_its_turn_to_be_cancelled(
-    admin_client: Client, cut: Cut, batch_size: int
+def test_cancelling_workflow_does_not_release_dependents(
+    admin_client: Client, limit_batches: LimitBatches, batch_size: int
 ) -> None:
-    chain = insert_chain(4, ignore=("cancelled", "failed"), first_has_least=True)
+    chain = insert_chain(4, ignore=("cancelled", "failed"), ascending_ids=True)
     wait_for_index()
-    cut("cancel", batch_size)
+    limit_batches("cancel", batch_size)
     page = act(admin_client, "cancel", query="")
-    half = act(admin_client, "cancel", run=signed(page))
+    progress_page = act(admin_client, "cancel", run=signed_state(page))
     assert [job.id for job in claim()] in ([chain[0]], [])
-    if half.status_code == 200:
-        go_on(admin_client, "cancel", half)
+    if progress_page.status_code == 200:
+        finish_action(admin_client, "cancel", progress_page)
     assert set(states(chain)) <= {"cancelled", "running"}
 
 
-def test_a_job_that_succeeded_meanwhile_is_counted(admin_client: Client) -> None:
+def test_job_that_changed_state_is_reported_as_skipped(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     wait_for_index()
     page = act(admin_client, "freeze", ids=job.id)
@@ -350,9 +351,7 @@ def test_a_job_that_succeeded_meanwhile_is_counted(admin_client: Client) -> None
     assert Job.objects.get(pk=job.id).state == "succeeded"
 
 
-def test_requests_that_are_transactions_do_not_hold_it_up(
-    admin_client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_actions_work_with_atomic_requests(admin_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", True)
     ids = fail_all(1)
     assert confirm(admin_client, "retry", act(admin_client, "retry", ids=ids)) == ["1 job was retried."]

@@ -1,4 +1,4 @@
-"""Replays from the admin: switched on, in a process of their own, writing nothing."""
+"""The replay action, which runs job code in a subprocess."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from django_belay.databases import INDEX
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management.processes.replay import replay_in_subprocess
 from django_belay.testing import override_belay
-from tests.admin.helpers import act, confirm, signed, text_of, user_with
+from tests.admin.helpers import act, confirm, page_text, signed_state, user_with
 from tests.app import jobs
-from tests.integration.manual_worker import run as end_next
+from tests.integration.manual_worker import run as finish_next
 from tests.integration.workers import journal_site, reach_tests
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture(autouse=True)
-def reachable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Lets another process work on the tests' database."""
+def shared_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Give subprocesses access to the test storage."""
     with journal_site(tmp_path) as storage:
         for name, value in reach_tests(storage).items():
             monkeypatch.setenv(name, value)
@@ -36,40 +36,43 @@ def reachable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
         yield
 
 
-def ended(result: bytes) -> int:
+def make_succeeded_job(result: bytes) -> int:
     job = jobs.echo.enqueue("a value to hide")
-    end_next(Succeeded(result))
+    finish_next(Succeeded(result))
     wait_for_index()
     return job.id
 
 
 def test_replays_are_off_by_default(admin_client: Client) -> None:
-    assert act(admin_client, "replay", ids=ended(b"1")).status_code == 403
+    assert act(admin_client, "replay", ids=make_succeeded_job(b"1")).status_code == 403
 
 
-def test_a_replay_says_where_code_and_record_part_ways() -> None:
-    job_id = ended(b'"another value"')
+@pytest.mark.slow
+def test_replay_reports_divergence() -> None:
+    job_id = make_succeeded_job(b'"another value"')
     with override_belay(ADMIN_REPLAY=True):
-        for client, sees in (
+        for client, can_view_payload in (
             (user_with("view_job", "replay_job"), False),
             (user_with("view_job", "replay_job", "view_job_payload", name="trusted"), True),
         ):
-            page = act(client, "replay", run=signed(act(client, "replay", ids=job_id)))
-            assert "The replay diverged from the step history." in text_of(page)
-            assert "differs from the recorded result" in text_of(page)
-            assert ("a value to hide" in text_of(page)) is sees
+            page = act(client, "replay", run=signed_state(act(client, "replay", ids=job_id)))
+            assert "The replay diverged from the step history." in page_text(page)
+            assert "differs from the recorded result" in page_text(page)
+            assert ("a value to hide" in page_text(page)) is can_view_payload
     assert belay.get(job_id).state == "succeeded"
     assert LogEntry.objects.filter(object_id=job_id, change_message="Replayed.").count() == 2
 
 
-def test_several_jobs_are_replayed_one_a_request(admin_client: Client) -> None:
-    agrees, parts = ended(b'"a value to hide"'), ended(b"2")
+@pytest.mark.slow
+def test_bulk_replay_reports_each_outcome(admin_client: Client) -> None:
+    matching, diverging = make_succeeded_job(b'"a value to hide"'), make_succeeded_job(b"2")
     with override_belay(ADMIN_REPLAY=True):
-        said = confirm(admin_client, "replay", act(admin_client, "replay", ids=[agrees, parts]))
-    assert said[0] == "1 job was replayed and matched its step history."
-    assert f"diverged from its step history: {parts}." in said[1]
+        messages = confirm(admin_client, "replay", act(admin_client, "replay", ids=[matching, diverging]))
+    assert messages[0] == "1 job was replayed and matched its step history."
+    assert f"diverged from its step history: {diverging}." in messages[1]
 
 
-def test_a_replay_that_takes_too_long_or_finds_no_job_says_so() -> None:
-    assert replay_in_subprocess(2**40, timeout_s=0.01) == {"refused": "it was not done within 0.01 s"}
+@pytest.mark.slow
+def test_replay_reports_timeout_and_missing_job() -> None:
+    assert replay_in_subprocess(2**40, timeout_s=0.01) == {"refused": "the replay timed out after 0.01 s"}
     assert str(2**40) in str(replay_in_subprocess(2**40)["refused"])

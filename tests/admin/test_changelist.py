@@ -1,4 +1,4 @@
-"""The list of jobs: what it finds, shows and hides, page by page."""
+"""Filtering, search and pagination in the job list."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 import pytest
 from django.contrib import admin
-from django.contrib.auth.models import Permission, User
+from django.contrib.auth.models import User
 from django.db import connection, connections
 from django.test import Client, RequestFactory
 from django.test.utils import CaptureQueriesContext
@@ -28,55 +28,43 @@ from tests.integration.manual_worker import claim, park, run, storage
 
 pytestmark = pytest.mark.django_db
 
-Show = Callable[..., str]
+GetList = Callable[..., str]
 
 
 @pytest.fixture
-def show(admin_client: Client) -> Show:
-    """The list's page for a query string, as somebody who may do everything sees it."""
+def get_list(admin_client: Client) -> GetList:
+    """A function that returns the job list's HTML for a query string, as a superuser by default."""
 
     def get(query: str = "", browser: Client = admin_client) -> str:
         wait_for_index()
-        answer = browser.get(reverse("admin:belay_job_changelist") + query)
-        assert answer.status_code == 200, answer.headers
-        return answer.content.decode()
+        response = browser.get(reverse("admin:belay_job_changelist") + query)
+        assert response.status_code == 200, response.headers
+        return response.content.decode()
 
     return get
 
 
-@pytest.fixture
-def viewer(client: Client) -> Client:
-    """Somebody who may look at jobs, not at payloads."""
-    user = User.objects.create_user("viewer", is_staff=True)
-    user.user_permissions.add(Permission.objects.get(codename="view_job"))
-    client.force_login(user)
-    return client
-
-
 def ids(page: str) -> list[int]:
-    """The jobs of a page, in its order."""
-    return [int(found) for found in re.findall(r"/job/(\d+)/change/", page)]
+    """Return the job IDs on a page, in order."""
+    return [int(job_id) for job_id in re.findall(r"/job/(\d+)/change/", page)]
 
 
 def link(page: str, text: str) -> str | None:
-    """The query string behind a link."""
-    found = re.search(rf'<a href="(\?[^"]*)"[^>]*>{text}</a>', page)
-    return found[1].replace("&amp;", "&") if found else None
+    """Return the query string of the link with the given text."""
+    match = re.search(rf'<a href="(\?[^"]*)"[^>]*>{text}</a>', page)
+    return match[1].replace("&amp;", "&") if match else None
 
 
 def insert(*rows: dict[str, Any], ago: timedelta = timedelta()) -> list[int]:
-    """Rows as any SDK may write them."""
+    """Insert jobs directly into storage and return their IDs."""
     now = timezone.now() - ago
-    given = [NewJob(**{"kind": "shop.send", "queue": "mail", "input": {}, **row}) for row in rows]
-    return [answer.job_id for answer in storage().insert_jobs(given, now=now)]
-
-
-# -- finding -------------------------------------------------------------------------------
+    new_jobs = [NewJob(**{"kind": "shop.send", "queue": "mail", "input": {}, **row}) for row in rows]
+    return [inserted.job_id for inserted in storage().insert_jobs(new_jobs, now=now)]
 
 
 @pytest.fixture
-def few() -> dict[str, int]:
-    """A job of each sort, by name."""
+def sample_jobs() -> dict[str, int]:
+    """The IDs of a variety of jobs, by nickname."""
     now = timezone.now()
     rows = {
         "failed": {"kind": "a.first", "queue": "failing"},
@@ -96,13 +84,13 @@ def few() -> dict[str, int]:
         "old": {"kind": "b_send", "input": {"order.id": 42}},
     }
     old = insert(rows.pop("old"), ago=timedelta(days=3))[0]
-    found = {"old": old, **dict(zip(rows, insert(*rows.values()), strict=True))}
-    found["child"] = insert({"kind": "c.part", "parent_id": found["waiting"]})[0]
+    job_ids = {"old": old, **dict(zip(rows, insert(*rows.values()), strict=True))}
+    job_ids["child"] = insert({"kind": "c.part", "parent_id": job_ids["waiting"]})[0]
     run(Failed(error={"error": "no answer", "type": "TimeoutError"}), "failing")
     run(Retried(ready_at=now, error={"error": "busy"}), "busy")
     park("approved", "waiting")
     claim("ai")
-    return found
+    return job_ids
 
 
 @pytest.mark.parametrize(
@@ -148,91 +136,88 @@ def few() -> dict[str, int]:
         ("started_at__range__gte_0={yesterday}&state=running", "running"),
     ],
 )
-def test_a_query_finds_its_jobs(show: Show, few: dict[str, int], query: str, names: str) -> None:
+def test_filters_and_search(get_list: GetList, sample_jobs: dict[str, int], query: str, names: str) -> None:
     today = timezone.localdate()
     query = query.format(yesterday=today - timedelta(days=1), tomorrow=today + timedelta(days=1))
-    found = ids(show(f"?{query}"))
-    assert found == sorted(found, reverse=True)
-    assert {name for name, job_id in few.items() if job_id in found} == set(names.split())
-    assert len(found) == len(names.split())
+    job_ids = ids(get_list(f"?{query}"))
+    assert job_ids == sorted(job_ids, reverse=True)
+    assert {name for name, job_id in sample_jobs.items() if job_id in job_ids} == set(names.split())
+    assert len(job_ids) == len(names.split())
 
 
-def test_a_job_is_found_by_its_id_and_its_parents(show: Show, few: dict[str, int]) -> None:
-    assert ids(show(f"?q={few['old']}")) == [few["old"]]
-    assert ids(show(f"?q=%23{few['old']}")) == [few["old"]]
-    assert ids(show(f"?parent={few['waiting']}")) == [few["child"]]
+def test_search_by_id_and_filter_by_parent(get_list: GetList, sample_jobs: dict[str, int]) -> None:
+    assert ids(get_list(f"?q={sample_jobs['old']}")) == [sample_jobs["old"]]
+    assert ids(get_list(f"?q=%23{sample_jobs['old']}")) == [sample_jobs["old"]]
+    assert ids(get_list(f"?parent={sample_jobs['waiting']}")) == [sample_jobs["child"]]
 
 
-def test_filters_that_make_no_sense_are_refused_aloud(admin_client: Client) -> None:
+def test_invalid_filters_show_a_message(admin_client: Client) -> None:
     insert({})
     for query in ("inserted_at__range__gte_0=soon", "parent=x", "errors=maybe", "no_such_column=1"):
-        answer = admin_client.get(reverse("admin:belay_job_changelist") + f"?{query}", follow=True)
-        assert "The filters are invalid. Showing all jobs." in answer.content.decode()
-
-
-# -- pages ---------------------------------------------------------------------------------
+        response = admin_client.get(reverse("admin:belay_job_changelist") + f"?{query}", follow=True)
+        assert "The filters are invalid. Showing all jobs." in response.content.decode()
 
 
 @pytest.fixture
-def three_a_page(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(JobAdmin, "list_per_page", 3)
 
 
-@pytest.mark.usefixtures("three_a_page")
+@pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("query", ["?", "?kind=shop.send", "?workflow=wf-1", "?errors__exact="])
-def test_pages_lead_to_all_jobs_and_back(show: Show, query: str) -> None:
-    made = insert(*[{"workflow_id": "wf-1", "wf_name": f"{n}"} for n in range(8)])
-    pages = [show(query)]
+def test_pagination_in_both_directions(get_list: GetList, query: str) -> None:
+    job_ids = insert(*[{"workflow_id": "wf-1", "wf_name": f"{n}"} for n in range(8)])
+    pages = [get_list(query)]
     while older := link(pages[-1], "Older jobs"):
-        pages.append(show(older))
-    assert [job_id for page in pages for job_id in ids(page)] == made[::-1]
+        pages.append(get_list(older))
+    assert [job_id for page in pages for job_id in ids(page)] == job_ids[::-1]
     assert link(pages[0], "Newer jobs") is None
-    assert ids(show(link(pages[2], "Newer jobs"))) == ids(pages[1])
-    assert ids(show(link(pages[1], "Newer jobs"))) == ids(pages[0])
-    assert ids(show(link(pages[2], "Newest jobs"))) == ids(pages[0])
+    assert ids(get_list(link(pages[2], "Newer jobs"))) == ids(pages[1])
+    assert ids(get_list(link(pages[1], "Newer jobs"))) == ids(pages[0])
+    assert ids(get_list(link(pages[2], "Newest jobs"))) == ids(pages[0])
 
 
-@pytest.mark.usefixtures("three_a_page")
+@pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("query", ["?q=n%3D0", "?q=n%3D0&state=ready"])
-def test_what_no_index_serves_is_searched_piece_by_piece(
-    show: Show, monkeypatch: pytest.MonkeyPatch, query: str
+def test_unindexed_search_is_scanned_in_batches(
+    get_list: GetList, monkeypatch: pytest.MonkeyPatch, query: str
 ) -> None:
     monkeypatch.setattr(job_query, "SCAN_LIMIT", 10)
     monkeypatch.setattr(job_query, "INDEXED_SCAN_LIMIT", 10)
-    made = insert(*[{"input": {"n": n % 24}} for n in range(48)])
-    first = show(query)
+    job_ids = insert(*[{"input": {"n": n % 24}} for n in range(48)])
+    first = get_list(query)
     assert ids(first) == []
-    assert f"The search limit was reached at job {made[-10]}." in first
+    assert f"The search limit was reached at job {job_ids[-10]}." in first
     pages = [first]
     while older := link(pages[-1], "Search older jobs"):
-        pages.append(show(older))
-    assert [job_id for page in pages for job_id in ids(page)] == [made[24], made[0]]
+        pages.append(get_list(older))
+    assert [job_id for page in pages for job_id in ids(page)] == [job_ids[24], job_ids[0]]
     assert len(pages) == 5
-    assert ids(show(link(pages[3], "Newer jobs"))) == [made[24]]
+    assert ids(get_list(link(pages[3], "Newer jobs"))) == [job_ids[24]]
 
 
-def test_jobs_are_counted_as_far_as_it_is_worth(show: Show, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_count_is_capped(get_list: GetList, monkeypatch: pytest.MonkeyPatch) -> None:
     insert(*[{}] * 60)
-    assert "60 jobs</p>" in show("?kind=shop.send")
+    assert "60 jobs</p>" in get_list("?kind=shop.send")
     monkeypatch.setattr(pagination, "MAX_COUNTED", 50)
-    page = show("?kind=shop.send")
+    page = get_list("?kind=shop.send")
     assert "50+ jobs</p>" in page
     assert "Select all 50+ matching jobs" in page
 
 
 @pytest.mark.postgres
-def test_the_list_does_without_its_index(show: Show) -> None:
-    made = insert({}, {"kind": "shop.other"})
+def test_list_works_without_its_database_index(get_list: GetList) -> None:
+    job_ids = insert({}, {"kind": "shop.other"})
     with connection.cursor() as cursor:
         cursor.execute("DROP INDEX belay_x_jobs_list_idx")
-    assert ids(show("?kind=shop.send")) == [made[0]]
+    assert ids(get_list("?kind=shop.send")) == [job_ids[0]]
 
 
-def test_many_kinds_are_looked_through_job_by_job(show: Show, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_kinds_fall_back_to_a_scan(get_list: GetList, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_query, "MAX_GROUPS", 3)
-    made = insert(*[{"kind": f"tenant-{n}.send"} for n in range(6)])
-    assert ids(show("?kind=tenant-1.send")) == [made[1]]
-    assert ids(show("?q=tenant-&state=ready")) == made[::-1]
+    job_ids = insert(*[{"kind": f"tenant-{n}.send"} for n in range(6)])
+    assert ids(get_list("?kind=tenant-1.send")) == [job_ids[1]]
+    assert ids(get_list("?q=tenant-&state=ready")) == job_ids[::-1]
 
 
 @pytest.mark.parametrize(
@@ -245,31 +230,28 @@ def test_many_kinds_are_looked_through_job_by_job(show: Show, monkeypatch: pytes
         "?inserted_at__range__gte_0=2020-01-01",
     ],
 )
-def test_a_page_takes_as_many_queries_for_one_job_as_for_many(show: Show, query: str) -> None:
+def test_list_query_count_is_constant(get_list: GetList, query: str) -> None:
     insert({"input": {"n": 1}})
-    with CaptureQueriesContext(connections[Job.objects.db]) as one:
-        show(query)
+    with CaptureQueriesContext(connections[Job.objects.db]) as single:
+        get_list(query)
     insert(
         *[{"input": {"n": 1}, "kind": f"shop.{n}", "workflow_id": "w", "wf_name": str(n)} for n in range(60)]
     )
     with CaptureQueriesContext(connections[Job.objects.db]) as many:
-        show(query)
-    assert len(many) == len(one) < 16, [query["sql"][:200] for query in many]
+        get_list(query)
+    assert len(many) == len(single) < 16, [query["sql"][:200] for query in many]
 
 
-# -- what is shown -------------------------------------------------------------------------
-
-
-def test_errors_and_values_are_for_those_who_may_see_payloads(show: Show, viewer: Client) -> None:
+def test_errors_and_input_search_require_payload_permission(get_list: GetList, viewer: Client) -> None:
     insert({"input": {"n": 1}})
     run(Failed(error={"error": "no answer\nfrom the bank", "type": "TimeoutError"}), "mail")
-    assert ">TimeoutError: no answer</span>" in show()
-    assert "no answer" not in show(browser=viewer)
-    assert len(ids(show("?q=n%3D1"))) == 1
-    assert ids(show("?q=n%3D1", browser=viewer)) == []
+    assert ">TimeoutError: no answer</span>" in get_list()
+    assert "no answer" not in get_list(browser=viewer)
+    assert len(ids(get_list("?q=n%3D1"))) == 1
+    assert ids(get_list("?q=n%3D1", browser=viewer)) == []
 
 
-def test_hostile_names_and_errors_are_inert(show: Show) -> None:
+def test_names_and_errors_are_escaped(get_list: GetList) -> None:
     bad = '<script>alert("x")</script>'
     insert(
         {"kind": bad, "queue": bad, "workflow_id": bad, "wf_name": bad},
@@ -286,13 +268,13 @@ def test_hostile_names_and_errors_are_inert(show: Show) -> None:
         {"state": bad},
         {"q": bad},
     ):
-        page = show(f"?{urlencode(query)}")
+        page = get_list(f"?{urlencode(query)}")
         assert "<script>alert" not in page
         assert "&lt;script&gt;" in page
 
 
 @pytest.mark.postgres
-def test_odd_rows_of_other_sdks_are_listed(show: Show) -> None:
+def test_malformed_rows_are_listed(get_list: GetList) -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO belay_jobs (kind, queue, state, errors, ready_at, inserted_at, started_at, finished_at) "
@@ -304,34 +286,34 @@ def test_odd_rows_of_other_sdks_are_listed(show: Show) -> None:
                 [None, "infinity", "-infinity"],
             ],
         )
-    assert len(ids(show())) == 50
-    assert len(ids(show("?state=zombie"))) == 21
-    assert len(ids(show("?q=k&errors=yes"))) == 50
+    assert len(ids(get_list())) == 50
+    assert len(ids(get_list("?state=zombie"))) == 21
+    assert len(ids(get_list("?q=k&errors=yes"))) == 50
 
 
-def test_the_menu_acts_on_the_jobs_of_all_pages(admin_client: Client, three_a_page: None) -> None:
+def test_select_across_includes_all_pages(admin_client: Client, small_pages: None) -> None:
     insert(*[{}] * 7, {"kind": "shop.other"})
     wait_for_index()
     listing = reverse("admin:belay_job_changelist") + "?kind=shop.send"
-    chosen = {"action": "cancel", "index": 0, "_selected_action": ["1"]}
-    asked = admin_client.post(listing, {**chosen, "select_across": 1}).content.decode()
-    assert "Cancel 7 jobs" in asked
+    selection = {"action": "cancel", "index": 0, "_selected_action": ["1"]}
+    confirmation = admin_client.post(listing, {**selection, "select_across": 1}).content.decode()
+    assert "Cancel 7 jobs" in confirmation
 
 
-def test_a_query_string_means_the_jobs_of_all_its_pages(admin_user: User, rf: RequestFactory) -> None:
-    made = insert(*[{}] * 60)
+def test_selection_ignores_page_cursor(admin_user: User, rf: RequestFactory) -> None:
+    job_ids = insert(*[{}] * 60)
     wait_for_index()
     request = rf.post("/")
     request.user = admin_user
-    pages: Any = admin.site._registry[Job]
-    chosen = pages.get_selection(request, f"?kind=shop.send&p=older-{made[1]}").queryset
-    assert list(chosen.values_list("pk", flat=True)) == made[::-1]
+    model_admin: Any = admin.site._registry[Job]
+    selection = model_admin.get_selection(request, f"?kind=shop.send&p=older-{job_ids[1]}").queryset
+    assert list(selection.values_list("pk", flat=True)) == job_ids[::-1]
 
 
-def test_no_character_of_a_name_hides(show: Show) -> None:
-    """Two queues that look alike would be one to whoever acts on them."""
+def test_invisible_characters_are_escaped(get_list: GetList) -> None:
+    """Otherwise, two different queues could look identical."""
     insert({"queue": "mail\u200b", "kind": "shop.\u2066pay"})
-    page = show()
+    page = get_list()
     assert "mail\\u200b" in page
     assert "shop.\\u2066pay" in page
     assert not set("\u200b\u2066") & set(re.sub(r"<[^>]+>", "", page))

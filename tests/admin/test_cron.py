@@ -1,4 +1,4 @@
-"""Schedules in the admin: made, changed, paused, run, with their next runs before they are saved."""
+"""Creating, editing and controlling schedules in the admin."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from django_belay.exceptions import InvalidCron
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.storage.base import CronRow
 from django_belay.testing import override_belay
-from tests.admin.helpers import text_of, user_with
+from tests.admin.helpers import page_text, user_with
 from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.django_db
@@ -39,51 +39,55 @@ ENTRY = {
 SECRET = {"kind": "belay_testapp.secret", "input": '{"token": "hidden-token"}'}
 
 
-def page_of(name: str) -> str:
+def change_url(name: str) -> str:
     return reverse("admin:belay_cron_change", args=[name])
 
 
-def save(client: Client, url: str, **given: Any) -> Any:
-    """Look at the next runs, then save."""
-    shown = client.post(url, given)
-    assert shown.status_code == 200
-    seen = re.search(r'name="seen" value="(\w+)"', shown.content.decode())
-    assert seen, shown.context["form"].errors
-    return client.post(url, {**given, "seen": seen[1]})
+def save(client: Client, url: str, **data: Any) -> Any:
+    """Submit the form twice, first to preview the next runs and then to save."""
+    preview = client.post(url, data)
+    assert preview.status_code == 200
+    seen = re.search(r'name="seen" value="(\w+)"', preview.content.decode())
+    assert seen, preview.context["form"].errors
+    return client.post(url, {**data, "seen": seen[1]})
 
 
-def do(client: Client, deed: str, name: str = "digest") -> str:
-    """Confirm it; what is reported last."""
-    answer = client.post(reverse("admin:belay_cron_do", args=[name, deed]), {"sure": "1"})
-    assert answer.status_code == 302
-    return [str(message) for message in get_messages(answer.wsgi_request)][-1]
+def run_action(client: Client, action: str, name: str = "digest") -> str:
+    """Confirm a schedule action and return its last message."""
+    response = client.post(reverse("admin:belay_cron_do", args=[name, action]), {"sure": "1"})
+    assert response.status_code == 302
+    return [str(message) for message in get_messages(response.wsgi_request)][-1]
 
 
-def test_ten_runs_are_shown_before_a_schedule_is_made(admin_client: Client) -> None:
-    shown = admin_client.post(ADD, ENTRY)
-    assert len(shown.context["runs"]) == 10
-    assert "08:00:00" in text_of(shown)
+def test_new_schedule_is_previewed_before_saving(admin_client: Client) -> None:
+    preview = admin_client.post(ADD, ENTRY)
+    assert len(preview.context["runs"]) == 10
+    assert "08:00:00" in page_text(preview)
     assert list(schedules.list()) == []
-    assert save(admin_client, ADD, **ENTRY).url == page_of("digest")
-    found = schedules.get("digest")
-    assert (found.expression, found.timezone, found.catch_up) == ("0 8 * * 1-5", "Europe/Berlin", "none")
-    assert found.input == {"order_id": 7}
-    assert found.options == {"queue": "mail", "priority": 2, "meta": {"team": "shop"}}
+    assert save(admin_client, ADD, **ENTRY).url == change_url("digest")
+    schedule = schedules.get("digest")
+    assert (schedule.expression, schedule.timezone, schedule.catch_up) == (
+        "0 8 * * 1-5",
+        "Europe/Berlin",
+        "none",
+    )
+    assert schedule.input == {"order_id": 7}
+    assert schedule.options == {"queue": "mail", "priority": 2, "meta": {"team": "shop"}}
     assert "send_receipt" in LogEntry.objects.get(object_id="digest").change_message
 
 
-def test_another_expression_is_shown_before_it_is_saved(admin_client: Client) -> None:
+def test_changed_expression_requires_new_preview(admin_client: Client) -> None:
     save(admin_client, ADD, **ENTRY)
-    shown = admin_client.post(page_of("digest"), ENTRY)
-    changed = {**ENTRY, "expression": "@hourly", "seen": shown.context["seen"]}
-    assert admin_client.post(page_of("digest"), changed).status_code == 200
+    preview = admin_client.post(change_url("digest"), ENTRY)
+    changed = {**ENTRY, "expression": "@hourly", "seen": preview.context["seen"]}
+    assert admin_client.post(change_url("digest"), changed).status_code == 200
     assert schedules.get("digest").expression == "0 8 * * 1-5"
-    save(admin_client, page_of("digest"), **{**ENTRY, "expression": "@hourly"})
+    save(admin_client, change_url("digest"), **{**ENTRY, "expression": "@hourly"})
     assert schedules.get("digest").expression == "@hourly"
 
 
 @pytest.mark.parametrize(
-    ("given", "field"),
+    ("data", "field"),
     [
         ({"expression": "every day"}, "expression"),
         ({"timezone": "Berlin"}, "timezone"),
@@ -97,49 +101,47 @@ def test_another_expression_is_shown_before_it_is_saved(admin_client: Client) ->
         ({"name": "taken"}, "name"),
     ],
 )
-def test_what_does_not_fit_is_said_at_its_field(
-    admin_client: Client, given: dict[str, str], field: str
-) -> None:
+def test_invalid_schedule_shows_field_error(admin_client: Client, data: dict[str, str], field: str) -> None:
     schedules.put("taken", "@daily", "belay_testapp.plain", {"number": 1})
-    page = admin_client.post(ADD, {**ENTRY, **given})
+    page = admin_client.post(ADD, {**ENTRY, **data})
     assert page.status_code == 200
     assert list(page.context["form"].errors) == [field]
     assert [schedule.name for schedule in schedules.list()] == ["taken"]
 
 
-def test_a_schedule_is_run_paused_resumed_and_deleted(admin_client: Client) -> None:
+def test_run_pause_resume_and_delete(admin_client: Client) -> None:
     save(admin_client, ADD, **ENTRY)
-    said = do(admin_client, "run")
+    message = run_action(admin_client, "run")
     (job,) = belay.list_jobs()
-    assert f"/admin/belay/job/{job.id}/change/" in said
-    assert do(admin_client, "pause") == "Schedule paused."
+    assert f"/admin/belay/job/{job.id}/change/" in message
+    assert run_action(admin_client, "pause") == "Schedule paused."
     assert schedules.get("digest").paused
-    assert do(admin_client, "resume") == "Schedule resumed."
-    assert do(admin_client, "delete") == "Schedule deleted."
+    assert run_action(admin_client, "resume") == "Schedule resumed."
+    assert run_action(admin_client, "delete") == "Schedule deleted."
     with pytest.raises(InvalidCron):
         schedules.get("digest")
     assert LogEntry.objects.filter(object_id="digest").count() == 5
 
 
-def test_a_schedule_of_the_settings_is_listed_and_paused(admin_client: Client) -> None:
+def test_schedule_from_settings_can_be_paused(admin_client: Client) -> None:
     entry = {"expression": "@daily", "kind": "belay_testapp.plain", "input": {"number": 1}}
     with override_belay(CRONS={"nightly": entry}):
-        assert "nightly active @daily" in text_of(admin_client.get(reverse("admin:belay_cron_changelist")))
-        assert do(admin_client, "pause", "nightly") == "Schedule paused."
-        assert "runtime (overrides settings)" in text_of(admin_client.get(page_of("nightly")))
-        do(admin_client, "delete", "nightly")
+        assert "nightly active @daily" in page_text(admin_client.get(reverse("admin:belay_cron_changelist")))
+        assert run_action(admin_client, "pause", "nightly") == "Schedule paused."
+        assert "runtime (overrides settings)" in page_text(admin_client.get(change_url("nightly")))
+        run_action(admin_client, "delete", "nightly")
         assert not schedules.get("nightly").paused
 
 
-def test_each_change_needs_its_permission() -> None:
+def test_schedule_changes_require_permissions() -> None:
     schedules.put("digest", "@daily", "belay_testapp.plain", {"number": 1})
     viewer = user_with("view_cron")
     runner = user_with("view_cron", "run_cron", name="runner")
     changer = user_with("view_cron", "change_cron", name="changer")
-    run, pause = (reverse("admin:belay_cron_do", args=["digest", deed]) for deed in ("run", "pause"))
-    assert viewer.get(page_of("digest")).context["form"] is None
+    run, pause = (reverse("admin:belay_cron_do", args=["digest", action]) for action in ("run", "pause"))
+    assert viewer.get(change_url("digest")).context["form"] is None
     for client, url in (
-        (viewer, ADD), (viewer, page_of("digest")), (viewer, run), (viewer, pause), (runner, pause),
+        (viewer, ADD), (viewer, change_url("digest")), (viewer, run), (viewer, pause), (runner, pause),
         (runner, ADD), (changer, run),
     ):  # fmt: skip
         assert client.post(url, {**ENTRY, "sure": "1"}).status_code == 403, url
@@ -147,50 +149,52 @@ def test_each_change_needs_its_permission() -> None:
     assert not schedules.get("digest").paused
 
 
-def test_an_input_that_may_not_be_seen_stays_as_it_is() -> None:
+def test_hidden_input_is_preserved() -> None:
     schedules.put("digest", "@daily", "belay_testapp.plain", {"number": 12345}, meta={"who": "Jane"})
     client = user_with("view_cron", "change_cron")
-    page = client.get(page_of("digest")).content.decode()
+    page = client.get(change_url("digest")).content.decode()
     assert "12345" not in page
     assert "Jane" not in page
-    given = {
+    data = {
         "expression": "@hourly",
         "kind": "belay_testapp.plain",
         "catch_up": "latest",
         "input": "",
         "meta": "",
     }
-    assert save(client, page_of("digest"), **given).status_code == 302
-    found = schedules.get("digest")
-    assert (found.expression, found.input, found.options) == (
+    assert save(client, change_url("digest"), **data).status_code == 302
+    schedule = schedules.get("digest")
+    assert (schedule.expression, schedule.input, schedule.options) == (
         "@hourly",
         {"number": 12345},
         {"meta": {"who": "Jane"}},
     )
 
 
-def test_an_encrypted_input_is_never_shown(admin_client: Client) -> None:
+def test_encrypted_input_is_hidden_and_preserved(admin_client: Client) -> None:
     save(admin_client, ADD, **{**ENTRY, **SECRET})
     stored = schedules.get("digest").input
     assert "hidden-token" not in str(stored)
-    page = admin_client.get(page_of("digest")).content.decode()
+    page = admin_client.get(change_url("digest")).content.decode()
     assert "hidden-token" not in page
     assert str(stored["$enc"])[:20] not in page  # type: ignore[index, call-overload]
-    save(admin_client, page_of("digest"), **{**ENTRY, **SECRET, "input": "", "expression": "@hourly"})
+    save(admin_client, change_url("digest"), **{**ENTRY, **SECRET, "input": "", "expression": "@hourly"})
     assert (schedules.get("digest").input, schedules.get("digest").expression) == (stored, "@hourly")
 
 
-def test_an_input_that_is_not_shown_goes_to_no_other_job(admin_client: Client) -> None:
+def test_hidden_input_is_not_reused_for_another_job(admin_client: Client) -> None:
     save(admin_client, ADD, **{**ENTRY, **SECRET})
-    shown = admin_client.post(page_of("digest"), {**ENTRY, "kind": "belay_testapp.plain", "input": ""})
-    assert list(shown.context["form"].errors) == ["input"]
+    preview = admin_client.post(change_url("digest"), {**ENTRY, "kind": "belay_testapp.plain", "input": ""})
+    assert list(preview.context["form"].errors) == ["input"]
     save(
-        admin_client, page_of("digest"), **{**ENTRY, "kind": "belay_testapp.plain", "input": '{"number": 1}'}
+        admin_client,
+        change_url("digest"),
+        **{**ENTRY, "kind": "belay_testapp.plain", "input": '{"number": 1}'},
     )
     assert schedules.get("digest").input == {"number": 1}
 
 
-def test_odd_rows_of_others_break_no_page(admin_client: Client) -> None:
+def test_malformed_schedule_is_shown_as_invalid(admin_client: Client) -> None:
     hostile = "<script>alert(1)</script>"
     row = CronRow(name=hostile, expression="never", kind=hostile, input={}, opts=[1])  # type: ignore[arg-type]
     storage().put_cron(row, now=timezone.now())
@@ -200,22 +204,22 @@ def test_odd_rows_of_others_break_no_page(admin_client: Client) -> None:
     for page in (listing, admin_client.get(url)):
         assert page.status_code == 200
         assert hostile not in page.content.decode()
-        assert " invalid " in text_of(page)
-    assert admin_client.get(page_of("gone")).status_code == 302
+        assert " invalid " in page_text(page)
+    assert admin_client.get(change_url("gone")).status_code == 302
 
 
 @pytest.mark.parametrize("name", [".", ".."])
-def test_a_name_that_browsers_take_for_a_way_is_refused(admin_client: Client, name: str) -> None:
-    shown = admin_client.post(ADD, {**ENTRY, "name": name})
-    assert shown.context["form"].errors["name"] == ["This name cannot be used in a URL."]
+def test_dot_names_are_rejected(admin_client: Client, name: str) -> None:
+    preview = admin_client.post(ADD, {**ENTRY, "name": name})
+    assert preview.context["form"].errors["name"] == ["This name cannot be used in a URL."]
     schedules.put(name, "0 8 * * *", "belay_testapp.send_receipt", input={"order_id": 7})
     assert page_url("cron_change", name) == reverse("admin:belay_cron_changelist")
 
 
-def test_a_zone_left_empty_is_utc_over_the_settings_own(admin_client: Client) -> None:
-    """As the field and the runs that are shown say: a row without one would keep that of the settings."""
+def test_blank_timezone_overrides_settings_with_utc(admin_client: Client) -> None:
+    """The form must store UTC explicitly, or the schedule would inherit the time zone from settings."""
     entry = {"expression": "0 8 * * *", "kind": "belay_testapp.plain", "input": {"number": 1}}
     with override_belay(CRONS={"nightly": {**entry, "timezone": "Asia/Tokyo"}}):
-        given = {**entry, "input": '{"number": 1}', "catch_up": "latest", "timezone": ""}
-        save(admin_client, page_of("nightly"), **given)
+        data = {**entry, "input": '{"number": 1}', "catch_up": "latest", "timezone": ""}
+        save(admin_client, change_url("nightly"), **data)
         assert schedules.get("nightly").timezone == "UTC"

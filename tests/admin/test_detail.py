@@ -1,4 +1,4 @@
-"""The page of a job: what it says, to whom, and that nothing stored can break it."""
+"""The job detail page."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from html import unescape
 from typing import Any
 
 import pytest
-from django.contrib.auth.models import Permission, User
+from django.contrib.auth.models import User
 from django.db import connection
 from django.test import Client
 from django.urls import reverse
@@ -35,24 +35,15 @@ HOSTILE = "<script>alert(1)</script>\u202e"
 
 @pytest.fixture
 def clock() -> Iterator[SimClock]:
-    with simulated_time() as found:
-        yield found
-
-
-@pytest.fixture
-def viewer(client: Client) -> Client:
-    """Somebody who may look at jobs, not at payloads."""
-    user = User.objects.create_user("viewer", is_staff=True)
-    user.user_permissions.add(Permission.objects.get(codename="view_job"))
-    client.force_login(user)
-    return client
+    with simulated_time() as simulated:
+        yield simulated
 
 
 def read(client: Client, job_id: int, page: str = "change", **query: Any) -> str:
-    """A page's text as a reader has it: without tags, in one line."""
-    answer = client.get(reverse(f"admin:belay_job_{page}", args=[job_id]), query)
-    assert answer.status_code == 200
-    text = re.sub(r"<(script|title).*?</\1>|<[^>]+>", " ", answer.content.decode(), flags=re.S)
+    """Return a job page's visible text on a single line."""
+    response = client.get(reverse(f"admin:belay_job_{page}", args=[job_id]), query)
+    assert response.status_code == 200
+    text = re.sub(r"<(script|title).*?</\1>|<[^>]+>", " ", response.content.decode(), flags=re.S)
     return " ".join(unescape(text).split())
 
 
@@ -60,10 +51,7 @@ def in_order(text: str, *parts: str) -> bool:
     return re.search(".*".join(map(re.escape, parts)), text) is not None
 
 
-# -- what it says ------------------------------------------------------------------
-
-
-def test_it_tells_a_whole_story(admin_client: Client, clock: SimClock) -> None:
+def test_timeline_shows_full_history(admin_client: Client, clock: SimClock) -> None:
     job = timeline_jobs.story.enqueue(title="night")
     clock.advance(90)
     drain(with_scheduled=True)
@@ -92,7 +80,7 @@ def test_it_tells_a_whole_story(admin_client: Client, clock: SimClock) -> None:
     )  # fmt: skip
 
 
-def test_it_writes_amounts_as_the_readers_language_does(admin_client: Client, clock: SimClock) -> None:
+def test_amounts_are_localized(admin_client: Client, clock: SimClock) -> None:
     job = timeline_jobs.story.enqueue(title="night")
     clock.advance(90)
     drain(with_scheduled=True)
@@ -102,7 +90,7 @@ def test_it_writes_amounts_as_the_readers_language_does(admin_client: Client, cl
     assert "1 Min. 30 Sek." in page
 
 
-def test_it_says_why_a_job_does_not_run(admin_client: Client, clock: SimClock) -> None:
+def test_status_explains_why_job_is_not_running(admin_client: Client, clock: SimClock) -> None:
     scheduled = jobs.echo.using(run_after=timedelta(hours=2)).enqueue(1)
     assert "Scheduled for" in (page := read(admin_client, scheduled.id))
     assert "(in 2 h)" in page
@@ -116,7 +104,7 @@ def test_it_says_why_a_job_does_not_run(admin_client: Client, clock: SimClock) -
     assert "The queue is paused" in read(admin_client, failing.id)
 
 
-def test_it_says_who_runs_a_job_and_when_the_lease_ran_out(admin_client: Client, clock: SimClock) -> None:
+def test_status_shows_worker_and_expired_lease(admin_client: Client, clock: SimClock) -> None:
     job = jobs.echo.enqueue(1)
     claim(now=clock.now())
     assert "Attempt 1 is running on tests" in read(admin_client, job.id)
@@ -124,7 +112,7 @@ def test_it_says_who_runs_a_job_and_when_the_lease_ran_out(admin_client: Client,
     assert "The lease held by worker tests expired at" in read(admin_client, job.id)
 
 
-def test_a_held_job_names_what_it_waits_for(admin_client: Client) -> None:
+def test_held_job_lists_dependencies(admin_client: Client) -> None:
     from django_belay import Workflow
 
     flow = Workflow("release")
@@ -135,7 +123,7 @@ def test_a_held_job_names_what_it_waits_for(admin_client: Client) -> None:
     assert "Waiting for 1 dependency to finish. build ready" in page
 
 
-def test_engine_words_are_told(admin_client: Client) -> None:
+def test_error_code_is_shown_as_text(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     run(Failed(error={"error": "lease_expired", "at": "2026-01-01T00:00:00Z"}))
     page = read(admin_client, job.id)
@@ -144,14 +132,12 @@ def test_engine_words_are_told(admin_client: Client) -> None:
 
 
 @pytest.mark.postgres
-def test_a_site_that_groups_digits_groups_none_of_an_id_or_a_picture(
-    admin_client: Client, settings: Any
-) -> None:
+def test_thousand_separator_does_not_affect_ids_or_svg(admin_client: Client, settings: Any) -> None:
     settings.USE_THOUSAND_SEPARATOR = True
     ids = [plant_job(id=4_700 + n, workflow_id="w", wf_name=f"m{n}", kind="odd") for n in range(20)]
     page = admin_client.get(reverse("admin:belay_job_change", args=ids[:1])).content.decode()
-    chosen = re.findall(r'action="([^"]*/cancel/)">.*?name="ids" value="([^"]*)"', page)
-    assert [admin_client.post(url, {"ids": value}).status_code for url, value in chosen] == [200]
+    forms = re.findall(r'action="([^"]*/cancel/)">.*?name="ids" value="([^"]*)"', page)
+    assert [admin_client.post(url, {"ids": value}).status_code for url, value in forms] == [200]
     workflow = admin_client.get(reverse("admin:belay_job_workflow"), {"id": "w"}).content.decode()
     listing = admin_client.get(reverse("admin:belay_job_changelist")).content.decode()
     for text in (page, workflow, listing):
@@ -160,9 +146,9 @@ def test_a_site_that_groups_digits_groups_none_of_an_id_or_a_picture(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_project_without_time_zones_has_the_page(admin_client: Client, settings: Any) -> None:
+def test_job_page_without_use_tz(admin_client: Client, settings: Any) -> None:
     settings.USE_TZ = False
-    connection.close()  # it has learned what a timestamp becomes
+    connection.close()  # The connection caches its time zone handling.
     with simulated_time():
         job = timeline_jobs.story.enqueue(title="night")
         drain(with_scheduled=True)
@@ -171,10 +157,7 @@ def test_a_project_without_time_zones_has_the_page(admin_client: Client, setting
     assert re.search(r"Waiting for signal review until \w+ \d+, [\d:]{8} \(in 2 d\)", page)
 
 
-# -- to whom -----------------------------------------------------------------------
-
-
-def test_payloads_are_for_who_may_see_them(viewer: Client, admin_client: Client, clock: SimClock) -> None:
+def test_timeline_payloads_require_permission(viewer: Client, admin_client: Client, clock: SimClock) -> None:
     job = timeline_jobs.story.enqueue(title="hush")
     drain(with_scheduled=True)
     job.signal("review", {"verdict": "hush"})
@@ -191,23 +174,21 @@ def test_payloads_are_for_who_may_see_them(viewer: Client, admin_client: Client,
 
 
 @pytest.mark.parametrize("page", ["change", "progress", "value", "tree"])
-def test_jobs_need_their_permission(client: Client, page: str) -> None:
+def test_job_pages_require_view_permission(client: Client, page: str) -> None:
     job = jobs.echo.enqueue(1)
     client.force_login(User.objects.create_user("guest", is_staff=True))
     assert client.get(reverse(f"admin:belay_job_{page}", args=[job.id])).status_code == 403
 
 
 @pytest.mark.parametrize("model", ["queue", "cron"])
-def test_only_who_may_see_jobs_gets_links_to_them(admin_client: Client, model: str) -> None:
+def test_job_links_require_view_permission(admin_client: Client, model: str) -> None:
     schedules.put("mail", "@daily", "belay_testapp.plain", {"number": 1})
     page, link = reverse(f"admin:belay_{model}_change", args=["mail"]), reverse("admin:belay_job_changelist")
     assert f'href="{link}?' in admin_client.get(page).content.decode()
     assert f'href="{link}?' not in user_with(f"view_{model}").get(page).content.decode()
 
 
-def test_only_who_may_see_queues_and_schedules_gets_links_to_them(
-    viewer: Client, admin_client: Client
-) -> None:
+def test_queue_and_schedule_links_require_view_permission(viewer: Client, admin_client: Client) -> None:
     schedules.put("digest", "0 8 * * *", "belay_testapp.echo", input={"value": 1})
     job = schedules.run_now("digest")
     links = [
@@ -216,8 +197,8 @@ def test_only_who_may_see_queues_and_schedules_gets_links_to_them(
     ]
     for page in ("change", "progress"):
         url = reverse(f"admin:belay_job_{page}", args=[job.id])
-        seen = admin_client.get(url).content.decode()
-        assert all(f'href="{link}"' in seen for link in links)
+        visible = admin_client.get(url).content.decode()
+        assert all(f'href="{link}"' in visible for link in links)
         hidden = viewer.get(url).content.decode()
         assert not any(link in hidden for link in links)
         assert "digest" in hidden
@@ -233,10 +214,7 @@ def test_encrypted_inputs_are_never_shown(admin_client: Client) -> None:
         assert "a token to hide" not in text
 
 
-# -- whatever is stored ------------------------------------------------------------
-
-
-def test_hostile_values_are_inert(admin_client: Client) -> None:
+def test_stored_values_are_escaped(admin_client: Client) -> None:
     job = belay.enqueue_job(HOSTILE, {"value": HOSTILE}, queue=HOSTILE)
     now = conf.clock().now()
     storage().put_step(job.id, NewStep(name=HOSTILE, value=envelope.encode(HOSTILE)), now=now)
@@ -258,13 +236,13 @@ ETF = {
 }
 
 
-def test_no_character_of_a_kind_hides(admin_client: Client) -> None:
+def test_invisible_characters_in_kind_are_escaped(admin_client: Client) -> None:
     page = read(admin_client, belay.enqueue_job("shop.\u202epay", {}).id)
     assert "shop.\\u202epay" in page
     assert "\u202e" not in page
 
 
-def test_values_of_another_sdk_are_decoded_or_named(admin_client: Client) -> None:
+def test_etf_values_are_decoded_or_shown_as_bytes(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     for name, value in ETF.items():
         storage().put_step(job.id, NewStep(name=name, value=value), now=conf.clock().now())
@@ -278,19 +256,19 @@ def test_values_of_another_sdk_are_decoded_or_named(admin_client: Client) -> Non
     assert '"base64"' in value
 
 
-def test_a_large_value_has_an_address_of_its_own(admin_client: Client) -> None:
+def test_large_value_links_to_full_text(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     step = NewStep(name="much & more", value=envelope.encode({"text": "x" * 100_000}))
     storage().put_step(job.id, step, now=conf.clock().now())
     page = admin_client.get(reverse("admin:belay_job_change", args=[job.id])).content.decode()
     assert len(page) < 50_000
     (url,) = re.findall(r'href="([^"]+of=step[^"]+)"', page)
-    whole = admin_client.get(unescape(url))
-    assert whole.headers["Content-Type"] == "text/plain; charset=utf-8"
-    assert "x" * 100_000 in whole.content.decode()
+    response = admin_client.get(unescape(url))
+    assert response.headers["Content-Type"] == "text/plain; charset=utf-8"
+    assert "x" * 100_000 in response.content.decode()
 
 
-def test_there_is_no_value_where_there_is_none(admin_client: Client) -> None:
+def test_missing_value_returns_404(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     url = reverse("admin:belay_job_value", args=[job.id])
     for query in ({}, {"of": "step", "name": "x"}, {"of": "event", "name": "x"}, {"of": "password"}):
@@ -298,7 +276,7 @@ def test_there_is_no_value_where_there_is_none(admin_client: Client) -> None:
 
 
 @pytest.mark.postgres
-def test_odd_rows_have_a_page(admin_client: Client) -> None:
+def test_malformed_job_is_displayed(admin_client: Client) -> None:
     from tests.integration.storage.test_foreign_rows import add_step, insert
 
     job_id = insert(
@@ -311,10 +289,7 @@ def test_odd_rows_have_a_page(admin_client: Client) -> None:
     assert "77 (no longer exists)" in page
 
 
-# -- however much there is ---------------------------------------------------------
-
-
-def add_journal(job_id: int, steps: int, events: int) -> None:
+def add_history(job_id: int, steps: int, events: int) -> None:
     for number in range(steps):
         step = NewStep(name=f"s{number}", value=b"%d" % number)
         storage().put_step(job_id, step, now=conf.clock().now())
@@ -322,7 +297,7 @@ def add_journal(job_id: int, steps: int, events: int) -> None:
         storage().append_event(job_id, number, now=conf.clock().now())
 
 
-def test_a_long_journal_comes_in_pages(admin_client: Client, clock: SimClock) -> None:
+def test_step_history_is_paginated(admin_client: Client, clock: SimClock) -> None:
     job = jobs.echo.enqueue(1)
     for number in range(STEPS_PER_PAGE + 5):
         clock.advance(1)
@@ -337,14 +312,14 @@ def test_a_long_journal_comes_in_pages(admin_client: Client, clock: SimClock) ->
     assert "Step s5 " not in oldest
 
 
-def test_a_large_fan_out_is_told(admin_client: Client) -> None:
+def test_large_spawn_shows_child_count(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     ids = envelope.encode(list(range(1_000_000, 1_020_000)))
     storage().put_step(job.id, NewStep(name="$spawn:fan", value=ids), now=conf.clock().now())
     assert "Spawned 20,000 child jobs: fan" in read(admin_client, job.id)
 
 
-def test_many_events_are_folded_and_the_earlier_ones_linked(admin_client: Client, clock: SimClock) -> None:
+def test_events_are_collapsed_and_paginated(admin_client: Client, clock: SimClock) -> None:
     job = jobs.echo.enqueue(1)
     for number in range(2 * EVENTS_PER_PAGE + 10):
         clock.advance(1)
@@ -359,38 +334,33 @@ def test_many_events_are_folded_and_the_earlier_ones_linked(admin_client: Client
     assert f"Event {first} " not in earlier
 
 
-def test_the_number_of_queries_does_not_grow(
-    admin_client: Client, django_assert_max_num_queries: Any
-) -> None:
+def test_detail_query_count_is_bounded(admin_client: Client, django_assert_max_num_queries: Any) -> None:
     job = timeline_jobs.story.enqueue(title="x")
     drain(with_scheduled=True)
-    add_journal(job.id, 30, 30)
+    add_history(job.id, 30, 30)
     read(admin_client, job.id)
     with django_assert_max_num_queries(17):
         read(admin_client, job.id, _changelist_filters="state=awaiting")
 
 
-# -- getting about -----------------------------------------------------------------
-
-
-def test_the_next_job_is_that_of_the_list(admin_client: Client, clock: SimClock) -> None:
-    found = []
+def test_previous_and_next_links_respect_list_filters(admin_client: Client, clock: SimClock) -> None:
+    handles = []
     for number in range(4):
-        clock.advance(3600)  # a journal's ids tell the time
-        found.append(jobs.echo.enqueue(number))
-    older, skipped, job, newer = found
+        clock.advance(3600)  # On the journal, IDs are based on time, so this leaves large gaps.
+        handles.append(jobs.echo.enqueue(number))
+    older, skipped, job, newer = handles
     skipped.cancel()
     url = reverse("admin:belay_job_change", args=[job.id])
     page = admin_client.get(url, {"_changelist_filters": "state=ready"}).content.decode()
-    ways = dict(re.findall(r'rel="(prev|next)" href="([^"?]+)\?_changelist_filters=state%3Dready"', page))
-    assert ways == {
+    links = dict(re.findall(r'rel="(prev|next)" href="([^"?]+)\?_changelist_filters=state%3Dready"', page))
+    assert links == {
         "prev": reverse("admin:belay_job_change", args=[newer.id]),
         "next": reverse("admin:belay_job_change", args=[older.id]),
     }
     assert admin_client.get(url, {"_changelist_filters": "nonsense__x=1"}).status_code == 200
 
 
-def test_what_can_be_done_has_a_button(admin_client: Client, viewer: Client) -> None:
+def test_only_available_actions_have_buttons(admin_client: Client, viewer: Client) -> None:
     job = jobs.echo.enqueue(1)
     park("go")
     page = admin_client.get(reverse("admin:belay_job_change", args=[job.id])).content.decode()
@@ -401,17 +371,17 @@ def test_what_can_be_done_has_a_button(admin_client: Client, viewer: Client) -> 
     assert cancel not in viewer.get(reverse("admin:belay_job_change", args=[job.id])).content.decode()
 
 
-def test_a_page_follows_its_job_until_the_end(admin_client: Client) -> None:
+def test_live_updates_stop_when_job_finishes(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     progress = reverse("admin:belay_job_progress", args=[job.id])
     assert f'data-belay-follow="{progress}"' in admin_client.get(progress).content.decode()
     drain()
-    ended = admin_client.get(progress).content.decode()
-    assert "Succeeded at" in ended
-    assert "data-belay-follow" not in ended
+    finished = admin_client.get(progress).content.decode()
+    assert "Succeeded at" in finished
+    assert "data-belay-follow" not in finished
 
 
-def test_a_job_that_is_gone_leads_back(admin_client: Client) -> None:
+def test_missing_job_redirects_or_returns_404(admin_client: Client) -> None:
     for key in ("1", "x", "9" * 30):
         assert admin_client.get(reverse("admin:belay_job_change", args=[key])).status_code == 302
     for page in ("progress", "tree"):

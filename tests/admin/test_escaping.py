@@ -1,4 +1,4 @@
-"""Names and values that are HTML: on every page they are text."""
+"""HTML escaping of stored names on all admin pages."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
 HOSTILE = "\"'><script>alert(1)</script><img src=x onerror=alert(1)>{{ 7|add:7 }}"
 
 
-def test_no_page_takes_a_name_for_html(admin_client: Client) -> None:
+def test_names_are_escaped_on_every_page(admin_client: Client) -> None:
     texts = dict.fromkeys(
         ("kind", "queue", "workflow_id", "cron_name", "unique_key", "partition_key"), HOSTILE
     )
@@ -37,10 +37,10 @@ def test_no_page_takes_a_name_for_html(admin_client: Client) -> None:
         (reverse("admin:belay_job_workflow"), {"id": HOSTILE}),
         (reverse("admin:belay_job_tree", args=[parent]), {}),
     ]
-    shown = 0
+    escaped_pages = 0
     for url, query in pages:
         page = admin_client.get(url, query).content.decode()
         assert "<script>alert" not in page, url
         assert "<img src=x" not in page, url
-        shown += "&lt;script&gt;alert" in page
-    assert shown > len(pages) // 2
+        escaped_pages += "&lt;script&gt;alert" in page
+    assert escaped_pages > len(pages) // 2

@@ -1,4 +1,4 @@
-"""Numbers, spans and money read as the reader's language writes them."""
+"""Localized formatting of numbers, durations and costs."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from django_belay.admin.formatting import (
 )
 
 
-def said(language: str) -> list[str]:
-    """One of each, in a language."""
+def format_samples(language: str) -> list[str]:
     with translation.override(language):
         return [
             format_number(1_234_567),
@@ -34,19 +33,19 @@ def said(language: str) -> list[str]:
         ]
 
 
-def test_in_english() -> None:
-    assert said("en") == [
+def test_english_formats() -> None:
+    assert format_samples("en") == [
         "1,234,567", "3.0", "5,000+", "2 d 5 h", "2 h 5 min", "1.4 s", "250 ms", "$1,234.50", "$0.0021", "$0",
         "1,200 tokens",
     ]  # fmt: skip
 
 
-def test_in_german() -> None:
-    assert said("de") == [
+def test_german_formats() -> None:
+    assert format_samples("de") == [
         "1.234.567", "3,0", "5.000+", "2 Tg. 5 Std.", "2 Std. 5 Min.", "1,4 Sek.", "250 ms", "1.234,50 $",
         "0,0021 $", "0 $", "1.200 Tokens",
     ]  # fmt: skip
 
 
-def test_a_rounded_amount_needs_no_place_that_is_empty() -> None:
+def test_numbers_are_rounded_to_requested_places() -> None:
     assert [format_number(Decimal("0.000001"), places=6), format_number(99.6)] == ["0.000001", "100"]

@@ -1,4 +1,4 @@
-"""Where nodes and lines stand: nothing overlaps, what is needed stands left, few lines cross."""
+"""The layout algorithm for workflow and job tree diagrams."""
 
 from __future__ import annotations
 
@@ -11,54 +11,59 @@ from django_belay.admin.graph.layout import Layout, arrange
 
 
 def crossings(layout: Layout[str]) -> int:
-    """Pairs of straight lines between the same two columns that cross."""
-    ends = [
+    """Count the crossings of straight edges that connect the same two columns."""
+    edges = [
         (layout.positions[line.source], layout.positions[line.target])
         for line in layout.lines
         if not line.bends and not line.is_back
     ]
     return sum(
         (a.row - c.row) * (b.row - d.row) < 0
-        for (a, b), (c, d) in combinations(ends, 2)
+        for (a, b), (c, d) in combinations(edges, 2)
         if (a.column, b.column) == (c.column, d.column)
     )
 
 
-def test_what_is_needed_stands_left() -> None:
+def test_dependencies_are_left_of_dependents() -> None:
     layout = arrange("dcba", [("a", "b"), ("a", "c"), ("b", "d"), ("c", "d")])
-    assert {key: place.column for key, place in layout.positions.items()} == {"a": 0, "b": 1, "c": 1, "d": 2}
+    assert {key: position.column for key, position in layout.positions.items()} == {
+        "a": 0,
+        "b": 1,
+        "c": 1,
+        "d": 2,
+    }
     assert (layout.columns, layout.rows) == (3, 2)
-    assert layout.positions["a"].row == layout.positions["d"].row == 1  # in the middle of its neighbours
+    assert layout.positions["a"].row == layout.positions["d"].row == 1  # Centered between b and c.
 
 
-def test_a_late_start_stands_next_to_what_needs_it() -> None:
+def test_root_is_placed_next_to_its_dependent() -> None:
     layout = arrange("abcx", [("a", "b"), ("b", "c"), ("x", "c")])
     assert layout.positions["x"].column == 1
 
 
-def test_lines_are_untangled() -> None:
-    crossed = [(one, other) for one, other in zip("abcdef", "uvwxyz"[::-1], strict=True)]
+def test_nodes_are_reordered_to_avoid_crossings() -> None:
+    crossed = [(source, target) for source, target in zip("abcdef", "uvwxyz"[::-1], strict=True)]
     assert crossings(arrange("abcdefuvwxyz", crossed)) == 0
 
 
-def test_a_long_line_goes_around_the_nodes_between() -> None:
+def test_long_edge_avoids_intermediate_nodes() -> None:
     layout = arrange("abc", [("a", "b"), ("b", "c"), ("a", "c")])
     (bend,) = next(line.bends for line in layout.lines if (line.source, line.target) == ("a", "c"))
     assert bend.column == 1
     assert abs(bend.row - layout.positions["b"].row) > 0.5
 
 
-def test_a_circle_is_closed_by_one_line_that_goes_back() -> None:
+def test_cycle_has_one_back_edge() -> None:
     layout = arrange("abc", [("a", "b"), ("b", "c"), ("c", "a")])
     assert [(line.source, line.target) for line in layout.lines if line.is_back] == [("c", "a")]
 
 
-def test_double_lines_and_those_to_nowhere_are_left_out() -> None:
+def test_duplicate_self_and_dangling_edges_are_ignored() -> None:
     layout = arrange("ab", [("a", "b"), ("a", "b"), ("a", "a"), ("a", "z")])
     assert [(line.source, line.target) for line in layout.lines] == [("a", "b")]
 
 
-def test_nothing_is_a_picture_too() -> None:
+def test_empty_graph() -> None:
     assert arrange([], []) == Layout(positions={}, lines=(), columns=0, rows=0)
 
 
@@ -66,14 +71,14 @@ NODES = st.integers(0, 14)
 
 
 @given(st.lists(st.tuples(NODES, NODES), max_size=40))
-def test_any_graph_is_drawn_without_overlaps(edges: list[tuple[int, int]]) -> None:
+def test_nodes_never_overlap(edges: list[tuple[int, int]]) -> None:
     layout = arrange(range(15), edges)
     assert layout == arrange(range(15), edges)
     columns: dict[int, list[float]] = {}
-    for place in layout.positions.values():
-        columns.setdefault(place.column, []).append(place.row)
-        assert 0.49 <= place.row <= layout.rows - 0.49
-        assert 0 <= place.column < layout.columns
+    for position in layout.positions.values():
+        columns.setdefault(position.column, []).append(position.row)
+        assert 0.49 <= position.row <= layout.rows - 0.49
+        assert 0 <= position.column < layout.columns
     for rows in columns.values():
         rows.sort()
         assert all(lower - upper >= 0.99 for upper, lower in pairwise(rows))

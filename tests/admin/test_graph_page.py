@@ -1,4 +1,4 @@
-"""Workflows and trees of children: as a picture and as a table, whatever they hold."""
+"""The workflow and job tree pages."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ pytestmark = pytest.mark.django_db
 
 
 def boxes(page: str) -> dict[str, str]:
-    """What the boxes of the picture say, with their addresses."""
-    found = re.findall(r'<(?:a href="([^"]*)"|g) class="belay-box[^>]*><title>([^<]*)</title>', page)
-    return {unescape(label): unescape(url) for url, label in found}
+    """Return the URL of each node in the diagram, by label."""
+    matches = re.findall(r'<(?:a href="([^"]*)"|g) class="belay-box[^>]*><title>([^<]*)</title>', page)
+    return {unescape(label): unescape(url) for url, label in matches}
 
 
 def lines(page: str) -> int:
-    """How many lines the picture has."""
+    """Return the number of edges in the diagram."""
     return page.partition('class="belay-lines"')[2].partition("</g>")[0].count("<path")
 
 
 def workflow(client: Client, workflow_id: str, **query: Any) -> str:
-    answer = client.get(reverse("admin:belay_job_workflow"), {"id": workflow_id, **query})
-    assert answer.status_code == 200
-    return answer.content.decode()
+    response = client.get(reverse("admin:belay_job_workflow"), {"id": workflow_id, **query})
+    assert response.status_code == 200
+    return response.content.decode()
 
 
-def test_a_workflow_is_a_picture_and_a_table(admin_client: Client) -> None:
+def test_workflow_has_diagram_and_table(admin_client: Client) -> None:
     flow = Workflow("release")
     build = flow.add("build", jobs.echo, 1)
     flow.add("publish <b>", jobs.echo, 2, deps=[build])
@@ -58,7 +58,7 @@ def test_a_workflow_is_a_picture_and_a_table(admin_client: Client) -> None:
     assert "publish <b>" not in page
 
 
-def test_long_names_of_siblings_are_told_apart(admin_client: Client) -> None:
+def test_long_names_are_shortened_in_the_middle(admin_client: Client) -> None:
     flow = Workflow("pictures")
     for number in (4711, 4712):
         flow.add(f"resize_the_pictures_of_customer {number}", jobs.echo, number)
@@ -68,7 +68,7 @@ def test_long_names_of_siblings_are_told_apart(admin_client: Client) -> None:
     ]  # fmt: skip
 
 
-def test_a_batch_stands_in_few_boxes(admin_client: Client) -> None:
+def test_similar_jobs_are_grouped(admin_client: Client) -> None:
     batch = Batch(jobs.summarise, name="nightly")
     batch.add_many(jobs.echo, [{"value": number} for number in range(80)])
     handle = batch.enqueue()
@@ -80,11 +80,11 @@ def test_a_batch_stands_in_few_boxes(admin_client: Client) -> None:
         "on_complete: held",
     ]
     assert "and 69 more in this group" in page
-    each = workflow(admin_client, handle.id, each=1)
-    assert len(boxes(each)) == 81
+    expanded = workflow(admin_client, handle.id, each=1)
+    assert len(boxes(expanded)) == 81
 
 
-def test_of_many_different_jobs_those_that_succeeded_are_left_out(admin_client: Client) -> None:
+def test_large_workflow_hides_succeeded_jobs(admin_client: Client) -> None:
     flow = Workflow("long")
     last = flow.add("0", jobs.echo, 0)
     for number in range(1, 70):
@@ -97,7 +97,7 @@ def test_of_many_different_jobs_those_that_succeeded_are_left_out(admin_client: 
     assert len(boxes(workflow(admin_client, handle.id, each=1))) == 70
 
 
-def test_more_jobs_than_a_picture_has_are_summed_up(
+def test_oversized_graph_is_summarized(
     admin_client: Client, monkeypatch: pytest.MonkeyPatch, django_assert_max_num_queries: Any
 ) -> None:
     monkeypatch.setattr(members, "MAX_NODES", 10)
@@ -114,7 +114,7 @@ def test_more_jobs_than_a_picture_has_are_summed_up(
     assert "belay-failed" in first_row
 
 
-def test_a_tree_has_all_generations(admin_client: Client) -> None:
+def test_tree_shows_parent_and_children(admin_client: Client) -> None:
     job = timeline_jobs.story.enqueue(title="x")
     drain(with_scheduled=True)
     page = admin_client.get(reverse("admin:belay_job_tree", args=[job.id])).content.decode()
@@ -123,7 +123,7 @@ def test_a_tree_has_all_generations(admin_client: Client) -> None:
 
 
 @pytest.mark.postgres
-def test_rows_that_fit_nowhere_break_nothing(admin_client: Client) -> None:
+def test_cycles_and_missing_dependencies_are_displayed(admin_client: Client) -> None:
     from tests.integration.storage.test_foreign_rows import insert
 
     row = {"workflow_id": "odd", "state": "held"}
@@ -146,6 +146,6 @@ def test_rows_that_fit_nowhere_break_nothing(admin_client: Client) -> None:
     assert len(boxes(page)) == 1
 
 
-def test_no_workflow_has_no_page(admin_client: Client) -> None:
+def test_unknown_workflow_returns_404(admin_client: Client) -> None:
     for query in ({}, {"id": "none"}, {"id": "\0"}):
         assert admin_client.get(reverse("admin:belay_job_workflow"), query).status_code == 404

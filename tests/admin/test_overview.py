@@ -1,4 +1,4 @@
-"""The desk's overview: who sees it, what it says, what it costs."""
+"""The overview page and its alerts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from django.contrib.auth.models import Permission, User
+from django.contrib.auth.models import User
 from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
@@ -29,41 +29,32 @@ from tests.integration.manual_worker import claim, end, run, storage
 pytestmark = pytest.mark.django_db
 
 
-@pytest.fixture
-def viewer(client: Client) -> Client:
-    """Somebody who may look at jobs and nothing else."""
-    user = User.objects.create_user("viewer", is_staff=True)
-    user.user_permissions.add(Permission.objects.get(codename="view_job"))
-    client.force_login(user)
-    return client
-
-
 def read(client: Client, name: str = "admin:belay_overview") -> str:
-    answer = client.get(reverse(name))
-    assert answer.status_code == 200
-    return answer.content.decode()
+    response = client.get(reverse(name))
+    assert response.status_code == 200
+    return response.content.decode()
 
 
-def alarms(client: Client) -> list[str]:
-    """The sentences that come first, in plain text."""
-    found = re.findall(r'<li class="belay-alarm.*?</li>', read(client), re.DOTALL)
-    return [unescape(re.sub(r"<[^>]+>", "", one)) for one in found]
+def get_alerts(client: Client) -> list[str]:
+    """Return the text of each alert on the overview."""
+    items = re.findall(r'<li class="belay-alarm.*?</li>', read(client), re.DOTALL)
+    return [unescape(re.sub(r"<[^>]+>", "", item)) for item in items]
 
 
-def beat(**options: Any) -> None:
-    """A worker process that is well unless told otherwise."""
+def send_heartbeat(**options: Any) -> None:
+    """Record a worker process's heartbeat. The process is healthy unless ``options`` override its fields."""
     now = timezone.now()
-    facts = {"queues": {"default": 10, "mail": 5, "ai": 5}, "running": 0, "free": 100}
+    stats = {"queues": {"default": 10, "mail": 5, "ai": 5}, "running": 0, "free": 100}
     node = {"incarnation": "web-1:1", "node": "web-1", "started_at": now - timedelta(hours=1)}
-    storage().heartbeat(NodeRow(**{**node, "beat_at": now, "claimed_at": now, "facts": facts, **options}))
+    storage().heartbeat(NodeRow(**{**node, "beat_at": now, "claimed_at": now, "facts": stats, **options}))
 
 
-def test_whoever_may_see_jobs_finds_it_on_the_admins_pages(viewer: Client) -> None:
+def test_admin_index_links_to_overview(viewer: Client) -> None:
     assert reverse("admin:belay_overview") in read(viewer, "admin:index")
     assert "No problems detected" in read(viewer)
 
 
-def test_others_are_refused(client: Client) -> None:
+def test_overview_requires_view_permission(client: Client) -> None:
     client.force_login(User.objects.create_user("nobody", is_staff=True))
     for name in ("admin:belay_overview", "admin:belay_overview_part"):
         assert client.get(reverse(name)).status_code == 403
@@ -71,8 +62,8 @@ def test_others_are_refused(client: Client) -> None:
     assert client.get(reverse("admin:belay_overview_part")).status_code == 302
 
 
-def test_a_queues_counts_lead_to_its_jobs(viewer: Client) -> None:
-    beat()
+def test_queue_counts_link_to_filtered_list(viewer: Client) -> None:
+    send_heartbeat()
     jobs.send_receipt.enqueue(1)
     jobs.echo.enqueue(1)
     page = read(viewer)
@@ -82,45 +73,46 @@ def test_a_queues_counts_lead_to_its_jobs(viewer: Client) -> None:
     assert "belay_testapp.echo<br>" not in listed
 
 
-def test_it_says_how_jobs_ended(viewer: Client) -> None:
+def test_failure_rate_is_shown(viewer: Client) -> None:
     for outcome in (Succeeded(b"null"), Succeeded(b"null"), Failed(error={"error": "boom"})):
         jobs.echo.enqueue(1)
         run(outcome)
     assert "3 finished, 33% failed" in read(viewer)
 
 
-def test_the_part_is_what_changes_and_nothing_around_it(viewer: Client) -> None:
+def test_refresh_returns_only_a_fragment(viewer: Client) -> None:
     part = read(viewer, "admin:belay_overview_part")
     assert "<html" not in part
-    assert part.strip() in read(viewer).replace("\r", "") or "belay-queues" in part
+    assert "belay-queues" in part
+    assert "No problems detected" in part
 
 
-def test_names_from_rows_are_inert(viewer: Client) -> None:
+def test_stored_names_are_escaped(viewer: Client) -> None:
     hostile = '"><script>alert(1)</script>&state'
     now = timezone.now()
     storage().insert_jobs([NewJob(kind=hostile, queue=hostile)], now=now)
     storage().put_cron(CronRow(name=hostile, expression="@daily", kind=hostile, input={}, opts={}), now=now)
-    beat(incarnation=hostile, claimed_at=now - timedelta(hours=1))
+    send_heartbeat(incarnation=hostile, claimed_at=now - timedelta(hours=1))
     page = read(viewer)
     assert "<script>alert" not in page
     [url] = re.findall(r'<dt>ready</dt><dd><a href="([^"]+)">1</a>', page)
     assert viewer.get(unescape(url)).status_code == 200
 
 
-def test_odd_rows_of_others_break_nothing(viewer: Client) -> None:
-    beat(facts=[1], incarnation="odd:1")
-    beat(facts={"queues": ["a"], "stuck": "many"}, incarnation="odd:2")
+def test_malformed_rows_are_tolerated(viewer: Client) -> None:
+    send_heartbeat(facts=[1], incarnation="odd:1")
+    send_heartbeat(facts={"queues": ["a"], "stuck": "many"}, incarnation="odd:2")
     storage().put_queue("odd", {"limit": "much", "colour": 1}, now=timezone.now())
     assert "invalid options" in read(viewer)
 
 
-def test_the_number_of_queries_does_not_grow(viewer: Client) -> None:
+def test_overview_query_count_is_constant(viewer: Client) -> None:
     def count() -> int:
         from django.db import connections
 
-        with CaptureQueriesContext(connections[Job.objects.db]) as found:
+        with CaptureQueriesContext(connections[Job.objects.db]) as queries:
             read(viewer)
-        return len(found)
+        return len(queries)
 
     def fill(names: range) -> None:
         now = timezone.now()
@@ -130,7 +122,7 @@ def test_the_number_of_queries_does_not_grow(viewer: Client) -> None:
             storage().put_queue(f"q{number}", rate, now=now)
             cron = CronRow(name=f"c{number}", expression="@daily", kind="k", input={}, opts={})
             storage().put_cron(cron, now=now)
-            beat(incarnation=f"web:{number}")
+            send_heartbeat(incarnation=f"web:{number}")
 
     fill(range(1))
     before = count()
@@ -138,41 +130,38 @@ def test_the_number_of_queries_does_not_grow(viewer: Client) -> None:
     assert count() == before
 
 
-# -- what needs attention ------------------------------------------------------------------
-
-
-def test_no_worker(viewer: Client) -> None:
+def test_alert_for_no_workers(viewer: Client) -> None:
     jobs.echo.enqueue(1)
-    [said] = alarms(viewer)
-    assert said.startswith("Error 1 job is due, but no workers are running.")
-    beat()
-    assert alarms(viewer) == []
+    [alert] = get_alerts(viewer)
+    assert alert.startswith("Error 1 job is due, but no workers are running.")
+    send_heartbeat()
+    assert get_alerts(viewer) == []
 
 
-def test_a_worker_that_lives_and_claims_nothing(viewer: Client) -> None:
-    beat(claimed_at=timezone.now() - timedelta(minutes=10))
-    [said] = alarms(viewer)
-    assert "Worker web-1:1 is running but has not claimed jobs for 10 min" in said
+def test_alert_for_stalled_worker(viewer: Client) -> None:
+    send_heartbeat(claimed_at=timezone.now() - timedelta(minutes=10))
+    [alert] = get_alerts(viewer)
+    assert "Worker web-1:1 is running but has not claimed jobs for 10 min" in alert
 
 
-def test_a_queue_that_no_worker_serves(viewer: Client) -> None:
-    beat()
+def test_alert_for_queue_without_workers(viewer: Client) -> None:
+    send_heartbeat()
     storage().insert_jobs([NewJob(kind="k", queue="forgotten")], now=timezone.now())
-    [said] = alarms(viewer)
-    assert "Queue forgotten has 1 job due but no workers" in said
+    [alert] = get_alerts(viewer)
+    assert "Queue forgotten has 1 job due but no workers" in alert
 
 
-def test_a_paused_queue_where_jobs_are_due(viewer: Client) -> None:
-    beat()
+def test_alert_for_paused_queue_with_due_jobs(viewer: Client) -> None:
+    send_heartbeat()
     queues.pause("default")
-    assert alarms(viewer) == []
+    assert get_alerts(viewer) == []
     jobs.echo.enqueue(1)
-    [said] = alarms(viewer)
-    assert "default is paused and has 1 job due" in said
+    [alert] = get_alerts(viewer)
+    assert "default is paused and has 1 job due" in alert
 
 
 @pytest.mark.parametrize(
-    ("opts", "running", "why"),
+    ("opts", "running", "reason"),
     [
         ({}, 0, "although workers have free slots"),
         ({"partition": ["input", "tenant"]}, 0, "the same partition key"),
@@ -181,53 +170,53 @@ def test_a_paused_queue_where_jobs_are_due(viewer: Client) -> None:
         ({}, 10, "all worker slots are busy"),
     ],
 )
-def test_why_jobs_wait_for_long(viewer: Client, opts: dict[str, Any], running: int, why: str) -> None:
-    beat()
+def test_alert_explains_long_wait(viewer: Client, opts: dict[str, Any], running: int, reason: str) -> None:
+    send_heartbeat()
     storage().put_queue("default", opts, now=timezone.now())
     before = timezone.now() - timedelta(minutes=20)
     storage().insert_jobs([NewJob(kind="k") for _ in range(running + 1)], now=before)
     if running:
         claim(take=running)
-    [said] = alarms(viewer)
-    assert why in said
+    [alert] = get_alerts(viewer)
+    assert reason in alert
 
 
-def test_many_failures(viewer: Client) -> None:
+def test_alert_for_many_failures(viewer: Client) -> None:
     for _ in range(3):
         jobs.echo.enqueue(1)
         run(Failed(error={"error": "boom"}))
-    [said] = alarms(viewer)
-    assert said.startswith("Error 3 jobs in queue default failed in the last hour.")
+    [alert] = get_alerts(viewer)
+    assert alert.startswith("Error 3 jobs in queue default failed in the last hour.")
     [url] = re.findall(r'<a href="([^"]+)">View failed jobs', read(viewer))
     listed = viewer.get(unescape(url)).content.decode()
     assert len(re.findall(r"/[0-9]+/change/", listed)) == 3
 
 
-def test_leases_that_nobody_takes_back(viewer: Client) -> None:
-    beat()
+def test_alert_for_unreclaimed_lease(viewer: Client) -> None:
+    send_heartbeat()
     before = timezone.now() - timedelta(minutes=10)
     storage().insert_jobs([NewJob(kind="k")], now=before)
     claim(now=before)
-    [said] = alarms(viewer)
-    assert "A lease expired 9 min" in said
+    [alert] = get_alerts(viewer)
+    assert "A lease expired 9 min" in alert
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_project_without_time_zones_has_the_page(viewer: Client, settings: Any) -> None:
+def test_overview_without_use_tz(viewer: Client, settings: Any) -> None:
     before = timezone.now() - timedelta(minutes=10)
     storage().insert_jobs([NewJob(kind="k")], now=before)
     claim(now=before)
     settings.USE_TZ = False
-    connection.close()  # it has learned what a timestamp becomes
-    said = alarms(viewer)[-1]
+    connection.close()  # The connection caches its time zone handling.
+    alert = get_alerts(viewer)[-1]
     later = viewer.get(reverse("admin:belay_job_changelist"), {"state": "scheduled"})
     connection.close()
-    assert "A lease expired 9 min" in said
+    assert "A lease expired 9 min" in alert
     assert later.status_code == 200
 
 
-def test_schedules_that_are_broken_missed_or_fail(viewer: Client) -> None:
-    beat()
+def test_alerts_for_schedule_problems(viewer: Client) -> None:
+    send_heartbeat()
     now = timezone.now()
     for name, expression, kind in (("broken", "@nightly", "k"), ("strange", "@daily", "no.such")):
         storage().put_cron(CronRow(name=name, expression=expression, kind=kind, input={}, opts={}), now=now)
@@ -240,31 +229,31 @@ def test_schedules_that_are_broken_missed_or_fail(viewer: Client) -> None:
     storage().fire_cron(fired, now=now)
     [job] = claim()
     end(job, Failed(error={"error": "boom"}))
-    said = " ".join(alarms(viewer))
-    assert "Schedule broken cannot run: Invalid cron expression '@nightly'" in said
-    assert "Schedule strange enqueues no.such, which is not registered in this project" in said
-    assert "Schedule missed missed its run at" in said
-    assert "The last job of schedule fails failed" in said
+    alert = " ".join(get_alerts(viewer))
+    assert "Schedule broken cannot run: Invalid cron expression '@nightly'" in alert
+    assert "Schedule strange enqueues no.such, which is not registered in this project" in alert
+    assert "Schedule missed missed its run at" in alert
+    assert "The last job of schedule fails failed" in alert
 
 
 @pytest.mark.postgres
-def test_a_transaction_that_keeps_vacuum_from_its_work(
+def test_alert_for_long_transaction(
     viewer: Client, postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    beat()
+    send_heartbeat()
     monkeypatch.setattr("django_belay.admin.overview.alerts.OLD_TRANSACTION_S", 0.0)
     name = connection.settings_dict["NAME"]
     with psycopg.connect(postgres_server.dsn, dbname=name, application_name="the report") as other:
         other.execute("SELECT 1")
-        [said] = alarms(viewer)
-        assert "A transaction from the report has been open for" in said
-        assert f"pg_terminate_backend({other.info.backend_pid})" in said
+        [alert] = get_alerts(viewer)
+        assert "A transaction from the report has been open for" in alert
+        assert f"pg_terminate_backend({other.info.backend_pid})" in alert
 
 
-def test_a_storage_that_does_not_answer(viewer: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    def away() -> None:
+def test_alert_for_unavailable_storage(viewer: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def raise_unavailable() -> None:
         raise Unavailable("the journal has no owner")
 
-    monkeypatch.setattr("django_belay.admin.overview.views.read_metrics", away)
-    [said] = alarms(viewer)
-    assert "the journal has no owner" in said
+    monkeypatch.setattr("django_belay.admin.overview.views.read_metrics", raise_unavailable)
+    [alert] = get_alerts(viewer)
+    assert "the journal has no owner" in alert

@@ -1,4 +1,4 @@
-"""Payloads that stand where nobody looks for them: seen by who may, and by nobody else."""
+"""Payloads in less obvious places, such as error details, invalid schedules and signals."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ pytestmark = pytest.mark.django_db
 
 
 @pytest.mark.parametrize("key", ["omitted", "attempt", "error", "type", "reason", "detail", "traceback"])
-def test_no_part_of_an_error_tells_a_payload(admin_client: Client, key: str) -> None:
+def test_error_fields_require_payload_permission(admin_client: Client, key: str) -> None:
     job = belay.enqueue_job("belay_testapp.echo", {"value": 1})
     run(Failed(error={"error": "x", key: "a value to hide"}))
     wait_for_index()
     viewer = user_with("view_job")
     for page in ("change", "progress", "history", "tree"):
-        answer = viewer.get(reverse(f"admin:belay_job_{page}", args=[job.id]))
-        assert answer.status_code == 200
-        assert "a value to hide" not in answer.content.decode()
+        response = viewer.get(reverse(f"admin:belay_job_{page}", args=[job.id]))
+        assert response.status_code == 200
+        assert "a value to hide" not in response.content.decode()
     assert "a value to hide" not in viewer.get(reverse("admin:belay_job_changelist")).content.decode()
 
 
-def test_what_is_wrong_with_a_schedule_tells_no_payload() -> None:
+def test_schedule_error_does_not_leak_payload() -> None:
     row = CronRow(
         name="broken",
         expression="@daily",
         kind="belay_testapp.echo",
         input={"value": 1},
-        opts={"meta": ["a value to hide"]},  # another program wrote it
+        opts={"meta": ["a value to hide"]},  # Invalid, because meta must be an object.
     )
     storage().put_cron(row, now=timezone.now())
     wait_for_index()
@@ -55,11 +55,11 @@ def test_what_is_wrong_with_a_schedule_tells_no_payload() -> None:
         assert "a value to hide" not in text
 
 
-def test_a_signal_is_read_whole_whatever_its_inbox_is_called(admin_client: Client) -> None:
+def test_full_signal_link_quotes_scope_and_name(admin_client: Client) -> None:
     job_id = insert({"workflow_id": "night run 100%", "wf_name": "a"})[0]
     storage().put_signal("wf:night run 100%", "go now", "x" * 10_000, now=timezone.now())
     wait_for_index()
     page = admin_client.get(reverse("admin:belay_job_change", args=[job_id])).content.decode()
-    found = re.search(r'href="([^"]*of=signal[^"]*)"', page)
-    assert found
-    assert admin_client.get(unescape(found[1])).content.decode() == "x" * 10_000
+    match = re.search(r'href="([^"]*of=signal[^"]*)"', page)
+    assert match
+    assert admin_client.get(unescape(match[1])).content.decode() == "x" * 10_000

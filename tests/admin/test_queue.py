@@ -1,4 +1,4 @@
-"""Queues in the admin: limits, pauses, and who may change them."""
+"""Viewing, pausing and configuring queues in the admin."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from django.urls import reverse
 from django_belay import queues
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import override_belay
-from tests.admin.helpers import choices, text_of, user_with
+from tests.admin.helpers import button_labels, page_text, user_with
 from tests.integration.manual_worker import storage
 
 pytestmark = pytest.mark.django_db
@@ -22,56 +22,56 @@ pytestmark = pytest.mark.django_db
 PAGE = reverse("admin:belay_queue_change", args=["mail"])
 
 
-def do(client: Client, deed: str, name: str = "mail", **given: Any) -> list[str]:
-    """Ask, then confirm; what is reported."""
-    url = reverse("admin:belay_queue_do", args=[name, deed])
+def run_action(client: Client, action: str, name: str = "mail", **data: Any) -> list[str]:
+    """Open a queue action's confirmation page, confirm it and return its messages."""
+    url = reverse("admin:belay_queue_do", args=[name, action])
     before = queues.get(name)
-    asked = client.post(url)
-    assert asked.status_code == 200
+    confirmation = client.post(url)
+    assert confirmation.status_code == 200
     assert queues.get(name) == before
-    answer = client.post(url, {"sure": "1", **given})
-    assert answer.status_code == 302, text_of(answer)
-    return [str(message) for message in get_messages(answer.wsgi_request)]
+    response = client.post(url, {"sure": "1", **data})
+    assert response.status_code == 302, page_text(response)
+    return [str(message) for message in get_messages(response.wsgi_request)]
 
 
-def test_queues_of_the_settings_are_listed_and_have_pages(admin_client: Client) -> None:
-    listing = text_of(admin_client.get(reverse("admin:belay_queue_changelist")))
+def test_queue_from_settings_is_displayed(admin_client: Client) -> None:
+    listing = page_text(admin_client.get(reverse("admin:belay_queue_changelist")))
     assert "mail active Concurrency: 5 per process settings" in listing
-    assert "Concurrency: 5 per process" in text_of(admin_client.get(PAGE))
+    assert "Concurrency: 5 per process" in page_text(admin_client.get(PAGE))
 
 
-def test_a_queue_of_the_settings_is_paused_and_resumed(admin_client: Client) -> None:
-    assert do(admin_client, "pause") == ["Queue paused."]
+def test_pause_and_resume(admin_client: Client) -> None:
+    assert run_action(admin_client, "pause") == ["Queue paused."]
     assert queues.get("mail").is_paused
-    assert "mail paused" in text_of(admin_client.get(reverse("admin:belay_queue_changelist")))
-    assert do(admin_client, "resume") == ["Queue resumed."]
+    assert "mail paused" in page_text(admin_client.get(reverse("admin:belay_queue_changelist")))
+    assert run_action(admin_client, "resume") == ["Queue resumed."]
     assert not queues.get("mail").is_paused
     assert [entry.change_message for entry in LogEntry.objects.filter(object_id="mail").order_by("pk")] == [
         "Paused.",
         "Resumed.",
     ]
-    assert "Resumed." in text_of(admin_client.get(reverse("admin:belay_queue_history", args=["mail"])))
+    assert "Resumed." in page_text(admin_client.get(reverse("admin:belay_queue_history", args=["mail"])))
 
 
-def test_the_button_of_a_question_says_what_it_does(admin_client: Client) -> None:
-    for deed, said in (("pause", "Pause queue mail"), ("forget", "Reset queue mail to its settings")):
-        question = admin_client.post(reverse("admin:belay_queue_do", args=["mail", deed]))
-        assert choices(question) == (said, "No, go back")
+def test_confirmation_button_names_the_action(admin_client: Client) -> None:
+    for action, label in (("pause", "Pause queue mail"), ("forget", "Reset queue mail to its settings")):
+        confirmation = admin_client.post(reverse("admin:belay_queue_do", args=["mail", action]))
+        assert button_labels(confirmation) == (label, "No, go back")
 
 
-def test_a_queue_is_paused_on_one_node(admin_client: Client) -> None:
+def test_pause_on_one_node(admin_client: Client) -> None:
     queues.pause("ai", node="gpu-1")
-    assert do(admin_client, "pause", node="gpu-1") == ["Queue paused on gpu-1."]
+    assert run_action(admin_client, "pause", node="gpu-1") == ["Queue paused on gpu-1."]
     assert queues.get("mail").paused_nodes == ("gpu-1",)
-    assert "paused on gpu-1" in text_of(admin_client.get(PAGE))
+    assert "paused on gpu-1" in page_text(admin_client.get(PAGE))
 
 
-def test_a_pause_in_the_settings_is_told_of(admin_client: Client) -> None:
+def test_resume_reports_pause_in_settings(admin_client: Client) -> None:
     with override_belay(QUEUES={"mail": {"limit": 5, "paused": True}}):
-        assert "still paused" in do(admin_client, "resume")[0]
+        assert "still paused" in run_action(admin_client, "resume")[0]
 
 
-EVERYTHING = {
+ALL_OPTIONS = {
     "limit_min": "2",
     "limit_max": "8",
     "global_limit": "50",
@@ -84,9 +84,9 @@ EVERYTHING = {
 }
 
 
-def test_every_option_is_saved_and_shown_again(admin_client: Client) -> None:
-    answer = admin_client.post(PAGE, EVERYTHING)
-    assert answer.status_code == 302
+def test_all_options_round_trip(admin_client: Client) -> None:
+    response = admin_client.post(PAGE, ALL_OPTIONS)
+    assert response.status_code == 302
     assert queues.get("mail").opts == {
         "limit": {"min": 2, "max": 8},
         "global_limit": 50,
@@ -94,15 +94,15 @@ def test_every_option_is_saved_and_shown_again(admin_client: Client) -> None:
         "partition": ["input", "tenant"],
     }
     page = admin_client.get(PAGE)
-    assert {name: str(page.context["form"][name].value()) for name in EVERYTHING} == EVERYTHING
-    assert "Rate limit: 1,000 per 60 s (shared resource openai)" in text_of(page)
+    assert {name: str(page.context["form"][name].value()) for name in ALL_OPTIONS} == ALL_OPTIONS
+    assert "Rate limit: 1,000 per 60 s (shared resource openai)" in page_text(page)
     assert LogEntry.objects.get(object_id="mail").change_message == "Limits changed."
-    assert do(admin_client, "forget") == ["Queue reset to its settings."]
+    assert run_action(admin_client, "forget") == ["Queue reset to its settings."]
     assert queues.get("mail").opts is None
 
 
 @pytest.mark.parametrize(
-    ("given", "field"),
+    ("data", "field"),
     [
         ({"limit_min": "9", "limit_max": "3"}, "limit_min"),
         ({"limit_min": "2"}, "limit_max"),
@@ -112,16 +112,14 @@ def test_every_option_is_saved_and_shown_again(admin_client: Client) -> None:
         ({"partition_column": "input"}, "partition_key"),
     ],
 )
-def test_what_does_not_fit_is_said_at_its_field(
-    admin_client: Client, given: dict[str, str], field: str
-) -> None:
-    page = admin_client.post(PAGE, given)
+def test_invalid_options_show_field_error(admin_client: Client, data: dict[str, str], field: str) -> None:
+    page = admin_client.post(PAGE, data)
     assert page.status_code == 200
     assert field in page.context["form"].errors
     assert queues.get("mail").opts is None
 
 
-def test_to_look_at_a_queue_is_not_to_change_it() -> None:
+def test_queue_changes_require_permission() -> None:
     viewer = user_with("view_queue")
     page = viewer.get(PAGE)
     assert page.status_code == 200
@@ -135,7 +133,7 @@ def test_to_look_at_a_queue_is_not_to_change_it() -> None:
     assert not queues.get("mail").is_paused
 
 
-def test_odd_rows_and_names_break_no_page(admin_client: Client) -> None:
+def test_malformed_queue_can_be_viewed_and_fixed(admin_client: Client) -> None:
     name = 'a/b "<b>'
     storage().put_queue(name, {"limit": "many", "what": 1}, now=storage().read_clock())
     wait_for_index()
@@ -143,7 +141,7 @@ def test_odd_rows_and_names_break_no_page(admin_client: Client) -> None:
     assert b"<b>" not in listing.content
     (url,) = re.findall(r'<a href="([^"]*)">a/b &quot;&lt;b&gt;</a>', listing.content.decode())
     page = admin_client.get(url)
-    assert "what is not a valid option" in text_of(page)
+    assert "what is not a valid option" in page_text(page)
     assert admin_client.post(url, {"limit_max": "3"}).url == url
     assert queues.get(name).opts == {"limit": 3}
     assert admin_client.get(reverse("admin:belay_queue_change", args=["x" * 300])).status_code == 302

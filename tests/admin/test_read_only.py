@@ -1,9 +1,8 @@
-"""The admin's pages: to look at, payloads by permission."""
+"""Read-only access to jobs, queues and schedules."""
 
 from __future__ import annotations
 
 import pytest
-from django.contrib.auth.models import Permission, User
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
@@ -16,16 +15,7 @@ from tests.integration.manual_worker import run, storage
 pytestmark = pytest.mark.django_db
 
 
-@pytest.fixture
-def viewer(client: Client) -> Client:
-    """Somebody who may look at jobs, not at payloads."""
-    user = User.objects.create_user("viewer", is_staff=True)
-    user.user_permissions.add(Permission.objects.get(codename="view_job"))
-    client.force_login(user)
-    return client
-
-
-def test_jobs_are_listed_and_found_by_id_and_kind(viewer: Client) -> None:
+def test_viewer_can_list_and_search_jobs(viewer: Client) -> None:
     job = jobs.echo.enqueue("a payload to hide")
     listing = reverse("admin:belay_job_changelist")
     for query in ("", f"?q={job.id}", "?q=belay_testapp.echo"):
@@ -33,29 +23,27 @@ def test_jobs_are_listed_and_found_by_id_and_kind(viewer: Client) -> None:
     assert b"belay_testapp.echo<br>" not in viewer.get(listing + "?q=belay_testapp.other").content
 
 
-def test_payloads_need_their_permission(viewer: Client, admin_client: Client) -> None:
+def test_input_and_result_require_payload_permission(viewer: Client, admin_client: Client) -> None:
     job = jobs.echo.enqueue("a payload to hide")
     run(Succeeded(b'"<b>bold</b>"'))
     page = reverse("admin:belay_job_change", args=[job.id])
-    hidden, shown = viewer.get(page).content.decode(), admin_client.get(page).content.decode()
+    hidden, visible = viewer.get(page).content.decode(), admin_client.get(page).content.decode()
     assert "a payload to hide" not in hidden
     assert "bold" not in hidden
-    assert "a payload to hide" in shown
-    assert "&lt;b&gt;bold" in shown
+    assert "a payload to hide" in visible
+    assert "&lt;b&gt;bold" in visible
 
 
 @pytest.mark.parametrize(
     "query", ["input__value__startswith=a", "meta=1", "errors__0__error=x", "result__isnull=1"]
 )
-def test_payloads_cannot_be_guessed_by_asking_for_them(
-    viewer: Client, admin_client: Client, query: str
-) -> None:
+def test_payload_lookups_require_payload_permission(viewer: Client, admin_client: Client, query: str) -> None:
     listing = f"{reverse('admin:belay_job_changelist')}?{query}"
     assert viewer.get(listing).status_code == 400
     assert admin_client.get(listing).status_code == 200
 
 
-def test_nothing_can_be_changed(admin_client: Client) -> None:
+def test_jobs_cannot_be_added_edited_or_deleted(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     assert (
         admin_client.post(reverse("admin:belay_job_change", args=[job.id]), {"state": "failed"}).status_code

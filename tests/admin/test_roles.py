@@ -1,4 +1,4 @@
-"""``belay_roles``: who watches, and who acts."""
+"""The ``belay_roles`` command."""
 
 from __future__ import annotations
 
@@ -28,28 +28,28 @@ def member_of(name: str) -> Any:
     return user
 
 
-def test_operators_act_and_viewers_look() -> None:
+def test_viewer_and_operator_permissions() -> None:
     roles()
     viewer, operator = member_of("belay viewers"), member_of("belay operators")
     assert viewer.has_perms(["belay.view_job", "belay.view_queue", "belay.view_cron"])
     assert not viewer.has_perm("belay.view_job_payload")
     assert not any(viewer.has_perm(f"belay.{action.permission}") for action in ACTIONS.values())
-    refused = {
+    denied = {
         action.name for action in ACTIONS.values() if not operator.has_perm(f"belay.{action.permission}")
     }
-    assert refused == {"replay", "erase"}
+    assert denied == {"replay", "erase"}
     assert operator.has_perms(
         ["belay.change_queue", "belay.change_cron", "belay.run_cron", "belay.view_job_payload"]
     )
 
 
-def test_a_dry_run_changes_nothing_and_says_the_same() -> None:
-    said = roles("--dry-run")
+def test_dry_run_reports_without_saving() -> None:
+    output = roles("--dry-run")
     assert not Group.objects.exists()
-    assert roles() == said.replace("Would add", "Added")
+    assert roles() == output.replace("Would add", "Added")
 
 
-def test_again_it_completes_and_takes_nothing_away() -> None:
+def test_rerun_adds_missing_permissions_and_keeps_others() -> None:
     roles("--viewers", "watch")
     group = Group.objects.get(name="watch")
     group.permissions.remove(Permission.objects.get(codename="view_queue"))
@@ -61,12 +61,12 @@ def test_again_it_completes_and_takes_nothing_away() -> None:
     assert json.loads(line) == {"group": "watch", "added": [], "dry_run": False}
 
 
-def test_one_name_for_both_is_refused() -> None:
+def test_same_name_for_both_groups_is_rejected() -> None:
     with pytest.raises(CommandError, match="different groups"):
         roles("--viewers", "x", "--operators", "x")
 
 
-def test_without_tables_it_names_migrate(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_tables_suggest_migrate(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object, **__: object) -> None:
         raise ProgrammingError('relation "auth_permission" does not exist')
 

@@ -47,11 +47,11 @@ def replay_in_subprocess(job_id: int, *, timeout_s: float = TIMEOUT_S) -> Mappin
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-            return {REFUSED: f"it was not done within {timeout_s:g} s"}
+            return {REFUSED: f"the replay timed out after {timeout_s:g} s"}
         report_file.seek(0)
         data = report_file.read()
     if not data:
-        return {REFUSED: f"its process ended with status {status}"}
+        return {REFUSED: f"the replay process exited with status {status}"}
     report: Mapping[str, JSON] = json.loads(data)
     return report
 
