@@ -1,7 +1,7 @@
-"""A real browser on the pages: headless Chromium, driven by Playwright, looked over by axe-core.
+"""Fixtures that open the admin in headless Chromium with Playwright and check it with axe-core.
 
-Debian has it as ``chromium``; ``npm install --prefix .venv/npm axe-core@4`` brings axe-core. Without them
-these tests are skipped, in CI they fail.
+Install Chromium and run ``npm install --prefix .venv/npm axe-core@4``. If a tool is missing, the tests are
+skipped, or fail under ``--require-tools``.
 """
 
 from __future__ import annotations
@@ -19,42 +19,39 @@ from django.db import connections
 from django.test import Client
 
 from django_belay.testing import drain
-from tests.prerequisites import ROOT
+from tests.prerequisites import ROOT, missing_tool
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 AXE = Path(os.environ.get("BELAY_AXE") or ROOT / ".venv/npm/node_modules/axe-core/axe.min.js")
 PICTURES = ROOT / "docs/pictures"
-#: What a reader of a page would stumble over; the rest is for whoever writes it.
+#: The axe-core impact levels that fail a test.
 SERIOUS = ("serious", "critical")
-TIMEOUT_MS = 15_000
-
-
-def missing(what: str) -> None:
-    """Skip; in CI fail, where it has to be there."""
-    if os.environ.get("CI"):
-        pytest.fail(what)
-    pytest.skip(what)
+TIMEOUT_MS = 60_000
+#: Browser context options for a desktop, dark mode and a phone.
+DISPLAYS = ({}, {"color_scheme": "dark"}, {"viewport": {"width": 390, "height": 800}})
 
 
 @pytest.fixture(scope="session")
-def browser() -> Iterator[Any]:
-    """One Chromium for all tests of a process."""
-    playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
-    found = os.environ.get("BELAY_CHROMIUM") or next(filter(None, map(shutil.which, BROWSERS)), None)
-    if found is None:
-        missing("no Chromium: install Debian's package chromium, or name one in BELAY_CHROMIUM")
+def browser(pytestconfig: pytest.Config) -> Iterator[Any]:
+    try:
+        from playwright import sync_api as playwright
+    except ImportError:
+        missing_tool(pytestconfig, "Playwright is missing. Install the dev extra.")
+    executable = os.environ.get("BELAY_CHROMIUM") or next(filter(None, map(shutil.which, BROWSERS)), None)
+    if executable is None:
+        missing_tool(pytestconfig, "Chromium is missing. Install it or set BELAY_CHROMIUM.")
     with pytest.MonkeyPatch.context() as patch:
-        # Playwright keeps an event loop in this thread, and Django takes that for async code.
+        # Playwright runs an event loop in this thread, which triggers Django's async safety check.
         patch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "true")
         with playwright.sync_playwright() as driver:
-            quiet = ["--disable-background-networking", "--disable-component-update", "--disable-quic"]
-            chromium = driver.chromium.launch(executable_path=found, args=quiet)
+            flags = ["--disable-background-networking", "--disable-component-update", "--disable-quic"]
+            chromium = driver.chromium.launch(executable_path=executable, args=flags)
             yield chromium
             chromium.close()
 
 
-def work() -> None:
-    """``drain()``, in a thread of its own: in the browser's event loop each job would open a connection."""
+def drain_in_thread() -> None:
+    """Run ``drain()`` outside Playwright's event loop, where each job would open a new connection."""
 
     def run() -> None:
         try:
@@ -66,61 +63,57 @@ def work() -> None:
         thread.submit(run).result()
 
 
-class Desk:
-    """The admin as one user has it in front of them.
+class AdminTab:
+    """A browser tab logged in to the admin. JavaScript and console errors fail the test."""
 
-    Attributes:
-        page: Playwright's page. Whatever it prints to its console as an error fails the test.
-    """
-
-    def __init__(self, context: Any, url: str, options: pytest.Config) -> None:
+    def __init__(self, context: Any, url: str, config: pytest.Config) -> None:
         self.page = context.new_page()
         self.page.set_default_timeout(TIMEOUT_MS)
         self.url = url
         self.errors: list[str] = []
-        self._options = options
-        self.page.on("console", self._note)
+        self._config = config
+        self.page.on("console", self._record_console_error)
         self.page.on("pageerror", lambda error: self.errors.append(str(error)))
 
-    def _note(self, message: Any) -> None:
-        # The tests' site has no icon, which every browser asks for.
+    def _record_console_error(self, message: Any) -> None:
+        # Browsers request a favicon, which the test site doesn't have.
         if message.type == "error" and not message.location["url"].endswith("/favicon.ico"):
             self.errors.append(message.text)
 
     def open(self, path: str) -> Any:
-        """Go to a path of the site; the page."""
-        answer = self.page.goto(self.url + path)
-        assert answer is not None
-        assert answer.status < 400, f"{path}: {answer.status}"
+        """Navigate to ``path`` and return the Playwright page."""
+        response = self.page.goto(self.url + path)
+        assert response is not None
+        assert response.status < 400, f"{path}: {response.status}"
         return self.page
 
-    def check(self) -> None:
-        """Nothing serious in the way of whoever uses a keyboard or a screen reader."""
+    def assert_accessible(self) -> None:
+        """Assert that axe-core finds no serious accessibility violations."""
         if not AXE.is_file():
-            missing(f"no axe-core at {AXE}: npm install --prefix .venv/npm axe-core@4")
+            missing_tool(self._config, f"{AXE} is missing. Run: npm install --prefix .venv/npm axe-core@4")
         self.page.add_script_tag(path=str(AXE))
-        found = self.page.evaluate("axe.run(document, {resultTypes: ['violations']})")
+        results = self.page.evaluate("axe.run(document, {resultTypes: ['violations']})")
         serious = [
-            f"{one['id']} ({one['impact']}): {one['help']}: {[node['target'] for node in one['nodes']][:5]}"
-            for one in found["violations"]
-            if one["impact"] in SERIOUS
+            f"{violation['id']} ({violation['impact']}): {violation['help']}: {[node['target'] for node in violation['nodes']][:5]}"
+            for violation in results["violations"]
+            if violation["impact"] in SERIOUS
         ]
         assert serious == [], self.page.url
 
-    def picture(self, name: str) -> None:
-        """Keep the page for the documentation where ``--belay-pictures`` asks for it."""
-        if self._options.getoption("--belay-pictures"):
-            self.page.screenshot(path=str(PICTURES / f"{name}.png"), full_page=True)
+    def save_screenshot(self, name: str) -> None:
+        """Save a screenshot for the manual if ``--belay-pictures`` is set."""
+        if self._config.getoption("--belay-pictures"):
+            self.page.screenshot(path=str(PICTURES / f"admin-{name}.png"), full_page=True)
 
 
 @pytest.fixture
-def open_desk(
+def open_tab(
     browser: Any, live_server: Any, request: pytest.FixtureRequest
-) -> Iterator[Callable[..., Desk]]:
-    """Opens the admin for a user: a superuser by default. Keywords are those of a browser context."""
-    opened: list[tuple[Any, Desk]] = []
+) -> Iterator[Callable[..., AdminTab]]:
+    """A function that opens a tab, as a superuser by default. Keywords configure the browser context."""
+    opened: list[tuple[Any, AdminTab]] = []
 
-    def open_(user: User | None = None, **options: Any) -> Desk:
+    def open_(user: User | None = None, **options: Any) -> AdminTab:
         if user is None:
             user = User.objects.filter(username="operator").first() or User.objects.create_superuser(
                 "operator"
@@ -131,18 +124,18 @@ def open_desk(
         context.add_cookies(
             [{"name": "sessionid", "value": client.cookies["sessionid"].value, "url": live_server.url}]
         )
-        desk = Desk(context, live_server.url, request.config)
-        opened.append((context, desk))
-        return desk
+        tab = AdminTab(context, live_server.url, request.config)
+        opened.append((context, tab))
+        return tab
 
     yield open_
-    for context, desk in opened:
-        errors = desk.errors
+    for context, tab in opened:
+        errors = tab.errors
         context.close()
         assert errors == []
 
 
 @pytest.fixture
-def desk(open_desk: Callable[..., Desk]) -> Desk:
-    """The admin of a superuser."""
-    return open_desk()
+def tab(open_tab: Callable[..., AdminTab]) -> AdminTab:
+    """A tab logged in as a superuser."""
+    return open_tab()

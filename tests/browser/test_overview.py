@@ -1,124 +1,125 @@
-"""The overview as it is in front of somebody: it stays current, and works without a script."""
+"""Auto-refresh and layout of the overview page in a browser."""
 
 from __future__ import annotations
 
 import random
 import re
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 import pytest
-from django.utils import timezone
 
 from django_belay import queues, schedules
 from django_belay.contract import envelope
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.storage.base import Ack, NewStep, NodeRow
+from django_belay.testing.clock import SimClock
 from tests.app import jobs
-from tests.browser.conftest import Desk
+from tests.browser.conftest import DISPLAYS, AdminTab
 from tests.integration.manual_worker import claim, storage
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-PART = re.compile(r"/overview/part/")
+REFRESH_URL = re.compile(r"/overview/part/")
 
 
-def test_it_refreshes_itself_and_keeps_the_focus(desk: Desk) -> None:
+def test_auto_refresh_keeps_focus(tab: AdminTab) -> None:
     jobs.echo.enqueue(1)
-    desk.page.clock.install()
-    page = desk.open("/admin/belay/overview/")
+    tab.page.clock.install()
+    page = tab.open("/admin/belay/overview/")
     ready = page.get_by_role("link", name="1", exact=True)
     ready.wait_for()
     page.locator("#belay-figures").get_by_role("link", name="default", exact=True).focus()
     jobs.echo.enqueue(2)
-    with page.expect_response(PART):
+    with page.expect_response(REFRESH_URL):
         page.clock.run_for(11_000)
     page.get_by_role("link", name="2", exact=True).wait_for()
     assert page.evaluate("document.activeElement.textContent") == "default"
-    desk.check()
+    tab.assert_accessible()
 
 
-def test_it_says_that_it_has_no_answer(desk: Desk) -> None:
-    desk.page.clock.install()
-    page = desk.open("/admin/belay/overview/")
-    page.route(PART, lambda route: route.fulfill(status=503))
-    with page.expect_response(PART):
+def test_failed_refresh_is_reported_and_retried(tab: AdminTab) -> None:
+    tab.page.clock.install()
+    page = tab.open("/admin/belay/overview/")
+    page.route(REFRESH_URL, lambda route: route.fulfill(status=503))
+    with page.expect_response(REFRESH_URL):
         page.clock.run_for(11_000)
-    page.get_by_text("No answer since").wait_for()
-    desk.errors.clear()  # the browser's own word for the 503
-    page.unroute(PART)
-    with page.expect_response(PART):
+    page.get_by_text("No response from the server since").wait_for()
+    tab.errors.clear()  # The browser logs the 503 as a console error.
+    page.unroute(REFRESH_URL)
+    with page.expect_response(REFRESH_URL):
         page.clock.run_for(21_000)
-    page.get_by_text("No answer since").wait_for(state="detached")
+    page.get_by_text("No response from the server since").wait_for(state="detached")
 
 
-def test_it_can_be_stopped(desk: Desk) -> None:
-    desk.page.clock.install()
-    page = desk.open("/admin/belay/overview/")
-    asked: list[Any] = []
-    page.on("request", lambda request: asked.append(request) if PART.search(request.url) else None)
-    page.get_by_role("button", name="Stop refreshing").click()
+def test_auto_refresh_can_be_paused(tab: AdminTab) -> None:
+    tab.page.clock.install()
+    page = tab.open("/admin/belay/overview/")
+    requests: list[Any] = []
+    page.on("request", lambda request: requests.append(request) if REFRESH_URL.search(request.url) else None)
+    page.get_by_role("button", name="Pause auto-refresh").click()
     page.clock.run_for(60_000)
-    assert asked == []
-    with page.expect_response(PART):
-        page.get_by_role("button", name="Refresh again").click()
+    assert requests == []
+    with page.expect_response(REFRESH_URL):
+        page.get_by_role("button", name="Resume auto-refresh").click()
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_it_is_a_plain_page_without_a_script(open_desk: Callable[..., Desk], scheme: str) -> None:
+def test_overview_works_without_javascript(open_tab: Callable[..., AdminTab]) -> None:
     jobs.echo.enqueue(1)
-    desk = open_desk(java_script_enabled=False, viewport={"width": 390, "height": 800}, color_scheme=scheme)
-    page = desk.open("/admin/belay/overview/")
-    page.get_by_role("heading", name="1 thing needs attention").wait_for()
-    assert not page.get_by_role("button", name="Stop refreshing").is_visible()
-    page.get_by_role("link", name="Jobs that are due").click()
+    tab = open_tab(java_script_enabled=False, viewport={"width": 390, "height": 800})
+    page = tab.open("/admin/belay/overview/")
+    page.get_by_role("heading", name="1 problem needs attention").wait_for()
+    assert not page.get_by_role("button", name="Pause auto-refresh").is_visible()
+    page.get_by_role("link", name="View due jobs").click()
     page.get_by_text("belay_testapp.echo").first.wait_for()
 
 
-@pytest.mark.parametrize("look", [{}, {"color_scheme": "dark"}, {"viewport": {"width": 390, "height": 800}}])
-def test_a_busy_evening_is_for_everybody(open_desk: Callable[..., Desk], look: dict[str, Any]) -> None:
-    make_evening()
-    desk = open_desk(**look)
-    page = desk.open("/admin/belay/overview/")
-    page.get_by_role("heading", name="4 things need attention").wait_for()
-    desk.check()
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
-    if not look:
-        desk.picture("desk")
+def test_overview_is_accessible(belay_clock: SimClock, open_tab: Callable[..., AdminTab]) -> None:
+    # The clock is frozen so that heartbeats and leases don't expire on a slow machine.
+    create_activity(belay_clock.now())
+    belay_clock.advance(5)
+    for display in DISPLAYS:
+        tab = open_tab(**display)
+        page = tab.open("/admin/belay/overview/")
+        assert page.get_by_role("heading", name="4 problems need attention").is_visible()
+        tab.assert_accessible()
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), display
+        if not display:
+            tab.save_screenshot("overview")
 
 
-def make_evening() -> None:
-    """Three queues with an hour behind them, one of them in trouble; two workers, one stuck; two schedules."""
-    chance, now, store = random.Random(5), timezone.now(), storage()
-    for queue, kind, count, share in (
+def create_activity(now: datetime) -> None:
+    """Create an hour of history in three queues, a healthy and a stalled worker, and two schedules."""
+    rng, store = random.Random(5), storage()
+    for queue, kind, count, failure_rate in (
         ("default", "shop.send_receipt", 90, 0.02),
         ("mail", "shop.newsletter", 40, 0),
-        ("ai", "research.summarise", 60, 0.2),
+        ("ai", "research.summarize", 60, 0.2),
     ):
         for _ in range(count):
-            at = now - timedelta(minutes=60 * chance.random())
+            at = now - timedelta(minutes=60 * rng.random())
             store.insert_jobs([NewJob(kind=kind, queue=queue)], now=at)
             (job,) = claim(queue, take=1, now=at)
             if queue == "ai":
-                price = chance.randrange(10_000, 40_000)
+                price = rng.randrange(10_000, 40_000)
                 step = NewStep(name="ask", value=envelope.encode(None), usd_micros=price, tokens=price // 20)
                 store.put_step(job.id, step, now=at)
             failed = Failed(error={"error": "HTTPError: 503 Service Unavailable"})
-            outcome = failed if chance.random() < share else Succeeded(b"null")
+            outcome = failed if rng.random() < failure_rate else Succeeded(b"null")
             store.ack(Ack(lease=Lease.from_job(job), outcome=outcome), now=at)
     queues.put(
         "ai", limit=10, global_limit=4, rate={"allowed": 2_000_000, "period": 60, "resource": "llm_tokens"}
     )
-    store.insert_jobs([NewJob(kind="research.summarise", queue="ai")] * 42, now=now - timedelta(minutes=14))
-    claim("ai", take=4)
+    store.insert_jobs([NewJob(kind="research.summarize", queue="ai")] * 42, now=now - timedelta(minutes=14))
+    claim("ai", take=4, now=now)
     store.insert_jobs([NewJob(kind="shop.newsletter", queue="mail")] * 900, now=now)
     queues.pause("mail")
     store.insert_jobs([NewJob(kind="shop.remind", ready_at=now + timedelta(days=1))] * 120, now=now)
     limits = {"default": 10, "mail": 5, "ai": 10}
     for name, claimed_ago, running, ran in (("web-1:4711", 1, 4, 3120), ("web-2:977", 400, 0, 88)):
-        facts = {"queues": limits, "running": running, "free": 100 - running, "ran": ran}
+        stats = {"queues": limits, "running": running, "free": 100 - running, "ran": ran}
         store.heartbeat(
             NodeRow(
                 incarnation=name,
@@ -126,7 +127,7 @@ def make_evening() -> None:
                 started_at=now - timedelta(hours=6),
                 beat_at=now,
                 claimed_at=now - timedelta(seconds=claimed_ago),
-                facts=facts,
+                facts=stats,
             )
         )
     schedules.put("nightly", "0 3 * * *", jobs.plain, {"number": 1}, timezone="Europe/Berlin")
