@@ -212,6 +212,7 @@ def test_process_reports_status_during_long_poll_interval(
     assert worker.child.producer._rounds <= 2
 
 
+@pytest.mark.slow
 def test_global_concurrency_holds_after_outage_longer_than_lease(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
