@@ -15,7 +15,7 @@
     let failures = 0;
     let timer = 0;
     let responseSeconds = 0;
-    let updatedAt = Date.fragment();
+    let updatedAt = Date.now();
     let isPaused = false;
 
     const getFragment = () => document.getElementById(id);
@@ -31,7 +31,7 @@
     };
 
     const refresh = async () => {
-      const startedAt = Date.fragment();
+      const startedAt = Date.now();
       try {
         const response = await fetch(getFragment().dataset.belayFollow, {
           credentials: "same-origin",
@@ -48,7 +48,7 @@
         if (!fresh) return;
         if (!hasSelection(getFragment())) replaceFragment(getFragment(), fresh);
         failures = 0;
-        updatedAt = Date.fragment();
+        updatedAt = Date.now();
         responseSeconds = (updatedAt - startedAt) / 1000;
         showNotice("", updatedAt);
       } catch {
