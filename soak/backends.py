@@ -69,7 +69,7 @@ class PostgresBackend:
                 return "Network slowed"
             case 2:
                 # Some connections stay half open for an hour, so only a job's timeout can stop its query.
-                self._proxy.desert(seconds if self._rng.random() < 0.7 else 3600)
+                self._proxy.leave_half_open(seconds if self._rng.random() < 0.7 else 3600)
                 return "Connections left half open"
         self._proxy.reset()
         return "Connections reset"

@@ -19,9 +19,9 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from django_belay.testing.postgres import SOURCES, find_postgres
 from soak.database import fresh_database
-from tests.behaviour.backends import worlds
-from tests.behaviour.comparison import World
-from tests.behaviour.histories import machine_of
+from tests.behaviour.backends import comparison_factory
+from tests.behaviour.comparison import Comparison
+from tests.behaviour.histories import make_state_machine
 
 DATABASE = "belay_compare"
 
@@ -49,17 +49,17 @@ def main(argv: list[str] | None = None) -> int:
         fresh_database(server, DATABASE) as database,
         tempfile.TemporaryDirectory(prefix="belay-compare-") as root,
     ):
-        with worlds(database.parameters, Path(root)) as factory:
+        with comparison_factory(database.parameters, Path(root)) as factory:
 
-            def tear_down(world: World) -> None:
+            def tear_down(world: Comparison) -> None:
                 operations.update(
                     line.split()[1] if line[:1].isdigit() else line.split()[0] for line in world.log
                 )
-                if factory.made % 100 == 0:
-                    print(f"{factory.made} histories, {time.monotonic() - start:.0f} s", flush=True)
-                factory.end(world)
+                if factory.count % 100 == 0:
+                    print(f"{factory.count} histories, {time.monotonic() - start:.0f} s", flush=True)
+                factory.close(world)
 
-            machine = machine_of(factory.make, tear_down)
+            machine = make_state_machine(factory.make, tear_down)
             phases = [Phase.generate] if options.no_shrink else [Phase.generate, Phase.shrink]
             run = settings(
                 max_examples=options.histories,
@@ -75,7 +75,7 @@ def main(argv: list[str] | None = None) -> int:
                 run_state_machine_as_test(seed(random_seed)(machine), settings=run)  # type: ignore[no-untyped-call]
             except Exception as error:
                 difference = error
-        count = factory.made
+        count = factory.count
     text = _report(count, operations, random_seed, time.monotonic() - start, difference)
     print(text)
     if options.report is not None:

@@ -25,7 +25,7 @@ from typing import Any, Final, TypeVar
 from soak.driver.rows import Effect, Job, LedgerEntry, NewJob, Snapshot, Step
 from soak.driver.waves import CRON_KIND, CRON_NAME
 from soak.workers import ROOT
-from tests.unit.journal.reference_codec import Reader, body_of, read_store
+from tests.unit.journal.reference_codec import Reader, parse_body, read_store
 
 T = TypeVar("T")
 
@@ -259,7 +259,7 @@ class _Auditor(Reader):
         self.releases: list[str] = []
 
     def _operation(self, body: dict[str, Any]) -> None:
-        ids = [bytes.fromhex(name) for name in body_of(body["effects"]).get("jobs", {})]
+        ids = [bytes.fromhex(name) for name in parse_body(body["effects"]).get("jobs", {})]
         before = {job_id: self.extended[job_id][1] for job_id in ids if job_id in self.extended}
         super()._operation(body)
         for job_id, old in before.items():

@@ -81,7 +81,7 @@ class Proxy:
             pair.client.close()
             pair.close()
 
-    def desert(self, seconds: float) -> None:
+    def leave_half_open(self, seconds: float) -> None:
         """Close the server side of every connection, but leave the client side open for ``seconds``."""
         pairs = self._take_pairs()
         self._half_open += pairs

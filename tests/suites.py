@@ -17,16 +17,12 @@ SUITES = {
     "journal": """--belay-storage=journal tests/integration tests/admin -n 3
         --ignore=tests/integration/repository
         --ignore=tests/integration/testing/test_embedded_postgres.py
-        --ignore=tests/integration/storage/test_schema.py
-        --ignore=tests/integration/commands/test_migrate.py
-        --ignore=tests/integration/worker/test_isolation.py
-        --ignore=tests/integration/worker/test_misbehaving_jobs.py""",
+        --ignore=tests/integration/commands/test_migrate.py""",
     "polling": """--belay-wakeups=off
         tests/integration/api/test_streams.py
         tests/integration/api/test_waits.py
         tests/integration/worker/test_tasks_backend.py
         tests/integration/worker/test_waits.py
-        tests/integration/worker/test_wakeups.py
         tests/integration/worker/test_workflows.py""",
     "projects": "tests/projects -n 3",
     "browser": "tests/browser",

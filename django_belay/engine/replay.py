@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, NoReturn, TypeAlias, cast
 
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.job import JSON, Job, Lease, RunStatus, Step
+from django_belay.contract.job import JSON, Job, Lease, Step
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, await_step, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
@@ -44,6 +44,13 @@ _READS: Final = frozenset(
         "has_incomplete_child", "list_events", "list_signals", "workflow_jobs", "workflow_states",
     }
 )  # fmt: skip
+# The keys are part of the JSON output, so they are reworded only for display.
+_DISPLAY_TEXT: Final = {
+    "it is not in the journal": "not in the step history",
+    "the job has not seen its end": "the result of this wait is not recorded",
+    "the job waits": "the job is waiting",
+    "have not ended": "unfinished",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +69,7 @@ class Blocked:
     detail: str = ""
 
     def __str__(self) -> str:
-        detail = f": {self.detail}" if self.detail else ""
+        detail = f": {display_text(self.detail)}" if self.detail else ""
         return f"{self.on} {self.name!r}{detail}"
 
 
@@ -331,18 +338,6 @@ class _ReadOnlyStorage:
     def capabilities(self) -> Any:
         return self._storage.capabilities
 
-    def get_standing(self, job_id: int) -> RunStatus:
-        """Return a status with a valid lease, no budget and no cancel request."""
-        status = self._storage.get_run_status(job_id)
-        return replace(
-            status,
-            state="running",
-            leased_by=_HOLDER,
-            cancel_requested=False,
-            budget_usd_micros=None,
-            budget_tokens=None,
-        )
-
     def append_event(self, job_id: int, payload: JSON, *, now: object) -> int:
         """Discard the event. Every run of a job emits its events again."""
         return 0
@@ -400,3 +395,10 @@ def replay_to_json(result: Replay) -> Mapping[str, JSON]:
         "repeated": result.repeated,
         "misfit": result.misfit,
     }
+
+
+def display_text(text: str) -> str:
+    """Return ``Blocked.detail`` or ``Replay.misfit`` as the admin and the text output show it."""
+    for value, label in _DISPLAY_TEXT.items():
+        text = text.replace(value, label)
+    return text

@@ -66,7 +66,7 @@ def timed(work: Callable[[], None]) -> float:
 
 def bench_append(parent: str, jobs: int) -> None:
     events = [event for number in range(jobs) for event in job_events(number, number + 1, 1000 + number)]
-    for writer in ("inline", "scribe"):
+    for writer in ("inline", "subprocess"):
         journal = new_store(parent, f"append-{writer}", durability="write", writer=writer)
 
         def run(journal: Journal = journal) -> None:
@@ -136,8 +136,8 @@ def bench_sync(parent: str) -> None:
     fd = os.open(os.path.join(parent, "single"), os.O_RDWR | os.O_CREAT | os.O_TRUNC)
     kind, schema, payload = encode_payload(job_events(0, 1, 5)[0])
     data = pack_record(kind, schema, 1, payload)
-    blocking = Appender(new_store(parent, "sync", durability="sync", writer="scribe"))
-    subscribed = Appender(new_store(parent, "sync-loop", durability="sync", writer="scribe"))
+    blocking = Appender(new_store(parent, "sync", durability="sync", writer="subprocess"))
+    subscribed = Appender(new_store(parent, "sync-loop", durability="sync", writer="subprocess"))
     variants = {
         "one appender, through the writer process": (blocking, blocking.run_serially),
         f"{CLIENTS} threads": (blocking, blocking.threads),
@@ -196,7 +196,7 @@ def bench_recovery(parent: str, jobs: int) -> None:
 
 
 def bench_compaction(parent: str, jobs: int) -> None:
-    journal = new_store(parent, "compaction", durability="write", writer="scribe")
+    journal = new_store(parent, "compaction", durability="write", writer="subprocess")
     for start in range(0, jobs, 21):
         journal.append([e for n in range(start, min(start + 21, jobs)) for e in job_events(n, n + 1, 1000)])
     number = jobs

@@ -283,9 +283,7 @@ def compare(when: str, full: OwnerProcess, empty: OwnerProcess, rounds: int = 60
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "benchmarks", nargs="*", choices=["roundtrip", "latency", "drain", "million"], default=[]
-    )
+    parser.add_argument("benchmarks", nargs="+", choices=["roundtrip", "latency", "drain", "million"])
     parser.add_argument("--durability", choices=["write", "sync"], default="sync")
     parser.add_argument(
         "--dir", type=Path, default=Path("/var/tmp"), help="a directory on the disk to measure"
@@ -295,7 +293,7 @@ def main() -> None:
     parser.add_argument("--sent", type=int, default=200, help="the number of jobs for 'latency'")
     parser.add_argument("--concurrency", type=int, default=100)
     args = parser.parse_args()
-    selected = args.benchmarks or ["roundtrip", "latency", "drain"]
+    selected = args.benchmarks
     with (
         tempfile.TemporaryDirectory(prefix="belay-bench-", dir=args.dir) as name,
         journal_site(Path(name), args.durability, args.concurrency),

@@ -26,7 +26,7 @@ from django_belay.models import Job
 from django_belay.storage.base import Ack
 from tests.admin.helpers import act, confirm, finish_action, insert, make_failed_job, page_text, signed_state
 from tests.app import jobs
-from tests.integration.manual_worker import claim, end, storage
+from tests.integration.manual_worker import ack, claim, storage
 
 pytestmark = pytest.mark.django_db
 
@@ -56,7 +56,7 @@ def states(ids: Sequence[int]) -> list[str]:
 def fail_all(count: int) -> list[int]:
     ids = list(jobs.echo.enqueue_many([{"value": n % 4} for n in range(count)]).ids)
     for job in claim(take=count):
-        end(job, FAILED)
+        ack(job, FAILED)
     wait_for_index()
     return ids
 
@@ -143,9 +143,9 @@ def test_restarted_action_processes_remaining_jobs(admin_client: Client, limit_b
 def tree() -> list[int]:
     """A root job with five children and five grandchildren. The root and its first child have succeeded."""
     root = jobs.echo.enqueue(1).id
-    end(claim(take=1)[0], Succeeded(b"1"))
+    ack(claim(take=1)[0], Succeeded(b"1"))
     children = [insert(parent_id=root) for _ in range(5)]
-    end(claim(take=1)[0], Succeeded(b"1"))
+    ack(claim(take=1)[0], Succeeded(b"1"))
     ids = [root, *children, *(insert(parent_id=child) for child in children)]
     wait_for_index()
     return ids
@@ -195,7 +195,7 @@ def test_jobs_that_fail_after_selection_are_excluded(admin_client: Client) -> No
     (claimed,) = claim()
     ids = fail_all(2)
     page = select_failed(admin_client)
-    end(claimed, FAILED)  # This job has a lower ID than the selected jobs.
+    ack(claimed, FAILED)  # This job has a lower ID than the selected jobs.
     late = make_failed_job()
     wait_for_index()
     assert confirm(admin_client, "retry", page) == ["2 jobs were retried."]
@@ -208,7 +208,7 @@ def test_jobs_that_become_ready_after_selection_are_excluded(admin_client: Clien
     waiting = insert()
     wait_for_index()
     page = act(admin_client, "cancel", query="state=ready")
-    end(claimed, Retried(ready_at=timezone.now(), error={"error": "busy"}))
+    ack(claimed, Retried(ready_at=timezone.now(), error={"error": "busy"}))
     wait_for_index()
     assert confirm(admin_client, "cancel", page) == ["1 job was cancelled."]
     assert states([running_now, waiting]) == ["ready", "cancelled"]
@@ -299,7 +299,7 @@ def test_workflow_is_retried_across_batch_boundaries(
 ) -> None:
     chain = insert_chain(6)
     (first,) = claim()
-    end(first, FAILED)
+    ack(first, FAILED)
     standalone = fail_all(3)
     assert states(chain) == ["failed"] + ["cancelled"] * 5
     limit_batches("retry", sizes[0], page=sizes[1], members=sizes[2])
@@ -314,7 +314,7 @@ def test_retry_reports_jobs_with_failed_dependencies(
 ) -> None:
     chain = insert_chain(3)
     (first,) = claim()
-    end(first, FAILED)
+    ack(first, FAILED)
     wait_for_index()
     limit_batches("retry", 1)
     messages = confirm(admin_client, "retry", act(admin_client, "retry", ids=chain[1:]))
@@ -342,7 +342,7 @@ def test_job_that_changed_state_is_reported_as_skipped(admin_client: Client) -> 
     wait_for_index()
     page = act(admin_client, "freeze", ids=job.id)
     (claimed,) = claim()
-    end(claimed, Succeeded(b"1"))
+    ack(claimed, Succeeded(b"1"))
     wait_for_index()
     assert confirm(admin_client, "freeze", page) == [
         "0 jobs were frozen.",

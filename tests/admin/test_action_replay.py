@@ -19,7 +19,7 @@ from django_belay.testing import override_belay
 from tests.admin.helpers import act, confirm, page_text, signed_state, user_with
 from tests.app import jobs
 from tests.integration.manual_worker import run as finish_next
-from tests.integration.workers import journal_site, reach_tests
+from tests.integration.workers import journal_site, worker_environment
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def shared_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Give subprocesses access to the test storage."""
     with journal_site(tmp_path) as storage:
-        for name, value in reach_tests(storage).items():
+        for name, value in worker_environment(storage).items():
             monkeypatch.setenv(name, value)
         if storage:
             index = f"{storage['STORAGE']['OPTIONS']['directory']}/{INDEX}"

@@ -26,7 +26,7 @@ from django_belay.testing.clock import SimClock
 from tests.admin.helpers import user_with
 from tests.app import jobs, timeline_jobs
 from tests.integration.manual_worker import claim, park, run, storage
-from tests.integration.poison import plant_job
+from tests.integration.poison import insert_job
 
 pytestmark = pytest.mark.django_db
 
@@ -134,7 +134,7 @@ def test_error_code_is_shown_as_text(admin_client: Client) -> None:
 @pytest.mark.postgres
 def test_thousand_separator_does_not_affect_ids_or_svg(admin_client: Client, settings: Any) -> None:
     settings.USE_THOUSAND_SEPARATOR = True
-    ids = [plant_job(id=4_700 + n, workflow_id="w", wf_name=f"m{n}", kind="odd") for n in range(20)]
+    ids = [insert_job(id=4_700 + n, workflow_id="w", wf_name=f"m{n}", kind="odd") for n in range(20)]
     page = admin_client.get(reverse("admin:belay_job_change", args=ids[:1])).content.decode()
     forms = re.findall(r'action="([^"]*/cancel/)">.*?name="ids" value="([^"]*)"', page)
     assert [admin_client.post(url, {"ids": value}).status_code for url, value in forms] == [200]

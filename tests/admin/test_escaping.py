@@ -7,7 +7,7 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
-from tests.integration.poison import execute, plant_job
+from tests.integration.poison import execute, insert_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
 
@@ -18,10 +18,10 @@ def test_names_are_escaped_on_every_page(admin_client: Client) -> None:
     texts = dict.fromkeys(
         ("kind", "queue", "workflow_id", "cron_name", "unique_key", "partition_key"), HOSTILE
     )
-    parent = plant_job(**texts, wf_name=HOSTILE)
+    parent = insert_job(**texts, wf_name=HOSTILE)
     execute("UPDATE belay_jobs SET state = 'failed', finished_at = now() WHERE id = %s", parent)
     texts["unique_key"] += "2"
-    plant_job(**texts, wf_name=HOSTILE + "2", wf_deps=[HOSTILE], state="held", parent_id=parent)
+    insert_job(**texts, wf_name=HOSTILE + "2", wf_deps=[HOSTILE], state="held", parent_id=parent)
     execute("INSERT INTO belay_queues (name, opts) VALUES (%s, '{}')", HOSTILE)
     execute("INSERT INTO belay_crons (name, expression, worker) VALUES (%s, %s, %s)", *[HOSTILE] * 3)
     now = timezone.now()

@@ -24,7 +24,7 @@ from django_belay.models import Job
 from django_belay.storage.base import CronRow, NodeRow
 from django_belay.testing.postgres import PostgresServer
 from tests.app import jobs
-from tests.integration.manual_worker import claim, end, run, storage
+from tests.integration.manual_worker import ack, claim, run, storage
 
 pytestmark = pytest.mark.django_db
 
@@ -228,7 +228,7 @@ def test_alerts_for_schedule_problems(viewer: Client) -> None:
     fired = NewJob(kind="k", cron_name="fails", cron_slot=now.replace(microsecond=0))
     storage().fire_cron(fired, now=now)
     [job] = claim()
-    end(job, Failed(error={"error": "boom"}))
+    ack(job, Failed(error={"error": "boom"}))
     alert = " ".join(get_alerts(viewer))
     assert "Schedule broken cannot run: Invalid cron expression '@nightly'" in alert
     assert "Schedule strange enqueues no.such, which is not registered in this project" in alert

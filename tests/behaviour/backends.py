@@ -21,7 +21,7 @@ from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.comparison import Backend, World
+from tests.behaviour.comparison import Backend, Comparison
 from tests.behaviour.recovering import RecoveringStore
 
 #: Larger than any number in a payload, so that job IDs can be recognized inside strings.
@@ -48,7 +48,7 @@ def clear_tables(connection: psycopg.Connection) -> None:
     connection.execute(sql.SQL("; ").join(statements))
 
 
-class Worlds:
+class ComparisonFactory:
     """A factory for sets of empty storage backends. Only one set can be in use at a time.
 
     Args:
@@ -68,10 +68,10 @@ class Worlds:
         self._recovering = recovering
         self._numbers = itertools.count()
         self._stores: list[Storage] = []
-        self.made = 0
+        self.count = 0
 
-    def make(self) -> World:
-        self.made += 1
+    def make(self) -> Comparison:
+        self.count += 1
         clock = SimClock()
         self._reset_database()
         postgres: Storage = PostgresStore(self._session, poke=PokePolicy(mode="off"))
@@ -85,9 +85,9 @@ class Worlds:
             recovering = RecoveringStore(lambda: self._open(path, clock))
             self._stores.append(recovering)
             backends.append(Backend("recovering", recovering, lambda: recovering.owner))
-        return World(backends, clock)
+        return Comparison(backends, clock)
 
-    def end(self, comparison: World) -> None:
+    def close(self, comparison: Comparison) -> None:
         """Close the journals and delete their files."""
         while self._stores:
             self._stores.pop().close()
@@ -116,13 +116,15 @@ class Worlds:
 
 
 @contextmanager
-def worlds(params: Mapping[str, str], root: Path, *, recovering: bool = True) -> Iterator[Worlds]:
+def comparison_factory(
+    params: Mapping[str, str], root: Path, *, recovering: bool = True
+) -> Iterator[ComparisonFactory]:
     """Migrate an existing, empty database and yield a factory that uses it."""
     root.mkdir(exist_ok=True)
     session = PoolSession(params, PoolOptions(size=2))
     try:
         with psycopg.connect(**params, autocommit=True) as connection:  # type: ignore[arg-type]
             schema.migrate(connection)
-            yield Worlds(connection, session, root, recovering=recovering)
+            yield ComparisonFactory(connection, session, root, recovering=recovering)
     finally:
         session.close()

@@ -106,7 +106,7 @@ class Backend:
         return match[0] if number is None else f"#{number}"
 
 
-class World:
+class Comparison:
     """The backends under comparison, with their shared clock and state.
 
     Attributes:

@@ -30,7 +30,7 @@ from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.store.memory import Profile
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import LEASE_TTL, ack_of, add, wait
+from tests.behaviour.operations import LEASE_TTL, add, make_ack, make_awaiting
 
 FOLDER: Final = Path(__file__).parent.parent / "fixtures" / "journal_history"
 _SCOPES: Final = ("room", "wf:flow")
@@ -74,7 +74,7 @@ class Recording:
 
     def end(self, job: Any, outcome: Any = None, *enqueue: NewJob) -> None:
         self.clock.advance(1)
-        self.store.ack(ack_of(job, outcome, *enqueue), now=self.clock.now())
+        self.store.ack(make_ack(job, outcome, *enqueue), now=self.clock.now())
 
 
 def open_store(root: Path, *, now: datetime, profile: Profile = "belay") -> JournalStore:
@@ -220,13 +220,14 @@ def _work_of_all_kinds(recording: Recording) -> None:
     ]  # fmt: skip
     store.insert_jobs(children, now=clock.now())
     store.put_step(parent, NewStep(name="$spawn:fan", value=b"[0,1]"), now=clock.now())
-    recording.end(jobs[parent], wait(jobs[parent], "$children"))
+    recording.end(jobs[parent], make_awaiting(jobs[parent], "$children"))
     record = wait_record(until=clock.now() + _MINUTE, newer_than=clock.now())
     store.put_step(
         waiter, NewStep(name="$await:go:1:until", value=json.dumps(record).encode()), now=clock.now()
     )
     recording.end(
-        jobs[waiter], wait(jobs[waiter], "go", scope="room", deadline=clock.now() + timedelta(hours=1))
+        jobs[waiter],
+        make_awaiting(jobs[waiter], "go", scope="room", deadline=clock.now() + timedelta(hours=1)),
     )
     store.put_step(spender, NewStep(name="pay", value=b'"paid"', usd_micros=5, tokens=7), now=clock.now())
     store.append_event(spender, {"done": 1}, now=clock.now())

@@ -27,7 +27,7 @@ from django_belay.contract.outcome import (
 from django_belay.contract.state import STATES
 from django_belay.contract.wait_record import wait_record
 from django_belay.storage.base import Ack, ClaimRound, CronRow, Demand, JobFilter, NewStep
-from tests.behaviour.comparison import Backend, World, claim_order
+from tests.behaviour.comparison import Backend, Comparison, claim_order
 
 MS = timedelta(milliseconds=1)
 LEASE_TTL = timedelta(seconds=30)
@@ -158,8 +158,8 @@ outcomes = st.one_of(
 class StorageMachine(RuleBasedStateMachine):
     """A random sequence of storage operations. A subclass supplies the backends."""
 
-    make_comparison: Callable[[], World]
-    tear_down: Callable[[World], None]
+    make_comparison: Callable[[], Comparison]
+    tear_down: Callable[[Comparison], None]
 
     def __init__(self) -> None:
         super().__init__()
@@ -813,8 +813,8 @@ def _sort_ties(result: Any, order_keys: dict[str, Any]) -> Any:
     return {**result, "jobs": ordered, "claimable": sorted(result["claimable"])}
 
 
-def machine_of(
-    make_comparison: Callable[[], World], tear_down: Callable[[World], None]
+def make_state_machine(
+    make_comparison: Callable[[], Comparison], tear_down: Callable[[Comparison], None]
 ) -> type[StorageMachine]:
     """Return a state machine class that creates new backends for each example."""
     return type(

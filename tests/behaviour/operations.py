@@ -36,7 +36,7 @@ def claim_one(store: Storage, clock: SimClock, *, queue: str = "default") -> Job
     return job
 
 
-def running(store: Storage, clock: SimClock, count: int = 1, **fields: Any) -> list[Job]:
+def add_running(store: Storage, clock: SimClock, count: int = 1, **fields: Any) -> list[Job]:
     """Insert and claim ``count`` identical jobs."""
     ids = add(store, clock, count, **{"queue": "running", **fields})
     jobs = claim(store, clock, count, queue=fields.get("queue", "running"))
@@ -44,15 +44,15 @@ def running(store: Storage, clock: SimClock, count: int = 1, **fields: Any) -> l
     return jobs
 
 
-def ack_of(job: Job, outcome: Outcome | None = None, *enqueue: NewJob) -> Ack:
+def make_ack(job: Job, outcome: Outcome | None = None, *enqueue: NewJob) -> Ack:
     return Ack(lease=Lease.from_job(job), outcome=outcome or Succeeded(), enqueue=enqueue)
 
 
-def end(store: Storage, clock: SimClock, job: Job, outcome: Outcome | None = None) -> AckResult:
-    return store.ack(ack_of(job, outcome), now=clock.now())
+def ack_job(store: Storage, clock: SimClock, job: Job, outcome: Outcome | None = None) -> AckResult:
+    return store.ack(make_ack(job, outcome), now=clock.now())
 
 
-def wait(
+def make_awaiting(
     job: Job,
     name: str = "go",
     *,
@@ -70,5 +70,5 @@ def wait(
     )
 
 
-def states(store: Storage, ids: list[int]) -> list[str]:
+def get_states(store: Storage, ids: list[int]) -> list[str]:
     return [store.get_job(job_id).state for job_id in ids]

@@ -15,7 +15,7 @@ from django_belay.contract.outcome import Failed, Outcome, Succeeded
 from django_belay.storage.base import ClaimRound, Demand, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.interleaving import Operation
-from tests.behaviour.operations import LEASE_TTL, add, claim, end, running, wait
+from tests.behaviour.operations import LEASE_TTL, ack_job, add, add_running, claim, make_awaiting
 from tests.behaviour.workbench import Workbench
 
 _numbers = itertools.count(1)
@@ -49,18 +49,18 @@ MakeScenario: TypeAlias = Callable[[Storage, SimClock], Scenario]
 def late_ack(store: Storage, clock: SimClock, **fields: Any) -> Scenario:
     """An ack arrives after its lease expired, while the job is being reclaimed and run again."""
     queue = f"queue {next(_numbers)}"
-    [job] = running(store, clock, queue=queue, **fields)
+    [job] = add_running(store, clock, queue=queue, **fields)
     clock.advance(LEASE_TTL)
 
     def send_late_ack(store: Storage) -> None:
-        scenario.results["late ack"] = type(end(store, clock, job, Succeeded())).__name__
+        scenario.results["late ack"] = type(ack_job(store, clock, job, Succeeded())).__name__
 
     def reclaim(store: Storage) -> None:
         store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))
 
     def run_again(store: Storage) -> None:
         for claimed in claim(store, clock, queue=queue):
-            scenario.results["next ack"] = type(end(store, clock, claimed, Failed(error={}))).__name__
+            scenario.results["next ack"] = type(ack_job(store, clock, claimed, Failed(error={}))).__name__
 
     scripts = {"late ack": [send_late_ack], "the sweeper": [reclaim, run_again]}
     scenario = Scenario(jobs=[job.id], scripts=scripts, final_poll=run_again)
@@ -75,11 +75,11 @@ def late_child_ack(store: Storage, clock: SimClock) -> Scenario:
 def signal_to_other_scope(store: Storage, clock: SimClock) -> Scenario:
     """A job parks on a custom scope while a signal is sent to its job scope."""
     queue = f"queue {next(_numbers)}"
-    [job] = running(store, clock, queue=queue, workflow_id=queue, wf_name="a")
+    [job] = add_running(store, clock, queue=queue, workflow_id=queue, wf_name="a")
     return Scenario(
         jobs=[job.id],
         scripts={
-            "the job": [lambda store: end(store, clock, job, wait(job, scope="room"))],
+            "the job": [lambda store: ack_job(store, clock, job, make_awaiting(job, scope="room"))],
             "the sender": [lambda store: store.put_signal(job_scope(job.id), "go", 1, now=clock.now())],
         },
     )
@@ -88,12 +88,12 @@ def signal_to_other_scope(store: Storage, clock: SimClock) -> Scenario:
 def transactional_signal(store: Storage, clock: SimClock) -> Scenario:
     """A job parks while a signal is written and then delivered, as when it is sent inside a transaction."""
     workflow_id = f"workflow {next(_numbers)}"
-    [job] = running(store, clock, queue=workflow_id, workflow_id=workflow_id, wf_name="a")
+    [job] = add_running(store, clock, queue=workflow_id, workflow_id=workflow_id, wf_name="a")
     scope = workflow_scope(workflow_id)
     return Scenario(
         jobs=[job.id],
         scripts={
-            "the job": [lambda store: end(store, clock, job, wait(job, scope="room"))],
+            "the job": [lambda store: ack_job(store, clock, job, make_awaiting(job, scope="room"))],
             "the sender": [
                 lambda store: store.write_signal(scope, "go", 1, now=clock.now()),
                 lambda store: store.wake_awaiting(scope, "go", now=clock.now()),
@@ -104,8 +104,8 @@ def transactional_signal(store: Storage, clock: SimClock) -> Scenario:
 
 def signal_to_frozen_job(store: Storage, clock: SimClock) -> Scenario:
     """A signal arrives while the waiting job is being frozen and unfrozen."""
-    [job] = running(store, clock, queue=f"queue {next(_numbers)}")
-    end(store, clock, job, wait(job))
+    [job] = add_running(store, clock, queue=f"queue {next(_numbers)}")
+    ack_job(store, clock, job, make_awaiting(job))
     return Scenario(
         jobs=[job.id],
         scripts={
@@ -123,7 +123,7 @@ def last_deps(store: Storage, clock: SimClock) -> Scenario:
     workflow_id = f"workflow {next(_numbers)}"
     held = {"state": "held", "workflow_id": workflow_id}
     dependencies = [
-        running(store, clock, queue=f"{workflow_id} {name}", workflow_id=workflow_id, wf_name=name)[0]
+        add_running(store, clock, queue=f"{workflow_id} {name}", workflow_id=workflow_id, wf_name=name)[0]
         for name in "ab"
     ]
     waiting = [
@@ -135,7 +135,7 @@ def last_deps(store: Storage, clock: SimClock) -> Scenario:
     return Scenario(
         jobs=[*(job.id for job in dependencies), *waiting],
         scripts={
-            f"member {job.wf_name}": [partial(end, clock=clock, job=job, outcome=outcome)]
+            f"member {job.wf_name}": [partial(ack_job, clock=clock, job=job, outcome=outcome)]
             for job, outcome in zip(dependencies, outcomes, strict=True)
         },
     )
@@ -157,12 +157,12 @@ def last_child(store: Storage, clock: SimClock) -> Scenario:
     parent = bench(store).add("parent")
     bench(store).run()
     first, last = claim(store, clock)
-    end(store, clock, first)
+    ack_job(store, clock, first)
     return Scenario(
         jobs=[parent],
         scripts={
             "the parent": [lambda store: bench(store).run()],
-            "the child": [lambda store: end(store, clock, last)],
+            "the child": [lambda store: ack_job(store, clock, last)],
         },
         final_poll=finish_parent,
     )
@@ -170,11 +170,11 @@ def last_child(store: Storage, clock: SimClock) -> Scenario:
 
 def cancel_while_parking(store: Storage, clock: SimClock) -> Scenario:
     """A job is cancelled while it is parking."""
-    [job] = running(store, clock, queue=f"queue {next(_numbers)}")
+    [job] = add_running(store, clock, queue=f"queue {next(_numbers)}")
     return Scenario(
         jobs=[job.id],
         scripts={
-            "the job": [lambda store: end(store, clock, job, wait(job))],
+            "the job": [lambda store: ack_job(store, clock, job, make_awaiting(job))],
             "the operator": [lambda store: store.request_cancel(job.id, reason="enough", now=clock.now())],
         },
     )

@@ -30,9 +30,9 @@ class Supervised:
         self.bench = bench
         self.channel = Channel(supervisor_socket)
         self.messages: list[Message] = []
-        self.child = WorkerProcess(bench.services, Channel(worker_socket), incarnation="bench:1", once=once)
+        self.process = WorkerProcess(bench.services, Channel(worker_socket), incarnation="bench:1", once=once)
         self._threads = [
-            threading.Thread(target=self.child.run, daemon=True),
+            threading.Thread(target=self.process.run, daemon=True),
             threading.Thread(target=self._read, daemon=True),
         ]
 
@@ -54,11 +54,11 @@ class Supervised:
         self._threads[0].join(DEADLINE_S)
         assert not self._threads[0].is_alive()
         self.channel.close()
-        _stopped.append(self.child)
+        _stopped.append(self.process)
 
     def wait_for_claim_loop(self) -> None:
         """Wait for a complete iteration of the claim loop that starts after this call."""
-        producer = self.child.producer
+        producer = self.process.producer
         with mock.patch.object(producer, "run_once", wraps=producer.run_once) as run_once:
             eventually(lambda: run_once.call_count >= 2)
 

@@ -14,7 +14,7 @@ from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.contract.outcome import Failed
 from tests.app import jobs
 from tests.browser.conftest import AdminTab
-from tests.integration.manual_worker import claim, end, park
+from tests.integration.manual_worker import ack, claim, park
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -26,7 +26,7 @@ def failed_ids(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     monkeypatch.setitem(ACTIONS, "retry", replace(ACTIONS["retry"], batch_size=1))  # type: ignore[arg-type]
     ids = list(jobs.echo.enqueue_many([{"value": n} for n in range(5)]).ids)
     for job in claim(take=5):
-        end(job, Failed(error={"error": "boom"}))
+        ack(job, Failed(error={"error": "boom"}))
     return ids
 
 
@@ -51,7 +51,7 @@ def test_batches_continue_automatically(tab: AdminTab, failed_ids: list[int]) ->
 def test_select_all_retries_jobs_on_every_page(tab: AdminTab) -> None:
     ids = list(jobs.echo.enqueue_many([{"value": n} for n in range(60)]).ids)
     for job in claim(take=60):
-        end(job, Failed(error={"error": "boom"}))
+        ack(job, Failed(error={"error": "boom"}))
     page = tab.open("/admin/belay/job/?state=failed")
     page.locator("#action-toggle").check()
     page.get_by_role("button", name="Select all 60 matching jobs").click()

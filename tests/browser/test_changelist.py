@@ -15,7 +15,7 @@ from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from tests.app import jobs
 from tests.browser.conftest import DISPLAYS, AdminTab
-from tests.integration.manual_worker import claim, end, park, run, storage
+from tests.integration.manual_worker import ack, claim, park, run, storage
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -45,7 +45,7 @@ def mixed_jobs() -> None:
     for number, (kind, outcome) in enumerate(outcomes):
         storage().insert_jobs([NewJob(kind=kind, queue="mail")], now=now - timedelta(minutes=30 - number))
         (claimed,) = claim("mail", now=now - timedelta(seconds=40 - number))
-        end(claimed, outcome)
+        ack(claimed, outcome)
     storage().insert_jobs([NewJob(kind="shop.refund", queue="approvals")], now=now - timedelta(hours=5))
     park("approved", "approvals")
     storage().insert_jobs([NewJob(kind="shop.import", queue="imports")], now=now - timedelta(hours=1))

@@ -15,7 +15,7 @@ from django_belay.storage.base import NewStep
 from django_belay.testing import simulated_time
 from tests.app import jobs, timeline_jobs
 from tests.browser.conftest import DISPLAYS, AdminTab, drain_in_thread
-from tests.integration.manual_worker import claim, end, run, storage
+from tests.integration.manual_worker import ack, claim, run, storage
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -30,7 +30,7 @@ def test_job_page_updates_without_reloading(tab: AdminTab) -> None:
     storage().append_event(job.id, {"progress": 0.5}, now=conf.clock().now())
     page.get_by_text('{"progress": 0.5}').wait_for()
     assert page.get_by_role("rowheader", name="leased_by").is_visible()  # Expanded sections stay open.
-    end(claimed, Failed(error={"error": "no more ink"}))
+    ack(claimed, Failed(error={"error": "no more ink"}))
     page.get_by_text("no more ink").first.wait_for()
     assert page.locator("#belay-live").text_content() == "failed"
     assert page.evaluate("window.notReloaded")
@@ -49,7 +49,7 @@ def test_long_names_do_not_overflow(open_tab: Any, width: int) -> None:
     storage().insert_jobs([NewJob(kind=name, queue=name, workflow_id=name, wf_name=name)], now=now)
     (job,) = claim(name)
     storage().put_step(job.id, NewStep(name=name, value=b"1"), now=now)
-    end(job, Awaiting(scope="x", name=name, read_scopes=("x",)))
+    ack(job, Awaiting(scope="x", name=name, read_scopes=("x",)))
     wait_for_index()
     tab = open_tab(viewport={"width": width, "height": 800})
     for path in (f"job/{job.id}/change/", f"job/workflow/?id={name}", f"queue/{name}/change/", "overview/"):

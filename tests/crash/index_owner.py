@@ -16,7 +16,7 @@ from django_belay.storage.journal.files.journal import JournalOptions, open_jour
 from django_belay.storage.journal.index.indexer import IndexOptions, start_index
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import claim, end
+from tests.behaviour.operations import ack_job, claim
 
 OPTIONS = JournalOptions(durability="write", validated_filesystem=True, writer="inline", lock_wait_s=5.0)
 
@@ -29,7 +29,7 @@ def work(store: JournalStore, clock: Any, number: int) -> None:
     for job in claim(store, clock, 15):
         store.put_step(job.id, NewStep(name="s", value=b"1"), now=now)
         store.append_event(job.id, {"n": number}, now=now)
-        end(store, clock, job)
+        ack_job(store, clock, job)
     store.put_queue(f"q{number % 7}", {"limit": number}, now=now)
     if number % 10 == 9:
         store.prune_jobs({"succeeded": timedelta(seconds=30)}, now=now)

@@ -44,7 +44,7 @@ def main() -> None:
     size = int(sys.argv[3]) if len(sys.argv) > 3 else 0
     options = JournalOptions(
         durability="write",
-        writer="scribe",
+        writer="subprocess",
         rotation_target_bytes=1 << 30 if size else 600_000,
         reserve_bytes=0,
     )

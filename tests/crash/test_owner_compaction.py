@@ -21,7 +21,7 @@ from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.maintenance import Policy
 from django_belay.storage.journal.rpc.owner import Owner, OwnerOptions
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import add, claim, end, running
+from tests.behaviour.operations import ack_job, add, add_running, claim
 
 from .owners import Client, Owners, managed_owners
 from .test_owner_kills import assert_confirmed_writes, open_store, wait_for_progress
@@ -72,12 +72,12 @@ def has_one_generation(journal_dir: JournalDirectory) -> bool:
 
 def create_finished_jobs(store: Storage, clock: SimClock, count: int) -> list[int]:
     """Create finished jobs with two steps and one event each, and return their IDs."""
-    jobs = running(store, clock, count)
+    jobs = add_running(store, clock, count)
     for job in jobs:
         for name in ("a", "b"):
             store.put_step(job.id, NewStep(name=name, value=b'"%s"' % (b"x" * 500)), now=clock.now())
         store.append_event(job.id, {"text": "y" * 500}, now=clock.now())
-        end(store, clock, job)
+        ack_job(store, clock, job)
     return [job.id for job in jobs]
 
 
@@ -113,7 +113,7 @@ class Appender(threading.Thread):
         self._store.append_event(self.own_job_id, event, now=self._clock.now())
         self.events.append(event)
         for job in claim(self._store, self._clock, 1, queue=self._queue):
-            end(self._store, self._clock, job)
+            ack_job(self._store, self._clock, job)
             self.open.remove(job.id)
             self.finished.append(job.id)
 

@@ -25,7 +25,7 @@ from django_belay.storage.journal.files.ownership import acquire
 from django_belay.storage.journal.files.recovery import recover
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.manifest import INFINITY
-from tests.unit.journal.history import History, view
+from tests.unit.journal.history import History, dump_state
 
 from .power_cut import VARIANTS, Disk, Recorder, Variant
 
@@ -70,7 +70,7 @@ class Run:
         self.acknowledged: list[tuple[int, dict[str, Any]]] = []
 
     def acknowledge(self, journal: Journal) -> None:
-        self.acknowledged.append((len(self.recorder.steps), comparable(view(journal.state))))
+        self.acknowledged.append((len(self.recorder.steps), comparable(dump_state(journal.state))))
 
     def at(self, number: int) -> tuple[dict[str, Any] | None, list[dict[str, Any]]]:
         """Return the last state confirmed by step ``number``, and a list with the next state, if any."""
@@ -96,7 +96,7 @@ def job_fields(job: Any) -> tuple[object, ...]:
 def load_state(path: str) -> dict[str, Any]:
     with acquire(path) as ownership:
         recovered = recover(ownership)
-        snapshot = comparable(view(recovered.state))
+        snapshot = comparable(dump_state(recovered.state))
         recovered.close()
     return snapshot
 
@@ -182,7 +182,7 @@ def test_store_is_writable_after_a_kill_at_any_compaction_step(base: str) -> Non
     run = Run(path)
     with open_journal(path, SYNC) as journal, failpoints.arm(run.recorder):
         compact(journal, now_ms=history.now, retention=INFINITY)
-        expected = comparable(view(journal.state))
+        expected = comparable(dump_state(journal.state))
     for number in range(len(run.recorder.steps) + 1):
         if number:
             run.disk.feed(run.recorder.steps[number - 1])
@@ -190,9 +190,9 @@ def test_store_is_writable_after_a_kill_at_any_compaction_step(base: str) -> Non
         run.disk.write_to(rebuilt, "kill")
         next_history = History(seed=99)
         with open_journal(str(rebuilt), SYNC) as journal:
-            assert comparable(view(journal.state)) == expected
+            assert comparable(dump_state(journal.state)) == expected
             journal.append([next_history.draw(journal.state)])
-            last = comparable(view(journal.state))
+            last = comparable(dump_state(journal.state))
         assert load_state(str(rebuilt)) == last
         shutil.rmtree(rebuilt)
 
@@ -261,7 +261,7 @@ def test_backup_and_restore_are_atomic(base: str, restoring: bool) -> None:
 
 
 def record_into(views: list[dict[str, Any]]) -> Callable[[Journal], None]:
-    return lambda journal: views.append(comparable(view(journal.state)))
+    return lambda journal: views.append(comparable(dump_state(journal.state)))
 
 
 def scenario_append(path: str, history: History, record: Callable[[Journal], None]) -> None:

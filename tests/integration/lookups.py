@@ -22,6 +22,6 @@ def count(**where: Any) -> int:
     return len(rows(**where))
 
 
-def is_at(actual: datetime | None, expected: datetime) -> bool:
+def is_close_to(actual: datetime | None, expected: datetime) -> bool:
     """Compare two timestamps to within a millisecond, which is the journal's precision."""
     return actual is not None and abs(actual - expected) <= timedelta(milliseconds=1)

@@ -23,7 +23,7 @@ def claim(queue: str = "default", *, take: int = 10, now: datetime | None = None
     return storage().claim(round_, demands=[Demand(queue=queue, take=take)], now=at).jobs
 
 
-def end(job: Job, outcome: Outcome) -> AckResult:
+def ack(job: Job, outcome: Outcome) -> AckResult:
     """Record the outcome of a claimed job."""
     return storage().ack(Ack(lease=Lease.from_job(job), outcome=outcome), now=timezone.now())
 
@@ -31,7 +31,7 @@ def end(job: Job, outcome: Outcome) -> AckResult:
 def run(outcome: Outcome, queue: str = "default") -> Job:
     """Claim the next job and ack it with ``outcome``."""
     (job,) = claim(queue, take=1)
-    end(job, outcome)
+    ack(job, outcome)
     return job
 
 
@@ -39,5 +39,5 @@ def park(name: str, queue: str = "default") -> Job:
     """Claim the next job and park it until it receives the signal ``name``."""
     (job,) = claim(queue, take=1)
     scope = f"job:{job.id}"
-    end(job, Awaiting(scope=scope, name=name, read_scopes=(scope,)))
+    ack(job, Awaiting(scope=scope, name=name, read_scopes=(scope,)))
     return job

@@ -27,7 +27,7 @@ def execute(sql: str, *values: Any) -> Any:
         return cursor.fetchone() if cursor.description else None
 
 
-def plant_job(**columns: Any) -> int:
+def insert_job(**columns: Any) -> int:
     """Insert a ready job of a registered kind, overriding ``columns``, and return its ID."""
     values = {
         "kind": "belay_testapp.echo", "queue": QUEUE, "state": "ready", "input": '{"value": 1}',
@@ -42,9 +42,9 @@ def plant_job(**columns: Any) -> int:
     )
 
 
-def plant_step(name: str, value: bytes | None, *, seq: int = 1, **columns: Any) -> int:
+def insert_job_with_step(name: str, value: bytes | None, *, seq: int = 1, **columns: Any) -> int:
     """Insert a job with one recorded step, and return the job's ID."""
-    job_id = plant_job(**columns)
+    job_id = insert_job(**columns)
     execute(
         "INSERT INTO belay_steps (job_id, seq, name, value, inserted_at) VALUES (%s, %s, %s, %s, %s)",
         job_id, seq, name, value, timezone.now(),
@@ -53,36 +53,36 @@ def plant_step(name: str, value: bytes | None, *, seq: int = 1, **columns: Any) 
 
 
 def _row(**columns: Any) -> Callable[[], Any]:
-    return lambda: plant_job(**columns)
+    return lambda: insert_job(**columns)
 
 
 def _running(**columns: Any) -> Callable[[], Any]:
     values = {"state": "running", "attempt": 1, "leased_by": "x:1:1", "lease_until": LONG_AGO, **columns}
-    return lambda: plant_job(**values)
+    return lambda: insert_job(**values)
 
 
 def _finished(state: str = "succeeded", **columns: Any) -> Callable[[], Any]:
-    return lambda: plant_job(**{"state": state, "finished_at": LONG_AGO, "attempt": 1, **columns})
+    return lambda: insert_job(**{"state": state, "finished_at": LONG_AGO, "attempt": 1, **columns})
 
 
 def _waiting(**columns: Any) -> Callable[[], Any]:
-    return lambda: plant_job(**{"state": "awaiting", "await_scope": "odd", "await_name": "go", **columns})
+    return lambda: insert_job(**{"state": "awaiting", "await_scope": "odd", "await_name": "go", **columns})
 
 
 def _held(**columns: Any) -> Callable[[], Any]:
     values = {"state": "held", "workflow_id": "w", "wf_name": "odd", "wf_deps": ["gone"], **columns}
-    return lambda: plant_job(**values)
+    return lambda: insert_job(**values)
 
 
 def _step(name: str, value: bytes | None, **columns: Any) -> Callable[[], Any]:
-    return lambda: plant_step(name, value, **columns)
+    return lambda: insert_job_with_step(name, value, **columns)
 
 
 def _parked_with_step(name: str, value: bytes) -> Callable[[], Any]:
     """Return a function that inserts a waiting job, its signal and a corrupt step for the wait."""
 
     def plant() -> None:
-        plant_step(name, value, state="awaiting", await_scope="odd:wait", await_name="go")
+        insert_job_with_step(name, value, state="awaiting", await_scope="odd:wait", await_name="go")
         execute(
             "INSERT INTO belay_signals (scope, name, payload, inserted_at) VALUES ('odd:wait', 'go', '1', %s)",
             timezone.now(),
@@ -96,7 +96,7 @@ def _plant_cost(amount: int) -> None:
     execute(
         "INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at) "
         "VALUES (%s, 1, 'dear', '1', %s, %s, %s)",
-        plant_job(), amount, amount, timezone.now(),
+        insert_job(), amount, amount, timezone.now(),
     )  # fmt: skip
 
 
@@ -104,7 +104,7 @@ def _event(seq: int, payload: str | None) -> Callable[[], Any]:
     def plant() -> None:
         execute(
             "INSERT INTO belay_events (job_id, seq, payload, inserted_at) VALUES (%s, %s, %s, '-infinity')",
-            plant_job(), seq, payload,
+            insert_job(), seq, payload,
         )  # fmt: skip
 
     return plant
@@ -245,7 +245,7 @@ POISONS: dict[str, Callable[[], Any]] = {
     "held without a name": _held(wf_name=None),
     "held in a workflow whose id is empty": _held(workflow_id="", wf_deps=[]),
     "held in a workflow with a long id": _held(workflow_id="w" * 2000, wf_deps=[]),
-    "own parent": lambda: execute("UPDATE belay_jobs SET parent_id = id WHERE id = %s", plant_job()),
+    "own parent": lambda: execute("UPDATE belay_jobs SET parent_id = id WHERE id = %s", insert_job()),
     "missing parent": _row(parent_id=MAX_BIGINT),
     "frozen until infinity": _row(state="paused", ready_at="infinity"),
     "frozen under a lease": _row(state="paused", lease_until="infinity", leased_by="x"),

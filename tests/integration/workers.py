@@ -138,14 +138,16 @@ class Worker:
     def wait(self, timeout_s: float = 90.0) -> int:
         return self.process.wait(timeout=timeout_s)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Kill any processes that remain in the group."""
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait(timeout=10)
 
 
-def reach_tests(options: Mapping[str, Any], database: Mapping[str, Any] | None = None) -> dict[str, str]:
+def worker_environment(
+    options: Mapping[str, Any], database: Mapping[str, Any] | None = None
+) -> dict[str, str]:
     """Return the environment variables that point a subprocess at the test database."""
     return {
         "DJANGO_SETTINGS_MODULE": "tests.worker_settings",
@@ -187,7 +189,7 @@ def worker_site(path: Path) -> Iterator[tuple[Site, StartWorker]]:
             **options: Any,
         ) -> Worker:
             command = ["-m", "django", "belay_worker", *arguments] if code is None else ["-c", code]
-            environment = reach_tests({**storage, **options}, database)
+            environment = worker_environment({**storage, **options}, database)
             environment["BELAY_TEST_CONSTANTS"] = json.dumps({**FAST_CONSTANTS, **(constants or {})})
             worker = Worker(path, command, environment)
             workers.append(worker)
@@ -197,7 +199,7 @@ def worker_site(path: Path) -> Iterator[tuple[Site, StartWorker]]:
             yield site, start
         finally:
             for worker in workers:
-                worker.end()
+                worker.close()
 
 
 @contextmanager
@@ -216,7 +218,7 @@ def journal_site(path: Path) -> Iterator[dict[str, Any]]:
             yield storage
         finally:
             temporary_journal.set_enabled(True)
-            end_owner(directory)
+            stop_owner(directory)
 
 
 def owner_pid(directory: Path) -> int | None:
@@ -224,7 +226,7 @@ def owner_pid(directory: Path) -> int | None:
     return JournalDirectory(directory).find_owner()
 
 
-def end_owner(directory: Path) -> None:
+def stop_owner(directory: Path) -> None:
     """Stop the journal owner, if there is one."""
     with suppress(ProcessLookupError, Unavailable):
         if (pid := owner_pid(directory)) is not None:

@@ -162,7 +162,7 @@ class Scenario:
 
     def close(self) -> None:
         for worker in self.workers:
-            worker.end()
+            worker.close()
         self._driver.close()
 
 

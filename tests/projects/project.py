@@ -10,7 +10,7 @@ from textwrap import dedent
 
 import psycopg
 
-from tests.integration.workers import end_owner, eventually
+from tests.integration.workers import eventually, stop_owner
 from tests.prerequisites import ROOT
 
 SETTINGS = """\
@@ -157,7 +157,7 @@ class Project:
                 os.killpg(worker.pid, signal.SIGKILL)
             worker.wait()
         if (self.path / "journal").exists():
-            end_owner(self.path / "journal")
+            stop_owner(self.path / "journal")
 
     def _read(self, name):
         file = self.path / name

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.workers import end_owner
+from tests.integration.workers import stop_owner
 from tests.projects.project import Project
 
 ADD = "from django_belay import job\n\n@job\ndef add(a: int, b: int):\n    return a + b\n"
@@ -74,7 +74,7 @@ def stock():
         project.write_jobs("")
         yield project
         project.close()
-        end_owner(project.path / "db.sqlite3.belay")
+        stop_owner(project.path / "db.sqlite3.belay")
 
 
 def run_module(project, *arguments):

@@ -8,6 +8,7 @@ from typing import Any
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_belay.engine.replay import display_text
 from django_belay.management.output import printable
 from django_belay.management.processes.replay import REFUSED, replay_in_subprocess
 
@@ -47,7 +48,7 @@ def describe(job_id: int, with_payload: bool) -> dict[str, Any]:
 def _rows(report: Mapping[str, Any], *, with_payload: bool) -> Iterator[tuple[str, str]]:
     """Yield the (heading, text) rows of the result table."""
     if blocked := report["blocked"]:
-        yield _("Stopped at"), f"{blocked['on']} {blocked['name']}: {blocked['detail']}"
+        yield _("Stopped at"), f"{blocked['on']} {blocked['name']}: {display_text(blocked['detail'])}"
     yield _("Replayed steps"), ", ".join(report["read"]) or _("none")
     if report["unread"]:
         yield _("Unused recorded steps"), ", ".join(report["unread"])
@@ -56,7 +57,7 @@ def _rows(report: Mapping[str, Any], *, with_payload: bool) -> Iterator[tuple[st
     if report["repeated"]:
         yield _("Repeated steps"), ", ".join(report["repeated"])
     if report["misfit"]:
-        yield _("Outcome mismatch"), report["misfit"]
+        yield _("Outcome mismatch"), display_text(report["misfit"])
     if report["matches"] is not None:
         yield (
             _("Result"),

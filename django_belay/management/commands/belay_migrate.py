@@ -38,7 +38,8 @@ class Command(PrintingCommand):
             return
         verb = "Would apply" if options["plan"] else "Applied"
         for step in steps or ():
-            self.stdout.write(f"{verb} {step}")
+            label = step.removeprefix("own ").replace("(invalid: again)", "(replaces an invalid index)")
+            self.stdout.write(f"{verb} {label}")
         if steps is not None and not steps:
             self.stdout.write("The belay_* tables are up to date.")
 

@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_belay import client
-from django_belay.engine.replay import Replay, replay_to_json
+from django_belay.engine.replay import Replay, display_text, replay_to_json
 from django_belay.management import output
 from django_belay.management.output import PrintingCommand
 
@@ -52,7 +52,9 @@ def _format_report(replay: Replay) -> list[str]:
     if replay.repeated:
         lines.append(f"  repeated {_join_names(replay.repeated)}: called more than once in the same attempt")
     if replay.misfit:
-        lines.append(f"  outcome  {replay.misfit}, but the current code has a different outcome")
+        lines.append(
+            f"  outcome  {display_text(replay.misfit)}, but the current code has a different outcome"
+        )
     lines.append(f"The code {'matches' if replay.agrees else 'does not match'} the step history.")
     if replay.trace:
         lines += ["", *map(output.printable, replay.trace.rstrip().splitlines())]

@@ -30,7 +30,7 @@ def result(worker: Supervised, job_id: int) -> Any:
 
 def start_and_time_out(worker: Supervised, started: threading.Event) -> None:
     """Start the worker, deferring timeouts until ``started`` is set so that none fires too early."""
-    watchdog = worker.child.watchdog
+    watchdog = worker.process.watchdog
     with mock.patch.object(watchdog, "add") as add:
         worker.start()
         eventually(lambda: started.is_set() and add.called)
@@ -226,9 +226,9 @@ def test_lost_lease_cancels_task_without_ack(make_child: MakeChild) -> None:
     job_id = worker.add()
     worker.start()
     held = eventually(lambda: [m for m in worker.messages if m["t"] == "held"])[0]
-    eventually(lambda: worker.child.executor.active())
+    eventually(lambda: worker.process.executor.active())
     worker.channel.send({"t": "lost", "j": [[job_id, held["r"]]]})
-    eventually(lambda: not worker.child.executor.active())
+    eventually(lambda: not worker.process.executor.active())
     assert worker.state(job_id) == "running"
 
 
@@ -278,7 +278,7 @@ def test_briefly_busy_event_loop_is_not_reported(
 ) -> None:
     """Otherwise, a process with no shutdown grace period would be replaced repeatedly."""
     worker = make_child(lambda: None, shutdown_grace_s=0.0)
-    monkeypatch.setattr(worker.child.executor, "blocked_s", lambda: 0.1)
+    monkeypatch.setattr(worker.process.executor, "blocked_s", lambda: 0.1)
     worker.start()
     status = eventually(lambda: [message for message in worker.messages if message["t"] == "status"])[0]
     assert not status["blocked"]
@@ -309,7 +309,7 @@ def test_other_jobs_on_blocked_event_loop_are_released(make_child: MakeChild) ->
     other, blocking = worker.add(kind="sleeper"), worker.add()
     start_and_time_out(worker, started)
     try:
-        eventually(lambda: worker.child.executor.is_stalled() and worker.state(blocking) == "ready")
+        eventually(lambda: worker.process.executor.is_stalled() and worker.state(blocking) == "ready")
         worker.stop()
         rows = map(worker.bench.storage.get_job, (other, blocking))
         assert [(row.state, row.attempt) for row in rows] == [("ready", 0), ("ready", 1)]

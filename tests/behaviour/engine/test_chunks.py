@@ -160,7 +160,7 @@ def test_chunk_occupies_one_slot(make_child: MakeChild) -> None:
         queues={"default": QueueOptions(limit=2)},
     )
     eventually(lambda: len(sizes) == 2)
-    assert (sizes, worker.child.slots.total) == ([10, 10], 2)
+    assert (sizes, worker.process.slots.total) == ([10, 10], 2)
     assert states(worker, ids).count("running") == 20
     go.set()
     wait_until_finished(worker, ids)

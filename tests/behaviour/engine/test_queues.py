@@ -101,7 +101,7 @@ def test_adaptive_concurrency_follows_load(make_child: MakeChild) -> None:
     eventually(lambda: counter.running == 8)
     counter.go.set()
     eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
-    producer = worker.child.producer
+    producer = worker.process.producer
     eventually(lambda: producer._adaptive.get_limits(worker.bench.services.queues.served) == {"default": 1})
 
 
@@ -109,7 +109,7 @@ def test_paused_process_claims_nothing(make_child: MakeChild) -> None:
     worker = make_child(lambda: None)
     worker.start()
     worker.channel.send({"t": "hold", "on": True})
-    eventually(lambda: worker.child.producer._is_paused)
+    eventually(lambda: worker.process.producer._is_paused)
     worker.wait_for_claim_loop()
     job_id = worker.add()
     worker.channel.send({"t": "poke"})
@@ -209,7 +209,7 @@ def test_process_reports_status_during_long_poll_interval(
     worker = make_child(lambda: None, busy_poll_s=600.0, idle_poll_s=600.0)
     worker.start()
     eventually(lambda: sum(message["t"] == "status" for message in worker.messages) > 3)
-    assert worker.child.producer._rounds <= 2
+    assert worker.process.producer._rounds <= 2
 
 
 @pytest.mark.slow
@@ -241,7 +241,7 @@ def test_global_concurrency_holds_after_outage_longer_than_lease(
     monkeypatch.setattr(storage, "claim", claim_if_available)
     monkeypatch.setattr(storage, "read_clock", check_available)
     worker.start()
-    eventually(lambda: worker.child.producer.is_down)
+    eventually(lambda: worker.process.producer.is_down)
     now_s += options.lease_ttl.total_seconds()
     worker.wait_for_claim_loop()
     is_down = False
@@ -262,9 +262,9 @@ def test_full_queue_resumes_when_a_job_finishes(make_child: MakeChild) -> None:
     ids = [worker.add() for _ in range(2)]
     worker.start()
     eventually(lambda: counter.running == 1)
-    rounds = worker.child.producer._rounds
+    rounds = worker.process.producer._rounds
     worker.channel.send({"t": "poke"})  # Trigger a claim round while the queue is full.
-    eventually(lambda: worker.child.producer._rounds > rounds)
+    eventually(lambda: worker.process.producer._rounds > rounds)
     counter.go.set()
     eventually(lambda: all(worker.state(job_id) == "succeeded" for job_id in ids))
 

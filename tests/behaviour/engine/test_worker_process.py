@@ -128,7 +128,7 @@ def test_paused_queue_is_not_claimed_until_resumed(make_child: MakeChild) -> Non
 def test_a_poke_wakes_a_sleeping_claim_loop(make_child: MakeChild) -> None:
     worker = make_child(lambda: None, busy_poll_s=600.0, idle_poll_s=600.0)
     worker.start()
-    eventually(lambda: worker.child.producer.is_idle)
+    eventually(lambda: worker.process.producer.is_idle)
     job_id = worker.add()
     worker.channel.send({"t": "poke", "q": ["default"]})
     eventually(lambda: worker.state(job_id) == "succeeded")
@@ -178,7 +178,7 @@ def test_lost_lease_interrupts_job_without_ack(make_child: MakeChild) -> None:
     held = eventually(lambda: [m for m in worker.messages if m["t"] == "held"])[0]
     assert started.wait(DEADLINE_S)
     worker.channel.send({"t": "lost", "j": [[job_id, held["r"]]]})
-    eventually(lambda: raised and not worker.child.executor.active())
+    eventually(lambda: raised and not worker.process.executor.active())
     assert worker.state(job_id) == "running"
 
 
@@ -198,7 +198,7 @@ def test_lost_lease_interrupts_while_loop(make_child: MakeChild) -> None:
     held = eventually(lambda: [m for m in worker.messages if m["t"] == "held"])[0]
     assert started.wait(DEADLINE_S)
     worker.channel.send({"t": "lost", "j": [[job_id, held["r"]]]})
-    eventually(lambda: not worker.child.executor.active())
+    eventually(lambda: not worker.process.executor.active())
     assert worker.state(job_id) == "running"
 
 
@@ -300,7 +300,7 @@ def test_a_running_job_can_be_cancelled_while_its_worker_stops(make_child: MakeC
     worker.start()
     assert started.wait(DEADLINE_S)
     worker.channel.send({"t": "stop", "grace": DEADLINE_S})
-    assert worker.child._stop.wait(DEADLINE_S)
+    assert worker.process._stop.wait(DEADLINE_S)
     worker.bench.storage.request_cancel(job_id, reason="enough", now=worker.bench.clock.now())
     may_continue.set()
     eventually(lambda: worker.state(job_id) == "cancelled")
@@ -392,7 +392,7 @@ def test_pending_ack_is_written_even_if_release_fails(
     worker = make_child(lambda number: number == 0 or may_finish.wait(DEADLINE_S))
     finished, running = worker.add(input={"number": 0}), worker.add(input={"number": 1})
     worker.start()
-    eventually(lambda: worker.child.acks.pending == 1 and len(worker.child.executor.active()) == 1)
+    eventually(lambda: worker.process.acks.pending == 1 and len(worker.process.executor.active()) == 1)
     try:
         worker.stop()
     finally:

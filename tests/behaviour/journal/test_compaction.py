@@ -19,7 +19,7 @@ from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.journal.store.timestamps import floor_ms
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import add, claim, end, running
+from tests.behaviour.operations import ack_job, add, add_running, claim
 
 HOUR = timedelta(hours=1)
 RETENTION: dict[State, timedelta | None] = {"succeeded": HOUR, "failed": HOUR, "cancelled": HOUR}
@@ -45,14 +45,14 @@ def test_pruned_jobs_are_removed_with_their_steps_and_events(
     journal_store: JournalStore, clock: SimClock, own_journal: Callable[[], JournalStore]
 ) -> None:
     store = journal_store
-    core, extended, recent = running(store, clock, 3)
+    core, extended, recent = add_running(store, clock, 3)
     for job in (extended, recent):
         store.put_step(job.id, NewStep(name="s", value=b"1", tokens=3), now=clock.now())
         store.append_event(job.id, {"n": 1}, now=clock.now())
-    end(store, clock, core)
-    end(store, clock, extended)
+    ack_job(store, clock, core)
+    ack_job(store, clock, extended)
     clock.advance(HOUR)
-    end(store, clock, recent)
+    ack_job(store, clock, recent)
     assert store.prune_jobs(RETENTION, now=clock.now()) == 2
     assert run_compaction(store, clock).expired_jobs == 2
     for owner in (store, None):
@@ -80,10 +80,10 @@ def test_result_that_makes_the_job_exceed_one_record_is_rejected(
 ) -> None:
     """Compaction writes each job as one record, so storing this result would break every compaction."""
     store = journal_store
-    [job] = running(store, clock, input="x" * 4_400_000)
+    [job] = add_running(store, clock, input="x" * 4_400_000)
     with pytest.raises(JournalError, match="extension_body_too_large"):
-        end(store, clock, job, Succeeded(b'"%b"' % (b"x" * 4_100_000)))
-    end(store, clock, job, Succeeded(b'"%b"' % (b"x" * 3_900_000)))
+        ack_job(store, clock, job, Succeeded(b'"%b"' % (b"x" * 4_100_000)))
+    ack_job(store, clock, job, Succeeded(b'"%b"' % (b"x" * 3_900_000)))
     assert run_compaction(store, clock).kept_records > 0
 
 
@@ -93,12 +93,12 @@ def test_compact_command_applies_the_owners_retention_rules(
     """Steps and events are removed with their job. A job is kept until its unique window ends."""
     store, clock = journal_store, SimClock(datetime.now(UTC) - 3 * HOUR)
     window = window_key("u", window=1000 * HOUR, now=clock.now())
-    [plain, stepped] = running(store, clock, 2)
-    [unique] = running(store, clock, queue="unique", unique_key=window, unique_mode="window")
+    [plain, stepped] = add_running(store, clock, 2)
+    [unique] = add_running(store, clock, queue="unique", unique_key=window, unique_mode="window")
     store.append_event(plain.id, {"n": 1}, now=clock.now())
     store.put_step(stepped.id, NewStep(name="s", value=b"1"), now=clock.now())
     for job in (plain, stepped, unique):
-        end(store, clock, job)
+        ack_job(store, clock, job)
     store.close()
     call_command("belay_journal", "compact", store.journal.path, "--retention", "1", "--durability", "write")
     store = own_journal()
@@ -109,9 +109,9 @@ def test_compact_command_applies_the_owners_retention_rules(
 
 def test_old_jobs_are_kept_unless_pruned(journal_store: JournalStore, clock: SimClock) -> None:
     store = journal_store
-    [parent] = running(store, clock, queue="parents")
-    [child] = running(store, clock, parent_id=parent.id)
-    end(store, clock, child)
+    [parent] = add_running(store, clock, queue="parents")
+    [child] = add_running(store, clock, parent_id=parent.id)
+    ack_job(store, clock, child)
     clock.advance(2 * HOUR)
     assert store.prune_jobs(RETENTION, now=clock.now()) == 0
     assert run_compaction(store, clock).expired_jobs == 0
@@ -123,9 +123,9 @@ def test_job_pruned_during_compaction_is_removed_by_the_next(
     journal_store: JournalStore, clock: SimClock
 ) -> None:
     store = journal_store
-    jobs = running(store, clock, 40)
+    jobs = add_running(store, clock, 40)
     for job in jobs:
-        end(store, clock, job)
+        ack_job(store, clock, job)
     clock.advance(HOUR)
     pruned: list[int] = []
 
@@ -146,11 +146,11 @@ def test_retrying_a_parent_during_compaction(
 ) -> None:
     """The retry detaches the pruned children, so it refers to jobs that the compaction was about to drop."""
     store = journal_store
-    [parent] = running(store, clock, queue="parents")
-    [child] = running(store, clock, parent_id=parent.id)
-    end(store, clock, child, Failed(error={}))
+    [parent] = add_running(store, clock, queue="parents")
+    [child] = add_running(store, clock, parent_id=parent.id)
+    ack_job(store, clock, child, Failed(error={}))
     clock.advance(HOUR)
-    end(store, clock, parent, Failed(error={}))
+    ack_job(store, clock, parent, Failed(error={}))
     assert store.prune_jobs(RETENTION, now=clock.now()) == 1
     retried: list[State | None] = []
 
@@ -169,24 +169,24 @@ def test_retrying_a_parent_during_compaction(
 
 def test_remaining_jobs_are_found_after_compaction(journal_store: JournalStore, clock: SimClock) -> None:
     store = journal_store
-    first = running(store, clock, 10)
+    first = add_running(store, clock, 10)
     for job in first[::2]:
-        end(store, clock, job)
+        ack_job(store, clock, job)
     clock.advance(HOUR)
     store.prune_jobs(RETENTION, now=clock.now())
     run_compaction(store, clock)
     later = add(store, clock, 3)
     assert list_ids(store) == [job.id for job in first[1::2]] + later
     for job in first[1::2]:
-        end(store, clock, job)
+        ack_job(store, clock, job)
         assert store.get_job(job.id).state == "succeeded"
 
 
 def test_interrupted_compaction_changes_nothing(journal_store: JournalStore, clock: SimClock) -> None:
     store = journal_store
-    jobs = running(store, clock, 20)
+    jobs = add_running(store, clock, 20)
     for job in jobs:
-        end(store, clock, job)
+        ack_job(store, clock, job)
     clock.advance(HOUR)
     store.prune_jobs(RETENTION, now=clock.now())
     pruned = set(store.memory.pruned)
@@ -202,8 +202,8 @@ def test_interrupted_compaction_changes_nothing(journal_store: JournalStore, clo
 
 def test_empty_claim_does_not_block_after_compaction(journal_store: JournalStore, clock: SimClock) -> None:
     store = journal_store
-    for job in running(store, clock, 50):
-        end(store, clock, job)
+    for job in add_running(store, clock, 50):
+        ack_job(store, clock, job)
     clock.advance(HOUR)
     store.prune_jobs(RETENTION, now=clock.now())
     run_compaction(store, clock)  # The new generation's sequence numbers are lower than the last write's.

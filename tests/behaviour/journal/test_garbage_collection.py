@@ -15,7 +15,7 @@ from django_belay.storage.base import JobFilter
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import end, running
+from tests.behaviour.operations import ack_job, add_running
 from tests.behaviour.rpc_server import ServerThread
 
 
@@ -29,8 +29,8 @@ def test_requests_and_connections_leave_no_reference_cycles(
         def run_client() -> None:
             with closing(RemoteStore(serving.connect, timeout_s=30.0)) as client:
                 clients.append(client)  # Keep the client alive so that its cycles aren't counted.
-                [job] = running(client, clock)
-                end(client, clock, job)
+                [job] = add_running(client, clock)
+                ack_job(client, clock, job)
                 client.list_jobs(JobFilter(), limit=10)
                 with pytest.raises(JobNotFound):
                     client.get_job(5)

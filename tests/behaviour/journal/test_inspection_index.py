@@ -34,7 +34,7 @@ from tests.behaviour.index_contents import (
     store_rows,
     wait_until_indexed,
 )
-from tests.behaviour.operations import ack_of, add, claim, claim_one, end, running
+from tests.behaviour.operations import ack_job, add, add_running, claim, claim_one, make_ack
 from tests.crash.waiting import wait_until
 
 DAY = timedelta(days=1)
@@ -71,8 +71,8 @@ def work(store: JournalStore, clock: SimClock, rounds: int = 3) -> None:
         done, failed, *_ = claim(store, clock, 3)
         store.put_step(done.id, NewStep(name="s", value=b'"v"', usd_micros=1), now=clock.now())
         store.append_event(done.id, {"at": number}, now=clock.now())
-        end(store, clock, done, Succeeded(b'{"a": 1}'))
-        end(store, clock, failed, Failed(error={"error": "x"}))
+        ack_job(store, clock, done, Succeeded(b'{"a": 1}'))
+        ack_job(store, clock, failed, Failed(error={"error": "x"}))
         store.put_signal(f"job:{done.id}", "go", {"n": number}, now=clock.now())
         store.put_queue(f"q{number}", {"limit": number}, now=clock.now())
         store.put_cron(
@@ -99,8 +99,8 @@ def test_index_matches_the_store(journal_store: JournalStore, clock: SimClock, p
 
 def test_lease_renewal_is_indexed(journal_store: JournalStore, clock: SimClock, path: Path) -> None:
     with indexed(journal_store, path):
-        [job] = running(journal_store, clock)
-        journal_store.renew_leases([ack_of(job).lease], until=clock.now() + DAY)
+        [job] = add_running(journal_store, clock)
+        journal_store.renew_leases([make_ack(job).lease], until=clock.now() + DAY)
     assert index_rows(path) == store_rows(journal_store)
 
 
@@ -167,7 +167,7 @@ def test_current_index_is_reused(
     caplog.set_level(logging.INFO, "django_belay.journal")
     with closing(own_journal()) as store, indexed(store, path):
         work(store, clock)
-        running(store, clock)
+        add_running(store, clock)
     assert was_built(caplog)
     caplog.clear()
     with closing(own_journal()) as store, indexed(store, path):
@@ -448,7 +448,7 @@ def test_indexing_continues_after_compaction(
         assert after is not None
         assert after[0] != before[0]
         job = claim_one(journal_store, clock)
-        end(journal_store, clock, job)
+        ack_job(journal_store, clock, job)
         wait_until_indexed(journal_store, path)
         assert index_rows(path) == store_rows(journal_store)
 

@@ -29,7 +29,7 @@ from django_belay.storage.journal.rpc.operations import OPERATIONS
 from django_belay.storage.journal.store import responses
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import add, claim, running
+from tests.behaviour.operations import add, add_running, claim
 from tests.behaviour.rpc_server import ServerThread
 from tests.crash.waiting import wait_until
 
@@ -197,7 +197,7 @@ def test_stalled_sender_is_disconnected(
 def test_stalled_receiver_does_not_block_other_clients(
     serving: ServerThread, good_client: RemoteStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    [job] = running(good_client, clock)
+    [job] = add_running(good_client, clock)
     for _ in range(40):
         good_client.append_event(job.id, "x" * 200_000, now=clock.now())
     monkeypatch.setattr(peer, "STALL_TIMEOUT_S", 0.2)

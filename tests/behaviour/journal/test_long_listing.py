@@ -8,16 +8,16 @@ from django_belay.storage.base import JobFilter, Storage
 from django_belay.storage.journal.store import read
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import add, end, running
+from tests.behaviour.operations import ack_job, add, add_running
 
 
 def test_scan_stops_at_its_budget(
     journal_store: JournalStore, clock: SimClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(read, "_SCAN_BUDGET", 2 * (read._DISK_READ_COST + 1))
-    jobs = running(journal_store, clock, 5)
+    jobs = add_running(journal_store, clock, 5)
     for job in jobs:
-        end(journal_store, clock, job)
+        ack_job(journal_store, clock, job)
     result = journal_store.scan_jobs(JobFilter(kind="none"), limit=9)
     assert result == read.ScanResult(jobs=[], before_id=jobs[3].id)
 
@@ -43,8 +43,8 @@ def test_listing_combines_multiple_scans(
     for number in range(6):
         kind = "odd" if number % 2 else "even"
         if number < 4:
-            [job] = running(store, clock, kind=kind)
-            end(store, clock, job)
+            [job] = add_running(store, clock, kind=kind)
+            ack_job(store, clock, job)
             ids.append(job.id)
         else:
             ids += add(store, clock, kind=kind)

@@ -27,7 +27,7 @@ from django_belay.storage.journal.rpc.maintenance import (
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.journal.store.timestamps import floor_ms
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import add, end, running
+from tests.behaviour.operations import ack_job, add, add_running
 from tests.crash.waiting import wait_until
 
 HOUR = timedelta(hours=1)
@@ -91,9 +91,9 @@ def test_small_store_is_not_compacted() -> None:
 
 def test_metrics_count_pruned_jobs_past_retention(journal_store: JournalStore, clock: SimClock) -> None:
     store = journal_store
-    jobs = running(store, clock, 30)
+    jobs = add_running(store, clock, 30)
     for job in jobs[:20]:
-        end(store, clock, job)
+        ack_job(store, clock, job)
     clock.advance(HOUR)
     store.prune_jobs(RETENTION, now=clock.now())
 

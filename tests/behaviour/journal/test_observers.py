@@ -7,7 +7,7 @@ from typing import Any
 
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import ack_of, add, claim_one, end
+from tests.behaviour.operations import ack_job, add, claim_one, make_ack
 
 HOUR = timedelta(hours=1)
 
@@ -23,8 +23,8 @@ def test_observer_receives_changes_until_unsubscribed(journal_store: JournalStor
     [job_id] = add(journal_store, clock)
     job = claim_one(journal_store, clock)
     journal_store.append_event(job_id, {"n": 1}, now=clock.now())
-    journal_store.renew_leases([ack_of(job).lease], until=clock.now() + HOUR)
-    end(journal_store, clock, job)
+    journal_store.renew_leases([make_ack(job).lease], until=clock.now() + HOUR)
+    ack_job(journal_store, clock, job)
     clock.advance(HOUR)
     journal_store.prune_jobs({"succeeded": HOUR}, now=clock.now())
     unsubscribe()
@@ -43,7 +43,7 @@ def test_observer_receives_lease_renewals(journal_store: JournalStore, clock: Si
     seen: list[Any] = []
     journal_store.watch(lambda sequence, rows, tables: seen.append((sequence, rows[job.id]["lease_until"])))
     until = clock.now() + HOUR
-    journal_store.renew_leases([ack_of(job).lease], until=until)
+    journal_store.renew_leases([make_ack(job).lease], until=until)
     assert seen == [(0, int(until.timestamp() * 1000))]
 
 

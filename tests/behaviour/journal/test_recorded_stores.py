@@ -43,7 +43,7 @@ def test_recorded_stores_cover_the_record_types(tmp_path: Path) -> None:
     for name in golden.HISTORIES:
         with zipfile.ZipFile(golden.FOLDER / f"{name}.zip") as archive:
             archive.extractall(tmp_path / name)
-        pairs[name] = reference_codec.pairs_of(tmp_path / name)
+        pairs[name] = reference_codec.read_record_types(tmp_path / name)
     assert pairs["core"] == {(8, 1), (10, 2)}
     assert pairs["strict"] <= {(7, 1), (8, 1), (10, 2)}
     assert pairs["extended"] >= {(8, 1), (128, 1), (129, 1)}

@@ -19,7 +19,7 @@ from django_belay.storage.journal.rpc.operations import OPERATIONS
 from django_belay.storage.journal.store import responses
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import ack_of, add, claim, end, running, wait
+from tests.behaviour.operations import ack_job, add, add_running, claim, make_ack, make_awaiting
 
 CLIENT = "c" * 32
 
@@ -79,12 +79,12 @@ REQUESTS: dict[str, Callable[[Job, Job, SimClock], tuple[str, tuple[Any, ...], d
          [1, 2**64 - 1, 3]),
         {"now": args[2].now()},
     ),
-    "an ack": lambda run, _, clock: ("ack", (ack_of(run, Succeeded(b"1")),), {"now": clock.now()}),
+    "an ack": lambda run, _, clock: ("ack", (make_ack(run, Succeeded(b"1")),), {"now": clock.now()}),
     "a follow-up": lambda run, _, clock: (
-        "ack", (ack_of(run, Succeeded(), NewJob(kind="next")),), {"now": clock.now()},
+        "ack", (make_ack(run, Succeeded(), NewJob(kind="next")),), {"now": clock.now()},
     ),
     "an ack group": lambda run, waiting, clock: (
-        "ack_group", ([ack_of(run), Ack(lease=Lease(job_id=waiting.id, attempt=1, leased_by="w"), outcome=Succeeded())],),
+        "ack_group", ([make_ack(run), Ack(lease=Lease(job_id=waiting.id, attempt=1, leased_by="w"), outcome=Succeeded())],),
         {"now": clock.now()},
     ),
     "a release": lambda run, _, clock: ("hand_back", ([Lease.from_job(run)],), {"now": clock.now()}),
@@ -100,8 +100,10 @@ REQUESTS: dict[str, Callable[[Job, Job, SimClock], tuple[str, tuple[Any, ...], d
 
 @pytest.mark.parametrize("case", REQUESTS)
 def test_resent_request_is_not_applied_twice(owner: ReplaceableOwner, clock: SimClock, case: str) -> None:
-    run, parked = running(owner.store, clock, 2, meta={"extended": True}, unique_key=None, budget_tokens=100)
-    end(owner.store, clock, parked, wait(parked))
+    run, parked = add_running(
+        owner.store, clock, 2, meta={"extended": True}, unique_key=None, budget_tokens=100
+    )
+    ack_job(owner.store, clock, parked, make_awaiting(parked))
     owner.store.put_queue("there", {"limit": 3}, now=clock.now())
     clock.advance(1)
     name, args, kwargs = REQUESTS[case](run, parked, clock)
@@ -138,8 +140,8 @@ def test_resent_insert_adds_only_the_missing_jobs(owner: ReplaceableOwner, clock
 def test_resent_ack_of_a_core_job_is_recognized(
     owner: ReplaceableOwner, clock: SimClock, outcome: Any
 ) -> None:
-    [run] = running(owner.store, clock)
-    ack = ack_of(run, outcome(clock) if callable(outcome) else outcome)
+    [run] = add_running(owner.store, clock)
+    ack = make_ack(run, outcome(clock) if callable(outcome) else outcome)
     expected = owner.send(1, "ack", ack, now=clock.now())
     owner.take_over([])
     assert owner.send(1, "ack", ack, is_resent=True, now=clock.now()) == expected
@@ -157,17 +159,17 @@ def test_resent_cancel_of_a_core_job_is_recognized(owner: ReplaceableOwner, cloc
 
 
 def test_resent_ack_of_an_earlier_attempt_is_stale(owner: ReplaceableOwner, clock: SimClock) -> None:
-    [run] = running(owner.store, clock)
-    end(owner.store, clock, run, Retried(error={"error": "E"}, ready_at=clock.now()))
+    [run] = add_running(owner.store, clock)
+    ack_job(owner.store, clock, run, Retried(error={"error": "E"}, ready_at=clock.now()))
     [again] = claim(owner.store, clock, queue="running")
-    end(owner.store, clock, again)
+    ack_job(owner.store, clock, again)
     owner.take_over([])
-    response = owner.send(1, "ack", ack_of(run), is_resent=True, now=clock.now())
+    response = owner.send(1, "ack", make_ack(run), is_resent=True, now=clock.now())
     assert b"Stale" in response
 
 
 def test_response_to_another_request_is_not_reused(owner: ReplaceableOwner, clock: SimClock) -> None:
-    [run] = running(owner.store, clock)
+    [run] = add_running(owner.store, clock)
     owner.send(1, "append_event", run.id, "a", now=clock.now())
     owner.take_over([Lease.from_job(run)])
     owner.send(2, "append_event", run.id, "b", is_resent=True, now=clock.now())
@@ -175,8 +177,8 @@ def test_response_to_another_request_is_not_reused(owner: ReplaceableOwner, cloc
 
 
 def test_ack_of_a_core_job_stores_no_response(owner: ReplaceableOwner, clock: SimClock) -> None:
-    [run] = running(owner.store, clock)
-    owner.send(1, "ack", ack_of(run), now=clock.now())
+    [run] = add_running(owner.store, clock)
+    owner.send(1, "ack", make_ack(run), now=clock.now())
     assert not owner.store.memory.table(responses.TABLE)
 
 
@@ -205,7 +207,7 @@ def test_resent_insert_does_not_recreate_a_pruned_job(
     jobs = [NewJob(kind="k", **options)]
     owner.send(1, name, jobs, own_ids, now=now)
     [run] = claim(owner.store, clock)
-    end(owner.store, clock, run)
+    ack_job(owner.store, clock, run)
     owner.take_over([])
     clock.advance(1)
     assert owner.store.prune_jobs({"succeeded": timedelta(0)}, now=clock.now()) == 1
@@ -219,7 +221,7 @@ def test_resent_insert_keeps_duplicates_of_a_finished_job(owner: ReplaceableOwne
     now = clock.now()
     owner.send(1, "insert_marked", jobs, [7, 8], now=now)
     [run] = claim(owner.store, clock)
-    end(owner.store, clock, run)
+    ack_job(owner.store, clock, run)
     owner.take_over([])
     response = json.loads(owner.send(1, "insert_marked", jobs, [7, 8], is_resent=True, now=now)[4:])
     assert response == [1, 0, [[run.id, "succeeded", False], [run.id, "succeeded", True]]]
@@ -227,11 +229,11 @@ def test_resent_insert_keeps_duplicates_of_a_finished_job(owner: ReplaceableOwne
 
 def test_resent_ack_group_returns_a_result_per_ack(owner: ReplaceableOwner, clock: SimClock) -> None:
     """If one ack in a group is rejected, the others are written separately, with stored responses."""
-    first, large, member = running(owner.store, clock, 3, meta={"extended": True}, workflow_id=None)
+    first, large, member = add_running(owner.store, clock, 3, meta={"extended": True}, workflow_id=None)
     acks = [
-        ack_of(first),
-        ack_of(large, Succeeded(b" " * (MAX_JOURNAL_RESULT_BYTES + 1))),
-        ack_of(member, Succeeded(), NewJob(kind="next")),
+        make_ack(first),
+        make_ack(large, Succeeded(b" " * (MAX_JOURNAL_RESULT_BYTES + 1))),
+        make_ack(member, Succeeded(), NewJob(kind="next")),
     ]
     owner.send(1, "ack_group", acks, now=clock.now())
     owner.take_over([])

@@ -19,7 +19,17 @@ from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.store.memory import Profile
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import LEASE_TTL, ack_of, add, claim, claim_one, end, running, states, wait
+from tests.behaviour.operations import (
+    LEASE_TTL,
+    ack_job,
+    add,
+    add_running,
+    claim,
+    claim_one,
+    get_states,
+    make_ack,
+    make_awaiting,
+)
 from tests.unit.journal import reference_codec
 
 #: The (type, schema) pairs of event and result records, the only ones that jobs write in this profile.
@@ -49,7 +59,7 @@ class Strict:
 
     def pairs(self) -> set[tuple[int, int]]:
         """Return the (type, schema) pairs that the reference reader finds in the store."""
-        return reference_codec.pairs_of(self.root)
+        return reference_codec.read_record_types(self.root)
 
 
 @pytest.fixture
@@ -67,9 +77,9 @@ def snapshot(store: JournalStore, job_id: int) -> tuple[Any, ...]:
 
 def test_result_is_stored(strict: Strict, clock: SimClock) -> None:
     store = strict.store
-    [job] = running(store, clock, input={"n": 1})
+    [job] = add_running(store, clock, input={"n": 1})
     clock.advance(1)
-    end(store, clock, job, Succeeded(b'{"sum":3}'))
+    ack_job(store, clock, job, Succeeded(b'{"sum":3}'))
 
     stored = strict.reopen().get_job(job.id)
 
@@ -81,9 +91,9 @@ def test_failed_attempt_stores_an_error_code_and_uses_the_stored_retry_policy(
     strict: Strict, clock: SimClock
 ) -> None:
     store = strict.store
-    [job] = running(store, clock, max_attempts=2)
+    [job] = add_running(store, clock, max_attempts=2)
     error = {"error": "boom", "type": "ValueError", "attempt": 1}
-    end(store, clock, job, Retried(ready_at=clock.now() + timedelta(hours=3), error=error))
+    ack_job(store, clock, job, Retried(ready_at=clock.now() + timedelta(hours=3), error=error))
 
     before = snapshot(store, job.id)
     assert before[:4] == (
@@ -96,7 +106,7 @@ def test_failed_attempt_stores_an_error_code_and_uses_the_stored_retry_policy(
     clock.advance(2)
     again = claim_one(strict.store, clock, queue="running")
     assert again.attempt == 2
-    end(
+    ack_job(
         strict.store, clock, again, Failed(error={"error": "boom", "type": "django_belay.exceptions.Timeout"})
     )
     stored = strict.reopen().get_job(job.id)
@@ -110,7 +120,7 @@ def test_failed_attempt_stores_an_error_code_and_uses_the_stored_retry_policy(
 
 def test_expired_lease_consumes_an_attempt(strict: Strict, clock: SimClock) -> None:
     store = strict.store
-    [job] = running(store, clock, max_attempts=2)
+    [job] = add_running(store, clock, max_attempts=2)
     for attempt, state in ((1, "ready"), (2, "failed")):
         clock.advance(LEASE_TTL * 2)
         [reclaimed] = store.reclaim_expired(
@@ -125,16 +135,16 @@ def test_expired_lease_consumes_an_attempt(strict: Strict, clock: SimClock) -> N
 
 
 def test_running_job_survives_a_change_of_owner(strict: Strict, clock: SimClock) -> None:
-    [job] = running(strict.store, clock)
+    [job] = add_running(strict.store, clock)
     store = strict.reopen()
     assert store.get_job(job.id).state == "running"
     store.adopt_leases([Lease.from_job(job)])
-    end(store, clock, job)
-    assert states(store, [job.id]) == ["succeeded"]
+    ack_job(store, clock, job)
+    assert get_states(store, [job.id]) == ["succeeded"]
 
 
 def test_release_does_not_consume_an_attempt(strict: Strict, clock: SimClock) -> None:
-    [job] = running(strict.store, clock, max_attempts=1)
+    [job] = add_running(strict.store, clock, max_attempts=1)
     strict.store.release([Lease.from_job(job)], now=clock.now())
     before = snapshot(strict.store, job.id)
     assert before[:2] == ("ready", 0)
@@ -147,33 +157,33 @@ def test_release_does_not_consume_an_attempt(strict: Strict, clock: SimClock) ->
 def test_cancel_finishes_waiting_and_running_jobs_immediately(strict: Strict, clock: SimClock) -> None:
     store = strict.store
     [waiting] = add(store, clock)
-    [job, self_cancelled] = running(store, clock, 2)
+    [job, self_cancelled] = add_running(store, clock, 2)
 
     [result] = store.request_cancel(job.id, reason="an operator", now=clock.now())
     store.request_cancel(waiting, reason="an operator", now=clock.now())
-    end(store, clock, self_cancelled, Cancelled(reason="mine"))
+    ack_job(store, clock, self_cancelled, Cancelled(reason="mine"))
 
     assert (result.state, result.requested) == ("cancelled", False)
-    assert end(store, clock, job).__class__.__name__ == "Stale"
+    assert ack_job(store, clock, job).__class__.__name__ == "Stale"
     ids = [waiting, job.id, self_cancelled.id]
-    assert states(strict.reopen(), ids) == ["cancelled"] * 3
+    assert get_states(strict.reopen(), ids) == ["cancelled"] * 3
     assert strict.pairs() == {(8, 1)}
 
 
 def test_manual_retry_resets_the_attempt_count(strict: Strict, clock: SimClock) -> None:
-    [job] = running(strict.store, clock, max_attempts=1)
-    end(strict.store, clock, job, Failed(error={"error": "boom"}))
+    [job] = add_running(strict.store, clock, max_attempts=1)
+    ack_job(strict.store, clock, job, Failed(error={"error": "boom"}))
     assert strict.store.retry(job.id, now=clock.now()).state == "ready"
     before = snapshot(strict.store, job.id)
     assert snapshot(strict.reopen(), job.id) == before
-    end(strict.store, clock, claim_one(strict.store, clock, queue="running"))
+    ack_job(strict.store, clock, claim_one(strict.store, clock, queue="running"))
     assert snapshot(strict.reopen(), job.id)[:2] == ("succeeded", 1)
     assert strict.pairs() == {(8, 1)}
 
 
 def test_pending_retry_can_be_run_immediately(strict: Strict, clock: SimClock) -> None:
-    [job] = running(strict.store, clock)
-    end(strict.store, clock, job, Retried(ready_at=clock.now(), error={"error": "boom"}))
+    [job] = add_running(strict.store, clock)
+    ack_job(strict.store, clock, job, Retried(ready_at=clock.now(), error={"error": "boom"}))
     strict.store.reschedule(job.id, ready_at=clock.now(), now=clock.now())
     assert claim_one(strict.store, clock, queue="running").attempt == 2
     assert strict.pairs() == {(8, 1)}
@@ -216,7 +226,7 @@ UNSUPPORTED_OPERATIONS: dict[str, Operation] = {
         Ack(lease=lease, outcome=Snoozed(until=clock.now() + timedelta(hours=1))), now=clock.now()
     ),
     "waiting for a signal": lambda store, clock, lease: store.ack(
-        Ack(lease=lease, outcome=wait(store.get_job(lease.job_id))), now=clock.now()
+        Ack(lease=lease, outcome=make_awaiting(store.get_job(lease.job_id))), now=clock.now()
     ),
     "failing a job permanently": lambda store, clock, lease: store.ack(
         Ack(lease=lease, outcome=Failed(error={"error": "boom"})), now=clock.now()
@@ -238,7 +248,7 @@ UNSUPPORTED_OPERATIONS: dict[str, Operation] = {
 def test_unsupported_operation_is_rejected_and_changes_nothing(
     strict: Strict, clock: SimClock, feature: str
 ) -> None:
-    [job] = running(strict.store, clock)
+    [job] = add_running(strict.store, clock)
     before = snapshot(strict.store, job.id)
     with pytest.raises(NotSupportedByProfile, match=feature):
         UNSUPPORTED_OPERATIONS[feature](strict.store, clock, Lease.from_job(job))
@@ -262,7 +272,7 @@ def test_extended_job_is_read_only(strict: Strict, clock: SimClock) -> None:
     with pytest.raises(NotSupportedByProfile, match="uses features of the 'belay' profile"):
         store.request_cancel(extended, reason="", now=clock.now())
     store.request_cancel(core, reason="", now=clock.now())
-    assert states(store, [extended, core]) == ["ready", "cancelled"]
+    assert get_states(store, [extended, core]) == ["ready", "cancelled"]
 
 
 def test_default_profile_writes_standard_records_for_core_jobs(tmp_path: Path, clock: SimClock) -> None:
@@ -271,12 +281,12 @@ def test_default_profile_writes_standard_records_for_core_jobs(tmp_path: Path, c
     options = JournalOptions(durability="write", validated_filesystem=True, writer="inline")
     with open_journal(str(root), options) as journal:
         store = JournalStore(journal, now=clock.now())
-        for job in running(store, clock, 3):
-            store.ack(ack_of(job, Succeeded(b"[1]")), now=clock.now())
+        for job in add_running(store, clock, 3):
+            store.ack(make_ack(job, Succeeded(b"[1]")), now=clock.now())
         add(store, clock, ready_at=clock.now() + LEASE_TTL)
         [cancelled] = add(store, clock)
         store.request_cancel(cancelled, reason="cancelled", now=clock.now())
-    assert reference_codec.pairs_of(root) == CORE
+    assert reference_codec.read_record_types(root) == CORE
 
 
 def test_claim_skips_extended_jobs(strict: Strict, clock: SimClock, caplog: pytest.LogCaptureFixture) -> None:

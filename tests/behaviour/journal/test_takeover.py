@@ -17,7 +17,7 @@ from django_belay.storage.journal.store.ids import MAX_JOB_ID
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.journal.test_compaction import run_compaction
-from tests.behaviour.operations import add, claim, end, running
+from tests.behaviour.operations import ack_job, add, add_running, claim
 
 OwnJournal = Callable[[], JournalStore]
 
@@ -25,17 +25,17 @@ OwnJournal = Callable[[], JournalStore]
 def test_renewal_registers_a_lease_with_the_new_owner(own_journal: OwnJournal, clock: SimClock) -> None:
     """Core records omit the lease holder, and a busy worker process sends nothing. Its supervisor renews."""
     with closing(own_journal()) as store:
-        [job] = running(store, clock)
+        [job] = add_running(store, clock)
     with closing(own_journal()) as store:
         renewal = store.renew_leases([Lease.from_job(job)], until=clock.now() + timedelta(minutes=5))
         assert renewal.renewed == {Lease.from_job(job).key}
         assert store.get_run_status(job.id).leased_by == job.leased_by
-        assert end(store, clock, job) == Applied(job.id, "succeeded")
+        assert ack_job(store, clock, job) == Applied(job.id, "succeeded")
 
 
 def test_lease_of_another_attempt_is_not_renewed(own_journal: OwnJournal, clock: SimClock) -> None:
     with closing(own_journal()) as store:
-        [job] = running(store, clock)
+        [job] = add_running(store, clock)
     with closing(own_journal()) as store:
         older = Lease(job_id=job.id, attempt=0, leased_by="another")
         assert store.renew_leases([older], until=clock.now()).lost == {older.key}
@@ -79,12 +79,12 @@ def test_pruned_members_do_not_join_a_workflow_that_reuses_the_id(
         insert_workflow(store, "a", "b", "c")
         succeeding, another, failing = claim(store, clock)
         for job in (succeeding, another):
-            end(store, clock, job)
-        end(store, clock, failing, Failed(error={}))
+            ack_job(store, clock, job)
+        ack_job(store, clock, failing, Failed(error={}))
         clock.advance(timedelta(days=2))
         assert store.prune_jobs(retention, now=clock.now()) == 3
         ids = insert_workflow(store, "a", "d")
-        end(store, clock, claim(store, clock)[0])
+        ack_job(store, clock, claim(store, clock)[0])
         clock.advance(timedelta(days=2))
     with closing(own_journal()) as store:
         store.prune_on_startup(retention, now=clock.now())
@@ -104,13 +104,13 @@ def test_retry_does_not_restore_pruned_relatives(
     """A new owner would otherwise keep them as children or workflow members of an unfinished job."""
     retention: dict[State, timedelta | None] = dict.fromkeys(TERMINAL, timedelta(days=7))
     with closing(own_journal()) as store:
-        [parent] = running(store, clock, queue="parents", workflow_id="w", wf_name="parent")
-        [child] = running(store, clock, parent_id=parent.id)
-        [member] = running(store, clock, workflow_id="w", wf_name="member")
+        [parent] = add_running(store, clock, queue="parents", workflow_id="w", wf_name="parent")
+        [child] = add_running(store, clock, parent_id=parent.id)
+        [member] = add_running(store, clock, workflow_id="w", wf_name="member")
         for job in (child, member):
-            end(store, clock, job, Failed(error={}))
+            ack_job(store, clock, job, Failed(error={}))
         clock.advance(timedelta(days=1))
-        end(store, clock, parent, Failed(error={}))
+        ack_job(store, clock, parent, Failed(error={}))
         clock.advance(timedelta(days=6))
         assert store.prune_jobs(retention, now=clock.now()) == 2
         if compaction == "complete":
@@ -132,13 +132,13 @@ def test_pruned_job_stays_pruned_after_retries_during_and_after_compaction(
     """The pruned child is detached from its parent during the compaction, and from its workflow later."""
     retention: dict[State, timedelta | None] = dict.fromkeys(TERMINAL, timedelta(days=7))
     with closing(own_journal()) as store:
-        [parent] = running(store, clock, queue="parents")
-        [child] = running(store, clock, parent_id=parent.id, workflow_id="w", wf_name="child")
-        [member] = running(store, clock, workflow_id="w", wf_name="member")
-        end(store, clock, child, Failed(error={}))
+        [parent] = add_running(store, clock, queue="parents")
+        [child] = add_running(store, clock, parent_id=parent.id, workflow_id="w", wf_name="child")
+        [member] = add_running(store, clock, workflow_id="w", wf_name="member")
+        ack_job(store, clock, child, Failed(error={}))
         clock.advance(timedelta(days=1))
         for job in (parent, member):
-            end(store, clock, job, Failed(error={}))
+            ack_job(store, clock, job, Failed(error={}))
         clock.advance(timedelta(days=6))
         assert store.prune_jobs(retention, now=clock.now()) == 1
         retried: list[int] = []

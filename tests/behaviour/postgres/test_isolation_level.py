@@ -14,7 +14,7 @@ from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import wait_until_blocked
-from tests.behaviour.operations import add, running
+from tests.behaviour.operations import add, add_running
 
 Connection = psycopg.Connection[Any]
 
@@ -56,7 +56,7 @@ def _prepare_conflict(store: Storage, clock: SimClock, name: str) -> tuple[str, 
     """Return SQL for a concurrent transaction, and a storage operation that the SQL blocks."""
     now = clock.now()
     if name == "step":
-        [job] = running(store, clock)
+        [job] = add_running(store, clock)
         change = f"UPDATE belay_jobs SET meta = '[1]' WHERE id = {job.id}"
         step = NewStep(name="s", value=b"1", usd_micros=1)
         return change, lambda: store.put_step(job.id, step, now=now)

@@ -30,7 +30,17 @@ from django_belay.storage.postgres.session import Transaction, atomically
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently, wait_until_blocked
-from tests.behaviour.operations import LEASE_TTL, ack_of, add, claim, claim_one, end, running, states, wait
+from tests.behaviour.operations import (
+    LEASE_TTL,
+    ack_job,
+    add,
+    add_running,
+    claim,
+    claim_one,
+    get_states,
+    make_ack,
+    make_awaiting,
+)
 from tests.behaviour.supervised import eventually
 
 pytestmark = pytest.mark.usefixtures("long_lock_timeouts")
@@ -81,7 +91,7 @@ def ack_in_groups(
     store: Storage, clock: SimClock, jobs: Sequence[Job], outcome: Callable[[Job], Outcome]
 ) -> None:
     for start in range(0, len(jobs), 7):
-        send_all(store, clock, [ack_of(job, outcome(job)) for job in jobs[start : start + 7]])
+        send_all(store, clock, [make_ack(job, outcome(job)) for job in jobs[start : start + 7]])
 
 
 def send_all(store: Storage, clock: SimClock, acks: Sequence[Ack]) -> None:
@@ -135,7 +145,7 @@ def test_cancel_and_settlement_do_not_deadlock(
 
 
 def park_parent(store: Storage, clock: SimClock, job: Job) -> int:
-    end(store, clock, job, wait(job, "$children"))
+    ack_job(store, clock, job, make_awaiting(job, "$children"))
     return job.id
 
 
@@ -148,13 +158,13 @@ def drain_queues(store: Storage, clock: SimClock) -> None:
     """Finish all ready jobs, so that the next round claims only its own."""
     for queue in ("default", "parents", "running"):
         while jobs := claim(store, clock, queue=queue):
-            store.ack_group([ack_of(job) for job in jobs], now=clock.now())
+            store.ack_group([make_ack(job) for job in jobs], now=clock.now())
 
 
 @pytest.mark.slow
 def test_renewal_and_acks_do_not_deadlock(race: Race, store: Storage, clock: SimClock, shuffle: Any) -> None:
     for _ in range(ROUNDS):
-        jobs = running(store, clock, 80)
+        jobs = add_running(store, clock, 80)
         leases = shuffle([Lease.from_job(job) for job in jobs])
 
         def renew(store: Storage, leases: Any = leases) -> None:
@@ -165,7 +175,7 @@ def test_renewal_and_acks_do_not_deadlock(race: Race, store: Storage, clock: Sim
             renew,
             lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs[:50], lambda _: Succeeded()),
             lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs[:50], mixed_outcome),
-            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs, wait),
+            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs, make_awaiting),
         )
         drain_queues(store, clock)
 
@@ -175,9 +185,9 @@ def test_tree_cancel_and_child_acks_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, shuffle: Any
 ) -> None:
     for _ in range(ROUNDS):
-        root = park_parent(store, clock, running(store, clock)[0])
-        children = running(store, clock, 10, parent_id=root)
-        grandchildren = [running(store, clock, parent_id=child.id)[0] for child in children]
+        root = park_parent(store, clock, add_running(store, clock)[0])
+        children = add_running(store, clock, 10, parent_id=root)
+        grandchildren = [add_running(store, clock, parent_id=child.id)[0] for child in children]
         for child in children[:5]:
             park_parent(store, clock, child)
         jobs = shuffle([*children[5:], *grandchildren])
@@ -199,11 +209,11 @@ def test_reclaim_and_late_acks_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, shuffle: Any
 ) -> None:
     for number in range(ROUNDS):
-        parent = park_parent(store, clock, running(store, clock)[0])
+        parent = park_parent(store, clock, add_running(store, clock)[0])
         jobs = [
-            *running(store, clock, 20),
-            *running(store, clock, 10, parent_id=parent, max_attempts=1),
-            *running(store, clock, 10, workflow_id=f"w{number}", wf_name="a", max_attempts=1),
+            *add_running(store, clock, 20),
+            *add_running(store, clock, 10, parent_id=parent, max_attempts=1),
+            *add_running(store, clock, 10, workflow_id=f"w{number}", wf_name="a", max_attempts=1),
         ]
         add(store, clock, 3, state="held", workflow_id=f"w{number}", wf_name="b", wf_deps=("a",))
         clock.advance(LEASE_TTL)
@@ -216,7 +226,7 @@ def test_reclaim_and_late_acks_do_not_deadlock(
             reclaim,
             reclaim,
             lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs, mixed_outcome),
-            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs, wait),
+            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs, make_awaiting),
         )
         drain_queues(store, clock)
 
@@ -224,7 +234,7 @@ def test_reclaim_and_late_acks_do_not_deadlock(
 @pytest.mark.slow
 def test_signals_and_parks_do_not_deadlock(race: Race, store: Storage, clock: SimClock, shuffle: Any) -> None:
     for number in range(ROUNDS):
-        jobs = running(store, clock, 40, workflow_id=f"w{number}", wf_name="a")
+        jobs = add_running(store, clock, 40, workflow_id=f"w{number}", wf_name="a")
 
         def signal(store: Storage, jobs: Sequence[Job], workflow: str = f"wf:w{number}") -> None:
             for job in jobs:
@@ -240,7 +250,7 @@ def test_signals_and_parks_do_not_deadlock(race: Race, store: Storage, clock: Si
                 store.resettle_parents(now=clock.now())
 
         race(
-            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs, wait),
+            lambda store, jobs=shuffle(jobs): ack_in_groups(store, clock, jobs, make_awaiting),
             lambda store, jobs=shuffle(jobs): signal(store, jobs),
             lambda store, jobs=jobs[::-1]: signal(store, jobs),
             reconcile,
@@ -262,7 +272,7 @@ def test_retry_settlement_and_cancel_do_not_deadlock(
                 parent_id=ids[n],
             )  # fmt: skip
         jobs = claim(store, clock)
-        end(store, clock, jobs[0], Failed(error={}))
+        ack_job(store, clock, jobs[0], Failed(error={}))
 
         def retry(store: Storage, ids: Sequence[int]) -> None:
             for job_id in ids:
@@ -282,8 +292,8 @@ def test_prune_erase_retry_and_steps_do_not_deadlock(
     race: Race, store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     for _ in range(ROUNDS):
-        jobs = running(store, clock, 30)
-        store.ack_group([ack_of(job, Failed(error={})) for job in jobs], now=clock.now())
+        jobs = add_running(store, clock, 30)
+        store.ack_group([make_ack(job, Failed(error={})) for job in jobs], now=clock.now())
         clock.advance(10)
 
         def for_each_job(operation: Callable[[int], object], jobs: Sequence[Job]) -> None:
@@ -393,7 +403,7 @@ def test_stalled_transaction_loses_its_locks(
 ) -> None:
     """A suspended worker must not block a workflow or a queue indefinitely."""
     hung, store = make_postgres_store(), make_postgres_store()
-    [member] = running(store, clock, workflow_id="w", wf_name="a")
+    [member] = add_running(store, clock, workflow_id="w", wf_name="a")
     add(store, clock)
     limits = Limits(global_limit=1)
 
@@ -403,7 +413,7 @@ def test_stalled_transaction_loses_its_locks(
         return store.claim_limited(round_, demand=demand, limits=limits, local_limit=1, now=clock.now())
 
     with pytest.raises(Unavailable):
-        hang(hung, lambda t: locks.lock(t, workflows=["w"], wait_ms=1), lambda: end(store, clock, member))
+        hang(hung, lambda t: locks.lock(t, workflows=["w"], wait_ms=1), lambda: ack_job(store, clock, member))
     with pytest.raises(Unavailable):
         hang(hung, lambda t: lock_queue(t, "default", limits, wait_ms=1), claim_limited)
-    assert states(store, [member.id]) == ["succeeded"]
+    assert get_states(store, [member.id]) == ["succeeded"]

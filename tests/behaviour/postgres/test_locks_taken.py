@@ -18,7 +18,16 @@ from django_belay.contract.outcome import Failed, Snoozed
 from django_belay.storage.base import Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import wait_until_blocked
-from tests.behaviour.operations import LEASE_TTL, ack_of, add, claim_one, end, running, states, wait
+from tests.behaviour.operations import (
+    LEASE_TTL,
+    ack_job,
+    add,
+    add_running,
+    claim_one,
+    get_states,
+    make_ack,
+    make_awaiting,
+)
 
 LockCheck = Callable[..., None]
 Connection = psycopg.Connection[Any]
@@ -70,22 +79,22 @@ def assert_waits_for(connection: Connection, behaviour_params: dict[str, str]) -
 def test_park_locks_every_read_scope_and_sees_new_signal(
     store: Storage, clock: SimClock, assert_waits_for: LockCheck, scope: str
 ) -> None:
-    [job] = running(store, clock, workflow_id="w", wf_name="a")
+    [job] = add_running(store, clock, workflow_id="w", wf_name="a")
     name = {"custom": "custom", "job": f"job:{job.id}", "workflow": "wf:w"}[scope]
     assert_waits_for(
         f"belay_sig:{name}",
-        lambda: end(store, clock, job, wait(job, scope="custom")),
+        lambda: ack_job(store, clock, job, make_awaiting(job, scope="custom")),
         holder_sql=f"INSERT INTO belay_signals (scope, name) VALUES ('{name}', 'go')",
     )
-    assert states(store, [job.id]) == ["ready"]
+    assert get_states(store, [job.id]) == ["ready"]
 
 
 @pytest.mark.parametrize("operation", ["put_signal", "wake_awaiting", "resettle_signals", "unfreeze"])
 def test_signal_delivery_locks_scope(
     store: Storage, clock: SimClock, assert_waits_for: LockCheck, operation: str
 ) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job))
     scope = f"job:{job.id}"
     if operation == "unfreeze":
         store.freeze(job.id, now=clock.now())
@@ -98,18 +107,18 @@ def test_signal_delivery_locks_scope(
         "unfreeze": lambda: store.unfreeze(job.id, now=clock.now()),
     }
     assert_waits_for(f"belay_sig:{scope}", calls[operation])
-    assert states(store, [job.id]) == ["ready"]
+    assert get_states(store, [job.id]) == ["ready"]
 
 
 def test_resettle_parents_locks_parent_scope(
     store: Storage, clock: SimClock, assert_waits_for: LockCheck, connection: Connection
 ) -> None:
-    [parent] = running(store, clock)
-    end(store, clock, parent, wait(parent, "$children"))
+    [parent] = add_running(store, clock)
+    ack_job(store, clock, parent, make_awaiting(parent, "$children"))
     add(store, clock, parent_id=parent.id)
     connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE parent_id = %s", (parent.id,))
     assert_waits_for(f"belay_sig:job:{parent.id}", lambda: store.resettle_parents(now=clock.now()))
-    assert states(store, [parent.id]) == ["ready"]
+    assert get_states(store, [parent.id]) == ["ready"]
 
 
 @pytest.mark.parametrize("lock", ["belay_wf:w", "belay_sig:job:{parent}", "belay_sig:job:777"])
@@ -118,8 +127,8 @@ def test_finishing_member_locks_workflow_and_affected_parents(
     store: Storage, clock: SimClock, assert_waits_for: LockCheck, operation: str, lock: str
 ) -> None:
     """Job 777 is the parent of a dependent member that is cancelled as a result."""
-    [parent] = running(store, clock, queue="parents")
-    end(store, clock, parent, wait(parent, "$children"))
+    [parent] = add_running(store, clock, queue="parents")
+    ack_job(store, clock, parent, make_awaiting(parent, "$children"))
     fields: dict[str, Any] = {"workflow_id": "w", "wf_name": "a", "parent_id": parent.id, "max_attempts": 1}
     [job_id] = add(store, clock, **fields)
     [doomed] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",), parent_id=777)
@@ -139,11 +148,11 @@ def test_finishing_member_locks_workflow_and_affected_parents(
             store.request_cancel(parent.id, reason="enough", tree=True, now=clock.now())
         else:
             assert job is not None
-            end(store, clock, job, Failed(error={}) if operation == "ack" else Snoozed(until=clock.now()))
+            ack_job(store, clock, job, Failed(error={}) if operation == "ack" else Snoozed(until=clock.now()))
 
     assert_waits_for(lock.format(parent=parent.id), finish)
 
-    assert states(store, [job_id, doomed]) == [
+    assert get_states(store, [job_id, doomed]) == [
         "failed" if operation in ("ack", "reclaim") else "cancelled",
         "cancelled",
     ]
@@ -154,7 +163,7 @@ def test_finishing_member_locks_workflow_and_affected_parents(
 def test_reclaim_rechecks_lease_after_locking(
     store: Storage, clock: SimClock, assert_waits_for: LockCheck
 ) -> None:
-    [job] = running(store, clock, parent_id=777)
+    [job] = add_running(store, clock, parent_id=777)
     clock.advance(LEASE_TTL)
     assert_waits_for(
         "belay_sig:job:777",
@@ -165,10 +174,10 @@ def test_reclaim_rechecks_lease_after_locking(
 
 
 def test_retry_locks_workflow(store: Storage, clock: SimClock, assert_waits_for: LockCheck) -> None:
-    [job] = running(store, clock, workflow_id="w", wf_name="a")
-    end(store, clock, job, Failed(error={}))
+    [job] = add_running(store, clock, workflow_id="w", wf_name="a")
+    ack_job(store, clock, job, Failed(error={}))
     assert_waits_for("belay_wf:w", lambda: store.retry(job.id, now=clock.now()))
-    assert states(store, [job.id]) == ["ready"]
+    assert get_states(store, [job.id]) == ["ready"]
 
 
 def test_resettle_workflows_locks_workflow(
@@ -178,7 +187,7 @@ def test_resettle_workflows_locks_workflow(
     [second] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
     connection.execute("UPDATE belay_jobs SET state = 'succeeded' WHERE id = %s", (first,))
     assert_waits_for("belay_wf:w", lambda: store.resettle_workflows(now=clock.now()))
-    assert states(store, [second]) == ["ready"]
+    assert get_states(store, [second]) == ["ready"]
 
 
 @pytest.mark.parametrize(
@@ -208,18 +217,18 @@ def _prepare_operation(store: Storage, clock: SimClock, operation: str) -> tuple
     """Create jobs, and return the lowest affected ID and an operation that starts from a higher ID."""
     now = clock.now()
     if operation == "snoozed":
-        jobs = running(store, clock, 30)
-        acks = [ack_of(job, Snoozed(until=now)) for job in reversed(jobs)]
+        jobs = add_running(store, clock, 30)
+        acks = [make_ack(job, Snoozed(until=now)) for job in reversed(jobs)]
         return jobs[0].id, lambda: store.ack_group(acks, now=now)
     if operation == "children":  # The parent to wake has the lowest ID.
-        [parent] = running(store, clock)
-        end(store, clock, parent, wait(parent, "$children"))
-        children = running(store, clock, 3, parent_id=parent.id)
-        return parent.id, lambda: store.ack_group([ack_of(child) for child in reversed(children)], now=now)
+        [parent] = add_running(store, clock)
+        ack_job(store, clock, parent, make_awaiting(parent, "$children"))
+        children = add_running(store, clock, 3, parent_id=parent.id)
+        return parent.id, lambda: store.ack_group([make_ack(child) for child in reversed(children)], now=now)
     if operation == "member":  # The dependent to cancel has the lowest ID.
         [held] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
-        [job] = running(store, clock, workflow_id="w", wf_name="a")
-        return held, lambda: end(store, clock, job, Failed(error={}))
+        [job] = add_running(store, clock, workflow_id="w", wf_name="a")
+        return held, lambda: ack_job(store, clock, job, Failed(error={}))
     if operation == "tree":
         [root] = add(store, clock)
         children = add(store, clock, 3, parent_id=root)
@@ -227,9 +236,9 @@ def _prepare_operation(store: Storage, clock: SimClock, operation: str) -> tuple
             add(store, clock, parent_id=child)
         store.request_cancel(root, reason="enough", now=now)
         return children[0], lambda: store.request_cancel(root, reason="enough", tree=True, now=now)
-    jobs = running(store, clock, 5)
+    jobs = add_running(store, clock, 5)
     for job in reversed(jobs):
-        end(store, clock, job, wait(job, scope="s"))
+        ack_job(store, clock, job, make_awaiting(job, scope="s"))
     store.write_signal("s", "go", 1, now=now)
     if operation == "put_signal":
         return jobs[0].id, lambda: store.put_signal("s", "go", 1, now=now)
@@ -240,10 +249,10 @@ def test_settlement_rechecks_rows_after_locking(
     store: Storage, clock: SimClock, connection: Connection, behaviour_params: dict[str, str]
 ) -> None:
     """Another worker takes over one job after the ack has read its row but before it is locked."""
-    first, second = running(store, clock, 2, workflow_id="w", wf_name="a")
+    first, second = add_running(store, clock, 2, workflow_id="w", wf_name="a")
     connection.execute("UPDATE belay_jobs SET wf_name = 'b' WHERE id = %s", (second.id,))
     [dependent] = add(store, clock, state="held", workflow_id="w", wf_name="c", wf_deps=("a", "b"))
-    acks = [ack_of(first), ack_of(second)]
+    acks = [make_ack(first), make_ack(second)]
     thread = threading.Thread(target=lambda: store.ack_group(acks, now=clock.now()))
     with psycopg.connect(**behaviour_params, autocommit=True) as other:
         with connection.transaction():
@@ -251,4 +260,4 @@ def test_settlement_rechecks_rows_after_locking(
             thread.start()
             wait_until_blocked(other, thread)
         thread.join()
-    assert states(store, [first.id, second.id, dependent]) == ["succeeded", "running", "held"]
+    assert get_states(store, [first.id, second.id, dependent]) == ["succeeded", "running", "held"]

@@ -19,7 +19,7 @@ from django_belay.storage.base import CronRow, NodeRow, Storage
 from django_belay.storage.postgres import pool
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import running
+from tests.behaviour.operations import add_running
 from tests.behaviour.supervised import DEADLINE_S, MakeChild, eventually
 from tests.behaviour.workbench import Workbench
 
@@ -98,7 +98,7 @@ def test_idle_worker_reconnects(make_child: MakeChild, client: PostgresStore, ki
     worker = make_child(lambda: 1)
     worker.start()
     for _ in range(3):
-        eventually(lambda: worker.child.producer.is_idle)
+        eventually(lambda: worker.process.producer.is_idle)
         kill_connections()
         [inserted] = client.insert_jobs([NewJob(kind="k")], now=worker.bench.clock.now())
         eventually(lambda job_id=inserted.job_id: client.get_job(job_id).state == "succeeded")
@@ -130,7 +130,7 @@ Iteration = Callable[[], object]
 
 def _make_renewer(store: Storage, clock: SimClock) -> Iteration:
     held = HeldLeases()
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     held.add(1, job.leased_by or "", [(job.id, job.attempt, None)])
     return Renewer(store, clock, held, ttl=timedelta(0), on_lost=lambda *_: None).run_once
 

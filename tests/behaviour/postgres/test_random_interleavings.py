@@ -26,7 +26,7 @@ from django_belay.storage.base import Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.interleaving import DEADLOCK, Interleaver, Operation
-from tests.behaviour.operations import LEASE_TTL, ack_of, add, claim, end, wait
+from tests.behaviour.operations import LEASE_TTL, ack_job, add, claim, make_ack, make_awaiting
 from tests.behaviour.workbench import Workbench
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("long_lock_timeouts")]
@@ -119,7 +119,7 @@ def random_outcome(job: Job, clock: SimClock, rng: random.Random) -> Outcome:
     now = clock.now()
     outcomes: list[Outcome] = [
         Succeeded(), Succeeded(), Failed(error={}), Retried(ready_at=now, error={}), Snoozed(until=now),
-        wait(job), wait(job, scope="room"),
+        make_awaiting(job), make_awaiting(job, scope="room"),
     ]  # fmt: skip
     return rng.choice(outcomes)
 
@@ -128,7 +128,7 @@ def run_members(store: Storage, clock: SimClock, rng: random.Random) -> None:
     for _ in range(2):
         jobs = claim(store, clock, rng.randint(1, 4), queue="members")
         rng.shuffle(jobs)
-        store.ack_group([ack_of(job, random_outcome(job, clock, rng)) for job in jobs], now=clock.now())
+        store.ack_group([make_ack(job, random_outcome(job, clock, rng)) for job in jobs], now=clock.now())
 
 
 def operate(store: Storage, clock: SimClock, ids: Sequence[int], rng: random.Random) -> None:
@@ -154,7 +154,7 @@ def test_concurrent_workers_and_operators_leave_no_job_stuck(
     add(store, clock, 2, queue="parents")
     parents = claim(store, clock, queue="parents")
     for parent in parents:
-        end(store, clock, parent, wait(parent, "$children"))
+        ack_job(store, clock, parent, make_awaiting(parent, "$children"))
     ids = [parent.id for parent in parents]
     ids += [job_id for name in ("one", "two") for job_id in add_workflow(store, clock, name, ids[:2], rng)]
 

@@ -30,7 +30,17 @@ from django_belay.storage.postgres.grouping import MAX_WAIT_MS
 from django_belay.storage.postgres.pool import PoolSession
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import START, SimClock
-from tests.behaviour.operations import LEASE_TTL, ack_of, add, claim, claim_one, end, running, states, wait
+from tests.behaviour.operations import (
+    LEASE_TTL,
+    ack_job,
+    add,
+    add_running,
+    claim,
+    claim_one,
+    get_states,
+    make_ack,
+    make_awaiting,
+)
 
 LATER = START + timedelta(minutes=5)
 ERROR = {"error": "no", "attempt": 1}
@@ -49,10 +59,10 @@ OUTCOMES: list[Outcome] = [
 @pytest.mark.parametrize("is_child", [False, True], ids=["plain", "child"])
 def test_ack_stores_outcome(store: Storage, clock: SimClock, outcome: Outcome, is_child: bool) -> None:
     parent = add(store, clock, queue="parents")[0] if is_child else None
-    [job] = running(store, clock, parent_id=parent)
+    [job] = add_running(store, clock, parent_id=parent)
     expected = apply_outcome(outcome, now=clock.advance(1), cancel_requested=False)
 
-    assert end(store, clock, job, outcome) == Applied(job.id, expected.state)
+    assert ack_job(store, clock, job, outcome) == Applied(job.id, expected.state)
 
     after = store.get_job(job.id)
     assert after.state == expected.state
@@ -66,39 +76,39 @@ def test_ack_stores_outcome(store: Storage, clock: SimClock, outcome: Outcome, i
 
 
 def test_success_after_wait_timeout_clears_await_columns(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job, deadline=clock.now() + timedelta(seconds=5)))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job, deadline=clock.now() + timedelta(seconds=5)))
     clock.advance(5)
     resumed = claim_one(store, clock, queue="running")
     assert resumed.await_name == "go"
 
-    end(store, clock, resumed)
+    ack_job(store, clock, resumed)
 
     assert store.get_job(job.id).await_name is None
 
 
 @pytest.mark.parametrize("outcome", OUTCOMES, ids=lambda outcome: type(outcome).__name__)
 def test_stale_ack_changes_nothing(store: Storage, clock: SimClock, outcome: Outcome) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     clock.advance(31)
     store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))
     claim_one(store, clock, queue="running")
     before = store.get_job(job.id)
 
-    assert end(store, clock, job, outcome) == Stale(job.id)
+    assert ack_job(store, clock, job, outcome) == Stale(job.id)
 
     assert store.get_job(job.id) == before
 
 
 def test_resent_ack_is_stale_after_same_attempt_is_claimed_again(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job))
     store.put_signal(f"job:{job.id}", "go", 1, now=clock.now())
     resumed = claim_one(store, clock, queue="running")
     assert resumed.attempt == job.attempt
 
-    assert end(store, clock, job, wait(job)) == Stale(job.id)
-    assert end(store, clock, job, Succeeded(b"1")) == Stale(job.id)
+    assert ack_job(store, clock, job, make_awaiting(job)) == Stale(job.id)
+    assert ack_job(store, clock, job, Succeeded(b"1")) == Stale(job.id)
 
     assert store.get_job(job.id).state == "running"
 
@@ -106,7 +116,7 @@ def test_resent_ack_is_stale_after_same_attempt_is_claimed_again(store: Storage,
 @pytest.mark.parametrize("outcome", OUTCOMES, ids=lambda outcome: type(outcome).__name__)
 def test_ack_with_wrong_attempt_is_stale(store: Storage, clock: SimClock, outcome: Outcome) -> None:
     """Another SDK may reuse ``leased_by`` for every claim, so the attempt number must be checked too."""
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     earlier = Ack(lease=replace(Lease.from_job(job), attempt=0), outcome=outcome)
     assert store.ack(earlier, now=clock.now()) == Stale(job.id)
     assert store.get_job(job.id) == job
@@ -115,20 +125,20 @@ def test_ack_with_wrong_attempt_is_stale(store: Storage, clock: SimClock, outcom
 def test_ack_of_deleted_job_is_stale(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    first, second = running(store, clock, 2)
+    first, second = add_running(store, clock, 2)
     connection.execute("DELETE FROM belay_jobs")
-    assert end(store, clock, first) == Stale(first.id)
-    assert end(store, clock, second, Snoozed(until=LATER)) == Stale(second.id)
+    assert ack_job(store, clock, first) == Stale(first.id)
+    assert ack_job(store, clock, second, Snoozed(until=LATER)) == Stale(second.id)
 
 
 @pytest.mark.parametrize("outcome", [OUTCOMES[1], OUTCOMES[4], PARK], ids=["retry", "snooze", "park"])
 def test_cancel_request_overrides_non_terminal_outcome(
     store: Storage, clock: SimClock, outcome: Outcome
 ) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     store.request_cancel(job.id, reason="enough", now=clock.now())
 
-    assert end(store, clock, job, outcome) == Applied(job.id, "cancelled")
+    assert ack_job(store, clock, job, outcome) == Applied(job.id, "cancelled")
 
     after = store.get_job(job.id)
     assert after.finished_at == clock.now()
@@ -137,7 +147,7 @@ def test_cancel_request_overrides_non_terminal_outcome(
 
 
 def test_release_after_cancel_request_cancels_job_and_dependents(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock, workflow_id="w", wf_name="a")
+    [job] = add_running(store, clock, workflow_id="w", wf_name="a")
     [held] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
     store.request_cancel(job.id, reason="enough", now=clock.now())
 
@@ -147,7 +157,7 @@ def test_release_after_cancel_request_cancels_job_and_dependents(store: Storage,
 
 
 def test_release_makes_job_ready_without_consuming_attempt(store: Storage, clock: SimClock) -> None:
-    jobs = running(store, clock, 3)
+    jobs = add_running(store, clock, 3)
     clock.advance(1)
     assert store.release([Lease.from_job(job) for job in jobs], now=clock.now()) == [
         Applied(job.id, "ready") for job in jobs
@@ -159,10 +169,10 @@ def test_release_makes_job_ready_without_consuming_attempt(store: Storage, clock
 def test_error_is_sanitized_and_truncated(
     store: Storage, clock: SimClock, outcome: Callable[..., Outcome]
 ) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     entry = {"error": "a\0b\ud800", "traceback": "x" * 100_000 + "the end", "odd": {1: float("nan")}}
 
-    end(store, clock, job, outcome(error=entry))
+    ack_job(store, clock, job, outcome(error=entry))
 
     [stored] = store.get_job(job.id).errors
     assert stored["error"] == "a�b�"
@@ -171,8 +181,8 @@ def test_error_is_sanitized_and_truncated(
 
 
 def test_cancel_reason_is_sanitized(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, Cancelled(reason="\0\ud800" * 9_000))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, Cancelled(reason="\0\ud800" * 9_000))
     assert store.get_job(job.id).errors[0]["reason"].startswith("��")
 
 
@@ -183,7 +193,7 @@ def test_error_list_is_capped(
     [job_id] = add(store, clock, max_attempts=1000)
     expected: list[Any] = []
     for n in range(MAX_ENTRIES + 5):
-        end(store, clock, claim_one(store, clock), outcome(error={"n": n}))
+        ack_job(store, clock, claim_one(store, clock), outcome(error={"n": n}))
         connection.execute("UPDATE belay_jobs SET state = 'ready'")
         expected = append_error_entry(expected, {"n": n})
     assert store.get_job(job_id).errors == expected
@@ -195,19 +205,19 @@ def test_error_list_is_capped(
 def test_ack_succeeds_when_errors_column_is_not_a_list(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any], errors: str, outcome: Outcome
 ) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     connection.execute("UPDATE belay_jobs SET errors = %s::jsonb", (errors,))
-    assert isinstance(end(store, clock, job, outcome), Applied)
+    assert isinstance(ack_job(store, clock, job, outcome), Applied)
     assert store.get_job(job.id).errors[-1] == ERROR
 
 
 def test_group_shares_one_transaction_and_skips_stale_ack(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    first, stale, last = running(store, clock, 3)
-    end(store, clock, stale, Snoozed(until=clock.now()))
+    first, stale, last = add_running(store, clock, 3)
+    ack_job(store, clock, stale, Snoozed(until=clock.now()))
 
-    results = store.ack_group([ack_of(job) for job in (first, stale, last)], now=clock.now())
+    results = store.ack_group([make_ack(job) for job in (first, stale, last)], now=clock.now())
 
     assert results == [Applied(first.id, "succeeded"), Stale(stale.id), Applied(last.id, "succeeded")]
     written = connection.execute("SELECT xmin::text FROM belay_jobs WHERE state = 'succeeded'").fetchall()
@@ -216,9 +226,9 @@ def test_group_shares_one_transaction_and_skips_stale_ack(
 
 
 def test_group_with_every_outcome(store: Storage, clock: SimClock) -> None:
-    jobs = running(store, clock, 6)
+    jobs = add_running(store, clock, 6)
     results = store.ack_group(
-        [ack_of(job, outcome) for job, outcome in zip(jobs, OUTCOMES, strict=True)], now=clock.now()
+        [make_ack(job, outcome) for job, outcome in zip(jobs, OUTCOMES, strict=True)], now=clock.now()
     )
     expected = ["succeeded", "ready", "failed", "cancelled", "ready", "awaiting"]
     assert [result.state for result in results if isinstance(result, Applied)] == expected
@@ -227,9 +237,9 @@ def test_group_with_every_outcome(store: Storage, clock: SimClock) -> None:
 def test_each_workflow_is_acked_in_its_own_transaction(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    first = running(store, clock, 2, workflow_id="one", wf_name="x")
-    second = running(store, clock, 2, workflow_id="two", wf_name="x")
-    store.ack_group([ack_of(job) for job in (first[0], second[0], first[1], second[1])], now=clock.now())
+    first = add_running(store, clock, 2, workflow_id="one", wf_name="x")
+    second = add_running(store, clock, 2, workflow_id="two", wf_name="x")
+    store.ack_group([make_ack(job) for job in (first[0], second[0], first[1], second[1])], now=clock.now())
     rows = connection.execute(
         "SELECT workflow_id, count(DISTINCT xmin::text), count(*) FROM belay_jobs GROUP BY 1 ORDER BY 1"
     ).fetchall()
@@ -254,11 +264,11 @@ def poison(connection: psycopg.Connection[Any]) -> Any:
 def test_failed_group_is_retried_individually(
     store: Storage, clock: SimClock, poison: None, outcome: Outcome
 ) -> None:
-    good = running(store, clock, 2)
-    [bad] = running(store, clock, kind="poison", queue="p")
+    good = add_running(store, clock, 2)
+    [bad] = add_running(store, clock, kind="poison", queue="p")
 
     with pytest.raises(AckGroupError) as caught:
-        store.ack_group([ack_of(job, outcome) for job in (good[0], bad, good[1])], now=clock.now())
+        store.ack_group([make_ack(job, outcome) for job in (good[0], bad, good[1])], now=clock.now())
 
     first, failed, last = caught.value.results
     assert isinstance(first, Applied)
@@ -269,21 +279,21 @@ def test_failed_group_is_retried_individually(
 
 
 def test_single_ack_raises_underlying_error(store: Storage, clock: SimClock, poison: None) -> None:
-    [bad] = running(store, clock, kind="poison")
+    [bad] = add_running(store, clock, kind="poison")
     with pytest.raises(StorageError, match="poison"):
-        end(store, clock, bad)
+        ack_job(store, clock, bad)
 
 
 def test_large_group_returns_results_in_input_order(store: Storage, clock: SimClock) -> None:
-    jobs = running(store, clock, 700)
-    results = store.ack_group([ack_of(job) for job in reversed(jobs)], now=clock.now())
+    jobs = add_running(store, clock, 700)
+    results = store.ack_group([make_ack(job) for job in reversed(jobs)], now=clock.now())
     assert results == [Applied(job.id, "succeeded") for job in reversed(jobs)]
 
 
 def test_journal_rejects_only_results_over_4_mib(journal_store: Storage, clock: SimClock) -> None:
-    jobs = running(journal_store, clock, 3)
+    jobs = add_running(journal_store, clock, 3)
     acks = [
-        ack_of(job, Succeeded(b'"%s"' % (b"x" * (size - 2))))
+        make_ack(job, Succeeded(b'"%s"' % (b"x" * (size - 2))))
         for job, size in zip(jobs, (3, 2**22 + 1, 2**22), strict=True)
     ]
     with pytest.raises(AckGroupError) as caught:
@@ -301,17 +311,17 @@ def test_journal_rejects_only_results_over_4_mib(journal_store: Storage, clock: 
 def test_duplicate_ack_in_group_is_stale(
     store: Storage, clock: SimClock, outcome: Outcome, state: State
 ) -> None:
-    [job] = running(store, clock)
-    [other] = running(store, clock)
-    acks = [ack_of(job, outcome), ack_of(other), ack_of(job, outcome)]
+    [job] = add_running(store, clock)
+    [other] = add_running(store, clock)
+    acks = [make_ack(job, outcome), make_ack(other), make_ack(job, outcome)]
     results = store.ack_group(acks, now=clock.now())
     assert results == [Applied(job.id, state), Applied(other.id, "succeeded"), Stale(job.id)]
 
 
 def test_follow_up_is_inserted_unless_ack_is_stale(store: Storage, clock: SimClock) -> None:
-    first, stale = running(store, clock, 2)
-    end(store, clock, stale, Snoozed(until=LATER))
-    acks = [ack_of(job, Failed(error=ERROR), NewJob(kind="after")) for job in (first, stale)]
+    first, stale = add_running(store, clock, 2)
+    ack_job(store, clock, stale, Snoozed(until=LATER))
+    acks = [make_ack(job, Failed(error=ERROR), NewJob(kind="after")) for job in (first, stale)]
 
     store.ack_group(acks, now=clock.now())
 
@@ -319,10 +329,10 @@ def test_follow_up_is_inserted_unless_ack_is_stale(store: Storage, clock: SimClo
 
 
 def test_invalid_follow_up_rolls_back_ack(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     with pytest.raises(StorageError):
-        store.ack(ack_of(job, Failed(error=ERROR), NewJob(kind="nul\0")), now=clock.now())
-    assert states(store, [job.id]) == ["running"]
+        store.ack(make_ack(job, Failed(error=ERROR), NewJob(kind="nul\0")), now=clock.now())
+    assert get_states(store, [job.id]) == ["running"]
 
 
 @pytest.mark.parametrize("queue", ["plain", "grouped"])
@@ -330,11 +340,11 @@ def test_result_notification_requires_waiter(
     store: Storage, clock: SimClock, read_notifications: Callable[[], list[str]], queue: str
 ) -> None:
     parent = add(store, clock, queue="parents")[0] if queue == "grouped" else None
-    waited, other = running(store, clock, 2, parent_id=parent)
+    waited, other = add_running(store, clock, 2, parent_id=parent)
     store.register_waiter(waited.id, until=LATER, now=clock.now())
     read_notifications()
 
-    store.ack_group([ack_of(waited), ack_of(other)], now=clock.now())
+    store.ack_group([make_ack(waited), make_ack(other)], now=clock.now())
 
     assert read_notifications() == [f'{{"t":"r","id":{waited.id}}}']
 
@@ -342,12 +352,12 @@ def test_result_notification_requires_waiter(
 def test_snooze_notifies_queue_only_if_job_is_due(
     store: Storage, clock: SimClock, read_notifications: Callable[[], list[str]]
 ) -> None:
-    now_job, later_job = running(store, clock, 2)
+    now_job, later_job = add_running(store, clock, 2)
     clock.advance(1)
     read_notifications()
-    end(store, clock, later_job, Snoozed(until=clock.now() + timedelta(seconds=1)))
+    ack_job(store, clock, later_job, Snoozed(until=clock.now() + timedelta(seconds=1)))
     assert read_notifications() == []
-    end(store, clock, now_job, Snoozed(until=clock.now()))
+    ack_job(store, clock, now_job, Snoozed(until=clock.now()))
     assert read_notifications() == ['{"t":"p","q":"running"}']
 
 
@@ -355,15 +365,15 @@ def test_locked_row_does_not_block_other_successful_acks(
     make_postgres_store: Callable[..., PostgresStore], behaviour_params: dict[str, str], clock: SimClock
 ) -> None:
     store = make_postgres_store()
-    jobs = running(store, clock, 20)
+    jobs = add_running(store, clock, 20)
     with psycopg.connect(**behaviour_params) as blocker:
         blocker.execute("SELECT FROM belay_jobs WHERE id = %s FOR UPDATE", [jobs[10].id])
         with pytest.raises(AckGroupError) as caught:
-            store.ack_group([ack_of(job) for job in jobs], now=clock.now())
+            store.ack_group([make_ack(job) for job in jobs], now=clock.now())
     assert list(caught.value.failures) == [10]
     assert isinstance(caught.value.failures[10], Contended)
     assert [job.id for job in jobs if store.get_job(job.id).state == "running"] == [jobs[10].id]
-    assert store.ack(ack_of(jobs[10]), now=clock.now()) == Applied(jobs[10].id, "succeeded")
+    assert store.ack(make_ack(jobs[10]), now=clock.now()) == Applied(jobs[10].id, "succeeded")
 
 
 @pytest.mark.parametrize("fields", [{}, {"workflow_id": "w", "wf_name": "a"}], ids=["alone", "member"])
@@ -376,9 +386,9 @@ def test_locked_row_does_not_block_other_snoozes(
 ) -> None:
     """One thread writes all acks of a process, so it must not wait long for a single row."""
     store = make_postgres_store()
-    [held] = running(store, clock, queue="held", **fields)
-    others = running(store, clock, 3)
-    acks = [ack_of(job, Snoozed(until=clock.now())) for job in (held, *others)]
+    [held] = add_running(store, clock, queue="held", **fields)
+    others = add_running(store, clock, 3)
+    acks = [make_ack(job, Snoozed(until=clock.now())) for job in (held, *others)]
     with psycopg.connect(**behaviour_params) as blocker:
         blocker.execute("SELECT FROM belay_jobs WHERE id = %s FOR UPDATE", [held.id])
         with pytest.raises(AckGroupError) as caught:
@@ -402,9 +412,9 @@ def test_held_advisory_lock_does_not_block_unrelated_acks(
 ) -> None:
     """A worker can be suspended while it holds the lock on a workflow or parent job."""
     store = make_postgres_store()
-    [member] = running(store, clock, queue="members", **fields)
-    others = running(store, clock, 3)
-    acks = [ack_of(job) for job in (member, *others)]
+    [member] = add_running(store, clock, queue="members", **fields)
+    others = add_running(store, clock, 3)
+    acks = [make_ack(job) for job in (member, *others)]
     with psycopg.connect(**behaviour_params) as blocker:
         blocker.execute("SELECT pg_advisory_xact_lock(hashtext(%s))", [lock])
         with pytest.raises(AckGroupError) as caught:
@@ -429,7 +439,7 @@ def test_group_waits_for_shared_lock_only_once(
 ) -> None:
     """Retrying the acks individually would wait for the same lock once per job."""
     store = make_postgres_store()
-    members, others = running(store, clock, 20, queue="members", **fields), running(store, clock, 3)
+    members, others = add_running(store, clock, 20, queue="members", **fields), add_running(store, clock, 3)
     transactions: list[object] = []
     transaction = PoolSession.transaction
     monkeypatch.setattr(
@@ -438,7 +448,7 @@ def test_group_waits_for_shared_lock_only_once(
     with psycopg.connect(**behaviour_params) as blocker:
         blocker.execute("SELECT pg_advisory_xact_lock(hashtext(%s))", [lock])
         with pytest.raises(AckGroupError) as caught:
-            store.ack_group([ack_of(job) for job in (*members, *others)], now=clock.now())
+            store.ack_group([make_ack(job) for job in (*members, *others)], now=clock.now())
         clock.advance(LEASE_TTL)
         assert store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0)) == []
     assert list(caught.value.failures) == list(range(20))
@@ -451,8 +461,8 @@ def test_locked_rows_share_one_lock_timeout(
     make_postgres_store: Callable[..., PostgresStore], behaviour_params: dict[str, str], clock: SimClock
 ) -> None:
     store = make_postgres_store()
-    held, others = running(store, clock, 12, queue="held"), running(store, clock, 3)
-    acks = [ack_of(job, Snoozed(until=clock.now())) for job in (*held, *others)]
+    held, others = add_running(store, clock, 12, queue="held"), add_running(store, clock, 3)
+    acks = [make_ack(job, Snoozed(until=clock.now())) for job in (*held, *others)]
     with psycopg.connect(**behaviour_params) as blocker:
         blocker.execute("SELECT FROM belay_jobs WHERE queue = 'held' FOR UPDATE")
         started_at = time.monotonic()
@@ -471,8 +481,8 @@ def test_foreign_key_lock_does_not_block_ack(
 ) -> None:
     """A foreign key check holds ``FOR KEY SHARE`` on the referenced row until its transaction ends."""
     store = make_postgres_store()
-    [parent] = running(store, clock)
-    [job] = running(store, clock, parent_id=parent.id)
+    [parent] = add_running(store, clock)
+    [job] = add_running(store, clock, parent_id=parent.id)
     with psycopg.connect(**behaviour_params) as referring:  # type: ignore[arg-type]
         referring.execute("SELECT FROM belay_jobs FOR KEY SHARE")
-        assert isinstance(store.ack(ack_of(job, outcome), now=clock.now()), Applied)
+        assert isinstance(store.ack(make_ack(job, outcome), now=clock.now()), Applied)

@@ -11,8 +11,8 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from django_belay.testing.postgres import PostgresServer
 from soak.database import fresh_database
-from tests.behaviour.backends import Worlds, worlds
-from tests.behaviour.histories import machine_of
+from tests.behaviour.backends import ComparisonFactory, comparison_factory
+from tests.behaviour.histories import make_state_machine
 
 SETTINGS = settings(
     max_examples=40,
@@ -24,15 +24,15 @@ SETTINGS = settings(
 
 
 @pytest.fixture
-def factory(postgres_server: PostgresServer, tmp_path: Path) -> Iterator[Worlds]:
+def factory(postgres_server: PostgresServer, tmp_path: Path) -> Iterator[ComparisonFactory]:
     with (
         fresh_database(postgres_server, "belay_same_outcomes") as database,
-        worlds(database.parameters, tmp_path / "journals") as factory,
+        comparison_factory(database.parameters, tmp_path / "journals") as factory,
     ):
         yield factory
 
 
 @pytest.mark.slow
-def test_backends_produce_identical_results(factory: Worlds) -> None:
-    run_state_machine_as_test(machine_of(factory.make, factory.end), settings=SETTINGS)  # type: ignore[no-untyped-call]
-    assert factory.made >= SETTINGS.max_examples
+def test_backends_produce_identical_results(factory: ComparisonFactory) -> None:
+    run_state_machine_as_test(make_state_machine(factory.make, factory.close), settings=SETTINGS)  # type: ignore[no-untyped-call]
+    assert factory.count >= SETTINGS.max_examples

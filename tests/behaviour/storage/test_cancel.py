@@ -10,7 +10,7 @@ import pytest
 from django_belay.contract.outcome import Succeeded
 from django_belay.storage.base import Controlled, Storage
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import add, end, running, states, wait
+from tests.behaviour.operations import ack_job, add, add_running, get_states, make_awaiting
 
 
 @pytest.mark.parametrize("state", ["ready", "awaiting", "held", "paused"])
@@ -18,14 +18,14 @@ def test_waiting_job_is_cancelled_immediately(store: Storage, clock: SimClock, s
     if state == "held":
         [job_id] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
     elif state == "awaiting":
-        [job] = running(store, clock)
-        end(store, clock, job, wait(job))
+        [job] = add_running(store, clock)
+        ack_job(store, clock, job, make_awaiting(job))
         job_id = job.id
     else:
         [job_id] = add(store, clock)
         if state == "paused":
             store.freeze(job_id, now=clock.now())
-    assert states(store, [job_id]) == [state]
+    assert get_states(store, [job_id]) == [state]
     clock.advance(1)
 
     assert store.request_cancel(job_id, reason="enough", now=clock.now()) == [
@@ -42,7 +42,7 @@ def test_waiting_job_is_cancelled_immediately(store: Storage, clock: SimClock, s
 
 
 def test_running_job_is_flagged_for_cancellation(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     expected = [Controlled(job_id=job.id, state="running", requested=True)]
     assert store.request_cancel(job.id, reason="enough", now=clock.now()) == expected
     assert store.request_cancel(job.id, reason="enough", now=clock.now()) == expected
@@ -51,8 +51,8 @@ def test_running_job_is_flagged_for_cancellation(store: Storage, clock: SimClock
 
 
 def test_finished_job_is_not_cancelled(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, Succeeded())
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, Succeeded())
     before = store.get_job(job.id)
     [result] = store.request_cancel(job.id, reason="enough", now=clock.now())
     assert (result.done, result.code, result.reason) == (False, "wrong_state", "state is succeeded")
@@ -73,18 +73,18 @@ def test_cancelling_member_settles_workflow(store: Storage, clock: SimClock) -> 
         store, clock, state="held", workflow_id="w", wf_name="c", wf_deps=("a",), wf_ignore=("cancelled",)
     )
     store.request_cancel(first, reason="enough", now=clock.now())
-    assert states(store, [doomed, released]) == ["cancelled", "ready"]
+    assert get_states(store, [doomed, released]) == ["cancelled", "ready"]
 
 
 def test_tree_cancel_includes_unfinished_descendants(store: Storage, clock: SimClock) -> None:
-    [root] = running(store, clock)
-    [running_child] = running(store, clock, parent_id=root.id)
+    [root] = add_running(store, clock)
+    [running_child] = add_running(store, clock, parent_id=root.id)
     [ready_child] = add(store, clock, parent_id=root.id)
-    [finished] = running(store, clock, parent_id=root.id)
+    [finished] = add_running(store, clock, parent_id=root.id)
     [below_finished] = add(store, clock, parent_id=finished.id)
     [below_ready] = add(store, clock, parent_id=ready_child)
     [unrelated] = add(store, clock)
-    end(store, clock, finished)
+    ack_job(store, clock, finished)
 
     results = store.request_cancel(root.id, reason="enough", tree=True, now=clock.now())
 
@@ -97,16 +97,16 @@ def test_tree_cancel_includes_unfinished_descendants(store: Storage, clock: SimC
         below_ready,
     ]
     assert all(result.done and result.code is None for result in results)
-    assert states(store, [running_child.id, ready_child, finished.id, below_finished, below_ready, unrelated]) == [
+    assert get_states(store, [running_child.id, ready_child, finished.id, below_finished, below_ready, unrelated]) == [
         "running", "cancelled", "succeeded", "cancelled", "cancelled", "ready",
     ]  # fmt: skip
     assert store.get_run_status(running_child.id).cancel_requested
 
 
 def test_tree_cancel_with_finished_root(store: Storage, clock: SimClock) -> None:
-    [root] = running(store, clock)
+    [root] = add_running(store, clock)
     [child] = add(store, clock, parent_id=root.id)
-    end(store, clock, root)
+    ack_job(store, clock, root)
     results = store.request_cancel(root.id, reason="enough", tree=True, now=clock.now())
     assert [(result.job_id, result.done) for result in results] == [(root.id, False), (child, True)]
 
@@ -117,7 +117,7 @@ def test_large_tree_is_cancelled_completely(store: Storage, clock: SimClock) -> 
     children = add(store, clock, 600, parent_id=root)
     results = store.request_cancel(root, reason="enough", tree=True, now=clock.now())
     assert len(results) == 601
-    assert set(states(store, [root, *children[::50]])) == {"cancelled"}
+    assert set(get_states(store, [root, *children[::50]])) == {"cancelled"}
 
 
 def test_tree_cancel_terminates_on_parent_cycle(
@@ -135,4 +135,4 @@ def test_tree_cancel_with_missing_root_changes_nothing(store: Storage, clock: Si
     [child] = add(store, clock, parent_id=10**9)
     [result] = store.request_cancel(10**9, reason="", tree=True, now=clock.now())
     assert (result.state, result.code) == (None, "not_found")
-    assert states(store, [child]) == ["ready"]
+    assert get_states(store, [child]) == ["ready"]

@@ -12,13 +12,13 @@ from django_belay.storage.base import Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
-from tests.behaviour.operations import ack_of, add, claim_one, end, running, wait
+from tests.behaviour.operations import ack_job, add, add_running, claim_one, make_ack, make_awaiting
 
 
 def parked_parent(store: Storage, clock: SimClock) -> Job:
     add(store, clock, queue="parents")
     parent = claim_one(store, clock, queue="parents")
-    end(store, clock, parent, wait(parent, "$children"))
+    ack_job(store, clock, parent, make_awaiting(parent, "$children"))
     return parent
 
 
@@ -28,9 +28,9 @@ def parked_parent(store: Storage, clock: SimClock) -> Job:
 def test_finished_child_wakes_parent(store: Storage, clock: SimClock, outcome: Outcome) -> None:
     """Signal even if siblings remain. Two children that finish together could each see the other running."""
     parent = parked_parent(store, clock)
-    first, _sibling = running(store, clock, 2, parent_id=parent.id)
+    first, _sibling = add_running(store, clock, 2, parent_id=parent.id)
 
-    end(store, clock, first, outcome)
+    ack_job(store, clock, first, outcome)
 
     assert store.get_job(parent.id).state == "ready"
     assert store.find_signal([f"job:{parent.id}"], "$children") is not None
@@ -38,8 +38,8 @@ def test_finished_child_wakes_parent(store: Storage, clock: SimClock, outcome: O
 
 def test_retried_child_does_not_signal_parent(store: Storage, clock: SimClock) -> None:
     parent = parked_parent(store, clock)
-    [child] = running(store, clock, parent_id=parent.id)
-    end(store, clock, child, Retried(ready_at=clock.now(), error={}))
+    [child] = add_running(store, clock, parent_id=parent.id)
+    ack_job(store, clock, child, Retried(ready_at=clock.now(), error={}))
     assert store.find_signal([f"job:{parent.id}"], "$children") is None
     assert store.get_job(parent.id).state == "awaiting"
 
@@ -47,9 +47,9 @@ def test_retried_child_does_not_signal_parent(store: Storage, clock: SimClock) -
 def test_parent_waiting_for_other_signal_is_not_woken(store: Storage, clock: SimClock) -> None:
     add(store, clock, queue="parents")
     parent = claim_one(store, clock, queue="parents")
-    end(store, clock, parent, wait(parent, "go"))
-    [child] = running(store, clock, parent_id=parent.id)
-    end(store, clock, child)
+    ack_job(store, clock, parent, make_awaiting(parent, "go"))
+    [child] = add_running(store, clock, parent_id=parent.id)
+    ack_job(store, clock, child)
     assert store.get_job(parent.id).state == "awaiting"
 
 
@@ -61,15 +61,15 @@ def test_cancelling_child_wakes_parent(store: Storage, clock: SimClock) -> None:
 
 
 def test_child_of_missing_parent_can_finish(store: Storage, clock: SimClock) -> None:
-    [child] = running(store, clock, parent_id=987_654)
-    end(store, clock, child)
+    [child] = add_running(store, clock, parent_id=987_654)
+    ack_job(store, clock, child)
     assert store.get_job(child.id).state == "succeeded"
 
 
 def test_children_acked_as_group_wake_parent(store: Storage, clock: SimClock) -> None:
     parent = parked_parent(store, clock)
-    children = running(store, clock, 50, parent_id=parent.id)
-    store.ack_group([ack_of(child) for child in children], now=clock.now())
+    children = add_running(store, clock, 50, parent_id=parent.id)
+    store.ack_group([make_ack(child) for child in children], now=clock.now())
     assert store.get_job(parent.id).state == "ready"
     assert not store.has_incomplete_child(parent.id)
 
@@ -86,13 +86,13 @@ def test_parent_parking_while_last_children_finish_is_woken(
         if job.parent_id is None:
             store.clear_signal(f"job:{job.id}", "$children")
             if store.has_incomplete_child(job.id):
-                outcome = wait(job, "$children")
-        end(store, clock, job, outcome)
+                outcome = make_awaiting(job, "$children")
+        ack_job(store, clock, job, outcome)
 
     for _ in range(25):
         add(stores[0], clock, queue="parents")
         parent = claim_one(stores[0], clock, queue="parents")
-        children = running(stores[0], clock, 2, parent_id=parent.id)
+        children = add_running(stores[0], clock, 2, parent_id=parent.id)
         map_concurrently(run, stores, [*children, parent])
         assert stores[0].get_job(parent.id).state in ("ready", "succeeded")
         stores[0].request_cancel(parent.id, reason="tidy", now=clock.now())
@@ -100,11 +100,11 @@ def test_parent_parking_while_last_children_finish_is_woken(
 
 def test_child_outcomes_are_unique_and_omit_errors_after_success(store: Storage, clock: SimClock) -> None:
     parent, other = add(store, clock, 2, queue="parents")
-    failed, succeeded = running(store, clock, 2, parent_id=parent, max_attempts=2)
-    [unrelated] = running(store, clock, parent_id=other)
-    end(store, clock, failed, Failed(error={"error": "boom"}))
-    end(store, clock, succeeded, Retried(ready_at=clock.now(), error={"error": "once"}))
-    end(store, clock, claim_one(store, clock, queue="running"), Succeeded(b"1"))
+    failed, succeeded = add_running(store, clock, 2, parent_id=parent, max_attempts=2)
+    [unrelated] = add_running(store, clock, parent_id=other)
+    ack_job(store, clock, failed, Failed(error={"error": "boom"}))
+    ack_job(store, clock, succeeded, Retried(ready_at=clock.now(), error={"error": "once"}))
+    ack_job(store, clock, claim_one(store, clock, queue="running"), Succeeded(b"1"))
 
     outcomes = store.child_outcomes(parent, [succeeded.id, failed.id, succeeded.id, unrelated.id, 5])
 

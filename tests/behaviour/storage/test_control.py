@@ -12,7 +12,7 @@ from django_belay.contract.job import Lease
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.storage.base import Controlled, NewStep, Storage
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import add, claim, end, running, states, wait
+from tests.behaviour.operations import ack_job, add, add_running, claim, get_states, make_awaiting
 
 
 def test_reschedule_ready_job(store: Storage, clock: SimClock) -> None:
@@ -23,8 +23,8 @@ def test_reschedule_ready_job(store: Storage, clock: SimClock) -> None:
 
 
 def test_rescheduling_awaiting_job_sets_its_deadline(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job))
     assert store.reschedule(job.id, ready_at=clock.now(), now=clock.now()).state == "awaiting"
     [claimed] = claim(store, clock, queue="running")
     assert (claimed.id, claimed.await_name) == (job.id, "go")
@@ -65,8 +65,8 @@ def test_freeze_preserves_ready_at(store: Storage, clock: SimClock) -> None:
 
 
 def test_freezing_ready_job_clears_await_columns(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job, deadline=clock.now()))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job, deadline=clock.now()))
     [timed_out] = claim(store, clock, queue="running")
     store.release([Lease.from_job(timed_out)], now=clock.now())
     assert store.get_job(job.id).await_name == "go"
@@ -77,8 +77,8 @@ def test_freezing_ready_job_clears_await_columns(store: Storage, clock: SimClock
 
 def test_freeze_preserves_wait_deadline(store: Storage, clock: SimClock) -> None:
     due = clock.now() + timedelta(hours=1)
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job, deadline=due))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job, deadline=due))
     store.freeze(job.id, now=clock.now())
     store.unfreeze(job.id, now=clock.now())
     after = store.get_job(job.id)
@@ -87,7 +87,7 @@ def test_freeze_preserves_wait_deadline(store: Storage, clock: SimClock) -> None
 
 @pytest.mark.parametrize("operation", ["reschedule", "move", "freeze", "unfreeze", "erase_payload"])
 def test_operation_rejects_running_or_missing_job(store: Storage, clock: SimClock, operation: str) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     before = store.get_job(job.id)
     options: dict[str, Any] = {
         "reschedule": {"ready_at": clock.now()}, "move": {"queue": "other"},
@@ -117,11 +117,11 @@ def test_code_is_derived_from_reason(reason: str | None, code: str | None) -> No
 
 
 def test_erase_payload_keeps_step_names_and_costs(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock, input={"secret": 1}, meta={"secret": 2})
+    [job] = add_running(store, clock, input={"secret": 1}, meta={"secret": 2})
     store.put_step(job.id, NewStep(name="s", value=b'"secret"', usd_micros=7), now=clock.now())
     store.append_event(job.id, {"secret": 3}, now=clock.now())
     store.put_signal(f"job:{job.id}", "go", "secret", now=clock.now())
-    end(store, clock, job, Failed(error={"error": "secret", "attempt": 1, "traceback": "secret"}))
+    ack_job(store, clock, job, Failed(error={"error": "secret", "attempt": 1, "traceback": "secret"}))
 
     assert store.erase_payload(job.id, now=clock.now()).state == "failed"
 
@@ -133,11 +133,11 @@ def test_erase_payload_keeps_step_names_and_costs(store: Storage, clock: SimCloc
     assert (step.name, step.usd_micros, after.spent_usd_micros) == ("s", 7, 7)
     assert after.errors == [{"error": "$erased", "attempt": 1}]
     assert after.result is None
-    assert states(store, [job.id]) == ["failed"]
+    assert get_states(store, [job.id]) == ["failed"]
 
 
 def test_erase_payload_replaces_result(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, Succeeded(b'"secret"'))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, Succeeded(b'"secret"'))
     store.erase_payload(job.id, now=clock.now())
     assert store.get_job(job.id).result == b'{"$erased":true}'

@@ -20,7 +20,7 @@ from django_belay.storage.base import Inserted, JobFilter, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently, wait_until_blocked
-from tests.behaviour.operations import add, claim_one, end, running
+from tests.behaviour.operations import ack_job, add, add_running, claim_one
 
 
 def unique_job(key: str | None, mode: Any = "incomplete", **rest: Any) -> NewJob:
@@ -114,7 +114,7 @@ def test_duplicate_key_returns_existing_job(store: Storage, clock: SimClock) -> 
 
 
 def test_duplicate_does_not_modify_running_job(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock, unique_key="a", unique_mode="incomplete")
+    [job] = add_running(store, clock, unique_key="a", unique_mode="incomplete")
     clock.advance(1)
     [second] = store.insert_jobs([unique_job("a", input={"n": 2}, priority=-5)], now=clock.now())
     assert (second.job_id, second.duplicate) == (job.id, True)
@@ -122,11 +122,11 @@ def test_duplicate_does_not_modify_running_job(store: Storage, clock: SimClock) 
 
 
 def test_retried_job_does_not_conflict_with_its_own_key(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock, unique_key="a", unique_mode="incomplete")
-    end(store, clock, job, Retried(ready_at=clock.now(), error={"error": "x"}))
+    [job] = add_running(store, clock, unique_key="a", unique_mode="incomplete")
+    ack_job(store, clock, job, Retried(ready_at=clock.now(), error={"error": "x"}))
     second = claim_one(store, clock, queue="running")
     assert (second.id, second.attempt) == (job.id, 2)
-    end(store, clock, second, Succeeded())
+    ack_job(store, clock, second, Succeeded())
     assert store.get_job(job.id).state == "succeeded"
 
 

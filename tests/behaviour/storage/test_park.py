@@ -11,17 +11,17 @@ from django_belay.contract.names import await_until_step
 from django_belay.contract.wait_record import wait_record
 from django_belay.storage.base import Applied, NewStep, Storage
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import ack_of, claim, end, running, wait
+from tests.behaviour.operations import ack_job, add_running, claim, make_ack, make_awaiting
 
 
 def test_job_is_ready_if_signal_already_exists(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     store.put_signal(f"job:{job.id}", "go", {"n": 1}, now=clock.now())
     clock.advance(1)
 
-    assert end(store, clock, job, wait(job, deadline=clock.now() + timedelta(days=1))) == Applied(
-        job.id, "ready"
-    )
+    assert ack_job(
+        store, clock, job, make_awaiting(job, deadline=clock.now() + timedelta(days=1))
+    ) == Applied(job.id, "ready")
 
     after = store.get_job(job.id)
     assert (after.ready_at, after.attempt) == (clock.now(), 0)
@@ -30,48 +30,52 @@ def test_job_is_ready_if_signal_already_exists(store: Storage, clock: SimClock) 
 
 @pytest.mark.parametrize("scope", ["custom", "job", "workflow"])
 def test_park_checks_every_read_scope(store: Storage, clock: SimClock, scope: str) -> None:
-    [job] = running(store, clock, workflow_id="w", wf_name="a")
+    [job] = add_running(store, clock, workflow_id="w", wf_name="a")
     scopes = {"custom": "orders", "job": f"job:{job.id}", "workflow": "wf:w"}
     store.put_signal(scopes[scope], "go", 1, now=clock.now())
-    assert end(store, clock, job, wait(job, scope="orders")) == Applied(job.id, "ready")
+    assert ack_job(store, clock, job, make_awaiting(job, scope="orders")) == Applied(job.id, "ready")
 
 
 def test_park_ignores_other_signal_names_and_scopes(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     store.put_signal(f"job:{job.id}", "other", 1, now=clock.now())
     store.put_signal("wf:w", "go", 1, now=clock.now())
-    assert end(store, clock, job, wait(job)) == Applied(job.id, "awaiting")
+    assert ack_job(store, clock, job, make_awaiting(job)) == Applied(job.id, "awaiting")
 
 
 def test_park_with_newer_than_ignores_seen_signal(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     store.put_signal(f"job:{job.id}", "go", 1, now=clock.now())
     seen = store.find_signal([f"job:{job.id}"], "go")
     assert seen is not None
-    assert end(store, clock, job, wait(job, newer_than=seen.inserted_at)) == Applied(job.id, "awaiting")
+    assert ack_job(store, clock, job, make_awaiting(job, newer_than=seen.inserted_at)) == Applied(
+        job.id, "awaiting"
+    )
 
 
 def test_replaced_signal_is_newer_even_if_clock_moved_back(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     store.put_signal(f"job:{job.id}", "go", 1, now=clock.now())
     seen = store.find_signal([f"job:{job.id}"], "go")
     assert seen is not None
     store.put_signal(f"job:{job.id}", "go", 2, now=clock.now() - timedelta(seconds=3))
-    assert end(store, clock, job, wait(job, newer_than=seen.inserted_at)) == Applied(job.id, "ready")
+    assert ack_job(store, clock, job, make_awaiting(job, newer_than=seen.inserted_at)) == Applied(
+        job.id, "ready"
+    )
 
 
 def test_grouped_parks_check_their_own_signals(store: Storage, clock: SimClock) -> None:
-    jobs = running(store, clock, 6)
+    jobs = add_running(store, clock, 6)
     for job in jobs[::2]:
         store.put_signal(f"job:{job.id}", "go", 1, now=clock.now())
-    results = store.ack_group([ack_of(job, wait(job)) for job in jobs], now=clock.now())
+    results = store.ack_group([make_ack(job, make_awaiting(job)) for job in jobs], now=clock.now())
     assert [result.state for result in results if isinstance(result, Applied)] == ["ready", "awaiting"] * 3
 
 
 def test_awaiting_job_is_claimable_only_at_deadline(store: Storage, clock: SimClock) -> None:
-    timed, no_deadline = running(store, clock, 2)
-    end(store, clock, timed, wait(timed, deadline=clock.now() + timedelta(seconds=10)))
-    end(store, clock, no_deadline, wait(no_deadline))
+    timed, no_deadline = add_running(store, clock, 2)
+    ack_job(store, clock, timed, make_awaiting(timed, deadline=clock.now() + timedelta(seconds=10)))
+    ack_job(store, clock, no_deadline, make_awaiting(no_deadline))
     assert claim(store, clock, queue="running") == []
     clock.advance(10)
     [claimed] = claim(store, clock, queue="running")
@@ -79,9 +83,9 @@ def test_awaiting_job_is_claimable_only_at_deadline(store: Storage, clock: SimCl
 
 
 def test_unfreeze_checks_for_signal(store: Storage, clock: SimClock) -> None:
-    waiting, signalled = running(store, clock, 2)
+    waiting, signalled = add_running(store, clock, 2)
     for job in (waiting, signalled):
-        end(store, clock, job, wait(job))
+        ack_job(store, clock, job, make_awaiting(job))
         assert store.freeze(job.id, now=clock.now()).state == "paused"
     assert store.put_signal(f"job:{signalled.id}", "go", 1, now=clock.now()) == []
 
@@ -91,11 +95,11 @@ def test_unfreeze_checks_for_signal(store: Storage, clock: SimClock) -> None:
 
 
 def test_unfreeze_respects_newer_than(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     store.put_signal(f"job:{job.id}", "go", 1, now=clock.now())
     record = wait_record(until=None, newer_than=clock.now())
     step = NewStep(name=await_until_step("go", 2), value=envelope.encode(record))
     store.put_step(job.id, step, now=clock.now())
-    end(store, clock, job, wait(job, newer_than=clock.now()))
+    ack_job(store, clock, job, make_awaiting(job, newer_than=clock.now()))
     store.freeze(job.id, now=clock.now())
     assert store.unfreeze(job.id, now=clock.now()).state == "awaiting"

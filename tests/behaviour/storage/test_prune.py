@@ -15,7 +15,7 @@ from django_belay.contract.uniqueness import window_key
 from django_belay.storage.base import ClaimRound, Demand, JobFilter, NewStep, NodeRow, Storage
 from django_belay.storage.postgres.retention import MAX_DELETE_FAILURES
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import add, claim, claim_one, end, running, states, wait
+from tests.behaviour.operations import ack_job, add, add_running, claim, claim_one, get_states, make_awaiting
 
 DAY = timedelta(days=1)
 WEEK_S = 7 * 86_400
@@ -34,10 +34,10 @@ def remaining_ids(
 
 
 def test_retention_is_per_state(store: Storage, clock: SimClock, connection: psycopg.Connection[Any]) -> None:
-    succeeded, failed, cancelled = running(store, clock, 3)
-    end(store, clock, succeeded)
-    end(store, clock, failed, Failed(error={}))
-    end(store, clock, cancelled, Cancelled(reason=""))
+    succeeded, failed, cancelled = add_running(store, clock, 3)
+    ack_job(store, clock, succeeded)
+    ack_job(store, clock, failed, Failed(error={}))
+    ack_job(store, clock, cancelled, Cancelled(reason=""))
     clock.advance(DAY - timedelta(seconds=1))
     assert prune(store, clock) == 0
     clock.advance(1)
@@ -53,11 +53,11 @@ def test_retention_is_per_state(store: Storage, clock: SimClock, connection: psy
 def test_step_and_event_rows_are_deleted_with_job(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    pruned, kept = running(store, clock, 2)
+    pruned, kept = add_running(store, clock, 2)
     for job in (pruned, kept):
         store.put_step(job.id, NewStep(name="s", value=b"1"), now=clock.now())
         store.append_event(job.id, {}, now=clock.now())
-    end(store, clock, pruned)
+    ack_job(store, clock, pruned)
     clock.advance(DAY)
     prune(store, clock)
     assert remaining_ids(connection, "belay_steps", "job_id") == [kept.id]
@@ -65,10 +65,10 @@ def test_step_and_event_rows_are_deleted_with_job(
 
 
 def test_pruned_job_has_no_steps_or_events(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     store.put_step(job.id, NewStep(name="s", value=b"1"), now=clock.now())
     store.append_event(job.id, {}, now=clock.now())
-    end(store, clock, job)
+    ack_job(store, clock, job)
     clock.advance(DAY)
     assert prune(store, clock) == 1
     assert store.get_steps(job.id) == []
@@ -81,48 +81,48 @@ def test_unfinished_jobs_are_not_pruned(
 ) -> None:
     add(store, clock)
     add(store, clock, state="held", workflow_id="w", wf_deps=("a",))
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job))
-    running(store, clock)
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job))
+    add_running(store, clock)
     clock.advance(10_000 * DAY)
     prune(store, clock)
     assert len(remaining_ids(connection)) == 4
 
 
 def test_future_finished_at_does_not_block_pruning(store: Storage, clock: SimClock) -> None:
-    early, late = running(store, clock, 2)
+    early, late = add_running(store, clock, 2)
     clock.advance(365 * DAY)
-    end(store, clock, early)
+    ack_job(store, clock, early)
     clock.advance(-365 * DAY)
-    end(store, clock, late)
+    ack_job(store, clock, late)
     clock.advance(DAY)
     assert prune(store, clock) == 1
     assert [job.id for job in store.list_jobs(JobFilter(), limit=9)] == [early.id]
 
 
 def test_child_is_kept_until_parent_finishes(store: Storage, clock: SimClock) -> None:
-    [parent] = running(store, clock, queue="parents")
-    [child] = running(store, clock, parent_id=parent.id)
-    end(store, clock, child)
+    [parent] = add_running(store, clock, queue="parents")
+    [child] = add_running(store, clock, parent_id=parent.id)
+    ack_job(store, clock, child)
     clock.advance(DAY)
     assert prune(store, clock) == 0
-    end(store, clock, parent)
+    ack_job(store, clock, parent)
     assert prune(store, clock) == 1
 
 
 def test_child_of_missing_parent_is_pruned(store: Storage, clock: SimClock) -> None:
-    [child] = running(store, clock, parent_id=4711)
-    end(store, clock, child)
+    [child] = add_running(store, clock, parent_id=4711)
+    ack_job(store, clock, child)
     clock.advance(DAY)
     assert prune(store, clock) == 1
 
 
 def test_member_is_kept_until_workflow_finishes(store: Storage, clock: SimClock) -> None:
-    first, second = running(store, clock, 2, workflow_id="w", wf_name="a")
-    end(store, clock, first)
+    first, second = add_running(store, clock, 2, workflow_id="w", wf_name="a")
+    ack_job(store, clock, first)
     clock.advance(DAY)
     assert prune(store, clock) == 0
-    end(store, clock, second)
+    ack_job(store, clock, second)
     clock.advance(DAY)
     assert prune(store, clock) == 2
 
@@ -133,18 +133,18 @@ def test_dependencies_and_children_are_kept_while_retry_is_possible(
 ) -> None:
     """After a retry, a pruned dependency would block the member and a pruned child would fail the parent."""
     retention: dict[State, timedelta | None] = {"succeeded": DAY, "failed": 7 * DAY, "cancelled": 7 * DAY}
-    [parent] = running(store, clock, queue="parents")
-    [child] = running(store, clock, parent_id=parent.id)
-    [first] = running(store, clock, workflow_id="w", wf_name="a")
+    [parent] = add_running(store, clock, queue="parents")
+    [child] = add_running(store, clock, parent_id=parent.id)
+    [first] = add_running(store, clock, workflow_id="w", wf_name="a")
     ids = add(store, clock, workflow_id="w", wf_name="b", wf_deps=("a",), state="held")
     for job in (child, first):
-        end(store, clock, job)
+        ack_job(store, clock, job)
     for job in (parent, claim_one(store, clock)):
-        end(store, clock, job, outcome)
+        ack_job(store, clock, job, outcome)
     clock.advance(2 * DAY)
     assert store.prune_jobs(retention, now=clock.now()) == 0
     assert store.retry(ids[0], now=clock.now()).state == "ready"
-    end(store, clock, claim_one(store, clock))
+    ack_job(store, clock, claim_one(store, clock))
     clock.advance(5 * DAY)
     store.prune_jobs(retention, now=clock.now())
     assert store.list_jobs(JobFilter(), limit=9) == []
@@ -153,8 +153,8 @@ def test_dependencies_and_children_are_kept_while_retry_is_possible(
 def test_job_with_window_key_is_kept_until_window_ends(store: Storage, clock: SimClock) -> None:
     window = timedelta(days=90)
     key = window_key("report", window=window, now=clock.now())
-    [job] = running(store, clock, unique_key=key, unique_mode="window")
-    end(store, clock, job)
+    [job] = add_running(store, clock, unique_key=key, unique_mode="window")
+    ack_job(store, clock, job)
     clock.advance(2 * DAY)
     assert prune(store, clock) == 0
     clock.advance(2 * window)
@@ -163,8 +163,8 @@ def test_job_with_window_key_is_kept_until_window_ends(store: Storage, clock: Si
 
 @pytest.mark.parametrize("key", ["$spawn:1:a:0", "plain", "report@7"])
 def test_always_key_does_not_extend_retention(store: Storage, clock: SimClock, key: str) -> None:
-    [job] = running(store, clock, unique_key=key, unique_mode="always")
-    end(store, clock, job)
+    [job] = add_running(store, clock, unique_key=key, unique_mode="always")
+    ack_job(store, clock, job)
     clock.advance(DAY)
     assert prune(store, clock) == 1
 
@@ -182,9 +182,9 @@ def test_always_key_does_not_extend_retention(store: Storage, clock: SimClock, k
 def test_malformed_window_key_does_not_block_pruning(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any], assignment: str
 ) -> None:
-    malformed, plain = running(store, clock, 2)
-    end(store, clock, malformed)
-    end(store, clock, plain)
+    malformed, plain = add_running(store, clock, 2)
+    ack_job(store, clock, malformed)
+    ack_job(store, clock, plain)
     connection.execute(
         f"UPDATE belay_jobs SET unique_mode = 'window', {assignment} WHERE id = {malformed.id}"
     )
@@ -195,25 +195,25 @@ def test_malformed_window_key_does_not_block_pruning(
 
 @pytest.mark.usefixtures("one_owner")
 def test_limited_batches_advance_past_retained_jobs(store: Storage, clock: SimClock) -> None:
-    [parent] = running(store, clock, queue="parents")
-    retained = running(store, clock, 60, parent_id=parent.id)
+    [parent] = add_running(store, clock, queue="parents")
+    retained = add_running(store, clock, 60, parent_id=parent.id)
     for job in retained:
-        end(store, clock, job)
+        ack_job(store, clock, job)
     clock.advance(1)
-    for job in running(store, clock, 25):
-        end(store, clock, job)
+    for job in add_running(store, clock, 25):
+        ack_job(store, clock, job)
     clock.advance(2 * DAY)
     counts = [prune(store, clock, limit=10) for _ in range(6)]
     assert max(counts) <= 10
     assert sum(counts) == 25
-    assert set(states(store, [job.id for job in retained])) == {"succeeded"}
+    assert set(get_states(store, [job.id for job in retained])) == {"succeeded"}
 
 
 def test_locked_or_retried_job_is_not_pruned(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, Failed(error={}))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, Failed(error={}))
     clock.advance(8 * DAY)
     with connection.transaction():
         connection.execute("SELECT 1 FROM belay_jobs FOR UPDATE")
@@ -232,9 +232,9 @@ def test_jobs_referenced_by_foreign_key_are_skipped(
     referenced: slice,
 ) -> None:
     """Django creates a deferred constraint like this for each ``ForeignKey``."""
-    jobs = running(store, clock, MAX_DELETE_FAILURES + 5)
+    jobs = add_running(store, clock, MAX_DELETE_FAILURES + 5)
     for job in jobs:
-        end(store, clock, job)
+        ack_job(store, clock, job)
     kept = [job.id for job in jobs[referenced]]
     connection.execute(
         "CREATE TABLE report (job_id bigint REFERENCES belay_jobs (id) DEFERRABLE INITIALLY DEFERRED)"
@@ -261,8 +261,8 @@ def test_expired_signals_are_pruned_in_batches(store: Storage, clock: SimClock) 
 
 def test_signal_is_kept_until_its_job_or_workflow_finishes(store: Storage, clock: SimClock) -> None:
     """A queue can stay paused beyond the signal retention period, and its jobs still need their signals."""
-    waiting, finished = running(store, clock, 2)
-    [member] = running(store, clock, workflow_id="w", wf_name="a", queue="members")
+    waiting, finished = add_running(store, clock, 2)
+    [member] = add_running(store, clock, workflow_id="w", wf_name="a", queue="members")
     scopes = [
         f"job:{waiting.id}",
         "wf:w",
@@ -272,8 +272,8 @@ def test_signal_is_kept_until_its_job_or_workflow_finishes(store: Storage, clock
         "job:x",
         "job:99999999999999999999",
     ]
-    end(store, clock, waiting, wait(waiting))
-    end(store, clock, finished)
+    ack_job(store, clock, waiting, make_awaiting(waiting))
+    ack_job(store, clock, finished)
     for scope in scopes:
         store.put_signal(scope, "go", 1, now=clock.now())
 
@@ -282,9 +282,9 @@ def test_signal_is_kept_until_its_job_or_workflow_finishes(store: Storage, clock
         return [scope for scope in scopes if store.list_signals(scope)]
 
     assert prune_and_list_scopes() == scopes[:2]
-    end(store, clock, member)
+    ack_job(store, clock, member)
     assert prune_and_list_scopes() == scopes[:1]
-    end(store, clock, claim_one(store, clock, queue="running"))
+    ack_job(store, clock, claim_one(store, clock, queue="running"))
     assert prune_and_list_scopes() == []
 
 

@@ -15,7 +15,15 @@ from django_belay.contract.outcome import iso
 from django_belay.storage.base import JobFilter, Reclaimed, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import LEASE_TTL, add, claim_one, end, running, states, wait
+from tests.behaviour.operations import (
+    LEASE_TTL,
+    ack_job,
+    add,
+    add_running,
+    claim_one,
+    get_states,
+    make_awaiting,
+)
 
 DELAY = timedelta(seconds=4)
 
@@ -25,7 +33,7 @@ def reclaim(store: Storage, clock: SimClock, **options: Any) -> list[Reclaimed]:
 
 
 def test_expired_job_is_retried_after_backoff(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     clock.advance(LEASE_TTL)
 
     assert reclaim(store, clock) == [
@@ -38,30 +46,30 @@ def test_expired_job_is_retried_after_backoff(store: Storage, clock: SimClock) -
 
 
 def test_unexpired_lease_is_not_reclaimed(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     clock.advance(LEASE_TTL - timedelta(microseconds=1))
     assert reclaim(store, clock) == []
-    assert states(store, [job.id]) == ["running"]
+    assert get_states(store, [job.id]) == ["running"]
 
 
 def test_expired_last_attempt_fails_and_updates_workflow_and_parent(store: Storage, clock: SimClock) -> None:
     [parent] = add(store, clock, queue="parents")
-    [job] = running(store, clock, max_attempts=1, workflow_id="w", wf_name="a", parent_id=parent)
+    [job] = add_running(store, clock, max_attempts=1, workflow_id="w", wf_name="a", parent_id=parent)
     [held] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
     waiting = claim_one(store, clock, queue="parents")
-    end(store, clock, waiting, wait(waiting, "$children"))
+    ack_job(store, clock, waiting, make_awaiting(waiting, "$children"))
     clock.advance(LEASE_TTL)
 
     [reclaimed] = reclaim(store, clock)
 
     assert reclaimed.state == "failed"
-    assert states(store, [job.id, held, parent]) == ["failed", "cancelled", "ready"]
+    assert get_states(store, [job.id, held, parent]) == ["failed", "cancelled", "ready"]
     assert store.get_job(job.id).finished_at == clock.now()
 
 
 def test_follow_up_is_inserted_only_for_failed_job(store: Storage, clock: SimClock) -> None:
-    [last] = running(store, clock, max_attempts=1)
-    [other] = running(store, clock, max_attempts=2)
+    [last] = add_running(store, clock, max_attempts=1)
+    [other] = add_running(store, clock, max_attempts=2)
     clock.advance(LEASE_TTL)
 
     def follow_ups(job_id: int, kind: str) -> list[NewJob]:
@@ -69,7 +77,7 @@ def test_follow_up_is_inserted_only_for_failed_job(store: Storage, clock: SimClo
 
     reclaim(store, clock, follow_ups=follow_ups)
 
-    assert states(store, [last.id, other.id]) == ["failed", "ready"]
+    assert get_states(store, [last.id, other.id]) == ["failed", "ready"]
     after = store.list_jobs(JobFilter(kind="after"), limit=10)
     assert [job.input for job in after] == [{"job_id": last.id, "kind": "k"}]
 
@@ -77,17 +85,17 @@ def test_follow_up_is_inserted_only_for_failed_job(store: Storage, clock: SimClo
 def test_invalid_follow_up_does_not_prevent_reclaim(
     store: Storage, clock: SimClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    [bad, good] = running(store, clock, 2, max_attempts=1)
+    [bad, good] = add_running(store, clock, 2, max_attempts=1)
     clock.advance(LEASE_TTL)
     kinds = {bad.id: "\0", good.id: "after"}
     reclaim(store, clock, follow_ups=lambda job_id, _kind: [NewJob(kind=kinds[job_id])])
-    assert states(store, [bad.id, good.id]) == ["failed", "failed"]
+    assert get_states(store, [bad.id, good.id]) == ["failed", "failed"]
     assert len(store.list_jobs(JobFilter(kind="after"), limit=10)) == 1
     assert f"job {bad.id} (k)" in caplog.text
 
 
 def test_expired_job_with_cancel_request_is_cancelled(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     store.request_cancel(job.id, reason="enough", now=clock.now())
     clock.advance(LEASE_TTL)
     [reclaimed] = reclaim(store, clock)
@@ -96,7 +104,7 @@ def test_expired_job_with_cancel_request_is_cancelled(store: Storage, clock: Sim
 
 
 def test_backoff_receives_attempt_number(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     attempts: list[int] = []
     clock.advance(LEASE_TTL)
 
@@ -109,7 +117,7 @@ def test_backoff_receives_attempt_number(store: Storage, clock: SimClock) -> Non
 
 
 def test_reclaim_respects_limit(store: Storage, clock: SimClock) -> None:
-    running(store, clock, 5)
+    add_running(store, clock, 5)
     clock.advance(LEASE_TTL)
     assert [len(reclaim(store, clock, limit=2)) for _ in range(4)] == [2, 2, 1, 0]
 
@@ -118,7 +126,7 @@ def test_reclaim_respects_limit(store: Storage, clock: SimClock) -> None:
 def test_locked_row_is_skipped(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any], caplog: pytest.LogCaptureFixture
 ) -> None:
-    held, free = running(store, clock, 2)
+    held, free = add_running(store, clock, 2)
     clock.advance(LEASE_TTL)
     with connection.transaction():
         connection.execute("SELECT 1 FROM belay_jobs WHERE id = %s FOR UPDATE", (held.id,))
@@ -133,9 +141,9 @@ def test_held_workflow_locks_do_not_block_other_jobs(
     """Lock timeouts on several workflows must not be mistaken for an outage, which would end the sweep."""
     store = make_postgres_store()
     for number in range(4):
-        running(store, clock, workflow_id=f"w{number}", wf_name="a")
+        add_running(store, clock, workflow_id=f"w{number}", wf_name="a")
         clock.advance(1)
-    [free] = running(store, clock)
+    [free] = add_running(store, clock)
     clock.advance(LEASE_TTL)
     with psycopg.connect(**behaviour_params) as blocker:
         blocker.execute(
@@ -155,9 +163,9 @@ def test_failing_row_is_logged_and_skipped(
     limit: int,
 ) -> None:
     """The failing row is the oldest, so every sweep reaches it first."""
-    [bad] = running(store, clock, kind="poison", queue="p")
+    [bad] = add_running(store, clock, kind="poison", queue="p")
     clock.advance(1)
-    good = running(store, clock, 2)
+    good = add_running(store, clock, 2)
     clock.advance(LEASE_TTL)
     connection.execute(
         "ALTER TABLE belay_jobs ADD CONSTRAINT refuse CHECK (kind <> 'poison' OR state = 'running')"
@@ -168,7 +176,7 @@ def test_failing_row_is_logged_and_skipped(
     finally:
         connection.execute("ALTER TABLE belay_jobs DROP CONSTRAINT refuse")
     assert sorted(reclaimed) == [job.id for job in good]
-    assert states(store, [bad.id]) == ["running"]
+    assert get_states(store, [bad.id]) == ["running"]
     assert f"job {bad.id} (poison)" in caplog.text
 
 
@@ -185,7 +193,7 @@ def test_failing_row_is_logged_and_skipped(
 def test_malformed_rows_are_reclaimed(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any], assignment: str
 ) -> None:
-    jobs = running(store, clock, 3)
+    jobs = add_running(store, clock, 3)
     connection.execute(f"UPDATE belay_jobs SET {assignment} WHERE id = {jobs[1].id}")
     clock.advance(LEASE_TTL)
     assert sorted(result.job_id for result in reclaim(store, clock)) == [job.id for job in jobs]
@@ -195,14 +203,14 @@ def test_running_jobs_without_lease_are_reclaimed_in_batches(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     """No transition writes such a row, but it would block its parent and its workflow forever."""
-    lost = running(store, clock, 5, workflow_id="w", wf_name="a")
+    lost = add_running(store, clock, 5, workflow_id="w", wf_name="a")
     [dependent] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",), queue="x")
-    [alive] = running(store, clock)
+    [alive] = add_running(store, clock)
     connection.execute(
         "UPDATE belay_jobs SET lease_until = NULL, leased_by = NULL, max_attempts = 1 WHERE id = ANY(%s)",
         [[job.id for job in lost]],
     )
     assert len(reclaim(store, clock, limit=3)) == 3
     assert [result.leased_by for result in reclaim(store, clock)] == [None, None]
-    assert states(store, [*(job.id for job in lost), alive.id]) == ["failed"] * 5 + ["running"]
-    assert states(store, [dependent]) == ["cancelled"]
+    assert get_states(store, [*(job.id for job in lost), alive.id]) == ["failed"] * 5 + ["running"]
+    assert get_states(store, [dependent]) == ["cancelled"]

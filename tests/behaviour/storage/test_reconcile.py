@@ -14,14 +14,14 @@ from django_belay.contract.wait_record import wait_record
 from django_belay.storage.base import NewStep, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
-from tests.behaviour.operations import add, end, running, states, wait
+from tests.behaviour.operations import ack_job, add, add_running, get_states, make_awaiting
 
 Connection = psycopg.Connection[Any]
 
 
 def add_parked(store: Storage, clock: SimClock, name: str, **fields: Any) -> int:
-    [job] = running(store, clock, queue="parked", **fields)
-    end(store, clock, job, wait(job, name))
+    [job] = add_running(store, clock, queue="parked", **fields)
+    ack_job(store, clock, job, make_awaiting(job, name))
     return job.id
 
 
@@ -38,7 +38,7 @@ def test_parent_is_woken_when_all_children_have_finished(
     )
     clock.advance(1)
     assert store.resettle_parents(now=clock.now()) == 1
-    assert states(store, [lost, unfinished, childless]) == ["ready", "awaiting", "awaiting"]
+    assert get_states(store, [lost, unfinished, childless]) == ["ready", "awaiting", "awaiting"]
     assert store.get_job(lost).ready_at == clock.now()
     assert store.resettle_parents(now=clock.now()) == 0
 
@@ -49,7 +49,7 @@ def test_job_with_pending_signal_is_woken(store: Storage, clock: SimClock, conne
     store.write_signal("wf:w1", "go", 1, now=clock.now())
     store.write_signal("wf:w2", "other", 1, now=clock.now())
     assert store.resettle_signals(now=clock.now()) == 2
-    assert states(store, ids) == ["ready", "ready", "awaiting", "awaiting"]
+    assert get_states(store, ids) == ["ready", "ready", "awaiting", "awaiting"]
 
 
 def test_workflow_signal_wakes_job_parked_on_other_scope(
@@ -66,24 +66,24 @@ def test_job_waiting_for_newer_signal_is_skipped(store: Storage, clock: SimClock
     """The highest-numbered wait record applies, and skipped jobs do not count toward the limit."""
     ids = []
     for _ in range(5):
-        [job] = running(store, clock, queue="parked")
+        [job] = add_running(store, clock, queue="parked")
         store.put_signal(f"job:{job.id}", "go", 1, now=clock.now())
         seen_at = clock.now()
         for n in (9, 10):
             record = wait_record(until=None, newer_than=seen_at if n == 10 else None)
             step = NewStep(name=await_until_step("go", n), value=envelope.encode(record))
             store.put_step(job.id, step, now=clock.now())
-        end(store, clock, job, wait(job, newer_than=seen_at))
+        ack_job(store, clock, job, make_awaiting(job, newer_than=seen_at))
         ids.append(job.id)
     plain = add_parked(store, clock, "go")
     store.write_signal(f"job:{plain}", "go", 1, now=clock.now())
 
     assert store.resettle_signals(now=clock.now(), limit=2) == 1
-    assert states(store, [*ids, plain]) == ["awaiting"] * 5 + ["ready"]
+    assert get_states(store, [*ids, plain]) == ["awaiting"] * 5 + ["ready"]
 
     store.write_signal(f"job:{ids[3]}", "go", 2, now=clock.advance(1))
     assert store.resettle_signals(now=clock.now()) == 1
-    assert states(store, ids)[3] == "ready"
+    assert get_states(store, ids)[3] == "ready"
 
 
 def test_wait_record_from_other_sdk_is_ignored(
@@ -105,8 +105,8 @@ def test_held_scope_lock_does_not_abort_sweep(
     """Treating the lock timeout as an outage would also stop reclaiming and pruning."""
     store = make_postgres_store()
     parent, waiting = add_parked(store, clock, "$children"), add_parked(store, clock, "go")
-    [child] = running(store, clock, parent_id=parent)
-    end(store, clock, child)
+    [child] = add_running(store, clock, parent_id=parent)
+    ack_job(store, clock, child)
     store.write_signal(f"job:{waiting}", "go", 1, now=clock.now())
     with psycopg.connect(**behaviour_params) as blocker:
         blocker.execute(

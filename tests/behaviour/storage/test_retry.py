@@ -14,7 +14,7 @@ from django_belay.storage.base import Applied, Controlled, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
-from tests.behaviour.operations import add, claim_one, end, running, states, wait
+from tests.behaviour.operations import ack_job, add, add_running, claim_one, get_states, make_awaiting
 
 FAILED = Failed(error={"error": "no"})
 
@@ -23,9 +23,9 @@ FAILED = Failed(error={"error": "no"})
 def test_retry_resets_job_and_allows_another_attempt(
     store: Storage, clock: SimClock, outcome: Failed | Cancelled
 ) -> None:
-    [job] = running(store, clock, max_attempts=1)
+    [job] = add_running(store, clock, max_attempts=1)
     store.request_cancel(job.id, reason="enough", now=clock.now())
-    end(store, clock, job, outcome)
+    ack_job(store, clock, job, outcome)
     clock.advance(5)
 
     assert store.retry(job.id, now=clock.now()) == Controlled(job_id=job.id, state="ready")
@@ -36,21 +36,23 @@ def test_retry_resets_job_and_allows_another_attempt(
     assert (after.attempt, after.max_attempts) == (1, 2)
     assert (after.lease_until, after.leased_by) == (None, None)
     assert len(after.errors) == 1
-    assert end(store, clock, claim_one(store, clock, queue="running"), FAILED) == Applied(job.id, "failed")
+    assert ack_job(store, clock, claim_one(store, clock, queue="running"), FAILED) == Applied(
+        job.id, "failed"
+    )
 
 
 def test_retry_keeps_max_attempts_if_attempts_remain(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock, max_attempts=20)
-    end(store, clock, job, FAILED)
+    [job] = add_running(store, clock, max_attempts=20)
+    ack_job(store, clock, job, FAILED)
     store.retry(job.id, now=clock.now())
     assert store.get_job(job.id).max_attempts == 20
 
 
 def test_retried_member_waits_for_dependencies(store: Storage, clock: SimClock) -> None:
-    [dep] = running(store, clock, workflow_id="w", wf_name="a")
+    [dep] = add_running(store, clock, workflow_id="w", wf_name="a")
     [job] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
-    end(store, clock, dep, FAILED)
-    assert states(store, [job]) == ["cancelled"]
+    ack_job(store, clock, dep, FAILED)
+    assert get_states(store, [job]) == ["cancelled"]
 
     assert store.retry(job, now=clock.now()).state == "cancelled"  # Its dependency is still failed.
     assert store.get_job(job).finished_at == clock.now()
@@ -59,15 +61,15 @@ def test_retried_member_waits_for_dependencies(store: Storage, clock: SimClock) 
     assert store.retry(job, now=clock.now()).state == "held"  # Its dependency has not finished.
     assert store.get_job(job).finished_at is None
 
-    end(store, clock, claim_one(store, clock, queue="running"))
-    assert states(store, [dep.id, job]) == ["succeeded", "ready"]
+    ack_job(store, clock, claim_one(store, clock, queue="running"))
+    assert get_states(store, [dep.id, job]) == ["succeeded", "ready"]
 
 
 def test_retried_member_is_ready_if_dependencies_succeeded(store: Storage, clock: SimClock) -> None:
-    [dep] = running(store, clock, workflow_id="w", wf_name="a")
+    [dep] = add_running(store, clock, workflow_id="w", wf_name="a")
     [job] = add(store, clock, state="held", workflow_id="w", wf_name="b", wf_deps=("a",))
-    end(store, clock, dep)
-    end(store, clock, claim_one(store, clock), FAILED)
+    ack_job(store, clock, dep)
+    ack_job(store, clock, claim_one(store, clock), FAILED)
     clock.advance(1)
     assert store.retry(job, now=clock.now()).state == "ready"
     assert store.get_job(job).ready_at == clock.now()
@@ -75,8 +77,8 @@ def test_retried_member_is_ready_if_dependencies_succeeded(store: Storage, clock
 
 def test_retry_clears_await_columns(store: Storage, clock: SimClock) -> None:
     """Otherwise the next attempt would treat its wait as timed out."""
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job))
     store.request_cancel(job.id, reason="enough", now=clock.now())
     store.retry(job.id, now=clock.now())
     assert store.get_job(job.id).await_name is None
@@ -84,9 +86,9 @@ def test_retry_clears_await_columns(store: Storage, clock: SimClock) -> None:
 
 @pytest.mark.parametrize("state", ["ready", "running", "succeeded"])
 def test_retry_rejects_other_states(store: Storage, clock: SimClock, state: str) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     if state != "running":
-        end(store, clock, job, Succeeded() if state == "succeeded" else Snoozed(until=clock.now()))
+        ack_job(store, clock, job, Succeeded() if state == "succeeded" else Snoozed(until=clock.now()))
     result = store.retry(job.id, now=clock.now())
     assert (result.done, result.reason, result.state) == (False, f"state is {state}", state)
     assert result.code == "wrong_state"
@@ -97,12 +99,12 @@ def test_retry_missing_job(store: Storage, clock: SimClock) -> None:
 
 
 def test_retry_reports_holder_of_unique_key(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock, unique_key="u", unique_mode="incomplete")
-    end(store, clock, job, FAILED)
+    [job] = add_running(store, clock, unique_key="u", unique_mode="incomplete")
+    ack_job(store, clock, job, FAILED)
     [holder] = add(store, clock, unique_key="u", unique_mode="incomplete")
     result = store.retry(job.id, now=clock.now())
     assert (result.done, result.code, result.reason) == (False, "key_held", f"key held by {holder}")
-    assert states(store, [job.id]) == ["failed"]
+    assert get_states(store, [job.id]) == ["failed"]
 
 
 @pytest.mark.slow
@@ -113,8 +115,8 @@ def test_only_one_concurrent_retry_gets_unique_key(
     for _ in range(10):
         job_ids = []
         for _ in stores:
-            [job] = running(stores[0], clock, unique_key="u", unique_mode="incomplete")
-            end(stores[0], clock, job, FAILED)
+            [job] = add_running(stores[0], clock, unique_key="u", unique_mode="incomplete")
+            ack_job(stores[0], clock, job, FAILED)
             job_ids.append(job.id)
         results = map_concurrently(
             lambda store, job_id: store.retry(job_id, now=clock.now()), stores, job_ids
@@ -140,11 +142,11 @@ def test_retry_many_accepts_dependents_before_dependencies(store: Storage, clock
     inserted = store.insert_jobs([*middle, *last], now=clock.now())
     ids = [root, *(job.job_id for job in inserted)]
     store.request_cancel(root, reason="not yet", now=clock.now())
-    assert set(states(store, ids)) == {"cancelled"}
+    assert set(get_states(store, ids)) == {"cancelled"}
     results = store.retry_many(ids[::-1], now=clock.now())
     assert [result.job_id for result in results] == ids[::-1]
     assert {result.state for result in results[:-1]} == {"held"}
-    assert set(states(store, ids[1:])) == {"held"}
+    assert set(get_states(store, ids[1:])) == {"held"}
 
 
 def test_retry_does_not_overflow_max_attempts(
@@ -153,4 +155,4 @@ def test_retry_does_not_overflow_max_attempts(
     ids = add(store, clock, 2, state="failed")
     connection.execute("UPDATE belay_jobs SET attempt = 2147483647 WHERE id = %s", (ids[0],))
     store.retry_many(ids, now=clock.now())
-    assert states(store, ids) == ["ready", "ready"]
+    assert get_states(store, ids) == ["ready", "ready"]

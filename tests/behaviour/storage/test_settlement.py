@@ -16,7 +16,7 @@ from django_belay.storage.base import Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
-from tests.behaviour.operations import ack_of, add, claim, claim_one, end, states
+from tests.behaviour.operations import ack_job, add, claim, claim_one, get_states, make_ack
 
 FAILED = Failed(error={"error": "no"})
 
@@ -46,7 +46,7 @@ def add_workflow(
 def finish(store: Storage, clock: SimClock, outcomes: dict[str, Outcome]) -> None:
     """Claim all ready jobs and ack the members named in ``outcomes``."""
     jobs = {str(job.wf_name): job for job in claim(store, clock)}
-    store.ack_group([ack_of(jobs[name], outcome) for name, outcome in outcomes.items()], now=clock.now())
+    store.ack_group([make_ack(jobs[name], outcome) for name, outcome in outcomes.items()], now=clock.now())
 
 
 def member_states(store: Storage, ids: dict[str, int]) -> dict[str, str]:
@@ -105,8 +105,8 @@ def test_members_acked_as_group_are_settled_together(store: Storage, clock: SimC
 def test_stale_ack_does_not_release_dependents(store: Storage, clock: SimClock) -> None:
     ids = add_workflow(store, clock, a="", b="", c="a b")
     jobs = {job.wf_name: job for job in claim(store, clock)}
-    end(store, clock, jobs["b"], Snoozed(until=clock.now()))
-    store.ack_group([ack_of(jobs["a"]), ack_of(jobs["b"])], now=clock.now())
+    ack_job(store, clock, jobs["b"], Snoozed(until=clock.now()))
+    store.ack_group([make_ack(jobs["a"]), make_ack(jobs["b"])], now=clock.now())
     assert member_states(store, ids) == {"a": "succeeded", "b": "ready", "c": "held"}
 
 
@@ -126,14 +126,14 @@ def test_last_of_many_dependencies_releases_member(store: Storage, clock: SimClo
     jobs = claim(store, clock)
     for start in range(0, 100, 25):
         assert member_states(store, {"last": ids["last"]}) == {"last": "held"}
-        store.ack_group([ack_of(job) for job in jobs[start : start + 25]], now=clock.now())
+        store.ack_group([make_ack(job) for job in jobs[start : start + 25]], now=clock.now())
     assert member_states(store, {"last": ids["last"]}) == {"last": "ready"}
 
 
 def test_one_failure_among_many_dependencies_cancels_member(store: Storage, clock: SimClock) -> None:
     names = [f"n{number}" for number in range(100)]
     ids = add_workflow(store, clock, **dict.fromkeys(names, ""), last=tuple(names))
-    end(store, clock, claim(store, clock)[50], FAILED)
+    ack_job(store, clock, claim(store, clock)[50], FAILED)
     assert store.get_job(ids["last"]).state == "cancelled"
 
 
@@ -154,7 +154,7 @@ def test_acks_settle_random_workflow_completely(store: Storage, clock: SimClock,
         while jobs:
             group = [jobs.pop() for _ in range(min(len(jobs), rng.randint(1, 5)))]
             outcomes = [rng.choice((Succeeded(), Succeeded(), FAILED)) for _ in group]
-            store.ack_group([ack_of(*pair) for pair in zip(group, outcomes, strict=True)], now=clock.now())
+            store.ack_group([make_ack(*pair) for pair in zip(group, outcomes, strict=True)], now=clock.now())
             assert store.resettle_workflows(now=clock.now()) == 0
     assert set(member_states(store, ids).values()) <= {"succeeded", "failed", "cancelled"}
 
@@ -172,7 +172,7 @@ def test_member_names_are_scoped_to_workflow(store: Storage, clock: SimClock) ->
     ids = add_workflow(store, clock, workflow="one", a="", b="a")
     others = add_workflow(store, clock, workflow="two", a="", b="a")
     job = next(job for job in claim(store, clock) if job.workflow_id == "one")
-    end(store, clock, job)
+    ack_job(store, clock, job)
     assert (member_states(store, ids)["b"], member_states(store, others)["b"]) == ("ready", "held")
 
 
@@ -185,9 +185,9 @@ def test_nested_dependency_arrays_and_long_names(
     connection.execute("UPDATE belay_jobs SET wf_name = %s WHERE id = %s", [long, ids["x"]])
     connection.execute("UPDATE belay_jobs SET wf_deps = ARRAY['a', %s] WHERE id = %s", [long, ids["c"]])
     jobs = {job.id: job for job in claim(store, clock)}
-    end(store, clock, jobs[ids["a"]])
+    ack_job(store, clock, jobs[ids["a"]])
     assert [member_states(store, ids)[name] for name in "bc"] == ["ready", "held"]
-    end(store, clock, jobs[ids["x"]])
+    ack_job(store, clock, jobs[ids["x"]])
     assert member_states(store, ids)["c"] == "ready"
 
 
@@ -197,9 +197,9 @@ def test_newest_member_with_duplicate_name_is_used(
     ids = add_workflow(store, clock, a="", other="", b="a")
     connection.execute("UPDATE belay_jobs SET wf_name = 'a' WHERE id = %s", [ids["other"]])
     older, newer = claim(store, clock)
-    end(store, clock, newer)
+    ack_job(store, clock, newer)
     assert member_states(store, ids)["b"] == "ready"
-    end(store, clock, older, FAILED)
+    ack_job(store, clock, older, FAILED)
     assert member_states(store, ids)["b"] == "ready"
 
 
@@ -209,7 +209,7 @@ def test_unnamed_member_does_not_block_settlement(
     ids = add_workflow(store, clock, a="", b="a", x="")
     connection.execute("UPDATE belay_jobs SET wf_name = NULL WHERE id = %s", (ids["x"],))
     jobs = {job.id: job for job in claim(store, clock)}
-    store.ack_group([ack_of(jobs[ids["x"]]), ack_of(jobs[ids["a"]])], now=clock.now())
+    store.ack_group([make_ack(jobs[ids["x"]]), make_ack(jobs[ids["a"]])], now=clock.now())
     assert member_states(store, ids) == {"a": "succeeded", "b": "ready", "x": "succeeded"}
 
 
@@ -234,10 +234,10 @@ def test_concurrently_finishing_dependencies_release_member(
     for number in range(25):
         ids = add_workflow(stores[0], clock, workflow=f"w{number}", a="", b="", c="a b")
         jobs = claim(stores[0], clock)
-        map_concurrently(lambda store, job: end(store, clock, job), stores, jobs)
+        map_concurrently(lambda store, job: ack_job(store, clock, job), stores, jobs)
         assert member_states(stores[0], ids)["c"] == "ready"
         [released] = claim(stores[0], clock)
-        end(stores[0], clock, released)
+        ack_job(stores[0], clock, released)
 
 
 @pytest.mark.parametrize("operation", ["ack", "reclaim", "cancel"])
@@ -249,9 +249,9 @@ def test_unnamed_dependent_is_cancelled(store: Storage, clock: SimClock, operati
     else:
         job = claim_one(store, clock)
         if operation == "ack":
-            end(store, clock, job, Failed(error={"error": "x"}))
+            ack_job(store, clock, job, Failed(error={"error": "x"}))
         else:
             clock.advance(31)
             store.reclaim_expired(now=clock.now(), backoff=lambda _: timedelta(0))
     expected = "cancelled" if operation == "cancel" else "failed"
-    assert states(store, [failing, nameless]) == [expected, "cancelled"]
+    assert get_states(store, [failing, nameless]) == [expected, "cancelled"]

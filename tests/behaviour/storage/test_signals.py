@@ -17,7 +17,7 @@ from django_belay.storage.base import Applied, ClaimRound, Demand, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
-from tests.behaviour.operations import ack_of, claim, end, running, states, wait
+from tests.behaviour.operations import ack_job, add_running, claim, get_states, make_ack, make_awaiting
 
 
 def test_latest_payload_is_kept_until_cleared(store: Storage, clock: SimClock) -> None:
@@ -50,11 +50,11 @@ def test_list_signals_is_ordered_by_name(store: Storage, clock: SimClock) -> Non
 
 
 def test_signal_to_missing_job_is_rejected(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job, scope=job_scope(5)))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job, scope=job_scope(5)))
     with pytest.raises(JobNotFound):
         store.put_signal(job_scope(5), "go", None, to_job=True, now=clock.now())
-    assert states(store, [job.id]) == ["awaiting"]
+    assert get_states(store, [job.id]) == ["awaiting"]
 
 
 @pytest.mark.parametrize("deliver", ["put", "write and wake"])
@@ -63,10 +63,10 @@ def test_signal_to_missing_job_is_rejected(store: Storage, clock: SimClock) -> N
 def test_signal_wakes_jobs_that_read_its_scope(
     store: Storage, clock: SimClock, deliver: str, parked_on: str | None, sent_to: str
 ) -> None:
-    [job] = running(store, clock, workflow_id="w", wf_name="a")
-    end(store, clock, job, wait(job, scope=parked_on))
-    [other] = running(store, clock, workflow_id="x", wf_name="a")
-    end(store, clock, other, wait(other, name="another"))
+    [job] = add_running(store, clock, workflow_id="w", wf_name="a")
+    ack_job(store, clock, job, make_awaiting(job, scope=parked_on))
+    [other] = add_running(store, clock, workflow_id="x", wf_name="a")
+    ack_job(store, clock, other, make_awaiting(other, name="another"))
     scope = sent_to.format(id=job.id)
     clock.advance(1)
 
@@ -87,23 +87,23 @@ def test_signal_wakes_jobs_that_read_its_scope(
 
 
 def test_wake_without_signal_does_nothing(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job))
     assert store.wake_awaiting(f"job:{job.id}", "go", now=clock.now()) == []
 
 
 @pytest.mark.parametrize("scope", ["job:", "job:007", "job:99999999999999999999", "wf:", "", "job:x"])
 def test_malformed_scope_is_treated_as_custom_scope(store: Storage, clock: SimClock, scope: str) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job, scope=scope))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job, scope=scope))
     assert store.put_signal(scope, "go", 1, now=clock.now()) == [job.id]
 
 
 def test_waking_job_notifies_queue(
     store: Storage, clock: SimClock, read_notifications: Callable[[], list[str]]
 ) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job))
     read_notifications()
     store.put_signal(f"job:{job.id}", "go", 1, now=clock.advance(1))
     assert read_notifications() == ['{"t":"p","q":"running"}']
@@ -114,13 +114,15 @@ def test_concurrent_parks_and_signals_lose_no_wakeups(
     make_postgres_store: Callable[..., PostgresStore], clock: SimClock
 ) -> None:
     store = make_postgres_store()
-    jobs = running(store, clock, 60, workflow_id="w", wf_name="m") + running(store, clock, 60)
+    jobs = add_running(store, clock, 60, workflow_id="w", wf_name="m") + add_running(store, clock, 60)
     stores = [make_postgres_store(size=2) for _ in range(4)]
     shuffled = random.Random(7).sample(jobs, len(jobs))
 
     def park(thread_store: PostgresStore, batch: list[Any]) -> None:
         for start in range(0, len(batch), 10):
-            group = [ack_of(job, wait(job, scope=f"s{job.id % 5}")) for job in batch[start : start + 10]]
+            group = [
+                make_ack(job, make_awaiting(job, scope=f"s{job.id % 5}")) for job in batch[start : start + 10]
+            ]
             thread_store.ack_group(group, now=clock.now())
 
     def signal(thread_store: PostgresStore, batch: list[Any]) -> None:
@@ -134,7 +136,7 @@ def test_concurrent_parks_and_signals_lose_no_wakeups(
     batches = [shuffled[:60], shuffled[60:], jobs, jobs[::-1]]
     map_concurrently(operator.call, [park, park, signal, signal], stores, batches)
 
-    assert set(states(store, [job.id for job in jobs])) == {"ready"}
+    assert set(get_states(store, [job.id for job in jobs])) == {"ready"}
     assert len(claim(store, clock, 200, queue="running")) == 120
 
 
@@ -145,14 +147,14 @@ def test_signal_with_extreme_timestamp_is_replaced(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any], at: str | None
 ) -> None:
     """This also applies to the ``$children`` signal that an ack sends."""
-    [parent] = running(store, clock)
-    [child] = running(store, clock, parent_id=parent.id, queue="children")
+    [parent] = add_running(store, clock)
+    [child] = add_running(store, clock, parent_id=parent.id, queue="children")
     connection.execute(
         "INSERT INTO belay_signals VALUES (%(own)s, '$children', '{}', %(at)s), ('s', 'a', '1', %(at)s),"
         " ('s', 'b', '1', %(at)s)",
         {"own": f"job:{parent.id}", "at": at},
     )
-    assert end(store, clock, child) == Applied(child.id, "succeeded")
+    assert ack_job(store, clock, child) == Applied(child.id, "succeeded")
     store.put_signal("s", "a", 2, now=clock.now())
     store.write_signal("s", "b", 2, now=clock.now())
     first = [signal.inserted_at for signal in store.list_signals("s")]
@@ -164,8 +166,8 @@ def test_signal_with_extreme_timestamp_is_replaced(
 
 
 def test_woken_job_is_due_within_same_millisecond(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
-    end(store, clock, job, wait(job))
+    [job] = add_running(store, clock)
+    ack_job(store, clock, job, make_awaiting(job))
     at = clock.now().replace(microsecond=700)
     store.put_signal(f"job:{job.id}", "go", 1, now=at)
     round_ = ClaimRound(leased_by="w:1", lease_until=at + timedelta(seconds=30))

@@ -15,7 +15,7 @@ from django_belay.storage.base import NewStep, StepWritten, Storage
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
-from tests.behaviour.operations import add, running
+from tests.behaviour.operations import add, add_running
 
 
 def put_step(
@@ -25,7 +25,7 @@ def put_step(
 
 
 def test_put_step_records_value_and_cost_and_returns_status(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock, budget_usd_micros=10, budget_tokens=100)
+    [job] = add_running(store, clock, budget_usd_micros=10, budget_tokens=100)
 
     first = put_step(store, clock, job.id, "a", b"[1]", usd_micros=6, tokens=40)
     second = put_step(store, clock, job.id, "b", b"[2]", usd_micros=6)
@@ -41,7 +41,7 @@ def test_put_step_records_value_and_cost_and_returns_status(store: Storage, cloc
 
 
 def test_repeated_step_keeps_first_value_and_adds_cost(store: Storage, clock: SimClock) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     put_step(store, clock, job.id, "a", b'{"error":"shaped"}', usd_micros=5)
 
     repeated = put_step(store, clock, job.id, "a", b"2", usd_micros=5, tokens=1)
@@ -53,7 +53,7 @@ def test_repeated_step_keeps_first_value_and_adds_cost(store: Storage, clock: Si
 
 @pytest.mark.parametrize("cost", [{"usd_micros": 2**63 - 1}, {"tokens": 2**63 - 1}])
 def test_overflowing_cost_is_rejected(store: Storage, clock: SimClock, cost: dict[str, int]) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     before = put_step(store, clock, job.id, "a", **cost).status
     with pytest.raises(StorageError):
         put_step(store, clock, job.id, "b", **cost)
@@ -64,7 +64,7 @@ def test_overflowing_cost_is_rejected(store: Storage, clock: SimClock, cost: dic
 def test_null_step_value_from_other_sdk_is_returned(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     connection.execute("INSERT INTO belay_steps (job_id, seq, name) VALUES (%s, 7, 'a')", (job.id,))
     repeated = put_step(store, clock, job.id, "a")
     assert (repeated.inserted, repeated.value) == (False, None)
@@ -88,7 +88,7 @@ def test_step_for_missing_job_is_rejected(
 def test_lease_renewal_does_not_block_step_without_cost(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
-    [job] = running(store, clock)
+    [job] = add_running(store, clock)
     with connection.transaction():
         connection.execute("UPDATE belay_jobs SET lease_until = lease_until WHERE id = %s", (job.id,))
         assert put_step(store, clock, job.id, "a").inserted

@@ -20,7 +20,7 @@ from django_belay.storage.base import Ack
 from django_belay.workflows import call
 from tests.app import jobs
 from tests.integration.lookups import count
-from tests.integration.manual_worker import claim, end, storage
+from tests.integration.manual_worker import ack, claim, storage
 
 pytestmark = pytest.mark.django_db
 committed = pytest.mark.django_db(transaction=True)
@@ -38,18 +38,18 @@ def finish_ready(*outcomes: Any) -> list[str]:
     """Ack the ready jobs with these outcomes, repeating the last as needed, and return the jobs' names."""
     claimed = sorted(claim(take=100), key=lambda job: job.id)
     for position, job in enumerate(claimed):
-        end(job, outcomes[min(position, len(outcomes) - 1)])
+        ack(job, outcomes[min(position, len(outcomes) - 1)])
     return [str(job.wf_name) for job in claimed]
 
 
 def test_completion_job_waits_for_all_members() -> None:
     handle = make_batch(3).enqueue()
     first, second, third = claim()
-    end(first, Succeeded(b"7"))
-    end(second, FAILED)
+    ack(first, Succeeded(b"7"))
+    ack(second, FAILED)
     assert handle.on_complete.state == "held"
     assert handle.progress().on_complete == "held"
-    end(third, Cancelled(reason="enough"))
+    ack(third, Cancelled(reason="enough"))
     assert handle.on_complete.state == "ready"
     progress = handle.progress()
     assert (progress.total, progress.succeeded, progress.failed, progress.cancelled) == (3, 1, 1, 1)
@@ -188,6 +188,6 @@ def test_ack_in_large_batch_does_not_read_all_members(outcome: Any) -> None:
     make_batch(500).enqueue()
     with CaptureQueriesContext(connection) as queries:
         (job,) = claim(take=1)
-        end(job, outcome)
+        ack(job, outcome)
     # This fragment identifies workflow_members.sql, which reads all members.
     assert not [query for query in queries if "ELSE '{}' END" in query["sql"]]

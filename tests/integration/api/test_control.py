@@ -21,7 +21,7 @@ from django_belay.deferred import Deferred
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound
 from django_belay.testing import drain
 from tests.app import jobs
-from tests.integration.lookups import is_at
+from tests.integration.lookups import is_close_to
 from tests.integration.manual_worker import park, run, storage
 
 pytestmark = pytest.mark.django_db
@@ -38,7 +38,7 @@ def test_reschedule_by_timestamp_or_duration() -> None:
     handle = jobs.echo.enqueue(1)
     at = timezone.now() + timedelta(hours=2)
     assert handle.reschedule(at).done
-    assert is_at(client.get_row(handle.id).ready_at, at)
+    assert is_close_to(client.get_row(handle.id).ready_at, at)
     assert handle.reschedule(timedelta(0)).done
     assert client.get_row(handle.id).ready_at < at
 

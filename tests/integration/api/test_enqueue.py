@@ -37,7 +37,7 @@ from django_belay.storage.base import Ack, ClaimRound, Demand
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing import override_belay
 from tests.app import jobs
-from tests.integration.lookups import count, is_at, rows
+from tests.integration.lookups import count, is_close_to, rows
 
 committed = pytest.mark.django_db(transaction=True)
 uncommitted = pytest.mark.django_db
@@ -439,7 +439,7 @@ def test_options_become_columns() -> None:
     ).enqueue("http://x").job  # fmt: skip
     assert (row.queue, row.priority, row.max_attempts, row.partition_key) == ("ai", -5, 3, "http")
     assert (row.budget_usd_micros, row.budget_tokens, row.meta) == (500_000, 1000, {"team": "ads"})
-    assert is_at(row.ready_at, row.inserted_at + timedelta(hours=1))
+    assert is_close_to(row.ready_at, row.inserted_at + timedelta(hours=1))
     assert (row.state, row.attempt, row.errors, row.spent_tokens, row.cancel_requested) == (
         "ready", 0, [], 0, False,
     )  # fmt: skip

@@ -207,7 +207,7 @@ def test_not_reaching_recorded_wait_is_a_mismatch(action: Any, ending: str) -> N
     assert result.misfit == "the job waits"
     text, code = run_command(job_id)
     assert code == 3
-    assert "the job waits" in text
+    assert "the job is waiting" in text
 
 
 def test_unrecorded_exception_is_a_mismatch() -> None:

@@ -59,7 +59,7 @@ from django_belay.testing import (
 )
 from tests.app import jobs, tasks
 from tests.integration import manual_worker
-from tests.integration.lookups import is_at
+from tests.integration.lookups import is_close_to
 
 if django.VERSION >= (6, 0):
     from django.tasks import task
@@ -188,7 +188,7 @@ def test_enqueue_returns_ready_result(task_object: Any) -> None:
 def test_get_result_matches_enqueued_result() -> None:
     result = tasks.noop.using(priority=9, queue_name="mail").enqueue(1, (2,), key={"deep": b"bytes"})
     fetched = tasks.noop.get_result(result.id)
-    assert is_at(fetched.enqueued_at, result.enqueued_at)
+    assert is_close_to(fetched.enqueued_at, result.enqueued_at)
     assert replace(fetched, enqueued_at=result.enqueued_at) == result
     assert result.args == [1, [2]]
     assert result.kwargs == {"key": {"deep": "bytes"}}
@@ -253,7 +253,7 @@ def test_task_options_are_stored() -> None:
 
 def test_run_after(belay_clock: SimClock) -> None:
     result = tasks.noop.using(run_after=belay_clock.now() + timedelta(hours=1)).enqueue()
-    assert is_at(tasks.noop.get_result(result.id).task.run_after, result.task.run_after)
+    assert is_close_to(tasks.noop.get_result(result.id).task.run_after, result.task.run_after)
     assert len(drain()) == 0
     belay_clock.advance(3601)
     assert len(drain()) == 1

@@ -19,7 +19,7 @@ from django_belay.exceptions import ConfigurationError
 from django_belay.storage.postgres.listen import PostgresListener
 from django_belay.testing import override_belay
 from tests.app import jobs
-from tests.integration.manual_worker import claim, end
+from tests.integration.manual_worker import ack, claim
 from tests.integration.workers import eventually
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -97,7 +97,7 @@ def test_notification_wakes_waiter(listening: threading.Semaphore) -> None:
     thread = start_waiter(job.result, results)
     assert listening.acquire(timeout=20)
     (claimed,) = claim()
-    end(claimed, Succeeded(b"1"))
+    ack(claimed, Succeeded(b"1"))
     thread.join(20)
     assert results == [1]
 
@@ -110,7 +110,7 @@ def test_all_waiters_are_notified(registered: threading.Semaphore) -> None:
     for _ in threads:
         assert registered.acquire(timeout=20)
     for job in claim():
-        end(job, Succeeded(str(job.id).encode()))
+        ack(job, Succeeded(str(job.id).encode()))
     for thread in threads:
         thread.join(20)
     assert sorted(results) == sorted([first.id, second.id, second.id])
@@ -142,7 +142,7 @@ def test_notification_wakes_async_waiters(
     assert listening.acquire(timeout=20)
     assert [other.name for other in threading.enumerate()].count("belay-hints") == 1
     for job in claim():
-        end(job, Succeeded(str(job.id).encode()))
+        ack(job, Succeeded(str(job.id).encode()))
     thread.join(20)
     assert results == [[first.id, second.id, second.id]]
     join_background_reader()
@@ -170,7 +170,7 @@ def test_sync_and_async_waiters_share_listener(
     eventually(lambda: len(listener_module._shared_listener._waiters) == 3)
     assert listener_module._shared_listener._listener is listener
     (claimed,) = claim()
-    end(claimed, Succeeded(b"1"))
+    ack(claimed, Succeeded(b"1"))
     for thread in threads:
         thread.join(20)
     join_background_reader()
@@ -193,7 +193,7 @@ def test_polling_without_notifications(monkeypatch: pytest.MonkeyPatch) -> None:
         thread = start_waiter(lambda: job.result(timeout=30), results)
         assert polled.wait(20)
         for claimed in claim():
-            end(claimed, Succeeded(b"1"))
+            ack(claimed, Succeeded(b"1"))
         thread.join(20)
     assert results == [1]
 

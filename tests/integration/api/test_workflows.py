@@ -31,8 +31,8 @@ from django_belay.storage.postgres import control
 from django_belay.testing import drain
 from django_belay.workflows import Workflow, WorkflowHandle, call, call_kind
 from tests.app import jobs
-from tests.integration.lookups import count, is_at, rows
-from tests.integration.manual_worker import claim, end, park, storage
+from tests.integration.lookups import count, is_close_to, rows
+from tests.integration.manual_worker import ack, claim, park, storage
 from tests.integration.workers import eventually
 
 pytestmark = pytest.mark.django_db
@@ -55,7 +55,7 @@ def run_ready(outcomes: dict[str, Any] | None = None) -> set[str]:
     """Ack all ready jobs and return their names. Jobs not listed in ``outcomes`` succeed."""
     claimed = claim(take=100)
     for job in claimed:
-        end(job, (outcomes or {}).get(str(job.wf_name), Succeeded(b'"%s"' % str(job.wf_name).encode())))
+        ack(job, (outcomes or {}).get(str(job.wf_name), Succeeded(b'"%s"' % str(job.wf_name).encode())))
     return {str(job.wf_name) for job in claimed}
 
 
@@ -182,7 +182,7 @@ def test_inserted_at_is_time_of_enqueue() -> None:
     flow.add("later", jobs.plain.using(run_after=timedelta(hours=1)), 1)
     built_by = timezone.now()
     row = flow.enqueue().job("later").job
-    assert row.inserted_at >= built_by or is_at(row.inserted_at, built_by)
+    assert row.inserted_at >= built_by or is_close_to(row.inserted_at, built_by)
     assert row.ready_at is not None
     assert (
         timedelta(hours=1) - timedelta(minutes=1)
@@ -453,7 +453,7 @@ def test_cancel_does_not_release_dependents(monkeypatch: pytest.MonkeyPatch) -> 
     results = immediate(handle.cancel("enough"))
     assert [(result.done, result.requested) for result in results].count((True, True)) == 1
     assert handle.status().counts == {"running": 1, "cancelled": 4}
-    end(running, Cancelled(reason="asked to"))
+    ack(running, Cancelled(reason="asked to"))
     assert handle.status().counts == {"cancelled": 5}
     assert handle.job("d").job.errors == [{"reason": "enough"}]
 

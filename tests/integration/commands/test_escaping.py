@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from django_belay.db import storage_for_client
 from django_belay.testing import drain
-from tests.integration.poison import LONG_AGO, execute, plant_job
+from tests.integration.poison import LONG_AGO, execute, insert_job
 from tests.integration.storage.test_poison_rows import sweeper
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
@@ -29,12 +29,12 @@ def job_id() -> int:
     now = timezone.now()
     error = json.dumps([{"error": HOSTILE, "type": HOSTILE, "attempt": 1, "traceback": HOSTILE, HOSTILE: 1}])
     text = json.dumps({HOSTILE: HOSTILE})
-    failed_id = plant_job(
+    failed_id = insert_job(
         kind=HOSTILE, queue=HOSTILE, state="failed", errors=error, input=text, meta=text, workflow_id=HOSTILE,
         wf_name=HOSTILE, cron_name=HOSTILE, finished_at=now, unique_key=HOSTILE, result=json.dumps(HOSTILE).encode(),
     )  # fmt: skip
-    plant_job(kind=HOSTILE, queue=HOSTILE)
-    plant_job(
+    insert_job(kind=HOSTILE, queue=HOSTILE)
+    insert_job(
         kind=HOSTILE, queue=HOSTILE, state="running", attempt=1, leased_by=HOSTILE, lease_until=LONG_AGO
     )
     execute("INSERT INTO belay_steps (job_id, seq, name, value) VALUES (%s, 1, %s, '1')", failed_id, HOSTILE)

@@ -18,7 +18,7 @@ from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Succeeded
 from django_belay.storage.base import NodeRow
 from tests.app import jobs
-from tests.integration.lookups import is_at
+from tests.integration.lookups import is_close_to
 from tests.integration.manual_worker import claim, run, storage
 
 pytestmark = pytest.mark.django_db
@@ -230,7 +230,7 @@ def test_enqueue_applies_options_and_prints_id() -> None:
     row = client.get(result["id"]).job
     assert (row.input, row.priority, row.unique_key, row.meta) == ({"order_id": 5}, -3, "k", {"by": "me"})
     assert (row.queue, row.max_attempts) == ("slow", 2)
-    assert is_at(row.ready_at, row.inserted_at + timedelta(hours=1))
+    assert is_close_to(row.ready_at, row.inserted_at + timedelta(hours=1))
     again = command("belay_enqueue", "belay_testapp.echo", "--input", '{"value": 1}', "--unique", "k")
     assert again.split() == [str(row.id), "ready", "duplicate"]
 
@@ -268,7 +268,7 @@ def test_run_after_accepts_timestamp_or_delay() -> None:
         )
         return client.get(result["id"]).job.ready_at
 
-    assert is_at(ready_at(at.isoformat()), at)
+    assert is_close_to(ready_at(at.isoformat()), at)
     assert timedelta(0) <= ready_at("+1d") - at < timedelta(minutes=1)
 
 

@@ -45,10 +45,10 @@ def test_plan_does_not_apply_changes() -> None:
     with connection.cursor() as cursor:
         cursor.execute("DROP INDEX belay_x_jobs_failed_idx")
     try:
-        assert belay_migrate("--plan") == "Would apply own index belay_x_jobs_failed_idx\n"
-        assert belay_migrate("--plan") == "Would apply own index belay_x_jobs_failed_idx\n"
+        assert belay_migrate("--plan") == "Would apply index belay_x_jobs_failed_idx\n"
+        assert belay_migrate("--plan") == "Would apply index belay_x_jobs_failed_idx\n"
     finally:
-        assert belay_migrate() == "Applied own index belay_x_jobs_failed_idx\n"
+        assert belay_migrate() == "Applied index belay_x_jobs_failed_idx\n"
 
 
 @pytest.mark.django_db(transaction=True)

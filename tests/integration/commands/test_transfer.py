@@ -25,8 +25,8 @@ from django_belay.storage import transfer_file
 from django_belay.storage.base import NewStep
 from django_belay.storage.transfer import TABLES, TIMESTAMP_COLUMNS
 from tests.app import jobs
-from tests.integration.manual_worker import claim, end, park, run
-from tests.integration.poison import plant_job
+from tests.integration.manual_worker import ack, claim, park, run
+from tests.integration.poison import insert_job
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.postgres]
 
@@ -54,7 +54,7 @@ def populate() -> None:
     storage.put_step(first_job.id, NewStep(name="raw", value=b"\xff\x00"), now=now)
     storage.append_event(first_job.id, {"done": 1}, now=now)
     storage.append_event(first_job.id, ["again"], now=now)
-    end(first_job, Succeeded(b"\x83etf"))
+    ack(first_job, Succeeded(b"\x83etf"))
     for outcome in (
         Failed(error={"error": "E"}),
         Cancelled(reason="no"),
@@ -155,14 +155,14 @@ def transfer_error(*arguments: str) -> str:
 
 def test_journal_import_rejects_oversized_integer(tmp_path: Path, use_journal: Callable[[], Any]) -> None:
     """PostgreSQL and Elixir allow integers beyond 64 bits, but the journal could not claim such a job."""
-    job_id = plant_job(input=f'{{"value": {2**70}}}')
+    job_id = insert_job(input=f'{{"value": {2**70}}}')
     transfer("export", str(tmp_path / "file"))
     with use_journal():
         assert f"Cannot import job {job_id}." in transfer_error("import", str(tmp_path / "file"))
 
 
 def test_nested_dependency_array_is_flattened(tmp_path: Path) -> None:
-    plant_job(state="held", workflow_id="w", wf_name="e", wf_deps=[["a", "b"], ["c", "d"]])
+    insert_job(state="held", workflow_id="w", wf_name="e", wf_deps=[["a", "b"], ["c", "d"]])
     transfer("export", str(tmp_path / "file"))
     [row] = read_rows(tmp_path / "file")["jobs"]
     assert row["wf_deps"] == ["a", "b", "c", "d"]

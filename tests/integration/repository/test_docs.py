@@ -15,7 +15,7 @@ from django_belay import conf
 from docs import generate
 from tests.integration.repository import examples
 from tests.integration.repository.tutorial import Block, Tutorial, blocks, matches
-from tests.integration.workers import end_owner
+from tests.integration.workers import stop_owner
 from tests.prerequisites import ROOT
 
 DOCS = ROOT / "docs"
@@ -106,7 +106,7 @@ def test_tutorial_runs_as_written(tmp_path: Path) -> None:
         for block in blocks(DOCS / "tutorial" / "first-job.md"):
             tutorial.follow(block)
     finally:
-        end_owner(tmp_path / "db.sqlite3.belay")
+        stop_owner(tmp_path / "db.sqlite3.belay")
     assert "belay.W" not in tutorial.output
     assert tutorial.output.count("which is expensive") == 1
 

@@ -15,7 +15,7 @@ from django_belay import client
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.outcome import Succeeded
 from django_belay.models import Cron, Job, Queue
-from tests.integration.manual_worker import claim, end, storage
+from tests.integration.manual_worker import ack, claim, storage
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
 
@@ -115,7 +115,7 @@ def test_opaque_result_is_returned_undecoded() -> None:
 def test_foreign_job_is_claimed_and_finished() -> None:
     job_id = insert(max_attempts=3, meta='{"trace": "1"}')
     (job,) = claim()
-    end(job, Succeeded(b"1"))
+    ack(job, Succeeded(b"1"))
     handle = client.get(job_id)
     assert (handle.state, handle.job.result, handle.job.kind) == ("succeeded", b"1", "MyApp.Mailer")
 

@@ -24,7 +24,7 @@ from django_belay.exceptions import JobNotFound
 from django_belay.storage.journal.rpc import connector
 from tests.app import worker_jobs as jobs
 from tests.integration.lookups import count, get_row
-from tests.integration.workers import Site, StartWorker, eventually, owner_pid, reach_tests
+from tests.integration.workers import Site, StartWorker, eventually, owner_pid, worker_environment
 from tests.prerequisites import ROOT
 
 pytestmark = [
@@ -144,7 +144,7 @@ def _serve(directory: Path) -> subprocess.Popen[str]:
     """Run ``belay_journal serve`` with an argument that overrides the configured directory."""
     storage = settings.BELAY["STORAGE"]
     options = {**storage["OPTIONS"], "directory": str(directory.with_name("unused"))}
-    environment = reach_tests({"STORAGE": {**storage, "OPTIONS": options}})
+    environment = worker_environment({"STORAGE": {**storage, "OPTIONS": options}})
     return subprocess.Popen(
         [sys.executable, "-m", "django", "belay_journal", "serve", str(directory)],
         cwd=ROOT,

@@ -37,7 +37,7 @@ from django_belay.testing import drain
 from django_belay.testing.clock import SimClock
 from tests.admin.helpers import act, confirm
 from tests.app import jobs
-from tests.integration.poison import LONG_AGO, POISONS, execute, plant_job, plant_step
+from tests.integration.poison import LONG_AGO, POISONS, execute, insert_job, insert_job_with_step
 from tests.integration.workers import StartWorker, eventually
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
@@ -75,13 +75,13 @@ def test_other_jobs_in_the_queue_finish(poison: Plant) -> None:
 
 def plant_work_for_every_sweep() -> dict[int, str]:
     """Insert jobs that the sweeper must change, and return their expected states by ID."""
-    expired = plant_job(state="running", attempt=1, lease_until=LONG_AGO, leased_by="n:1:1", workflow_id="s")
-    parent = plant_job(state="awaiting", await_scope="", await_name="$children")
-    plant_job(state="succeeded", parent_id=parent, finished_at=timezone.now())
-    parked = plant_job(state="awaiting", await_scope="zz:last", await_name="zzz")
+    expired = insert_job(state="running", attempt=1, lease_until=LONG_AGO, leased_by="n:1:1", workflow_id="s")
+    parent = insert_job(state="awaiting", await_scope="", await_name="$children")
+    insert_job(state="succeeded", parent_id=parent, finished_at=timezone.now())
+    parked = insert_job(state="awaiting", await_scope="zz:last", await_name="zzz")
     execute("INSERT INTO belay_signals VALUES ('zz:last', 'zzz', '1', %s)", timezone.now())
-    plant_job(state="succeeded", workflow_id="zzz", wf_name="a", finished_at=timezone.now())
-    held = plant_job(state="held", workflow_id="zzz", wf_name="b", wf_deps=["a"])
+    insert_job(state="succeeded", workflow_id="zzz", wf_name="a", finished_at=timezone.now())
+    held = insert_job(state="held", workflow_id="zzz", wf_name="b", wf_deps=["a"])
     return {expired: "ready", parent: "ready", parked: "ready", held: "ready"}
 
 
@@ -101,7 +101,7 @@ def sweeper() -> Sweeper:
 def test_sweeper_completes_every_task(poison: Plant, caplog: pytest.LogCaptureFixture) -> None:
     poison()
     expected = plant_work_for_every_sweep()
-    prunable = plant_job(state="succeeded", finished_at=LONG_AGO, attempt=1)
+    prunable = insert_job(state="succeeded", finished_at=LONG_AGO, attempt=1)
     execute("INSERT INTO belay_signals VALUES ('old', 'old', '1', %s)", LONG_AGO)
     # A bucket's two newest windows are kept, because they may still count.
     execute("INSERT INTO belay_rate VALUES ('old', 0, 1), ('old', 60, 1), ('old', 120, 1)")
@@ -120,8 +120,8 @@ def test_sweeper_completes_every_task(poison: Plant, caplog: pytest.LogCaptureFi
 
 def test_running_job_without_a_lease_is_reclaimed() -> None:
     """No worker can hold such a job, because a claim always sets ``lease_until``."""
-    handle = client.get(plant_job(state="running", attempt=1, lease_until=None, leased_by=None))
-    last = client.get(plant_job(state="running", attempt=20, lease_until=None, leased_by="n:1:1"))
+    handle = client.get(insert_job(state="running", attempt=1, lease_until=None, leased_by=None))
+    last = client.get(insert_job(state="running", attempt=20, lease_until=None, leased_by="n:1:1"))
     sweeper().run_once()
     assert (handle.refresh().state, handle.job.attempt) == ("ready", 1)
     assert handle.job.errors[0]["error"] == "lease_expired"
@@ -183,7 +183,7 @@ def test_admin_shows_every_row(all_poisons: list[int], admin_client: Client) -> 
 
 
 def test_admin_action_on_all_jobs_reaches_a_valid_job(all_poisons: list[int], admin_client: Client) -> None:
-    valid = client.get(plant_job())
+    valid = client.get(insert_job())
     confirm(admin_client, "cancel", act(admin_client, "cancel", query=""))
     assert valid.refresh().state == "cancelled"
 
@@ -198,11 +198,11 @@ def test_overview_sums_costs_beyond_bigint(poison: Plant, admin_client: Client) 
 
 def test_admin_truncates_long_error_and_dependency_lists(admin_client: Client) -> None:
     errors = json.dumps([{"error": f"boom-{number}.", "attempt": number} for number in range(1_000)])
-    failed = plant_job(state="failed", errors=errors, finished_at=timezone.now())
+    failed = insert_job(state="failed", errors=errors, finished_at=timezone.now())
     page = admin_client.get(reverse("admin:belay_job_change", args=[failed])).content.decode()
     assert [f"boom-{number}." in page for number in (0, 1, 951, 952, 999)] == [True, False, False, True, True]
     assert "Errors omitted: 951" in page
-    plant_job(state="held", workflow_id="w", wf_name="a", wf_deps=[f"gone-{n}." for n in range(2_000)])
+    insert_job(state="held", workflow_id="w", wf_name="a", wf_deps=[f"gone-{n}." for n in range(2_000)])
     page = admin_client.get(reverse("admin:belay_job_workflow"), {"id": "w"}).content.decode()
     assert ("gone-999." in page, "gone-1000." in page) == (True, False)
 
@@ -211,8 +211,8 @@ def test_admin_truncates_long_strings(admin_client: Client) -> None:
     """Another SDK may store an error of any length, which could hang the browser."""
     text = "x" * 500_000
     errors = json.dumps([{"error": f"{text}\n{text}", "type": text, "traceback": text, "attempt": 1}])
-    failed = plant_job(state="failed", errors=errors, finished_at=timezone.now())
-    running = plant_job(
+    failed = insert_job(state="failed", errors=errors, finished_at=timezone.now())
+    running = insert_job(
         state="running", leased_by=text, lease_until=timezone.now(), partition_key=text, wf_name=text
     )
     for job_id in (failed, running):
@@ -226,7 +226,7 @@ def test_job_page_does_not_expand_highly_compressed_steps(admin_client: Client, 
     """A few kilobytes can expand to a million terms, which would make the page very slow."""
     term = b"l" + (99_999).to_bytes(4, "big") + b"j" * 100_000
     packed = b"\x83P" + len(term).to_bytes(4, "big") + zlib.compress(term)
-    page = reverse("admin:belay_job_change", args=[plant_step(name, packed)])
+    page = reverse("admin:belay_job_change", args=[insert_job_with_step(name, packed)])
     html = admin_client.get(page).content.decode()
     assert "[[], []" not in html
     [full_value_url] = re.findall(r'href="([^"]*of=step[^"]*)"', html)
@@ -281,7 +281,7 @@ each_change = pytest.mark.parametrize(
 def test_change_by_id_reports_every_job(
     all_poisons: list[int], action: list[str], state: str, changed: dict[str, Any]
 ) -> None:
-    valid = plant_job(state=state)
+    valid = insert_job(state=state)
     assert not Job.objects.filter(pk=valid, **changed).exists()
     ids = [*all_poisons, valid]
     results = json.loads(command("belay_jobs", *action, *map(str, ids), "--format", "json"))["jobs"]
@@ -296,7 +296,7 @@ def test_change_by_id_reports_every_job(
 def test_change_by_filter_reaches_a_valid_job(
     all_poisons: list[int], action: list[str], state: str, changed: dict[str, Any]
 ) -> None:
-    valid = plant_job(state=state)
+    valid = insert_job(state=state)
     results = json.loads(command("belay_jobs", *action, "--since", "2000-01-01", "--format", "json"))["jobs"]
     assert len(results) > 3
     assert Job.objects.filter(pk=valid, **changed).exists()
@@ -364,7 +364,7 @@ def test_handle_methods_handle_every_row(all_poisons: list[int]) -> None:
         lambda job: job.retry(),
         lambda job: job.erase_payload(),
     ]
-    valid = plant_job()
+    valid = insert_job()
     for job_id in (0, *all_poisons, valid):
         for call in calls:
             with allow_rejection():

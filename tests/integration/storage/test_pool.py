@@ -91,7 +91,7 @@ def test_half_open_connection_is_replaced(
 ) -> None:
     monkeypatch.setattr(bounded, "GRACE_S", 0.3)
     before = remote.run("quick")
-    network.desert(60)
+    network.leave_half_open(60)
     with pytest.raises(Unavailable, match="Closed the connection"):
         remote.run("quick")
     assert remote.run("quick") != before
@@ -148,7 +148,7 @@ def test_one_lost_connection_discards_the_others(
     with ExitStack() as stack:
         transactions = [stack.enter_context(session.transaction()) for _ in range(4)]
         pids = [transaction.run("quick")[0][0] for transaction in transactions]
-    network.desert(60)
+    network.leave_half_open(60)
     with pytest.raises(Unavailable):
         session.run("quick")
     assert session.run("quick")[0][0] not in pids

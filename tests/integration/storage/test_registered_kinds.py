@@ -16,7 +16,7 @@ from django_belay.models import Job
 from django_belay.testing import drain
 from django_belay.testing.clock import SimClock
 from tests.app import jobs
-from tests.integration.poison import execute, plant_job, plant_step
+from tests.integration.poison import execute, insert_job, insert_job_with_step
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgres]
 
@@ -57,10 +57,10 @@ def storable(names: list[str]) -> list[str]:
 @pytest.fixture
 def unregistered() -> list[int]:
     """Jobs of each name, also as child jobs and workflow members, with code paths in their input and meta."""
-    parent = plant_job(state="awaiting", await_scope="", await_name="$children")
+    parent = insert_job(state="awaiting", await_scope="", await_name="$children")
     call = '{"value": 1, "__class__": "os.system", "py/object": "os.system", "on_failure": "os.system"}'
     return [
-        plant_job(kind=name, input=call, meta=call, **columns)
+        insert_job(kind=name, input=call, meta=call, **columns)
         for name in storable(NAMES)
         for columns in ({}, {"parent_id": parent}, {"workflow_id": "w", "wf_name": name}, {"max_attempts": 1})
     ]
@@ -110,7 +110,7 @@ def test_recorded_step_is_not_deserialized_into_an_object() -> None:
         pickle.dumps(Evil()), b"\x83m\xff\xff\xff\xff", b"\x83n\xff\x00", b"\x83l\xff\xff\xff\xffj", fun, pid,
         b"\x83P\xff\xff\xff\xffx", b"!!python/object/apply:os.system [id]", b'{"py/reduce": ["os.system"]}',
     ):  # fmt: skip
-        job_id = plant_step("fetch", value, kind="belay_testapp.steps_once")
+        job_id = insert_job_with_step("fetch", value, kind="belay_testapp.steps_once")
         drain()
         row = Job.objects.get(pk=job_id)
         assert row.state in ("succeeded", "failed")

@@ -354,7 +354,7 @@ def test_stored_signal_wakes_awaiting_job() -> None:
     handle = note.enqueue("woken")
     parked = manual_worker.claim(take=1)[0]
     scope = f"job:{parked.id}"
-    manual_worker.end(parked, Awaiting(scope=scope, name="go", read_scopes=(scope,)))
+    manual_worker.ack(parked, Awaiting(scope=scope, name="go", read_scopes=(scope,)))
     assert len(drain()) == 0
     storage_for_client().storage.write_signal(scope, "go", 1, now=parked.inserted_at)
     drain()

@@ -172,7 +172,7 @@ class History:
         )  # fmt: skip
 
 
-def view(state: StoreState) -> dict[str, object]:
+def dump_state(state: StoreState) -> dict[str, object]:
     """Return the contents of a store's state, with all jobs unpacked, for use in comparisons."""
     return {
         "jobs": {job_id: state.find_job(job_id) for job_id in state.jobs},

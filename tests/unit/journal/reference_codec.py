@@ -193,7 +193,7 @@ def read_store(root: Path, reader: Reader | None = None) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def pairs_of(root: Path) -> set[tuple[int, int]]:
+def read_record_types(root: Path) -> set[tuple[int, int]]:
     """Validate a store and return the (kind, schema) pairs of its records."""
     read_store(root)
     store = (root / "STORE-V2").read_bytes()[8:24]
@@ -207,7 +207,7 @@ def pairs_of(root: Path) -> set[tuple[int, int]]:
     return {(kind, schema) for kind, schema, _, _ in records}
 
 
-def body_of(data: bytes) -> Any:
+def parse_body(data: bytes) -> Any:
     """Parse an extension record's JSON, which must be UTF-8 with sorted keys and no extra whitespace."""
     content = json.loads(bytes(data).decode())
     canonical = json.dumps(content, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
@@ -249,7 +249,7 @@ class Reader:
         elif (kind, schema) == (130, 1):
             body = read_value(payload)
             table = self.tables.setdefault(body["table"], {})
-            for key, row in body_of(body["rows"]):
+            for key, row in parse_body(body["rows"]):
                 assert not table or key > max(table)
                 table[key] = row
         else:
@@ -279,12 +279,12 @@ class Reader:
             assert body["mark"] == "abort"
 
     def _row(self, body: dict[str, Any]) -> dict[str, Any]:
-        row: dict[str, Any] = body_of(body["row"])
+        row: dict[str, Any] = parse_body(body["row"])
         self.extended[bytes(body["job_id"])] = row.pop("revision"), row
         return row
 
     def _operation(self, body: dict[str, Any]) -> None:
-        effects = body_of(body["effects"])
+        effects = parse_body(body["effects"])
         for name, effect in effects.get("jobs", {}).items():
             job_id = bytes.fromhex(name)
             assert job_id not in self.jobs

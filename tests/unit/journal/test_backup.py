@@ -26,7 +26,7 @@ from django_belay.storage.journal.format.extension import Frame, Operation, enco
 from django_belay.storage.journal.format.manifest import INFINITY, Retention, decode_manifest
 
 from .helpers import catch_code, verify
-from .history import History, view
+from .history import History, dump_state
 from .reference_codec import crc
 from .test_rare_errors import repoint
 
@@ -66,7 +66,7 @@ def read_tree(path: str) -> dict[str, bytes]:
 def read_state(path: str) -> dict[str, object]:
     with acquire(path) as ownership:
         recovered = recover(ownership)
-        state = view(recovered.state)
+        state = dump_state(recovered.state)
         recovered.close()
     return state
 

@@ -25,7 +25,7 @@ from django_belay.storage.journal.format.snapshot import TERMINAL, Job
 from django_belay.storage.journal.state.rows import FinishedRow
 from django_belay.storage.journal.state.store_state import StoreState
 
-from .history import History, definition, view
+from .history import History, definition, dump_state
 
 HOUR = 3_600_000
 
@@ -40,28 +40,28 @@ def open_store(path: str, **changes: Any) -> Journal:
 def reread(path: str) -> dict[str, object]:
     with acquire(path) as ownership:
         recovered = recover(ownership)
-        state = view(recovered.state)
+        state = dump_state(recovered.state)
         recovered.close()
     return state
 
 
 @pytest.mark.parametrize("offline", [True, False])
-@pytest.mark.parametrize("writer", ["inline", "scribe"])
+@pytest.mark.parametrize("writer", ["inline", "subprocess"])
 def test_infinite_retention_keeps_everything(root: str, offline: bool, writer: str) -> None:
     history = History(seed=3)
     with open_store(root, writer=writer) as journal:
         for _ in range(400):
             journal.append([history.draw(journal.state)])
-        before = view(journal.state)
+        before = dump_state(journal.state)
         report = compact(journal, now_ms=history.now, retention=INFINITY, offline=offline)
-        after = view(journal.state)
+        after = dump_state(journal.state)
         assert report.reclaimed
         assert report.expired_jobs == 0
         if not offline:
             assert without_members(after) == without_members(before)
         for _ in range(50):
             journal.append([history.draw(journal.state)])
-        last = view(journal.state)
+        last = dump_state(journal.state)
     assert without_members(reread(root)) == without_members(last)
     assert len(os.listdir(f"{root}/epochs")) == 1
 
@@ -89,7 +89,7 @@ def test_appends_during_compaction_are_preserved(root: str) -> None:
         assert report.caught_up_records > 100
         journal.append([history.draw(journal.state)])
         compact(journal, now_ms=history.now, retention=INFINITY, throttle=throttle)
-        last = view(journal.state)
+        last = dump_state(journal.state)
     assert without_members(reread(root)) == without_members(last)
 
 
@@ -110,7 +110,7 @@ def test_groups_appended_during_compaction_are_copied_once(root: str) -> None:
             retention=INFINITY,
             throttle=lambda done: [journal.append(pair(next(number))) for _ in "ab"] and None,
         )
-        last = view(journal.state)
+        last = dump_state(journal.state)
     assert reread(root) == last
 
 
@@ -178,7 +178,7 @@ def test_retrying_expired_job_aborts_compaction(root: str) -> None:
         with pytest.raises(JournalError) as caught:
             compact(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), throttle=throttle)
         assert caught.value.refusal == "candidate_mismatch"
-        before = view(journal.state)
+        before = dump_state(journal.state)
         journal.append([Started(job_id=job_id, expected_revision=4, at=100, attempt=1, cycle_token=4)])
         assert len(os.listdir(f"{root}/epochs")) == 1
     assert before["next_order"] == 3
@@ -215,7 +215,7 @@ def test_exceeding_candidate_limit_keeps_old_generation(root: str) -> None:
         assert caught.value.refusal == "candidate_limit"
         assert os.listdir(f"{root}/epochs") == epochs
         journal.append([history.draw(journal.state)])
-        last = view(journal.state)
+        last = dump_state(journal.state)
     assert reread(root) == last
 
 
@@ -231,7 +231,7 @@ def test_extended_jobs_and_tables_are_preserved(root: str) -> None:
         journal.append([Operation(at=1, client="c", effects=encode_body(effects), op="insert", request=1)])
         assert journal.state.next_order == 2
         compact(journal, now_ms=10 * HOUR, retention=Retention(unit="hours", amount=1), offline=True)
-        last = view(journal.state)
+        last = dump_state(journal.state)
         assert set(journal.state.extended) == {bytes([1] * 16), bytes([2] * 16)}
     assert reread(root) == last
 
@@ -292,13 +292,13 @@ def test_extended_jobs_survive_operations_during_compaction(root: str, seed: int
             compact(journal, now_ms=1, retention=INFINITY, throttle=throttle)
             for _ in range(20):
                 journal.append(rows.draw(journal.state))
-        last = view(journal.state)
+        last = dump_state(journal.state)
         assert any(isinstance(entry, FinishedRow) for entry in journal.state.extended.values())
     assert reread(root) == last
     with open_store(root) as journal:
-        assert view(journal.state) == last
+        assert dump_state(journal.state) == last
         compact(journal, now_ms=rows.number * HOUR, retention=Retention(unit="hours", amount=20))
-        expected = view(journal.state)
+        expected = dump_state(journal.state)
     assert reread(root) == expected
     assert len(expected["extended"]) < len(last["extended"])  # type: ignore[arg-type]
 
@@ -327,7 +327,7 @@ def test_updating_expired_row_keeps_it_or_aborts_compaction(
         with pytest.raises(JournalError) if is_pruned else nullcontext() as caught:
             compact(journal, now_ms=9 * HOUR, retention=Retention(unit="hours", amount=1), throttle=throttle)
         assert caught is None or caught.value.refusal == "candidate_mismatch"
-        last = view(journal.state)
+        last = dump_state(journal.state)
     assert done
     assert len(last["extended"]) == 2
     assert reread(root) == last
@@ -352,7 +352,7 @@ def test_frame_aborted_during_compaction_has_no_effect(root: str) -> None:
 
         report = compact(journal, now_ms=10, retention=INFINITY, throttle=throttle)
         assert report.caught_up_records == 4
-        last = view(journal.state)
+        last = dump_state(journal.state)
     assert reread(root) == last
 
 
@@ -365,7 +365,7 @@ def test_failure_after_updating_current_poisons_journal(
     journal = open_store(root)
     for _ in range(60):
         journal.append([history.draw(journal.state)])
-    last = view(journal.state)
+    last = dump_state(journal.state)
     gc.collect()  # Close any files left over from earlier tests.
     descriptors = len(os.listdir("/proc/self/fd"))
 

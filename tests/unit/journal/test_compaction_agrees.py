@@ -18,7 +18,7 @@ from django_belay.storage.journal.format.extension import Operation, Row, encode
 from django_belay.storage.journal.format.manifest import INFINITY
 
 from .helpers import catch_code
-from .history import History, definition, view
+from .history import History, definition, dump_state
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
 JOB = b"J" * 16
@@ -32,10 +32,10 @@ def operation(**effects: Any) -> Operation:
 def compact_and_reopen(root: str, journal: Journal) -> None:
     """Compact the store and assert that reopening it restores the same state."""
     compact(journal, now_ms=20, retention=INFINITY)
-    expected = view(journal.state)
+    expected = dump_state(journal.state)
     journal.close()
     with open_journal(root, OPTIONS) as reopened:
-        assert view(reopened.state) == expected
+        assert dump_state(reopened.state) == expected
 
 
 def test_last_record_before_switch_is_relocated(root: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,7 @@ from django_belay.storage.journal.format.event_v1 import Inserted, Started
 from django_belay.storage.journal.format.extension import Frame, Operation, encode_body
 from tests.crash.power_cut import Recorder
 
-from .history import History, definition, view
+from .history import History, definition, dump_state
 
 OPTIONS = {"durability": "write", "writer": "inline", "rotation_target_bytes": 4096, "reserve_bytes": 0}
 
@@ -39,16 +39,16 @@ def insertion(state_order: int, number: int = 1) -> Inserted:
     )
 
 
-@pytest.mark.parametrize("writer", ["inline", "scribe"])
+@pytest.mark.parametrize("writer", ["inline", "subprocess"])
 def test_history_survives_reopening_and_rotation(root: str, writer: str) -> None:
     history = History(seed=7)
     with open_store(root, writer=writer) as journal:
         for _ in range(300):
             journal.append([history.draw(journal.state)])
-        before, sequence = view(journal.state), journal.tail.planned
+        before, sequence = dump_state(journal.state), journal.tail.planned
         assert sequence.segment_id > 3
     with open_store(root, writer=writer) as journal:
-        assert view(journal.state) == before
+        assert dump_state(journal.state) == before
         assert journal.tail.planned == sequence
         journal.append([history.draw(journal.state)])
 
@@ -63,12 +63,12 @@ def test_second_owner_is_rejected(root: str) -> None:
 def test_rejected_group_has_no_effect(root: str) -> None:
     with open_store(root) as journal:
         journal.append([insertion(1)])
-        before, planned = view(journal.state), journal.tail.planned
+        before, planned = dump_state(journal.state), journal.tail.planned
         wrong = Started(job_id=bytes(15) + b"\x02", expected_revision=1, at=9, attempt=1, cycle_token=1)
         with pytest.raises(JournalError) as caught:
             journal.append([insertion(2, 2), wrong, wrong])
         assert caught.value.refusal == "revision_conflict"
-        assert (view(journal.state), journal.tail.planned) == (before, planned)
+        assert (dump_state(journal.state), journal.tail.planned) == (before, planned)
         journal.append([insertion(2, 3)])
     with open_store(root) as journal:
         assert len(journal.state.jobs) == 2
@@ -108,7 +108,7 @@ def test_concurrent_appends_are_all_written(root: str) -> None:
 
 
 def test_killed_writer_process_poisons_journal(root: str) -> None:
-    journal = open_store(root, writer="scribe")
+    journal = open_store(root, writer="subprocess")
     journal.append([insertion(1)])
     assert isinstance(journal.writer, SubprocessWriter)
     os.kill(journal.writer.pid, signal.SIGKILL)
@@ -225,7 +225,7 @@ def test_open_frame_rejects_records_from_other_threads(root: str) -> None:
         assert len(journal.state.jobs) == 1
 
 
-@pytest.mark.parametrize("writer", ["inline", "scribe"])
+@pytest.mark.parametrize("writer", ["inline", "subprocess"])
 def test_forked_child_does_not_keep_store_locked(root: str, writer: str) -> None:
     exit_read, exit_write = os.pipe()
     ready_read, ready_write = os.pipe()
@@ -251,7 +251,7 @@ def test_forked_child_does_not_keep_store_locked(root: str, writer: str) -> None
 
 
 def test_close_in_forked_child_does_not_affect_parent(root: str) -> None:
-    with open_store(root, writer="scribe") as journal:
+    with open_store(root, writer="subprocess") as journal:
         child = os.fork()
         if child == 0:
             try:

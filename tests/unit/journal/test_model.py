@@ -22,7 +22,7 @@ from django_belay.storage.journal.state.store_state import StoreState
 
 from . import reference_codec
 from .helpers import verify
-from .history import History, view
+from .history import History, dump_state
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +45,7 @@ class Simulation:
     def open(self) -> Journal:
         options = JournalOptions(
             durability="write",
-            writer=self.rng.choice(["inline", "inline", "scribe"]),  # type: ignore[arg-type]
+            writer=self.rng.choice(["inline", "inline", "subprocess"]),  # type: ignore[arg-type]
             rotation_target_bytes=self.rng.choice([1024, 4096, 65_536]),
             reserve_bytes=0,
             lock_wait_s=10.0,
@@ -130,7 +130,7 @@ class Simulation:
 
     def check(self) -> None:
         self.journal.flush()
-        expected, actual = view(self.model), view(self.journal.state)
+        expected, actual = dump_state(self.model), dump_state(self.journal.state)
         for name in expected:
             if name != "schedules":
                 assert actual[name] == expected[name], name

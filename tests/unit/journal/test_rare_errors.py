@@ -56,7 +56,7 @@ from tests.crash.power_cut import Recorder
 from . import reference_codec
 from .fixtures import JOB, STORE, T, _metadata, snapshot
 from .helpers import catch_code, catch_error
-from .history import History, view
+from .history import History, dump_state
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
 COPY_OPTIONS = CopyOptions(durability="write")
@@ -281,13 +281,13 @@ def test_store_with_exhausted_sequence_is_read_only(
     with open_with_records(root) as journal:
         if last == "sealed":
             journal.tail.rotate()
-        expected, last_sequence = view(journal.state), journal.durable_sequence
+        expected, last_sequence = dump_state(journal.state), journal.durable_sequence
     if last == "sealed":
         segments(root)[-1].unlink()  # Simulate a crash between sealing a segment and creating the next.
     before = {file: file.read_bytes() for file in segments(root)}
     monkeypatch.setattr(journal_module, "MAX_U64", last_sequence)
     with open_journal(str(root), OPTIONS) as journal:
-        assert view(journal.state) == expected
+        assert dump_state(journal.state) == expected
         error = catch_error(journal.append, [History(seed=50).draw(journal.state)])
         assert (error.refusal, error.kind) == ("sequence_exhausted", "resource_limit")
         assert "salvage" in str(error)

@@ -37,7 +37,7 @@ from django_belay.storage.journal.state.rows import (
 from django_belay.storage.journal.state.store_state import StoreState
 
 from .helpers import catch_code
-from .history import History, definition, draw_due, schedule, view
+from .history import History, definition, draw_due, dump_state, schedule
 
 JOB = b"j" * 16
 
@@ -136,7 +136,7 @@ def test_packed_and_unpacked_states_are_equal(seed: int) -> None:
         loader.items[number] = history.draw(unpacked)
         unpacked.apply(loader.items[number])
         packed.apply(loader.items[number], number)
-    assert view(packed) == view(unpacked)
+    assert dump_state(packed) == dump_state(unpacked)
     assert any(isinstance(entry, bytes) for entry in packed.jobs.values())
 
 
@@ -233,9 +233,9 @@ def test_row_with_unknown_record_location_is_not_packed() -> None:
 )
 def test_invalid_transition_is_rejected_without_effect(history: list[Any], event: Any, name: str) -> None:
     state = build_state(*history)
-    before = view(state)
+    before = dump_state(state)
     assert catch_code(state.apply, event) == name
-    assert view(state) == before
+    assert dump_state(state) == before
 
 
 def test_interruption_does_not_consume_last_attempt() -> None:
@@ -329,9 +329,9 @@ def test_schedule_changes_require_expected_revision() -> None:
         active_job_id=JOB, at=1, cancelled_at=None, definition=schedule(), expected_revision=4, last_at=60,
         next_at=120, registered_at=1, revision=5, schedule_id="s",
     )  # fmt: skip
-    before = view(state)
+    before = dump_state(state)
     state.apply(checkpoint)
-    assert view(state) == before
+    assert dump_state(state) == before
     assert (
         catch_code(state.apply, replace(checkpoint, revision=6, expected_revision=5)) == "revision_conflict"
     )
@@ -392,9 +392,9 @@ def test_operation_on_core_job_is_rejected_atomically() -> None:
     state = build_state(inserted())
     fresh = {"revision": 1, "set": {"state": "ready"}}
     effects = {"jobs": {(1).to_bytes(16).hex(): fresh, JOB.hex(): fresh}, "tables": {"steps": {"a": {}}}}
-    before = view(state)
+    before = dump_state(state)
     assert catch_code(state.apply, operation(effects)) == "invalid_transition"
-    assert view(state) == before
+    assert dump_state(state) == before
 
 
 def test_frame_takes_effect_only_on_commit() -> None:

@@ -17,7 +17,7 @@ from django_belay.storage.journal.format.manifest import INFINITY
 from django_belay.storage.journal.state.store_state import StoreState
 
 from .helpers import catch_code
-from .history import History, view
+from .history import History, dump_state
 from .test_compaction import RowHistory, reread, without_members
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
@@ -49,7 +49,7 @@ def test_writes_continue_during_relocation(
         if journal.recovered.reader.has_old_generations:
             iterations += 1
             if iterations % 20 == 0:
-                view(journal.state)  # Read every job from its recorded location.
+                dump_state(journal.state)  # Read every job from its recorded location.
 
     for _ in range(200):
         work()
@@ -57,7 +57,7 @@ def test_writes_continue_during_relocation(
         compact(journal, now_ms=1, retention=INFINITY, throttle=throttle)
         assert not journal.recovered.reader.has_old_generations
         assert len(os.listdir(f"{journal.path}/epochs")) == 1
-        last = view(journal.state)
+        last = dump_state(journal.state)
     assert iterations > 100
     journal.close()
     assert without_members(reread(journal.path)) == without_members(last)
@@ -102,10 +102,10 @@ def test_compaction_cancelled_after_switch_is_finished_on_reopen(
     report = compact(journal, now_ms=1, retention=INFINITY, is_cancelled=lambda: reader.has_old_generations)
     assert not report.reclaimed
     journal.append([history.draw(journal.state)])
-    last = view(journal.state)
+    last = dump_state(journal.state)
     assert catch_code(compact, journal, now_ms=1, retention=INFINITY) == "compaction_not_admitted"
     journal.close()
     with open_journal(journal.path, OPTIONS) as reopened:
-        assert without_members(view(reopened.state)) == without_members(last)
+        assert without_members(dump_state(reopened.state)) == without_members(last)
         assert len(os.listdir(f"{journal.path}/epochs")) == 1
         compact(reopened, now_ms=1, retention=INFINITY)

@@ -18,7 +18,7 @@ from django_belay.storage.journal.files.writer import SubprocessWriter
 
 from .history import History
 
-OPTIONS = JournalOptions(durability="write", writer="scribe", rotation_target_bytes=4096, reserve_bytes=0)
+OPTIONS = JournalOptions(durability="write", writer="subprocess", rotation_target_bytes=4096, reserve_bytes=0)
 
 
 def test_only_single_record_writes_cross_page_boundaries() -> None:

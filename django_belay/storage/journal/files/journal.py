@@ -47,7 +47,7 @@ class JournalOptions:
     validated_filesystem: bool = False
     rotation_target_bytes: int = ROTATION_TARGET_BYTES
     reserve_bytes: int = RESERVE_BYTES
-    writer: Literal["scribe", "inline"] = "scribe"
+    writer: Literal["subprocess", "inline"] = "subprocess"
     activation_window_s: float = 30.0
     lock_wait_s: float = 0.0
     budgets: ReadBudgets = field(default_factory=ReadBudgets)
