@@ -44,6 +44,8 @@ def merge_options(
         if name not in allowed:
             is_definition_option = name in (*OF_THE_CODE, "kind", "aliases")
             hint = "Set it in the job's decorator." if is_definition_option else suggest_name(name, allowed)
+            if name in ("retries", "max_retries"):
+                hint = "Use max_attempts, which includes the first attempt."
             raise ConfigurationError(f"{where} does not accept the option {name!r}. {hint}")
         cleaned[name] = _CHECKS[name](f"{where}: {name}", value)
     return replace(base, **cleaned)

@@ -226,9 +226,7 @@ class ChildrenFailed(BelayError):
         self.results = results
         summary = "; ".join(str(failure).removesuffix(".") for failure in failures[:5])
         more = f"; and {len(failures) - 5} more" if len(failures) > 5 else ""
-        super().__init__(
-            f"Not all child jobs succeeded ({len(failures)} of {len(results)} did not): {summary}{more}"
-        )
+        super().__init__(f"{len(failures)} of {len(results)} child jobs did not succeed: {summary}{more}")
 
 
 class ChildrenGone(BelayError, LookupError):

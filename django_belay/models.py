@@ -1,7 +1,7 @@
 # ruff: noqa: DJ001 - the wire contract defines which columns are nullable
 """Read-only models for the ``belay_*`` tables. Use the client API to make changes.
 
-The models are unmanaged. ``migrate`` or ``belay_migrate`` creates the tables (§3).
+The models are unmanaged. ``migrate`` or ``belay_migrate`` creates the tables.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def _read_only_error(model: type[Any]) -> ReadOnly:
 
 
 class JobState(models.TextChoices):
-    """Job states (§4) and their display labels."""
+    """Job states and their display labels."""
 
     READY = "ready", pgettext_lazy("job state", "ready")
     RUNNING = "running", pgettext_lazy("job state", "running")

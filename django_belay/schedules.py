@@ -137,7 +137,7 @@ def put(
 
     Args:
         name: The schedule's unique name.
-        expression: A five-field cron expression, or a nickname such as ``@daily``.
+        expression: A five-field cron expression, or an alias such as ``@daily``.
         kind: The job function to enqueue, or its kind.
         input: The job's arguments, as Python values for a job function or as JSON for a kind.
         timezone: The name of the expression's time zone. Defaults to the time zone that ``BELAY["CRONS"]``

@@ -41,8 +41,8 @@ FAILURE_MODES_HEAD = f"""# Failure modes
 {NOTICE}
 
 This page lists situations that commonly cause trouble in job queues, and how django_belay handles them.
-`tests/failure_modes.toml` names the tests that reproduce each one. For the remaining risks, see
-[Guarantees](guarantees.md).
+`tests/failure_modes.toml` names the tests that reproduce each one. Entries about database servers, tables
+and locks apply only to the PostgreSQL backend. For the remaining risks, see [Guarantees](guarantees.md).
 """
 
 

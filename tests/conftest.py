@@ -68,9 +68,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # add the markers before -m is applied
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    is_quick_run = config.args_source != config.ArgsSource.ARGS and not (
-        config.getoption("markexpr") or config.getoption("keyword") or config.getoption("--stress")
-    )
+    is_quick_run = config.args_source != config.ArgsSource.ARGS and not config.getoption("markexpr")
     selected, deselected = [], []
     for item in items:
         store = item.callspec.params.get("store") if hasattr(item, "callspec") else None

@@ -19,6 +19,7 @@ _ENGINE_ERRORS: Final[dict[str, Callable[[], str]]] = {
     "budget_exceeded": lambda: _("Budget exceeded"),
     "cancel_requested": lambda: _("Cancelled on request"),
     "dependency_failed": lambda: _("A dependency did not succeed"),
+    "the end of the job could not be stored": lambda: _("The outcome could not be stored"),
     "cancelled": lambda: _("Job cancelled"),
 }
 

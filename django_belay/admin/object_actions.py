@@ -109,6 +109,7 @@ class NamedObjectAdmin(BelayModelAdmin):
     def get_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view(self.action_view)
         name = f"belay_{self.opts.model_name}_do"
+        # The name of the action parameter is public, because reverse() accepts it.
         return [path("<path:object_id>/do/<str:deed>/", view, name=name), *super().get_urls()]
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:

@@ -307,7 +307,7 @@ def _check_schedules(config: conf.Settings) -> Iterator[checks.CheckMessage]:
     for cron in config.crons.values():
         yield from _check_schedule_value(cron.name, "expression", partial(parse_schedule, cron.expression))
         yield from _check_schedule_value(cron.name, "timezone", partial(find_zone, cron.timezone))
-        if cron.kind not in registry:
+        if cron.kind not in registry and cron.kind != conf.MISSING_KIND:
             yield checks.Warning(
                 f'BELAY["CRONS"]["{cron.name}"]["kind"] is {cron.kind!r}, which is not a registered job.',
                 hint="Correct the kind, or silence this check if another Belay SDK runs the job.",
@@ -342,4 +342,5 @@ def _check_schedule_value(
 
 def _schedule_error(name: str, key: str, error: Exception, hint: str) -> checks.Error:
     message = str(error) if isinstance(error, BelayError) else f"{type(error).__name__}: {error}"
+    message = message.removeprefix(f"{key}: ")
     return checks.Error(f'BELAY["CRONS"]["{name}"]["{key}"]: {message}', hint=hint, id="belay.E011")

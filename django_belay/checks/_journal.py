@@ -32,7 +32,7 @@ def check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator
             mask_secrets(
                 f'{PATH}["transaction_alias"] is {journal.transaction_alias!r}, which is not in DATABASES.'
             ),
-            hint=f"Use the database whose commits enqueueing waits for: {', '.join(sorted(connections))}.",
+            hint=f"Use the database alias of your atomic() blocks: {', '.join(sorted(connections))}.",
             id="belay.E022",
         )
     if journal.durability == "write" and not settings.DEBUG and not is_default:
@@ -99,8 +99,10 @@ def _check_directory(journal: conf.JournalOptions) -> Iterator[checks.CheckMessa
         store = os.path.realpath(directory / "store")
         check_store_path(store, journal.durability, validated=journal.validated_filesystem)
     except JournalError as error:
+        is_location = error.refusal in ("filesystem_not_durable", "filesystem_not_validated")
+        problem = f"{directory} may not be durable ({error.details[0]})" if is_location else error
         yield checks.Error(
-            f'{PATH}["directory"]: {error}.',
+            f'{PATH}["directory"]: {problem}.',
             hint="Keep the journal on ext4, XFS or Btrfs, outside /tmp. If another location is durable, add "
             '"validated_filesystem": True to OPTIONS. For development, add "durability": "write".',
             id="belay.E021",

@@ -429,6 +429,7 @@ def _read_queue(entries: Section, name: str, value: object) -> QueueSettings:
     )
 
 
+MISSING_KIND = "?"  # Replaces a schedule's missing kind, which is reported as an error.
 CRON_KEYS = ("expression", "kind", "input", "options", "timezone", "catch_up", "paused")
 
 
@@ -444,7 +445,7 @@ def _read_crons(root: Section) -> dict[str, CronSettings]:
         crons[str(name)] = CronSettings(
             name=str(name),
             expression=entry.text("expression", "@daily"),
-            kind=entry.text("kind", "?"),
+            kind=entry.text("kind", MISSING_KIND),
             input=entry.section("input").values,
             options=entry.section("options").values,
             timezone=entry.optional_text("timezone"),
@@ -510,7 +511,7 @@ def _check_intervals(root: Section, config: Settings) -> None:
         )  # fmt: skip
     if config.lease_ttl / 3 < config.busy_poll * 2:
         root.reject(
-            "LEASE_TTL", f"({config.lease_ttl:g} s) is too short to poll between lease renewals",
+            "LEASE_TTL", f"({config.lease_ttl:g} s) must be at least six times BUSY_POLL",
             f"Set it to at least {config.busy_poll * 6:g} s, or decrease BUSY_POLL.", code="E008",
         )  # fmt: skip
     if config.idle_poll > config.lease_ttl:

@@ -13,7 +13,7 @@ from django_belay.registry import JobOptions
 
 
 class DecidedRun(Run):
-    """Finishes the jobs of another run with an exception.
+    """A substitute run that records an exception as the outcome, without running job code.
 
     The other run was cancelled before it started, lost its process, or was abandoned.
     """

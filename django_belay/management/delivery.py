@@ -24,19 +24,22 @@ def add_payload(parser: CommandParser) -> None:
 
 
 def parse_target(text: str) -> int | str:
-    """Return a numeric target as a job id, and any other target as a scope name."""
+    """Return a numeric target as a job ID, and any other target as a scope name."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= 19 else text
 
 
 def deliver(
-    out: OutputWrapper, options: dict[str, Any], send: Callable[[Any], list[int] | Deferred[list[int]]]
+    out: OutputWrapper,
+    options: dict[str, Any],
+    send: Callable[[Any], list[int] | Deferred[list[int]]],
+    stored_message: str = "Signal stored. No job is currently waiting for it.",
 ) -> None:
     """Parse the payload argument, pass it to ``send``, and print the ids of the jobs that were woken."""
     text = sys.stdin.read() if options["payload"] == "-" else options["payload"]
     try:
         payload = loads(text.encode("utf-8", "surrogatepass"))
     except JsonError as error:
-        raise CommandError(f"Cannot parse the payload (quote JSON strings as '\"yes\"'): {error}") from None
+        raise CommandError(f"Invalid payload: {error}. Quote strings like this: '\"yes\"'.") from None
     result = send(payload)
     woken = [] if isinstance(result, Deferred) else result
     if options["format"] != "text":
@@ -44,4 +47,4 @@ def deliver(
     elif woken:
         out.write(f"Signal sent. Jobs woken: {', '.join(map(str, woken))}")
     else:
-        out.write("Signal stored. No job is currently waiting for it.")
+        out.write(stored_message)

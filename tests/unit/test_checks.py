@@ -344,3 +344,8 @@ def test_every_check_id_is_documented() -> None:
     defined = set(re.findall(r'"(?:belay\.)?([EW]\d{3})"', source))
     page = (root.parent / "docs" / "reference" / "checks.md").read_text()
     assert defined == set(re.findall(r"`belay\.([EW]\d{3})`", page))
+
+
+def test_schedule_without_a_kind_is_reported_once() -> None:
+    added = check_settings(CRONS={"a": {"expression": "@daily"}}).keys() - check_settings().keys()
+    assert added == {"belay.E010"}

@@ -181,3 +181,10 @@ def test_all_exported_names_exist() -> None:
 def test_celery_method_names_suggest_enqueue(name: str) -> None:
     with pytest.raises(AttributeError, match=rf"no attribute '{name}'\. Use .*enqueue\(…\)"):
         getattr(define(kind="k"), name)
+
+
+def test_retries_option_suggests_max_attempts() -> None:
+    def send() -> None: ...
+
+    with pytest.raises(ConfigurationError, match="Use max_attempts"):
+        job(kind="tests.retries", retries=3)(send)

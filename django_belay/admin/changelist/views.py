@@ -72,8 +72,8 @@ class LastError(Func):
 class JobListAdmin(BelayModelAdmin):
     """The part of ``JobAdmin`` that provides the changelist."""
 
-    # These names also appear in the CSS classes that Django generates, such as "field-summary".
-    list_display = ("number", "status", "summary", "attempts", "time")
+    # Subclasses and stylesheets of existing projects may refer to these column names.
+    list_display = ("number", "standing", "what", "tries", "time")
     list_display_links = ("number",)
     list_filter = FILTERS
     list_select_related = ()
@@ -150,18 +150,18 @@ class JobListAdmin(BelayModelAdmin):
         return str(job.pk)
 
     @admin.display(description=_("state"))
-    def status(self, job: Job) -> SafeString:
+    def standing(self, job: Job) -> SafeString:
         return state_badge(job.state)
 
     @admin.display(description=_("kind and queue"))
-    def summary(self, job: Job) -> SafeString:
+    def what(self, job: Job) -> SafeString:
         """Display the job's kind, queue, origin (workflow, parent or schedule) and last error."""
         queue, origin = sanitize(job.queue), _origin(job)
         subtitle = format_html("{} · {}", queue, origin) if origin else queue
         return format_html("{}{}", _two_lines(sanitize(job.kind), subtitle), _last_error(job))
 
     @admin.display(description=pgettext_lazy("of a job", "attempt"))
-    def attempts(self, job: Job) -> SafeString:
+    def tries(self, job: Job) -> SafeString:
         """Display the job's attempt count and cost."""
         cost = format_cost(job.spent_usd_micros) or format_tokens(job.spent_tokens)
         return _two_lines(f"{job.attempt}/{job.max_attempts}", cost)

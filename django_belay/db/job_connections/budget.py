@@ -67,7 +67,9 @@ class Budget:
         elif self._configured:
             reason = "JOB_CONNECTIONS"
         else:
-            reason = "a pooler limits them" if capacity is None else f"the server allows {capacity}"
+            reason = (
+                "a connection pooler sets the limit" if capacity is None else f"the server allows {capacity}"
+            )
         limit = min(self._limit, self._pool_size)
         logger.info(
             "Connection budget for database %r: %s connections for the jobs of this process (%s).",
@@ -154,7 +156,7 @@ class Budget:
                     wakeup.clear()
                 wakeup.wait(_CHECK_S)
                 if time.monotonic() - started > _LONG_WAIT_S:
-                    self._warn("The connection budget for database %r is used up; jobs are waiting.")
+                    self._warn("Jobs are waiting for a free connection to database %r (JOB_CONNECTIONS).")
             return False
         finally:
             with self._lock:

@@ -96,7 +96,7 @@ class JobContext:
             ValueError: The name is invalid.
             StepReused: The name was already used in this run and ``STRICT_STEPS`` is enabled.
             StepTooLarge: The encoded result exceeds ``MAX_STEP_BYTES``.
-            EnvelopeError: The result is not JSON-serializable.
+            ValueError: The result is not JSON-serializable. The job fails without a retry.
             ConfigurationError: ``atomic`` is unsupported, or was used inside an ``atomic()`` block.
             Interrupt: The job was cancelled, exceeded its budget or lost its lease. Do not catch this.
         """

@@ -38,7 +38,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Runner:
-    """Runs jobs inside their middleware, passes their acks to ``submit`` and returns them."""
+    """Runs jobs inside their middleware, then submits and returns their acks."""
 
     def __init__(self, services: Services, submit: Submit = lambda acks, wait: ()) -> None:
         self._services = services
@@ -193,7 +193,7 @@ def snooze_for_newer_code(services: Services, job: Job, error: Exception) -> Non
         job.id,
         job.kind,
         delay.total_seconds(),
-        "its input is encrypted" if is_encrypted(job.input) else error,
+        "details omitted because the input is encrypted" if is_encrypted(job.input) else error,
         extra=job_log_fields(job),
     )
     raise Snooze(now + delay)

@@ -72,7 +72,7 @@ class ScheduleEdits:
 
 
 def record_edit(storage: Storage, entry: CronRow, now: datetime) -> None:
-    """Record that an entry of the settings takes effect now, because its override was deleted."""
+    """Record that a schedule in ``CRONS`` applies again from now, because its override was deleted."""
     if (record := _read(storage)) is not None:
         _write(storage, {**record.entries, entry.name: (_timing(entry), now)}, record.written_at)
 

@@ -186,7 +186,7 @@ class Sweeper:
                 if has_failed:
                     defer_failure(self._services, job)
         except Exception as error:
-            sweeper_log.warning("Could not report the reclaim of job %s: %s", reclaimed.job_id, error)
+            sweeper_log.warning("Could not send signals for reclaimed job %s: %s", reclaimed.job_id, error)
         sweeper_log.log(
             logging.ERROR if has_failed else logging.WARNING,
             "Reclaimed job %s (%s) because the lease held by %s expired; its state is now %s.",

@@ -51,6 +51,6 @@ class _Calls(Resource):
     futures: set[Future[Any]] = field(default_factory=set)
 
     def revoke(self) -> None:
-        """Replace the threads that an abandoned attempt blocks."""
+        """Start replacements for threads that are stuck in an abandoned attempt."""
         for _ in range(len(self.futures)):
             self.executor.add_thread()

@@ -118,7 +118,7 @@ class Command(PrintingCommand):
             "schedules",
             (_apply_change(name, change, skip, dry_run=options["dry_run"]) for name in names),
             as_json=_Result.as_json,
-            as_text=_Result.as_text,
+            as_text=lambda result: result.as_text(options["action"]),
         )
         failed = [result for result in results if result.has_failed]
         if failed:
@@ -141,11 +141,11 @@ class _Result:
         job = {} if self.job_id is None else {"job_id": self.job_id}
         return {"name": self.name, "what": self.status, "reason": self.reason, **job}
 
-    def as_text(self) -> str:
+    def as_text(self, action: str) -> str:
         detail = f": {self.reason}" if self.reason else f": job {self.job_id}" if self.job_id else ""
         if self.reason == _SETTINGS_ONLY:
             detail = ': defined only in BELAY["CRONS"]. Remove it from the settings, or pause it.'
-        return output.printable(f"{self.name} {self.status}{detail}")
+        return output.printable(f"Schedule {self.name}: {action} {self.status}{detail}")
 
 
 def _apply_change(name: str, change: Change, skip: Skip, *, dry_run: bool) -> _Result:
@@ -197,7 +197,8 @@ def _as_json(schedule: Schedule) -> dict[str, Any]:
 def _row(schedule: Schedule) -> tuple[object, ...]:
     return (
         schedule.name, schedule.expression, schedule.timezone, schedule.kind, schedule.catch_up,
-        schedule.origin, schedule.last_slot, _format_next_run(schedule), schedule.problem,
+        schedule.origin.replace("row", "runtime"), schedule.last_slot, _format_next_run(schedule),
+        schedule.problem,
     )  # fmt: skip
 
 

@@ -41,7 +41,7 @@ class Command(PrintingCommand):
         )
         output.add_format(list_parser)
         show_parser = actions.add_parser("show", help="Show a job with its steps and events.")
-        show_parser.add_argument("id", type=int, help="The id of the job.")
+        show_parser.add_argument("id", type=int, help="The ID of the job.")
         output.add_format(show_parser)
         for name, action in ACTIONS.items():
             subparser = actions.add_parser(name, help=action.help)
@@ -50,7 +50,7 @@ class Command(PrintingCommand):
                 type=int,
                 nargs="*",
                 metavar="ID",
-                help="The ids of the jobs. Omit them to use filters.",
+                help="The IDs of the jobs. Omit them to use filters.",
             )
             output.add_filters(subparser)
             subparser.add_argument(
@@ -103,9 +103,9 @@ class Command(PrintingCommand):
     def _change(self, options: dict[str, Any], action: Action) -> None:
         filters = output.parse_filters(options)
         if options["ids"] and filters:
-            raise CommandError("Specify either job ids or filters, not both.")
+            raise CommandError("Specify either job IDs or filters, not both.")
         if not options["ids"] and not filters:
-            raise CommandError("Specify job ids, or filters such as --state failed --kind shop.send_receipt.")
+            raise CommandError("Specify job IDs, or filters such as --state failed --kind shop.send_receipt.")
         if options["ids"]:
             results = self._by_id(options, action)
         elif options["dry_run"]:
@@ -113,7 +113,12 @@ class Command(PrintingCommand):
         else:
             results = self._by_filter(options, action, filters)
         written = output.write_results(
-            self.stdout, options["format"], "jobs", results, as_json=_Result.as_json, as_text=_Result.as_text
+            self.stdout,
+            options["format"],
+            "jobs",
+            results,
+            as_json=_Result.as_json,
+            as_text=lambda result: result.as_text(options["action"]),
         )
         missing = [result.id for result in written if result.state is None]
         if missing:
@@ -160,8 +165,8 @@ class _Result:
     def as_json(self) -> dict[str, Any]:
         return {"id": self.id, "what": self.status, "reason": self.reason, "state": self.state}
 
-    def as_text(self) -> str:
-        return f"{self.id} {self.status}{f': {self.reason}' if self.reason else ''}"
+    def as_text(self, action: str) -> str:
+        return f"Job {self.id}: {action} {self.status}{f': {self.reason}' if self.reason else ''}"
 
 
 def _preview(handle: JobHandle, action: Action) -> _Result:

@@ -49,6 +49,7 @@ _WRONG_PATH_CODES = frozenset(
     }
 )
 # Replaces the usual advice to preserve the directory, which does not apply to "decode".
+_SUMMARY_FIELDS = ("store_id", "segments", "records", "bytes", "retention")
 _DECODE_ADVICE = "see docs/reference/store-v2.md for the expected format"
 _METHODS = {"import": "load"}
 _PERMISSION_CODES = frozenset({"eacces", "eperm"})
@@ -339,6 +340,9 @@ class Command(PrintingCommand):
         self._print_fields({name: value for name, value in report.items() if name != "ok"}, "  ")
 
     def _print_fields(self, fields: dict[str, Any], indent: str) -> None:
+        if "extended_jobs" in fields and "open_frame" in fields:  # The JSON output has the format's details.
+            jobs = sum(fields["jobs"].values()) + fields["extended_jobs"]
+            fields = {"jobs": jobs, **{name: fields[name] for name in _SUMMARY_FIELDS}}
         for name, value in fields.items():
             head = f"{indent}{name.replace('_', ' ')}:"
             if name == "fault" and value is not None:

@@ -21,7 +21,9 @@ class Command(PrintingCommand):
     requires_migrations_checks = False
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--plan", action="store_true", help="List pending steps without applying them.")
+        parser.add_argument(
+            "--plan", action="store_true", help="List pending schema changes without applying them."
+        )
         parser.add_argument("--database", help="The database to migrate. Defaults to the storage's database.")
         add_format(parser, jsonl=False)
 

@@ -161,8 +161,8 @@ def _parse_rate(options: dict[str, Any]) -> object:
             raise CommandError("--resource and --estimate require --rate.")
         return None
     allowed, slash, period = options["rate"].partition("/")
-    if not slash:
-        raise CommandError(f"--rate must be ALLOWED/SECONDS, such as 100/60, got {allowed!r}.")
+    if not slash or period[-1:].isalpha():
+        raise CommandError(f"--rate must be ALLOWED/SECONDS, such as 100/60, got {options['rate']!r}.")
     rate = {"allowed": _parse_int("--rate", allowed), "period": _parse_int("--rate", period)}
     extra = {key: options[key] for key in ("resource", "estimate") if options[key] is not None}
     return {**rate, **extra}

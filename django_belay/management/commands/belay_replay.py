@@ -22,7 +22,7 @@ class Command(PrintingCommand):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("id", type=int, help="The id of the job to replay.")
+        parser.add_argument("id", type=int, help="The ID of the job to replay.")
         output.add_format(parser, jsonl=False)
 
     def handle(self, *args: Any, **options: Any) -> None:

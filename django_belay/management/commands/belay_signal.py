@@ -32,7 +32,7 @@ class Command(PrintingCommand):
             output.add_format(action)
 
     def _add_target(self, parser: CommandParser) -> None:
-        parser.add_argument("target", metavar="TARGET", help="A job id, wf:ID for a workflow, or any scope.")
+        parser.add_argument("target", metavar="TARGET", help="A job ID, wf:ID for a workflow, or any scope.")
 
     def handle(self, *args: Any, **options: Any) -> None:
         with output.command_errors():

@@ -17,10 +17,15 @@ class Command(PrintingCommand):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("id", type=int, help="The id of the job.")
+        parser.add_argument("id", type=int, help="The ID of the job.")
         add_payload(parser)
         output.add_format(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
         with output.command_errors():
-            deliver(self.stdout, options, lambda payload: client.steer(options["id"], payload))
+            deliver(
+                self.stdout,
+                options,
+                lambda payload: client.steer(options["id"], payload),
+                "Steering payload stored.",
+            )

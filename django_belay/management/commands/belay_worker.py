@@ -48,7 +48,7 @@ class Command(BaseCommand):
         )
         for flag, metavar, text in (
             ("--processes", "N", "The number of worker processes. Defaults to the PROCESSES setting."),
-            ("--concurrency", "N", "Job threads per worker process. Defaults to the CONCURRENCY setting."),
+            ("--concurrency", "N", "Maximum running jobs per worker process. Defaults to CONCURRENCY."),
             ("--max-jobs", "N", "Restart a worker process after it has run this many jobs."),
             ("--max-rss", "MB", "Restart a worker process when its resident memory exceeds this many MiB."),
         ):

@@ -110,7 +110,11 @@ class ReconcileMixin(StoreMixin):
             )
 
         return _run_in_groups(
-            range(len(workflows)), settle, action="settle the workflow at batch position", size=1
+            range(len(workflows)),
+            settle,
+            action="update the held jobs of workflow",
+            label=workflows.__getitem__,
+            size=1,
         )
 
     def _next_workflows(self, limit: int) -> list[str]:
@@ -156,6 +160,7 @@ def _run_in_groups(
     operation: Callable[[Sequence[int]], int],
     *,
     action: str,
+    label: Callable[[int], str] = str,
     size: int = WAKE_BATCH_SIZE,
 ) -> int:
     """Run ``operation`` on groups of items, log failures and return the number of jobs changed."""
@@ -171,5 +176,5 @@ def _run_in_groups(
     for item, error in failures.items():
         if isinstance(error, Unavailable) and not isinstance(error, Contended) and not succeeded:
             raise error
-        logger.warning("Could not %s %s: %s", action, item, error)
+        logger.warning("Could not %s %s: %s", action, label(item), error)
     return changed

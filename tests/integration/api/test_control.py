@@ -277,7 +277,7 @@ def test_command_rejects_invalid_timestamp(at: str) -> None:
 
 def test_command_rejects_missing_or_conflicting_arguments() -> None:
     for args in (["freeze"], ["freeze", 1, "--queue", "q"]):
-        with pytest.raises(CommandError, match=r"Specify (either )?job ids"):
+        with pytest.raises(CommandError, match=r"Specify (either )?job IDs"):
             command(*args)
     with pytest.raises(CommandError, match="a queue or a priority is required"):
         command("move", jobs.echo.enqueue(1).id)

@@ -465,7 +465,10 @@ def test_command_does_not_print_input() -> None:
 def test_command_reports_changed_and_skipped_schedules(clock: SimClock) -> None:
     put_echo()
     schedules.put("off", "@daily", ECHO, {"value": 1}, paused=True)
-    assert belay_cron("pause", "echo", "off") == "echo done\noff skipped: paused already\n1 done, 1 skipped\n"
+    assert (
+        belay_cron("pause", "echo", "off")
+        == "Schedule echo: pause done\nSchedule off: pause skipped: paused already\n1 done, 1 skipped\n"
+    )
     assert belay_cron_json("resume", "echo") == {
         "schedules": [{"name": "echo", "what": "done", "reason": None}], "done": 1, "skipped": 0,
     }  # fmt: skip
@@ -479,7 +482,10 @@ def test_command_reports_changed_and_skipped_schedules(clock: SimClock) -> None:
 def test_command_dry_run(action: str) -> None:
     schedules.put("echo", "@daily", ECHO, {"value": 1}, paused=action == "resume")
     before = rows()
-    assert belay_cron(action, "echo", "--dry-run") == "echo would be done\n1 would be done, 0 skipped\n"
+    assert (
+        belay_cron(action, "echo", "--dry-run")
+        == f"Schedule echo: {action} would be done\n1 would be done, 0 skipped\n"
+    )
     assert rows() == before
     assert client.list_jobs() == []
 

@@ -140,12 +140,16 @@ def test_cancel_records_reason_and_flags_running_jobs() -> None:
     claim()
     waiting = jobs.echo.enqueue(1)
     lines = command("belay_jobs", "cancel", running.id, waiting.id, "--reason", "no need").splitlines()
-    assert lines == [f"{running.id} requested", f"{waiting.id} done", "2 done, 0 skipped"]
+    assert lines == [
+        f"Job {running.id}: cancel requested",
+        f"Job {waiting.id}: cancel done",
+        "2 done, 0 skipped",
+    ]
     assert waiting.refresh().job.errors[-1]["reason"] == "no need"
 
 
 def test_either_ids_or_filters_are_required() -> None:
-    with pytest.raises(CommandError, match="ids, or filters"):
+    with pytest.raises(CommandError, match="IDs, or filters"):
         command("belay_jobs", "cancel")
     with pytest.raises(CommandError, match="not both"):
         command("belay_jobs", "cancel", 1, "--queue", "x")

@@ -33,7 +33,7 @@ def test_missing_server_stops_the_run_at_the_first_database_test():
 
 def test_missing_vectors_fail_only_if_required(tmp_path):
     variables = {"BELAY_SHARED_FIXTURES": str(tmp_path), "CI": "true"}
-    result = run_pytest("tests/contract", "-m", "not slow", **variables)
+    result = run_pytest("tests/contract", "tests/unit/test_conf.py", "-m", "not slow", **variables)
     assert result.returncode == 0, result.stdout
     assert "vectors are missing" in result.stdout
     result = run_pytest("tests/contract", "--require-vectors", **variables)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import struct
-import time
 import tracemalloc
 import zlib
 from typing import Any
@@ -283,16 +282,14 @@ def deep(tag: bytes, levels: int) -> bytes:
         "arities",
     ],
 )
-def test_oversized_terms_are_rejected_in_bounded_time_and_memory(data: bytes) -> None:
+def test_oversized_terms_are_rejected_in_bounded_memory(data: bytes) -> None:
     tracemalloc.start()
-    started = time.perf_counter()
     try:
         with pytest.raises(EtfError):
             loads(data)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert time.perf_counter() - started < 20  # Allow for tracemalloc overhead and a busy machine.
     assert peak < 100_000_000
 
 

@@ -6,6 +6,7 @@ import errno
 import io
 import json
 import os
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from django.test import override_settings
 
 from django_belay.storage.journal.files import failpoints
 from django_belay.storage.journal.format.value import encode_value
+from tests.compat.scenario import DATA
 
 from .fixtures import build_fixtures, load
 
@@ -270,3 +272,11 @@ def test_decode_accepts_hex_split_at_any_position(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("django_belay.management.commands.belay_journal._STDIN_CHUNK", 3)
     monkeypatch.setattr("sys.stdin", io.StringIO("0 9\n00 000 000\n"))
     assert run_json("decode", "value", "-")[1]["value"] == {}
+
+
+def test_text_summary_counts_core_and_extended_jobs(tmp_path: Path) -> None:
+    subprocess.run(["tar", "-xzf", DATA / "0d41ca8" / "journal.tar.gz"], cwd=tmp_path, check=True)
+    path = str(next(tmp_path.rglob("STORE-V2")).parent)
+    report = json.loads(run("verify", path, "--format", "json"))
+    assert report["extended_jobs"]
+    assert f"  jobs: {sum(report['jobs'].values()) + report['extended_jobs']}\n" in run("verify", path)

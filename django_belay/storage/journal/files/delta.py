@@ -78,7 +78,7 @@ class DeltaWriter:
 
     @property
     def position(self) -> Position:
-        """The end position of the new tail."""
+        """The position after the last record copied to the compacted journal."""
         manifest = self._base.manifest
         return Position(manifest.tail_segment_id, self._size, manifest.tail_first_sequence, self._sequence)
 

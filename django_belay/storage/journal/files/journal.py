@@ -315,7 +315,7 @@ class Journal:
             raise journal_error("argument", "mutation_not_admitted", path=self.path)
         if self._frame_thread is not None and self._frame_thread != threading.get_ident():
             raise journal_error(
-                "argument", "mutation_not_admitted", "another thread's frame is open", path=self.path
+                "argument", "mutation_not_admitted", "another thread is in an atomic write", path=self.path
             )
         self._check_writable()
 

@@ -32,8 +32,8 @@ _EXHAUSTED: Final = "the store is now read-only; run `belay_journal salvage` to 
 
 _ADVICE_BY_KIND: Final = {
     "argument": "the request was rejected; check its arguments",
-    "ownership_busy": "another process has locked the store; stop all workers and `belay_journal serve` "
-    "(a background server exits after one minute without clients)",
+    "ownership_busy": "another process has locked the store; stop all workers and any `belay_journal serve` "
+    "(Django starts one on demand, which exits after a minute without clients)",
     "ownership_unavailable": "the store cannot be locked; check the path and its permissions",
     "initialization_required": "create a store with `belay_journal init`",
     "discovery": "the store has missing or unexpected files; keep a copy of the directory, "
@@ -63,7 +63,7 @@ _ADVICE_BY_CODE: Final = {
     "catalog_must_be_external": "the catalog must be outside the source, the destination and any other store",
     "destination_exists": "the destination already exists; move it or choose another path",
     "eacces": "run the command as a user who can access the path and its parent directories",
-    "enoent": "restore the missing file or create its parent directories",
+    "enoent": "check the path, and create any missing directories",
     "enotdir": "the path must be a directory",
     "eloop": "symbolic links are not followed; use the real path",
     "enospc": _DISK_FULL,

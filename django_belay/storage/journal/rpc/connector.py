@@ -117,7 +117,7 @@ class Connector:
         return now - self._other_starter_since >= START_TIMEOUT_S
 
     def _start_and_wait(self, deadline: float) -> None:
-        """Start an owner and wait briefly for it to come up. The caller holds off other processes."""
+        """Start an owner and wait briefly for it to come up. The caller holds the start lock."""
         assert self._start is not None
         now = time.monotonic()
         self._next_start = now + self._pause_s

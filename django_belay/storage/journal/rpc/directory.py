@@ -205,7 +205,7 @@ class JournalDirectory:
         if info.st_uid != os.geteuid():
             raise ConfigurationError(
                 f"{path} belongs to user {info.st_uid}, but this process runs as user {os.geteuid()}. Run it "
-                f"as user {info.st_uid} to avoid creating files that this user cannot read."
+                f"as user {info.st_uid} to avoid creating files that the directory's owner cannot read."
             )
 
     def listen(self) -> sockets.socket:

@@ -178,7 +178,7 @@ def check_job_id(number: int) -> None:
     """Raise ``StorageError`` if a job ID is out of range, since it could collide with another ID."""
     if not 0 < number <= MAX_JOB_ID:
         raise StorageError(
-            f"Job ID {number} is outside the journal's range of 1 to {MAX_JOB_ID}, which lasts until 2089. "
+            f"Job ID {number} is outside the journal's range of 1 to {MAX_JOB_ID}. IDs are time-based and run out in 2089. "
             "No jobs were inserted. Check the clock of the process that enqueued the job."
         )
 

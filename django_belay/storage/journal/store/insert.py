@@ -34,7 +34,7 @@ class Inserter:
     def insert_marked(
         self, jobs: Sequence[NewJob], marks: Sequence[int], *, is_resent: bool
     ) -> list[Inserted]:
-        """Insert jobs with keys that end in the caller's random markers.
+        """Insert jobs tagged with random markers from the client, so a resent request adds no duplicates.
 
         Args:
             is_resent: Look up each marker first, in case the original request already inserted the job.
