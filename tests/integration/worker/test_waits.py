@@ -14,7 +14,7 @@ from tests.integration.workers import Site, StartWorker, eventually
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-KILLS = 4
+KILLS = 3  # The backoff of a reclaimed job doubles with each kill.
 
 
 def kill_workers_in_turn(start_worker: StartWorker, progress: Callable[[], int], *, total: int) -> None:
