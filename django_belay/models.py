@@ -68,7 +68,7 @@ class ReadOnlyModel(models.Model):
         abstract = True
 
     def save(self, *_: Any, **__: Any) -> NoReturn:
-        """Raise ``ReadOnly``."""
+        """Raise ``ReadOnly``, because these models cannot be changed through the ORM."""
         raise _read_only_error(type(self))
 
     save_base = asave = delete = adelete = save

@@ -112,7 +112,7 @@ def spawn_key_prefix(parent_id: int, name: str) -> str:
 
 
 def clear_step(name: str, occurrence: int) -> str:
-    """Return the name of the reserved step that records a cleared signal. It is outside the contract."""
+    """Return the name of the reserved step that records a cleared signal. Only this SDK writes it."""
     return f"$clear:{name}:{occurrence}"
 
 

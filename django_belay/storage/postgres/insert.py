@@ -44,7 +44,7 @@ def insert_in_transaction(
 
 
 def get_queues_to_poke(jobs: Iterable[NewJob], *, poke: PokePolicy, now: datetime) -> list[str]:
-    """Return the queues to notify about these jobs, subject to the throttling of ``poke``."""
+    """Return the queues to notify about these jobs, except those whose notifications are throttled."""
     queues = {
         job.queue for job in jobs if job.state == "ready" and (job.ready_at is None or job.ready_at <= now)
     }

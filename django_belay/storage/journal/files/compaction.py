@@ -143,7 +143,10 @@ def compact(
             raise journal_error("argument", "compaction_not_admitted", "closed", path=journal.path)
         if journal.recovered.reader.has_old_generations:  # The previous compaction stopped after its switch.
             raise journal_error(
-                "argument", "compaction_not_admitted", "reopen the store first", path=journal.path
+                "argument",
+                "compaction_not_admitted",
+                "reopen the store before compacting it",
+                path=journal.path,
             )
         with disk.wrap_os_errors(journal.path), ExitStack() as stack:
             start_point = _begin(journal)

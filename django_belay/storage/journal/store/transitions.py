@@ -198,9 +198,9 @@ def _settle_dependents(txn: Transaction, workflow_id: str, finished_name: str) -
 
 
 def _may_settle(txn: Transaction, workflow: Workflow, held: Row, finished_name: str) -> bool:
-    """Return whether a finished dependency could release or doom a held job.
+    """Return whether a finished dependency could make a held job ready or cancel it.
 
-    While another dependency is unfinished, the job can only be doomed, so the rest needn't be read.
+    Stop at the first unfinished dependency, because the job cannot become ready yet.
     """
     newest = workflow.newest.get(finished_name)
     state = None if newest is None else txn.get_state(newest)
