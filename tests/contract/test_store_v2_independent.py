@@ -178,8 +178,6 @@ def test_reference_reader_agrees_on_core_records(seed: int, tmp_path: Path) -> N
             retention = INFINITY if generation else Retention(unit="hours", amount=1)
             now = history.now if generation else history.now + 3_000_000
             compact(journal, now_ms=now, retention=retention, offline=generation == 1)
-        # The new base lists only each schedule's unfinished jobs, so reload the state from disk.
-        with open_journal(str(root), OPTIONS) as journal:
             expected = dump_journal(journal)
         assert reference_codec.read_store(root) == expected
         history.ids = [job_id for job_id in history.ids if job_id in expected["jobs"]]

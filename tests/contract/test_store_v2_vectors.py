@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from django_belay.exceptions import JournalError
+from django_belay.storage.journal.format.describe import describe
 from django_belay.storage.journal.format.event_v1 import Finished, decode_event_v1
 from django_belay.storage.journal.format.event_v2 import decode_event_v2, encode_event_v2
 from django_belay.storage.journal.format.limits import ValueLimits
@@ -282,3 +283,10 @@ def test_schema_2_vector(case: dict[str, Any]) -> None:
     with pytest.raises(JournalError) as caught:
         decode(payload)
     assert expect["reason"] in (caught.value.refusal, "any refusal")
+
+
+@pytest.mark.parametrize("case", load("events/v2/rc3.json"), ids=lambda case: case["type"])
+def test_schedule_vector(case: dict[str, Any]) -> None:
+    kind, schema, payload = case["type"], case["schema"], bytes.fromhex(case["payload_hex"])
+    assert describe(f"event:{kind}:{schema}", payload) == case["data"]
+    assert encode_event_v2(decode_event_v2(kind, schema, payload)) == payload

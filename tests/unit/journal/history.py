@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from django_belay.storage.journal.format.definition import JobDefinition, define_job
 from django_belay.storage.journal.format.event_v1 import (
@@ -19,7 +19,6 @@ from django_belay.storage.journal.format.event_v1 import (
 from django_belay.storage.journal.format.event_v2 import (
     OccurrenceDelivered,
     ResultRecorded,
-    ScheduleCancelled,
     ScheduleDefinition,
     ScheduleState,
 )
@@ -27,6 +26,7 @@ from django_belay.storage.journal.format.limits import MAX_TIME
 from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.format.snapshot import Job
 from django_belay.storage.journal.state.retry import delay_ms, jitter_ms
+from django_belay.storage.journal.state.schedule import checkpoint
 from django_belay.storage.journal.state.store_state import StoreState
 
 
@@ -155,7 +155,7 @@ class History:
             name = f"every-{len(self.schedules)}-ü"
             self.schedules.append(name)
             return ScheduleState(
-                active_job_ids=(), at=self.now, cancelled_at=None, definition=schedule(),
+                active_job_id=None, active_job_ids=(), at=self.now, cancelled_at=None, definition=schedule(),
                 expected_revision=0, last_at=None, membership_complete=True, next_at=self.now + 60_000,
                 registered_at=self.now, revision=1, schedule_id=name,
             )  # fmt: skip
@@ -164,8 +164,9 @@ class History:
         if current.cancelled_at is not None:
             return self._insert(state)
         if self.rng.random() < 0.1:
-            return ScheduleCancelled(at=self.now, expected_revision=current.revision, schedule_id=name)
-        member = self.rng.choice([*self.ids, None])
+            cancelled = replace(current, cancelled_at=self.now, revision=current.revision + 1)
+            return replace(checkpoint(cancelled), at=self.now, expected_revision=current.revision)
+        member = self.rng.choice([*(job_id.hex() for job_id in self.ids), None])
         return OccurrenceDelivered(
             active_job_id=member, at=max(self.now, current.next_at), due_at=current.next_at,
             expected_revision=current.revision, next_at=current.next_at + 60_000, schedule_id=name,

@@ -238,7 +238,7 @@ class Reader:
                 self.orders.append(body["availability_order"])
             self.jobs[job_id] = {**body, "revision": revision, "cycle": cycle, "execution": token}
         elif (kind, schema) == (13, 2):
-            self._schedule(read_value(payload))
+            self._apply(kind, schema, payload)
         elif (kind, schema) == (129, 1):
             body = read_value(payload)
             assert body["job_id"] not in self.jobs
@@ -333,12 +333,11 @@ class Reader:
         assert body["expected_revision"] == existing["revision"]
         if kind == 13:
             self._schedule(body)
-        elif kind == 9:
-            existing.update(revision=existing["revision"] + 1, cancelled_at=body["at"])
         else:
             assert kind == 11
             assert existing["next_at"] == body["due_at"]
-            members = set(existing["members"]) | ({body["active_job_id"]} - {None})
+            active = {key.hex() for key, job in self.jobs.items() if job["terminal_at"] is None}
+            members = {*existing["members"], body["active_job_id"]} & active
             existing.update(
                 revision=existing["revision"] + 1,
                 last_at=body["due_at"],

@@ -58,20 +58,12 @@ def test_infinite_retention_keeps_everything(root: str, offline: bool, writer: s
         assert report.reclaimed
         assert report.expired_jobs == 0
         if not offline:
-            assert without_members(after) == without_members(before)
+            assert after == before
         for _ in range(50):
             journal.append([history.draw(journal.state)])
         last = dump_state(journal.state)
-    assert without_members(reread(root)) == without_members(last)
+    assert reread(root) == last
     assert len(os.listdir(f"{root}/epochs")) == 1
-
-
-def without_members(state: dict[str, Any]) -> dict[str, Any]:
-    """Omit each schedule's job IDs from a state, because compaction drops the IDs of finished jobs."""
-    schedules = {
-        name: (s.revision, s.next_at, s.last_at, s.cancelled_at) for name, s in state["schedules"].items()
-    }
-    return {**state, "schedules": schedules}
 
 
 @pytest.mark.slow
@@ -90,7 +82,7 @@ def test_appends_during_compaction_are_preserved(root: str) -> None:
         journal.append([history.draw(journal.state)])
         compact(journal, now_ms=history.now, retention=INFINITY, throttle=throttle)
         last = dump_state(journal.state)
-    assert without_members(reread(root)) == without_members(last)
+    assert reread(root) == last
 
 
 def test_groups_appended_during_compaction_are_copied_once(root: str) -> None:
@@ -382,7 +374,7 @@ def test_failure_after_updating_current_poisons_journal(
         journal.append([history.draw(journal.state)])
     assert caught.value.refusal in ("mutation_not_admitted", "poisoned")
     journal.close()
-    assert without_members(reread(root)) == without_members(last)
+    assert reread(root) == last
     with open_store(root) as journal:
         journal.append([history.draw(journal.state)])
     assert len(os.listdir(f"{root}/epochs")) == 1

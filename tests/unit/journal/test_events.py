@@ -321,7 +321,7 @@ def test_snapshot_prefix() -> None:
 
 def test_record_types_are_restricted_to_base_or_tail() -> None:
     for name, (kind, schema, payload) in PAYLOADS.items():
-        base = (kind, schema) in {(7, 1), (10, 2), (12, 2), (13, 2), (129, 1), (130, 1)}
+        base = schema == 2 or (kind, schema) in {(7, 1), (129, 1), (130, 1)}
         tail = (kind, schema) == (8, 1) or schema == 2 or kind in (128, 129, 131)
         for section, legal in (("base", base), ("tail", tail)):
             if legal:

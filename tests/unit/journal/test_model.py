@@ -132,8 +132,7 @@ class Simulation:
         self.journal.flush()
         expected, actual = dump_state(self.model), dump_state(self.journal.state)
         for name in expected:
-            if name != "schedules":
-                assert actual[name] == expected[name], name
+            assert actual[name] == expected[name], name
         reference = reference_codec.read_store(self.root)
         assert (reference["next_sequence"], reference["next_order"]) == (
             self.journal.tail.planned.next_sequence, self.model.next_order,

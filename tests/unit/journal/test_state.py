@@ -16,12 +16,7 @@ from django_belay.storage.journal.format.event_v1 import (
     Started,
 )
 from django_belay.storage.journal.format.event_v2 import (
-    OccurrenceDelivered,
     ResultRecorded,
-    ScheduleAdvanced,
-    ScheduleCancelled,
-    ScheduleCheckpoint,
-    ScheduleRegistered,
 )
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, TableRows, encode_body
 from django_belay.storage.journal.format.snapshot import Job, check_job
@@ -37,7 +32,7 @@ from django_belay.storage.journal.state.rows import (
 from django_belay.storage.journal.state.store_state import StoreState
 
 from .helpers import catch_code
-from .history import History, definition, draw_due, dump_state, schedule
+from .history import History, definition, draw_due, dump_state
 
 JOB = b"j" * 16
 
@@ -287,54 +282,17 @@ def test_retry_policy_window(attempt: int, first: int, last: int) -> None:
     assert due_window(attempt, 2**63 - 1) == (2**63 - 1, 2**63 - 1)
 
 
-def test_result_is_accepted_once_for_completed_revision() -> None:
+def test_result_is_accepted_for_completed_revision() -> None:
     result = ResultRecorded(at=5, expected_revision=3, job_id=JOB, result={"ok": True})
     state = build_state(inserted(), started())
-    assert catch_code(state.apply, replace(result, expected_revision=2)) == "invalid_transition"
-    assert catch_code(state.apply, result) == "revision_conflict"
+    assert catch_code(state.apply, replace(result, expected_revision=2)) == "job_not_completed"
     assert catch_code(build_state().apply, result) == "missing_job"
     state.apply(finished())
     state.apply(result)
-    assert catch_code(state.apply, result) == "invalid_transition"
+    assert catch_code(state.apply, replace(result, expected_revision=2)) == "revision_conflict"
+    state.apply(replace(result, result="later"))
+    assert state.results[JOB] == replace(result, result="later")
     assert job(state).revision == 3
-
-
-def registered(revision: int = 0) -> ScheduleRegistered:
-    return ScheduleRegistered(
-        at=1, definition=schedule(), expected_revision=revision, next_at=60, schedule_id="s"
-    )
-
-
-def test_schedule_changes_require_expected_revision() -> None:
-    advanced = ScheduleAdvanced(at=60, due_at=60, expected_revision=1, next_at=120, schedule_id="s")
-    assert catch_code(build_state().apply, advanced) == "missing_schedule"
-    state = build_state(registered())
-    assert catch_code(state.apply, registered()) == "revision_conflict"
-    assert catch_code(state.apply, replace(advanced, due_at=59)) == "invalid_transition"
-    state.apply(advanced)
-    assert (state.schedules["s"].revision, state.schedules["s"].membership_complete) == (2, False)
-    state.apply(ScheduleCancelled(at=70, expected_revision=2, schedule_id="s"))
-    again = replace(advanced, expected_revision=3, due_at=120, at=120, next_at=180)
-    assert catch_code(state.apply, again) == "invalid_transition"
-    state.apply(registered(3))
-    current = state.schedules["s"]
-    assert (current.revision, current.cancelled_at, current.last_at) == (4, None, 60)
-    state.apply(
-        OccurrenceDelivered(
-            active_job_id=JOB, at=60, due_at=60, expected_revision=4, next_at=120, schedule_id="s"
-        )
-    )
-    assert state.schedules["s"].active_job_ids == {JOB}
-    checkpoint = ScheduleCheckpoint(
-        active_job_id=JOB, at=1, cancelled_at=None, definition=schedule(), expected_revision=4, last_at=60,
-        next_at=120, registered_at=1, revision=5, schedule_id="s",
-    )  # fmt: skip
-    before = dump_state(state)
-    state.apply(checkpoint)
-    assert dump_state(state) == before
-    assert (
-        catch_code(state.apply, replace(checkpoint, revision=6, expected_revision=5)) == "revision_conflict"
-    )
 
 
 def operation(effects: object) -> Operation:

@@ -18,7 +18,7 @@ from django_belay.storage.journal.state.store_state import StoreState
 
 from .helpers import catch_code
 from .history import History, dump_state
-from .test_compaction import RowHistory, reread, without_members
+from .test_compaction import RowHistory, reread
 
 OPTIONS = JournalOptions(durability="write", writer="inline", rotation_target_bytes=4096, reserve_bytes=0)
 
@@ -60,7 +60,7 @@ def test_writes_continue_during_relocation(
         last = dump_state(journal.state)
     assert iterations > 100
     journal.close()
-    assert without_members(reread(journal.path)) == without_members(last)
+    assert reread(journal.path) == last
 
 
 def test_writes_are_not_paused_for_hashing_or_relocation(
@@ -106,6 +106,6 @@ def test_compaction_cancelled_after_switch_is_finished_on_reopen(
     assert catch_code(compact, journal, now_ms=1, retention=INFINITY) == "compaction_not_admitted"
     journal.close()
     with open_journal(journal.path, OPTIONS) as reopened:
-        assert without_members(dump_state(reopened.state)) == without_members(last)
+        assert dump_state(reopened.state) == last
         assert len(os.listdir(f"{journal.path}/epochs")) == 1
         compact(reopened, now_ms=1, retention=INFINITY)

@@ -207,6 +207,7 @@ class _Replay:
                 apply(
                     decode_payload(kind, schema, payload, section, values),
                     segment_bits and segment_bits | offset,
+                    sequence,
                 )
                 self.next_sequence = sequence + 1
                 if sequence % PROGRESS_RECORDS == 0:

@@ -162,18 +162,8 @@ class Selection:
         names = self._keys("schedules")
         for name in sorted(names, key=str.encode):
             entry: Schedule | None = self.state.entry_at(self.log, "schedules", name)
-            if entry is None:
-                continue
-            members = frozenset(item for item in entry.active_job_ids if self._is_unfinished(item))
-            item = checkpoint(entry, at=self.captured_at, active_job_ids=members)
-            yield BaseRecord(*encode_payload(item), "schedules", name)
-
-    def _is_unfinished(self, job_id: bytes) -> bool:
-        entry = self.state.entry_at(self.log, "jobs", job_id)
-        if isinstance(entry, Job):
-            return entry.state not in TERMINAL
-        extended = self.state.entry_at(self.log, "extended", job_id)
-        return extended is not None and extended.column("state") not in TERMINAL_STATES
+            if entry is not None:
+                yield BaseRecord(*encode_payload(checkpoint(entry)), "schedules", name)
 
     def _result_records(self) -> Iterator[BaseRecord]:
         for job_id in self._keys("results"):

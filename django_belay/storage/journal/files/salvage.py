@@ -131,7 +131,7 @@ class _IntactPrefix:
                 raise journal_error("continuity", "physical_sequence", self.last_good + 1, sequence)
             item = decode_payload(kind, schema, payload, "base" if in_base else "tail")
             record_location = pack_position(segment_id, offset)
-            (self._state.apply_base if in_base else self._state.apply)(item, record_location)
+            (self._state.apply_base if in_base else self._state.apply)(item, record_location, sequence)
         except JournalError as error:
             raise with_location(error, offset=offset) from None
         self.last_good = sequence

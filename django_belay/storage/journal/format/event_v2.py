@@ -1,21 +1,22 @@
 """Event v2: schedule and job result records (record types 7 to 13, schema 2).
 
-There are no public test vectors for types 11 to 13. This project chose their key names, except for
-``active_job_id``, ``active_job_ids`` and ``membership_complete``.
+Schedule records name jobs by hexadecimal text. The first release of django-belay used raw bytes instead,
+and that form can still be read.
 """
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from itertools import pairwise
-from typing import Any, ClassVar, Final, Literal, TypeAlias
+from typing import Any, ClassVar, Final, Literal, TypeAlias, get_args
 
 from django_belay.exceptions import JournalError
 
 from .errors import journal_error
-from .limits import READ_LIMITS, ValueLimits
+from .limits import MAX_U64, READ_LIMITS, ValueLimits
 from .template import Template, map_header, text
 from .validators import ID_BYTES, is_id, is_key, is_name, is_optional_time, is_seq, is_time, is_u64
 from .value import Value, contains_bytes, decode_value, decode_value_at, encode_value
@@ -84,10 +85,10 @@ class ResultRecorded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OccurrenceDelivered:
-    """A schedule occurrence that created a job, or was skipped if ``active_job_id`` is None."""
+    """A schedule occurrence that created the job ``active_job_id``, or was skipped."""
 
     event_type: ClassVar[int] = 11
-    active_job_id: bytes | None
+    active_job_id: str | bytes | None
     at: int
     due_at: int
     expected_revision: int
@@ -100,7 +101,7 @@ class ScheduleCheckpoint:
     """The legacy snapshot of a schedule, with at most one active job."""
 
     event_type: ClassVar[int] = 12
-    active_job_id: bytes | None
+    active_job_id: str | bytes | None
     at: int
     cancelled_at: int | None
     definition: ScheduleDefinition
@@ -113,8 +114,17 @@ class ScheduleCheckpoint:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ScheduleState:
+class ScheduleState(ScheduleCheckpoint):
     """A schedule's full state, including its active jobs. Used for registrations and checkpoints."""
+
+    event_type: ClassVar[int] = 13
+    active_job_ids: tuple[str, ...]
+    membership_complete: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NonstandardScheduleState:
+    """The form of :class:`ScheduleState` that the first release of django-belay wrote. Tay rejects it."""
 
     event_type: ClassVar[int] = 13
     active_job_ids: tuple[bytes, ...]
@@ -138,6 +148,7 @@ EventV2: TypeAlias = (
     | OccurrenceDelivered
     | ScheduleCheckpoint
     | ScheduleState
+    | NonstandardScheduleState
 )
 
 CLASSES: Final[dict[int, Callable[..., EventV2]]] = {
@@ -149,7 +160,8 @@ CLASSES: Final[dict[int, Callable[..., EventV2]]] = {
     12: ScheduleCheckpoint,
     13: ScheduleState,
 }
-_KEYS: Final = {kind: frozenset(f.name for f in fields(cls)) for kind, cls in CLASSES.items()}  # type: ignore[arg-type]
+_KEYS: Final = {cls: frozenset(f.name for f in fields(cls)) for cls in get_args(EventV2)}
+_HEX_ID: Final = re.compile("(?!0{32})[0-9a-f]{32}")
 _DEFINITION_KEYS: Final = frozenset(f.name for f in fields(ScheduleDefinition))
 _RESULT: Final = Template(
     map_header(4) + text("at") + b"\x04", text("expected_revision") + b"\x04",
@@ -173,7 +185,10 @@ def decode_event_v2(
         if result is not None:
             return result
     value = decode_value(payload, limits)
-    if type(value) is not dict or value.keys() != _KEYS[event_type]:
+    event_class = CLASSES[event_type]
+    if event_class is ScheduleState and type(value) is dict and "active_job_id" not in value:
+        event_class = NonstandardScheduleState
+    if type(value) is not dict or value.keys() != _KEYS[event_class]:
         raise journal_error("invalid_payload", "invalid_event", event_type)
     arguments: dict[str, Any] = dict(value)
     if "definition" in arguments:
@@ -181,7 +196,7 @@ def decode_event_v2(
     if "active_job_ids" in arguments:
         members = value["active_job_ids"]
         arguments["active_job_ids"] = tuple(members) if type(members) is list else None
-    event = CLASSES[event_type](**arguments)
+    event = event_class(**arguments)
     check_event_v2(event)
     return event
 
@@ -208,7 +223,7 @@ def encode_event_v2(event: EventV2) -> bytes:
         payload += encode_value(event.result, _RESULT_LIMITS)
         if len(payload) <= READ_LIMITS.nodes:  # Larger payloads need the full encoder's limit checks.
             return payload
-    value: dict[str, Value] = {key: getattr(event, key) for key in _KEYS[event.event_type]}
+    value: dict[str, Value] = {key: getattr(event, key) for key in _KEYS[type(event)]}
     if "definition" in value:
         value["definition"] = serialize_schedule_definition(event.definition)  # type: ignore[union-attr]
     return encode_value(value)
@@ -246,12 +261,20 @@ def is_schedule_definition(definition: object) -> bool:
 
 def check_event_v2(event: EventV2) -> None:
     """Validate a schedule or result event's fields without reference to other records."""
-    if not (is_time(event.at) and _VALIDATORS[event.event_type](event)):
+    if not (is_time(event.at) and _VALIDATORS[type(event)](event)):
         raise journal_error("invalid_payload", "invalid_event", event.event_type)
 
 
 def _is_choice(value: object, allowed: tuple[str, ...]) -> bool:
     return type(value) is str and value in allowed
+
+
+def _is_hex_id(value: object) -> bool:
+    return type(value) is str and _HEX_ID.fullmatch(value) is not None
+
+
+def _is_optional_id(value: object) -> bool:
+    return value is None or _is_hex_id(value) or is_id(value)
 
 
 def _is_valid_registered(event: ScheduleRegistered) -> bool:
@@ -268,7 +291,11 @@ def _is_valid_advanced(event: ScheduleAdvanced | OccurrenceDelivered) -> bool:
 
 
 def _is_valid_delivered(event: OccurrenceDelivered) -> bool:
-    return _is_valid_advanced(event) and (event.active_job_id is None or is_id(event.active_job_id))
+    return (
+        _is_valid_advanced(event)
+        and event.expected_revision < MAX_U64
+        and _is_optional_id(event.active_job_id)
+    )
 
 
 def _is_valid_cancelled(event: ScheduleCancelled) -> bool:
@@ -279,35 +306,38 @@ def _is_valid_result(event: ResultRecorded) -> bool:
     return is_id(event.job_id) and is_seq(event.expected_revision) and not contains_bytes(event.result)
 
 
-def _has_valid_state(event: ScheduleCheckpoint | ScheduleState) -> bool:
+def _has_valid_state(event: ScheduleCheckpoint | NonstandardScheduleState) -> bool:
     if not (is_name(event.schedule_id) and is_schedule_definition(event.definition)):
         return False
     if not (is_u64(event.expected_revision) and is_seq(event.revision)):
         return False
     times = is_time(event.next_at) and is_time(event.registered_at)
     optional = is_optional_time(event.last_at) and is_optional_time(event.cancelled_at)
-    return times and optional and event.revision == event.expected_revision + 1
+    return times and optional and event.expected_revision in (0, event.revision - 1)
+
+
+def _has_valid_members(
+    event: ScheduleState | NonstandardScheduleState, is_member: Callable[[object], bool]
+) -> bool:
+    members: tuple[Any, ...] = event.active_job_ids
+    if type(members) is not tuple or type(event.membership_complete) is not bool:
+        return False
+    return all(map(is_member, members)) and all(a < b for a, b in pairwise(members))
 
 
 def _is_valid_checkpoint(event: ScheduleCheckpoint) -> bool:
-    return _has_valid_state(event) and (event.active_job_id is None or is_id(event.active_job_id))
-
-
-def _is_valid_schedule_state(event: ScheduleState) -> bool:
-    members = event.active_job_ids
-    if type(members) is not tuple or type(event.membership_complete) is not bool:
+    if not (_has_valid_state(event) and _is_optional_id(event.active_job_id)):
         return False
-    if not all(is_id(member) for member in members):
-        return False
-    return _has_valid_state(event) and all(a < b for a, b in pairwise(members))
+    return event.last_at is None or event.last_at < event.next_at
 
 
-_VALIDATORS: Final[dict[int, Callable[[Any], bool]]] = {
-    7: _is_valid_registered,
-    8: _is_valid_advanced,
-    9: _is_valid_cancelled,
-    10: _is_valid_result,
-    11: _is_valid_delivered,
-    12: _is_valid_checkpoint,
-    13: _is_valid_schedule_state,
+_VALIDATORS: Final[dict[type, Callable[[Any], bool]]] = {
+    ScheduleRegistered: _is_valid_registered,
+    ScheduleAdvanced: _is_valid_advanced,
+    ScheduleCancelled: _is_valid_cancelled,
+    ResultRecorded: _is_valid_result,
+    OccurrenceDelivered: _is_valid_delivered,
+    ScheduleCheckpoint: _is_valid_checkpoint,
+    ScheduleState: lambda event: _is_valid_checkpoint(event) and _has_valid_members(event, _is_hex_id),
+    NonstandardScheduleState: lambda event: _has_valid_state(event) and _has_valid_members(event, is_id),
 }

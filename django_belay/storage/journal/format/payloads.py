@@ -16,7 +16,7 @@ from .snapshot import Job, decode_snapshot, encode_snapshot
 Section: TypeAlias = Literal["base", "tail"]
 Payload: TypeAlias = Job | JobEvent | EventV2 | Extension
 
-BASE_PAIRS: Final = frozenset({(7, 1), (10, 2), (12, 2), (13, 2), (129, 1), (130, 1)})
+BASE_PAIRS: Final = frozenset({(7, 1), *((kind, 2) for kind in event_v2.CLASSES), (129, 1), (130, 1)})
 TAIL_PAIRS: Final = frozenset(
     {(8, 1), *((kind, 2) for kind in event_v2.CLASSES), (128, 1), (129, 1), (131, 1)}
 )

@@ -11,18 +11,14 @@ from django_belay.storage.journal.format import event_v1
 from django_belay.storage.journal.format.definition import JobDefinition
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v1 import Inserted, JobEvent
-from django_belay.storage.journal.format.event_v2 import (
-    ResultRecorded,
-    ScheduleCheckpoint,
-    ScheduleState,
-)
+from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import Frame, Operation, Row, TableRows
 from django_belay.storage.journal.format.payloads import Payload
 from django_belay.storage.journal.format.snapshot import TERMINAL, Job
 
 from . import finished, rows
 from .results import Results
-from .schedule import Schedule, ScheduleEvent, advance, restore
+from .schedule import Schedule, ScheduleEvent, advance, is_standard
 from .transition import check_revision, insert, transition
 
 UndoLog: TypeAlias = dict[tuple[str, Any], Any]
@@ -51,6 +47,8 @@ class StoreState:
         self.jobs: dict[bytes, Job | bytes] = {}
         self.results = Results(self.jobs)
         self.schedules: dict[str, Schedule] = {}
+        #: Whether any schedule record was in a form that only django-belay can read.
+        self.has_nonstandard_schedules = False
         self.extended: dict[bytes, rows.ExtendedJob | rows.FinishedRow] = {}
         self.tables: dict[str, dict[str, dict[str, Any]]] = {}
         self.next_order = 1
@@ -99,16 +97,12 @@ class StoreState:
         assert self._loader is not None
         return finished.unpack(job_id, entry, self._loader.definition)
 
-    def apply_base(self, item: Payload, position: int = 0) -> None:
+    def apply_base(self, item: Payload, position: int = 0, sequence: int = 0) -> None:
         """Apply a record from the base, the snapshot written by the last compaction."""
         if isinstance(item, Job):
             self._restore_job(item, position)
-        elif isinstance(item, ResultRecorded):
-            self._check_ascending("results", item.job_id)
-            self._record_result(item, position)
-        elif isinstance(item, ScheduleCheckpoint | ScheduleState):
-            self._check_ascending("schedules", item.schedule_id.encode())
-            self.schedules[item.schedule_id] = restore(item)
+        elif isinstance(item, ResultRecorded | ScheduleEvent):
+            self._apply(item, position, sequence)
         elif isinstance(item, Row):
             self._restore_row(item, position)
         elif isinstance(item, TableRows):
@@ -157,7 +151,7 @@ class StoreState:
             raise journal_error("consumer_rejected", reason, kind)
         self._last_keys[kind] = key
 
-    def apply(self, item: Payload, position: int = 0) -> None:
+    def apply(self, item: Payload, position: int = 0, sequence: int = 0) -> None:
         """Apply a record appended after the base snapshot. A rejected record leaves the state unchanged.
 
         Records inside an open frame (an atomic group) are buffered, then validated when the frame commits.
@@ -167,7 +161,7 @@ class StoreState:
         elif self.open_frame is not None:
             self._buffered.append((item, position))
         else:
-            self._apply(item, position)
+            self._apply(item, position, sequence)
 
     def apply_atomically(self, items: list[tuple[Payload, int]]) -> None:
         """Apply several records atomically, rolling all of them back if any is rejected."""
@@ -209,7 +203,7 @@ class StoreState:
                 self.open_frame, self._buffered = item.operation, buffered
                 raise
 
-    def _apply(self, item: Payload, position: int) -> None:
+    def _apply(self, item: Payload, position: int, sequence: int) -> None:
         kind = type(item)
         if kind is Inserted:
             self._insert(item, position)  # type: ignore[arg-type]
@@ -218,13 +212,22 @@ class StoreState:
         elif isinstance(item, ResultRecorded):
             self._record_result(item, position)
         elif isinstance(item, ScheduleEvent):
-            self._put("schedules", item.schedule_id, advance(self.schedules.get(item.schedule_id), item))
+            self._change_schedule(item, sequence)
         elif isinstance(item, Operation):
             self._apply_operation(item, position)
         elif isinstance(item, Row):
             self._promote(item, position)
         else:
             raise journal_error("unsupported_semantics", "record_profile", kind.__name__)
+
+    def _change_schedule(self, event: ScheduleEvent, sequence: int) -> None:
+        previous = self.schedules.get(event.schedule_id)
+        self._put("schedules", event.schedule_id, advance(previous, event, sequence, self._is_active))
+        self.has_nonstandard_schedules |= not is_standard(previous, event)
+
+    def _is_active(self, hex_id: str) -> bool:
+        entry = self.jobs.get(bytes.fromhex(hex_id))
+        return isinstance(entry, Job) and entry.state not in TERMINAL
 
     def _insert(self, event: Inserted, position: int) -> None:
         if self.has_job(event.job_id):
@@ -280,12 +283,12 @@ class StoreState:
             raise journal_error("consumer_rejected", "missing_job", item.job_id.hex())
         state = finished.get_state(entry) if isinstance(entry, bytes) else entry.state
         revision = finished.get_revision(entry) if isinstance(entry, bytes) else entry.revision
+        if state != "completed":
+            raise journal_error("consumer_rejected", "job_not_completed", item.job_id.hex())
         if item.expected_revision != revision:
             raise journal_error(
                 "consumer_rejected", "revision_conflict", item.job_id.hex(), item.expected_revision, revision
             )
-        if state != "completed" or item.job_id in self.results:
-            raise journal_error("consumer_rejected", "invalid_transition", item.job_id.hex(), "result")
         if not position or self._loader is None:
             self._put("results", item.job_id, item)
         elif self._unwritten is None:
