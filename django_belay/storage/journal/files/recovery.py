@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from django_belay.exceptions import JournalError
+from django_belay.storage.journal.format import extension
 from django_belay.storage.journal.format.errors import journal_error, with_location
 from django_belay.storage.journal.format.limits import MAX_PAYLOAD_BYTES, READ_LIMITS, ValueLimits
 from django_belay.storage.journal.format.manifest import BaseSegment, Manifest
@@ -50,6 +51,7 @@ class RecoveredStore:
     reader: SegmentReader
     segments: list[SegmentSummary]
     records: int
+    extension_records: int
     next_sequence: int
     root_names: list[str]
     recovered_at: float
@@ -96,6 +98,7 @@ def recover(
             reader=reader,
             segments=replay.summaries,
             records=replay.next_sequence - 1,
+            extension_records=replay.extension_records,
             next_sequence=replay.next_sequence,
             root_names=names,
             recovered_at=time.monotonic(),
@@ -143,6 +146,7 @@ class _Replay:
         self.budgets = budgets
         self.progress = progress
         self.next_sequence = 1
+        self.extension_records = 0
         self.summaries: list[SegmentSummary] = []
         self._deadline = time.monotonic() + budgets.deadline_s
         self._bytes_before = 0
@@ -210,6 +214,8 @@ class _Replay:
                     sequence,
                 )
                 self.next_sequence = sequence + 1
+                if kind in extension.CLASSES:
+                    self.extension_records += 1
                 if sequence % PROGRESS_RECORDS == 0:
                     self._report(scan.position)
                 if limit is not None and sequence > limit:
