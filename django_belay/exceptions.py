@@ -176,7 +176,7 @@ class JournalLocked(JournalError):
 
 
 class JournalFull(JournalError):
-    """There is not enough disk space for the journal's next write plus its reserve."""
+    """The journal is out of disk space, or new jobs exceed ``max_state_bytes`` or ``max_history_bytes``."""
 
 
 class JobError(BelayError):

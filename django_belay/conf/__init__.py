@@ -65,6 +65,8 @@ class JournalOptions:
     durability: Literal["sync", "write"] = "sync"
     validated_filesystem: bool = False
     segment_bytes: int | None = None
+    max_state_bytes: int | None = None
+    max_history_bytes: int | None = None
     auto_serve: bool = True
     index_database: str = "belay"
     transaction_alias: str = "default"
@@ -381,6 +383,8 @@ def _read_journal(storage: Section) -> JournalOptions:
         durability=options.choice("durability", default.durability, DURABILITIES),
         validated_filesystem=options.flag("validated_filesystem", default.validated_filesystem),
         segment_bytes=options.optional_integer("segment_bytes", minimum=16_777_352, maximum=2**30),
+        max_state_bytes=options.optional_integer("max_state_bytes", minimum=0, maximum=2**63 - 1),
+        max_history_bytes=options.optional_integer("max_history_bytes", minimum=0, maximum=2**63 - 1),
         auto_serve=options.flag("auto_serve", default.auto_serve),
         index_database=options.text("index_database", default.index_database),
         transaction_alias=options.text("transaction_alias", default.transaction_alias),

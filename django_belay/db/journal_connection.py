@@ -63,6 +63,8 @@ def owner_options(options: conf.JournalOptions, *, idle_exit_s: float | None = N
         lease_ttl=timedelta(seconds=config.lease_ttl),
         idle_exit_s=idle_exit_s,
         index=start_index,
+        max_state_bytes=options.max_state_bytes,
+        max_history_bytes=options.max_history_bytes,
         **overrides,
     )
 

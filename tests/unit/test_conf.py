@@ -146,6 +146,17 @@ def test_segment_size_bounds(size: int | None, good: bool) -> None:
     ) is good
 
 
+@pytest.mark.parametrize("name", ["max_state_bytes", "max_history_bytes"])
+@pytest.mark.parametrize(
+    ("size", "good"),
+    [(None, True), (0, True), (2**40, True), (-1, False), ("1GB", False), (1e9, False), (True, False)],
+)
+def test_journal_budget_bounds(name: str, size: object, good: bool) -> None:
+    options = {"directory": "/var/lib/belay", name: size}
+    found = problems(STORAGE={"BACKEND": "django_belay.storage.journal", "OPTIONS": options})
+    assert (f'BELAY["STORAGE"]["OPTIONS"]["{name}"]' not in found) is good
+
+
 @pytest.mark.parametrize(
     "dsn",
     [

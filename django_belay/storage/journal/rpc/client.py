@@ -19,7 +19,7 @@ from django_belay.contract.admission import Limits
 from django_belay.contract.error_entry import storable_entry
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Retried
-from django_belay.exceptions import ConfigurationError
+from django_belay.exceptions import ConfigurationError, JournalFull
 from django_belay.storage.base import (
     Ack,
     AckResult,
@@ -128,17 +128,26 @@ class RemoteStore:
         return self._insert(JournalStore.insert_marked, jobs, marks, now)
 
     def _insert(
-        self, method: Callable[..., list[Inserted]], jobs: Sequence[NewJob], ids: Sequence[int], now: datetime
+        self,
+        method: Callable[..., list[Inserted]],
+        jobs: Sequence[NewJob],
+        ids: Sequence[int],
+        now: datetime,
+        done: int = 0,
     ) -> list[Inserted]:
         """Insert jobs in one request, or split them in half recursively if the request is too large."""
         try:
             return self._call(method, jobs, ids, now=now)
+        except JournalFull as error:
+            if done:
+                error.args = (f"Only the first {done:,} of the jobs were enqueued. {error}",)
+            raise
         except TooMuch:
             if len(jobs) == 1:
                 raise
         half = len(jobs) // 2
-        first = self._insert(method, jobs[:half], ids[:half], now)
-        return first + self._insert(method, jobs[half:], ids[half:], now)
+        first = self._insert(method, jobs[:half], ids[:half], now, done)
+        return first + self._insert(method, jobs[half:], ids[half:], now, done + half)
 
     def reclaim_expired(
         self,

@@ -16,6 +16,7 @@ from django_belay.storage.journal.files import layout
 from django_belay.storage.journal.files.compaction import CompactionReport, compact, make_throttle
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.format.manifest import Retention
+from django_belay.storage.journal.format.segment import HEADER_BYTES
 from django_belay.storage.journal.state import finished
 from django_belay.storage.journal.store.stats import free_bytes
 from django_belay.storage.journal.store.store import JournalStore
@@ -29,13 +30,15 @@ _SAMPLE_SIZE: Final = 1000
 #: Log a warning when the free space, excluding the reserve, drops below this.
 _LOW_SPACE_BYTES: Final = 64 * _MEBIBYTE
 _MAX_INTERVAL_S: Final = 6 * 3600.0
+#: Compact at this fraction of ``max_history_bytes``, to free space before new jobs are rejected.
+_HISTORY_SHARE: Final = 0.75
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
     """The thresholds for automatic compaction: bytes written, sealed segments and expired jobs.
 
-    Reaching any one of the three triggers a compaction.
+    Reaching any one of the three triggers a compaction, as does approaching ``max_history_bytes``.
 
     Attributes:
         check_every_s: How often the thresholds are checked.
@@ -69,6 +72,7 @@ class CompactionMetrics:
     sealed: int
     jobs: int
     expired: int
+    max_history_bytes: int | None = None
 
 
 def find_compaction_reason(policy: Policy, metrics: CompactionMetrics) -> str | None:
@@ -84,6 +88,10 @@ def find_compaction_reason(policy: Policy, metrics: CompactionMetrics) -> str | 
     expired_threshold = max(policy.min_expired, int(policy.expired_share * metrics.jobs))
     if metrics.expired >= expired_threshold:
         return f"about {metrics.expired:,} of {metrics.jobs:,} jobs are past their retention period"
+    size, limit = metrics.base_bytes + metrics.tail_bytes, metrics.max_history_bytes
+    can_shrink = metrics.tail_bytes > HEADER_BYTES or metrics.expired > 0
+    if limit is not None and size >= _HISTORY_SHARE * limit and can_shrink:
+        return f"the segment files use {size:,} bytes (max_history_bytes: {limit:,})"
     return None
 
 
@@ -103,6 +111,7 @@ def measure(store: JournalStore, *, retention: Retention, now_ms: int) -> Compac
         sealed=max(len(tail) - 1, 0),
         jobs=jobs,
         expired=expired,
+        max_history_bytes=store.capacity.max_history_bytes,
     )
 
 

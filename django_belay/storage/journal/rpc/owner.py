@@ -14,12 +14,13 @@ from types import TracebackType
 from typing import Final, Literal, Protocol, Self, TypeAlias
 
 from django_belay.contract.state import State
-from django_belay.exceptions import JournalError, JournalLocked
+from django_belay.exceptions import JournalError, JournalFull, JournalLocked
 from django_belay.logs import get_logger
 from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
+from django_belay.storage.journal.store.capacity import JOB_BYTES
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.journal.store.timestamps import floor_ms
 
@@ -37,6 +38,7 @@ SHUTDOWN_TIMEOUT_S: Final = 10.0
 # How often the status file and the log report progress while the store is being opened.
 _STATUS_EVERY_S: Final = 1.0
 _LOG_EVERY_S: Final = 5.0
+_LOGGED_SCHEDULES: Final = 10
 
 
 class Closable(Protocol):
@@ -59,6 +61,8 @@ class OwnerOptions:
         index: Opens the store's inspection index at the given path. The owner closes it on shutdown.
         policy: The thresholds for automatic compaction.
         clock: The clock that compaction uses to find expired jobs. Defaults to the store's clock.
+        max_state_bytes: The budget for unfinished jobs, or ``None`` for no limit.
+        max_history_bytes: The budget for segment files, or ``None`` for no limit.
     """
 
     durability: Durability = "sync"
@@ -71,6 +75,8 @@ class OwnerOptions:
     index: Callable[[JournalStore, Path], Closable] | None = None
     policy: Policy = field(default_factory=Policy)
     clock: Callable[[], datetime] | None = None
+    max_state_bytes: int | None = None
+    max_history_bytes: int | None = None
 
 
 def get_longest_retention(retention: Mapping[State, timedelta | None]) -> Retention:
@@ -150,7 +156,14 @@ class Owner:
             journal = _open_within(journal_dir, options, wait_s, reporter)
             try:
                 reporter.publish("building its indexes")
-                storage = JournalStore(journal, now=now, lease_ttl=options.lease_ttl, profile=options.profile)
+                storage = JournalStore(
+                    journal,
+                    now=now,
+                    lease_ttl=options.lease_ttl,
+                    profile=options.profile,
+                    max_state_bytes=options.max_state_bytes,
+                    max_history_bytes=options.max_history_bytes,
+                )
                 storage.prune_on_startup(options.retention, now=now)
                 storage.memory.ids.begin(
                     floor_ms(now) + int(reporter.elapsed_s * 1000),
@@ -179,6 +192,7 @@ class Owner:
         if self.options.index is not None:
             self._index = self.options.index(self.storage, self.journal_dir.index)
         self._journal.recheck()
+        self._log_startup_warnings()
         listener = self._listen()
         self._server = Server(self.storage, listener, epoch=self.epoch)
         self._unsubscribe = self._journal.subscribe(self._on_batch)
@@ -255,6 +269,23 @@ class Owner:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+    def _log_startup_warnings(self) -> None:
+        with self._journal.lock:
+            schedules = self._journal.state.schedules
+            active = sorted(name for name, schedule in schedules.items() if schedule.cancelled_at is None)
+        if active:
+            logger.warning(
+                "The journal at %s contains active Tay schedules (%s in total), which are preserved but will "
+                "not fire: %s. To run them, define them again as django-belay schedules, which require the "
+                "'belay' profile.",
+                self.journal_dir.directory, len(active), ", ".join(map(repr, active[:_LOGGED_SCHEDULES])),
+            )  # fmt: skip
+        try:
+            with self._journal.lock:
+                self.storage.capacity.check(JOB_BYTES)
+        except JournalFull as error:
+            logger.warning("%s", error)
 
     def _listen(self) -> socket.socket:
         try:

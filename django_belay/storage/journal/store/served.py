@@ -34,6 +34,7 @@ class ServedStore(JournalStore):
         self.journal = store.journal
         self.notifier = store.notifier
         self.memory = store.memory
+        self.capacity = store.capacity
         self._nodes = store._nodes
         self.index_lag = lambda: store.index_lag()  # The indexer may replace store.index_lag later.
         self._call: Call | None = None

@@ -49,6 +49,7 @@ from django_belay.storage.journal.files.journal import Journal
 
 from . import claims, control, read, runtime, signals, steps, transitions
 from .acks import apply_ack, find_independent_successes
+from .capacity import JOB_BYTES, Capacity
 from .claims import Expired
 from .insert import Inserter
 from .memory import Memory, Observer, Profile
@@ -81,6 +82,8 @@ class JournalStore:
         journal: An open journal that this process owns. Closing the store closes the journal.
         now: The time at which this owner started. Running jobs keep their leases for ``lease_ttl`` from then.
         profile: ``strict`` writes only standard Store-v2 records and rejects features that need extensions.
+        max_state_bytes: Reject new jobs that would take the unfinished jobs above this size.
+        max_history_bytes: Reject new jobs that would take the segment files above this size.
     """
 
     def __init__(
@@ -90,6 +93,8 @@ class JournalStore:
         now: datetime,
         lease_ttl: timedelta = timedelta(seconds=30),
         profile: Profile = "belay",
+        max_state_bytes: int | None = None,
+        max_history_bytes: int | None = None,
     ) -> None:
         self.journal = journal
         self.notifier = Notifier()
@@ -99,6 +104,9 @@ class JournalStore:
                 lease_ms=lease_ttl // timedelta(milliseconds=1),
                 now_ms=floor_ms(now),
                 profile=profile,
+            )
+            self.capacity = Capacity(
+                self.memory, max_state_bytes=max_state_bytes, max_history_bytes=max_history_bytes
             )
         self._nodes: dict[str, NodeRow] = {}
         #: Returns the inspection index's lag in seconds, or ``None`` if there is no index.
@@ -195,8 +203,13 @@ class JournalStore:
         with self.journal.lock:
             return operation(Transaction(self.memory, "read", now if now is not None else _NEVER))
 
+    def _admit(self, txn: Transaction, result: T) -> T:
+        """Return an insert's result, or raise ``JournalFull`` if its jobs exceed a resource budget."""
+        self.capacity.check_inserts(txn)
+        return result
+
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
-        return self._write("insert", now, lambda txn: Inserter(txn).insert(jobs))
+        return self._write("insert", now, lambda txn: self._admit(txn, Inserter(txn).insert(jobs)))
 
     def insert_marked(self, jobs: Sequence[NewJob], marks: Sequence[int], *, now: datetime) -> list[Inserted]:
         """Insert jobs with keys that end in the caller's random 64-bit markers.
@@ -206,7 +219,7 @@ class JournalStore:
         inserted = self._transact(
             "insert",
             now,
-            lambda txn: Inserter(txn).insert_marked(jobs, marks, is_resent=self._is_resent),
+            lambda txn: self._admit(txn, Inserter(txn).insert_marked(jobs, marks, is_resent=self._is_resent)),
         )
         self._wait()
         return inserted
@@ -215,8 +228,12 @@ class JournalStore:
     _is_resent = False
 
     def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
-        """Reserve IDs for jobs that will be inserted after the caller's database transaction commits."""
+        """Reserve IDs for jobs that will be inserted after the caller's database transaction commits.
+
+        The resource budgets are checked now, while the caller can still roll back, and not at insertion.
+        """
         with self.journal.lock:
+            self.capacity.check(count * JOB_BYTES)
             return [self.memory.ids.allocate(floor_ms(now)) for _ in range(count)]
 
     def insert_reserved(self, jobs: Sequence[NewJob], ids: Sequence[int], *, now: datetime) -> list[Inserted]:
@@ -621,7 +638,7 @@ class JournalStore:
         return self._read(runtime.last_cron_slots)
 
     def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
-        return self._write("fire_cron", now, lambda txn: runtime.fire_cron(txn, job))
+        return self._write("fire_cron", now, lambda txn: self._admit(txn, runtime.fire_cron(txn, job)))
 
     def heartbeat(self, node: NodeRow) -> None:
         self._nodes[node.incarnation] = node
