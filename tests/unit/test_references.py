@@ -1,7 +1,9 @@
 """The tests and source files that the documentation refers to exist."""
 
+import ast
 import re
 import tomllib
+from functools import cache
 
 from tests.prerequisites import ROOT
 
@@ -16,6 +18,32 @@ def test_every_failure_mode_names_existing_tests():
     tests = [mode["tests"] for modes in topics.values() for mode in modes]
     assert all(tests)
     assert [test_id for group in tests for test_id in group if not exists(test_id)] == []
+
+
+@cache
+def enabled_tests(path):
+    """Return the names of a file's test functions, except those with a marker that keeps CI from checking them."""
+    if not (ROOT / path).is_file():
+        return set()
+    return {
+        node.name
+        for node in ast.parse((ROOT / path).read_text(encoding="utf-8")).body
+        if isinstance(node, ast.FunctionDef)
+        and not any(
+            re.match(r"pytest\.mark\.(skip|stress|xfail)", ast.unparse(mark)) for mark in node.decorator_list
+        )
+    }
+
+
+def test_every_contract_requirement_names_enabled_tests():
+    lines = (ROOT / "docs/reference/conformance.md").read_text(encoding="utf-8").splitlines()
+    rows = [line for line in lines if line.startswith("| ") and not line.endswith("| Tests |")]
+    assert rows
+    for row in rows:
+        for test_id in row.split("|")[-2].split("<br>"):
+            path, _, name = test_id.strip(" `").partition("::")
+            assert name.startswith("test_"), f"This row names no test: {row}"
+            assert name in enabled_tests(path), f"{test_id} is missing or disabled."
 
 
 def test_every_threat_names_existing_tests():

@@ -160,6 +160,29 @@ def test_finishing_member_locks_workflow_and_affected_parents(
     assert store.find_signal(["job:777"], "$children") is not None
 
 
+@pytest.mark.parametrize("operation", ["ack", "cancel", "reclaim"])
+def test_workflow_is_locked_before_signal_scope(
+    store: Storage, clock: SimClock, assert_waits_for: LockCheck, connection: Connection, operation: str
+) -> None:
+    [job] = add_running(store, clock, workflow_id="w", wf_name="a", parent_id=777, max_attempts=1)
+    [ready] = add(store, clock, workflow_id="w", wf_name="b", parent_id=777)
+    now = clock.advance(LEASE_TTL)
+    calls: dict[str, Callable[[], object]] = {
+        "ack": lambda: ack_job(store, clock, job),
+        "cancel": lambda: store.request_cancel(ready, reason="enough", now=now),
+        "reclaim": lambda: store.reclaim_expired(now=now, backoff=lambda _: timedelta(0)),
+    }
+    try_scope = "SELECT pg_try_advisory_xact_lock(hashtext('belay_sig:job:777'))"
+    scope_was_free: list[object] = []
+    assert_waits_for(
+        "belay_wf:w",
+        calls[operation],
+        while_blocked=lambda: scope_was_free.extend(connection.execute(try_scope)),
+    )
+    assert scope_was_free == [(True,)]
+    assert store.find_signal(["job:777"], "$children") is not None
+
+
 def test_reclaim_rechecks_lease_after_locking(
     store: Storage, clock: SimClock, assert_waits_for: LockCheck
 ) -> None:

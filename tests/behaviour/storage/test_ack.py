@@ -41,6 +41,7 @@ from tests.behaviour.operations import (
     make_ack,
     make_awaiting,
 )
+from tests.behaviour.workbench import Workbench
 
 LATER = START + timedelta(minutes=5)
 ERROR = {"error": "no", "attempt": 1}
@@ -288,6 +289,11 @@ def test_large_group_returns_results_in_input_order(store: Storage, clock: SimCl
     jobs = add_running(store, clock, 700)
     results = store.ack_group([make_ack(job) for job in reversed(jobs)], now=clock.now())
     assert results == [Applied(job.id, "succeeded") for job in reversed(jobs)]
+
+
+def test_postgresql_stores_result_over_4_mib(postgres_store: Storage, clock: SimClock) -> None:
+    row = Workbench(postgres_store, clock).run_once(lambda: "x" * 2**22)
+    assert (row.state, len(row.result)) == ("succeeded", 2**22 + 2)
 
 
 def test_journal_rejects_only_results_over_4_mib(journal_store: Storage, clock: SimClock) -> None:
