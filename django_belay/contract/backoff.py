@@ -24,6 +24,15 @@ def unknown_kind_delay(age: timedelta) -> timedelta:
     return max(timedelta(seconds=1), min(age / 10, timedelta(minutes=5)))
 
 
+def foreign_step_delay(age: timedelta) -> timedelta:
+    """Return how long to snooze a job that another SDK must resume: from 1 to 30 seconds, with jitter.
+
+    The cap is low because that SDK may lose several claims before it gets the job. The jitter keeps the due
+    time from always falling just before the same worker's poll.
+    """
+    return timedelta(seconds=add_jitter(min(unknown_kind_delay(age).total_seconds(), 30.0)))
+
+
 class ExponentialBackoff:
     """A sequence of delays that double from ``first_s`` up to ``cap_s``, with ±25% jitter."""
 

@@ -16,7 +16,7 @@ from django_belay.contract.job import JSON, Job, Lease, Step
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, await_step, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
-from django_belay.engine.context.steps import RecordedValue, Steps, check_step_name, reject_foreign_step
+from django_belay.engine.context.steps import RecordedValue, Steps, check_step_name, find_foreign_step
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import Run
@@ -25,6 +25,7 @@ from django_belay.exceptions import (
     BudgetStop,
     Cancel,
     Fail,
+    ForeignReservedStep,
     Interrupt,
     NotReplayable,
     Park,
@@ -239,8 +240,11 @@ class ReplaySteps(Steps):
     def __init__(self, run: Run, services: Services, stopper: _Stopper) -> None:
         super().__init__(run, services)
         steps = services.storage.get_steps(run.job.id)
-        for step in steps:
-            reject_foreign_step(step)
+        if (foreign := find_foreign_step(steps)) is not None:
+            raise ForeignReservedStep(
+                f"Step {foreign.name!r} of job {foreign.job_id} was recorded in the Elixir SDK's format. "
+                "Run the job with the SDK that started it."
+            )
         self._history = {step.name: step for step in steps}
         self._stopper = stopper
         self._requested: set[str] = set()

@@ -8,6 +8,7 @@ from dataclasses import MISSING, dataclass, fields
 from typing import Any
 
 from django_belay import conf
+from django_belay.contract.batch import decode_arguments
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.job import Job
@@ -141,7 +142,7 @@ def _arguments(row: Job) -> dict[str, Any]:
     if definition is None:
         return value if isinstance(value, dict) else {}
     try:
-        arguments = definition.codec.decode(value)
+        arguments = decode_arguments(definition.codec, row, value)
     except BelayError:
         return {}  # The input does not match the signature, so the job would fail too.
     task = getattr(definition.function, "task", None)

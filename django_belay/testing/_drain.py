@@ -19,6 +19,7 @@ from django_belay.contract.outcome import Failed, Outcome, Retried
 from django_belay.contract.state import State
 from django_belay.db import storage_for_client
 from django_belay.engine.clock import Clock
+from django_belay.engine.context.steps import find_foreign_step
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner, build_start_failure
@@ -304,7 +305,7 @@ class _Drain:
         ready = self._storage.list_jobs(scheduled, limit=_MAX_LISTED)
         paused = {info.name for info in queues.list() if _is_paused_here(info)}
         due_times = [
-            job.ready_at
+            (job.ready_at, job.id)
             for job in ready
             # Skip unregistered kinds, which would be snoozed forever.
             if job.ready_at is not None
@@ -312,10 +313,12 @@ class _Drain:
             and job.kind in registry
             and job.queue not in paused
         ]
-        if not due_times:
-            return False
-        self._clock.advance_to(min(due_times))
-        return True
+        for ready_at, job_id in sorted(due_times):
+            # A job that only another SDK can resume would also be snoozed forever.
+            if find_foreign_step(self._storage.get_steps(job_id)) is None:
+                self._clock.advance_to(ready_at)
+                return True
+        return False
 
 
 class _OffsetClock:

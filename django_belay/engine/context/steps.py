@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from django_belay.contract import envelope
+from django_belay.contract.backoff import foreign_step_delay
 from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.money import Cost, to_dollars
 from django_belay.contract.names import is_reserved
@@ -20,9 +21,9 @@ from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
     BudgetStop,
     Cancel,
-    ForeignReservedStep,
     JobNotFound,
     LeaseLost,
+    Snooze,
     StepReused,
 )
 from django_belay.storage.base import NewStep, StepWritten, Storage
@@ -110,7 +111,7 @@ class Steps:
         step = NewStep(name=name, value=data)
         written = self._write(step)
         self._remember(step, written.value)
-        reject_foreign_step(self._load()[name])
+        self._snooze_if_foreign([self._load()[name]])
         self._raise_if_stopped(written.status)
         return envelope.decode(written.value)
 
@@ -171,9 +172,26 @@ class Steps:
                 self._run, lambda: self._services.storage.get_steps(job_id), timeout_s=self._retry_s
             )
         self._run.prefetched_steps = None
-        for step in steps:
-            reject_foreign_step(step)
+        self._snooze_if_foreign(steps)
         return {step.name: step for step in steps}
+
+    def _snooze_if_foreign(self, steps: Iterable[Step]) -> None:
+        """Raise ``Snooze`` to leave the job to the Elixir SDK, if that SDK recorded a reserved step."""
+        if (step := find_foreign_step(steps)) is None:
+            return
+        job, now = self._run.job, self._services.clock.now()
+        delay = foreign_step_delay(now - job.inserted_at)
+        worker_log.warning(
+            "Job %s (%s) has step %r, which only the Elixir SDK can resume; snoozing it for %.0f s. "
+            "Make sure that an Elixir node serves queue %r, or move or cancel the job.",
+            job.id,
+            job.kind,
+            step.name,
+            delay.total_seconds(),
+            job.queue,
+            extra=job_log_fields(job),
+        )
+        raise Snooze(now + delay)
 
     def _read_status(self) -> RunStatus:
         try:
@@ -315,13 +333,11 @@ def _is_encodable(text: str) -> bool:
     return True
 
 
-def reject_foreign_step(step: Step) -> None:
-    """Raise ``ForeignReservedStep`` for a reserved step that the Elixir SDK recorded."""
-    if is_reserved(step.name) and step.value is not None and envelope.is_etf(step.value):
-        raise ForeignReservedStep(
-            f"Step {step.name!r} of job {step.job_id} was recorded in the Elixir SDK's format. "
-            "Run the job with the SDK that started it."
-        )
+def find_foreign_step(steps: Iterable[Step]) -> Step | None:
+    """Return the first reserved step that the Elixir SDK recorded. Its value must not be interpreted (§2)."""
+    return next(
+        (step for step in steps if is_reserved(step.name) and envelope.is_etf(step.value or b"")), None
+    )
 
 
 def _resolve_cost(cost: CostOption, value: Any) -> Cost:

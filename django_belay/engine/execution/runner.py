@@ -11,11 +11,12 @@ from typing import Any
 from asgiref.sync import async_to_sync
 
 from django_belay.contract.backoff import unknown_kind_delay
+from django_belay.contract.batch import decode_arguments
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.erasure import check_input_not_erased
 from django_belay.contract.error_entry import named_entry
 from django_belay.contract.job import Job, Lease
-from django_belay.contract.outcome import CANCEL_REQUESTED, Cancelled, Failed, Snoozed
+from django_belay.contract.outcome import CANCEL_REQUESTED, Awaiting, Cancelled, Failed, Snoozed
 from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.context.async_context import AsyncJobContext, call_sync
@@ -29,7 +30,7 @@ from django_belay.engine.isolation import IsolatedRun
 from django_belay.engine.run import Run, current_run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, job_log_fields, worker_log
-from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, Park, Snooze
+from django_belay.exceptions import BelayError, Cancel, Interrupt, InvalidInput, Snooze
 from django_belay.registry import JobDefinition
 from django_belay.storage.base import Ack
 
@@ -102,12 +103,12 @@ class Runner:
         return Context().run(self._run_user_code, run, context)
 
     def start_or_park(self, run: Run, context: JobContext) -> list[Ack]:
-        """Announce the job's start, or park it again and return that ack if its children are unfinished."""
-        if (park := self._park_again(context)) is None:
+        """Announce the job's start, or submit and return an ack if it cannot resume here yet."""
+        if (outcome := self._check_resumable(context)) is None:
             call_hook(self._services.hooks.job_started, context)
             return []
         run.end()
-        acks = [Ack(lease=run.lease, outcome=park_to_outcome(park))]
+        acks = [Ack(lease=run.lease, outcome=outcome)]
         self.finisher.submit(acks, False)
         return acks
 
@@ -123,12 +124,18 @@ class Runner:
             return self.finisher.finish(run, [AttemptResult(run, error=error)], started=started)
         return self.finisher.finish(run, [AttemptResult(run, value)], started=started)
 
-    def _park_again(self, context: JobContext) -> Park | None:
-        """Check whether a woken parent must keep waiting. Ignore errors, which its first step will raise."""
+    def _check_resumable(self, context: JobContext) -> Awaiting | Snoozed | None:
+        """Return an outcome if the job's children are unfinished or another SDK must resume it.
+
+        Ignore errors, which the job's first step will raise.
+        """
         try:
-            return context.park_again()
+            park = context.park_again()
+        except Snooze as snooze:  # The step history has a foreign reserved step.
+            return Snoozed(until=snooze.until)
         except (BelayError, Interrupt):
             return None
+        return None if park is None else park_to_outcome(park)
 
     def _run_user_code(self, run: Run, context: JobContext) -> Any:
         try:
@@ -161,9 +168,8 @@ class Runner:
         """Decrypt a job's input and convert it to keyword arguments."""
         check_input_not_erased(run.job.id, run.job.input)
         try:
-            return run.definition.codec.decode(
-                decrypt_if_needed(run.job.input, self._services.options.encryption_keys)
-            )
+            value = decrypt_if_needed(run.job.input, self._services.options.encryption_keys)
+            return decode_arguments(run.definition.codec, run.job, value)
         except InvalidInput as error:
             if error.has_unknown_name:
                 snooze_for_newer_code(self._services, run.job, error)

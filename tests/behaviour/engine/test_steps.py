@@ -264,7 +264,8 @@ def test_reserved_steps_of_another_sdk_are_not_interpreted(bench: Workbench, clo
     bench.storage.put_step(job_id, NewStep(name="$sleep:x", value=ETF_ATOM_OK), now=clock.now())
     resume(bench, job_id, clock)
     row = bench.run()
-    assert (row.state, row.errors[-1]["type"].split(".")[-1]) == ("failed", "ForeignReservedStep")
+    assert row.state == "ready"
+    assert [step.name for step in bench.storage.get_steps(job_id)] == ["$sleep:x"]
 
 
 def test_steps_of_another_sdk_are_read(bench: Workbench, clock: SimClock) -> None:

@@ -15,8 +15,6 @@ from django_belay.storage.base import NewStep, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.workbench import Workbench
 
-ETF_ATOM_OK = b"\x83w\x02ok"
-
 
 @pytest.fixture
 def bench(store: Storage, clock: SimClock) -> Workbench:
@@ -308,21 +306,6 @@ def test_park_bypasses_except_exception(bench: Workbench) -> None:
             return "swallowed"
 
     assert bench.run_once(job).state == "awaiting"
-
-
-@pytest.mark.parametrize("name", ["$await:go:1", "$await:go:1:until", "$spawn:x", "$sleep:x"])
-def test_reserved_step_from_other_sdk_fails_job(bench: Workbench, clock: SimClock, name: str) -> None:
-    bench.define(lambda ctx: ctx.wait_signal("go"), backoff=[0.0])
-    job_id = bench.add()
-    bench.storage.put_step(job_id, NewStep(name=name, value=ETF_ATOM_OK), now=clock.now())
-    clock.advance(1)
-    job, now = bench.claim()
-    bench.storage.release([bench.runner.prepare(job, claimed_at=now).lease], now=clock.now())  # type: ignore[union-attr]
-    clock.advance(1)
-    row = bench.run()
-    assert row.state == "failed"
-    assert row.errors[-1]["type"].endswith("ForeignReservedStep")
-    assert name in row.errors[-1]["error"]
 
 
 @pytest.mark.parametrize(
