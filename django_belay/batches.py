@@ -16,6 +16,7 @@ from django_belay import conf
 from django_belay._api import control
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.enqueue import JobBuilder
+from django_belay.contract.batch import BATCH_ID, COMPLETION_NAMES
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.workflow_graph import IGNORABLE
@@ -25,16 +26,13 @@ from django_belay.exceptions import InvalidWorkflow, WorkflowNotFound
 from django_belay.handles import JobHandle
 from django_belay.jobs import JobFunction
 from django_belay.storage.base import Controlled
-from django_belay.workflows._calls import AnyCall, as_call
+from django_belay.workflows._calls import AnyCall, ForeignCall, as_call, foreign_rows
 from django_belay.workflows._handle import WorkflowHandle, check_text, insert_members, new_id
 
 __all__ = ["ON_COMPLETE", "Batch", "BatchHandle", "BatchProgress", "aget", "get"]
 
 #: The member name of the completion job. The other members are named "0", "1" and so on.
-ON_COMPLETE: Final = "on_complete"
-
-#: The parameter through which a completion job receives the batch ID.
-BATCH_ID: Final = "batch_id"
+ON_COMPLETE: Final = COMPLETION_NAMES[0]
 
 
 class Batch:
@@ -43,7 +41,7 @@ class Batch:
     Args:
         on_complete: A job function, or a ``call()``, to run once every other job has succeeded, failed
             or been cancelled. If it has a ``batch_id`` parameter, it receives the batch's ID, which it
-            can pass to ``batches.get()``.
+            can pass to ``batches.get()``. A ``call_kind()`` always receives ``batch_id``.
         name: A readable prefix for the generated ID.
         id: An ID to use instead of a generated one. It must be unique among batches and workflows.
     """
@@ -74,13 +72,19 @@ class Batch:
         self._append(as_call(job, args, kwargs).row(self._now, path=f"jobs[{index}].input"))
         return index
 
-    def add_many(self, job: JobFunction[..., Any], inputs: Iterable[Mapping[str, Any]]) -> None:
+    def add_many(self, job: JobFunction[..., Any] | ForeignCall, inputs: Iterable[Mapping[str, Any]]) -> None:
         """Add one job for each dictionary of keyword arguments in ``inputs``.
+
+        If ``job`` is a ``call_kind()``, its input provides the defaults for each of the inputs.
 
         Raises:
             InvalidInput: An input is invalid. The inputs before it remain in the batch.
         """
-        for row in JobBuilder(job.definition, job.options, self._now).make_many(inputs):
+        if isinstance(job, ForeignCall):
+            rows = foreign_rows(job, inputs, self._now)
+        else:
+            rows = JobBuilder(job.definition, job.options, self._now).make_many(inputs)
+        for row in rows:
             self._append(row)
 
     def enqueue(self) -> BatchHandle:
@@ -171,9 +175,9 @@ class BatchHandle(WorkflowHandle):
 
     def progress(self) -> BatchProgress:
         """Return the current job counts. Use ``status()`` for the state of each job."""
-        states = dict(self.status().states)
-        completion_state = states.pop(ON_COMPLETE, None)
-        job_states = list(states.values())
+        states = self.status().states
+        completion_state = next((states[name] for name in COMPLETION_NAMES if name in states), None)
+        job_states = [state for name, state in states.items() if name not in COMPLETION_NAMES]
         return BatchProgress(
             batch_id=self.id,
             total=len(job_states),
@@ -197,8 +201,11 @@ class BatchHandle(WorkflowHandle):
         return await self.ajob(ON_COMPLETE)
 
     def results(self) -> dict[str, JSON]:
-        """Return the results of the jobs that have succeeded so far, keyed by index as a string."""
-        return self._read_results(exclude=(ON_COMPLETE,))
+        """Return the results of the jobs that have succeeded so far, keyed by member name.
+
+        The name is the job's index as a string, or ``"item-<index>"`` if the Elixir SDK created the batch.
+        """
+        return self._read_results(exclude=COMPLETION_NAMES)
 
     def cancel(
         self, reason: str = "", *, on_complete: bool = False, join: bool = False
@@ -208,7 +215,7 @@ class BatchHandle(WorkflowHandle):
         The completion job then runs, unless you pass ``on_complete=True`` to cancel it too.
         """
         control.check_text("reason", reason)
-        keep = () if on_complete else (ON_COMPLETE,)
+        keep = () if on_complete else COMPLETION_NAMES
         return control.after_commit(
             lambda: self._cancel(reason, keep=keep), description=f"cancelling batch {self.id!r}", join=join
         )
@@ -219,9 +226,12 @@ class BatchHandle(WorkflowHandle):
         """Async variant of ``cancel()``."""
         return await sync_to_async(self.cancel)(reason, on_complete=on_complete, join=join)
 
+    def _spellings(self, name: str) -> tuple[str, ...]:
+        return COMPLETION_NAMES if name in COMPLETION_NAMES else (name,)
+
 
 def get(batch_id: str) -> BatchHandle:
-    """Return the handle of an existing batch, or raise ``WorkflowNotFound``."""
+    """Return the handle of an existing batch, enqueued by any SDK, or raise ``WorkflowNotFound``."""
     if not storage_for_client().storage.workflow_states(check_text("id", batch_id)):
         raise WorkflowNotFound(batch_id)
     return BatchHandle(batch_id)

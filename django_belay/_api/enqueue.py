@@ -33,12 +33,18 @@ def check_mapping(value: object, path: str = "input") -> Mapping[str, Any]:
 
 
 def build_foreign_job(
-    kind: str, input: Mapping[str, Any], options: JobOptions, now: datetime, path: str = "input"
+    kind: str,
+    input: Mapping[str, Any],
+    options: JobOptions,
+    now: datetime,
+    path: str = "input",
+    *,
+    decode: Decode = dict,
 ) -> NewJob:
     """Build a row from a JSON input without validating it against a function's signature."""
     value = dict(input)
     data = dump_jsonb(value, path=path, max_depth=conf.get().max_depth)
-    return make_row_builder(kind, options, now=now).make(value, data, path=path)
+    return make_row_builder(kind, options, now=now, decode=decode).make(value, data, path=path)
 
 
 class JobBuilder:

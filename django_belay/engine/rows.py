@@ -174,17 +174,33 @@ class Spawnable(Protocol):
     def options(self) -> JobOptions: ...
 
 
+@runtime_checkable
+class ForeignSpawnable(Protocol):
+    """A kind with its options and default input, as returned by ``call_kind()``."""
+
+    @property
+    def kind(self) -> str: ...
+
+    @property
+    def input(self) -> Mapping[str, JSON]: ...
+
+    @property
+    def options(self) -> JobOptions: ...
+
+
+ChildJob: TypeAlias = Spawnable | ForeignSpawnable | str
+
+
 class ChildRowBuilder:
     """Builds the rows of the child jobs of one spawn.
 
     An unregistered kind is assumed to belong to another SDK, so its input is not checked against a signature.
     """
 
-    def __init__(
-        self, job: Spawnable | str, registry: Registry, options: WorkerOptions, *, now: datetime
-    ) -> None:
+    def __init__(self, job: ChildJob, registry: Registry, options: WorkerOptions, *, now: datetime) -> None:
         self._max_depth = options.max_depth
         self.kind, self._definition, job_options = _resolve(job, registry)
+        self._defaults = job.input if isinstance(job, ForeignSpawnable) else {}
         decode: Decode = dict if self._definition is None else self._definition.codec.decode
         self._rows = RowBuilder(
             self.kind, job_options, limits=options, meta_sources=options.meta_sources, now=now, decode=decode
@@ -202,22 +218,26 @@ class ChildRowBuilder:
             )
         if self._definition is not None:
             return self._definition.codec.encode_json((), arguments, path=path, max_depth=self._max_depth)
-        value = dict(arguments)
+        value = {**self._defaults, **arguments}
         return value, dump_jsonb(value, path=path, max_depth=self._max_depth)
 
 
-def _resolve(job: Spawnable | str, registry: Registry) -> tuple[str, JobDefinition | None, JobOptions]:
+def _resolve(job: ChildJob, registry: Registry) -> tuple[str, JobDefinition | None, JobOptions]:
     if isinstance(job, str):
         definition = registry.find(job)
         resolved = (job, None, JobOptions()) if definition is None else (job, definition, definition.options)
     elif isinstance(job, Spawnable):
         resolved = (job.definition.kind, job.definition, job.options)
+    elif isinstance(job, ForeignSpawnable):
+        resolved = (job.kind, None, job.options)
     else:
-        raise TypeError(f"job must be a @job function or a kind name, got {type(job).__name__}.")
+        raise TypeError(
+            f"job must be a @job function, a call_kind() or a kind name, got {type(job).__name__}."
+        )
     if resolved[2].unique is not None:
         raise ConfigurationError(
             f"Cannot spawn {resolved[0]} because child jobs cannot have their own unique key. "
-            "Pass job.using(unique=None) instead."
+            "Remove the option, or pass job.using(unique=None) instead."
         )
     return resolved
 

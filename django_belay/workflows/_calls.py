@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, TypeAlias
 
 from django_belay._api import enqueue
 from django_belay._options import OF_THE_ROW, check_name, merge_options
+from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.job import JSON, NewJob
 from django_belay.exceptions import ConfigurationError
 from django_belay.jobs import JobFunction
-from django_belay.registry import JobOptions
+from django_belay.registry import JobOptions, registry
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,14 +46,18 @@ class ForeignCall:
     kind: str
     input: Mapping[str, JSON]
     options: JobOptions
+    _extra: Mapping[str, JSON] = field(default_factory=dict, repr=False)
 
     def with_argument(self, name: str, value: Any) -> ForeignCall:
-        """Return the call unchanged, because the parameters of another SDK's job are unknown."""
-        return self
+        """Return the call with an extra argument, unless the input sets it or is already encrypted."""
+        return self if is_encrypted(self.input) else replace(self, _extra={**self._extra, name: value})
 
     def row(self, now: datetime, *, path: str) -> NewJob:
         """Validate the input and return the row to insert."""
-        return enqueue.build_foreign_job(self.kind, self.input, self.options, now, path)
+        # Callable unique and partition keys receive only the caller's own arguments.
+        return enqueue.build_foreign_job(
+            self.kind, {**self._extra, **self.input}, self.options, now, path, decode=lambda _: self.input
+        )
 
 
 AnyCall: TypeAlias = Call | ForeignCall
@@ -69,15 +74,26 @@ def call(job: JobFunction[..., Any], /, *args: Any, **kwargs: Any) -> Call:
 
 
 def call_kind(kind: str, input: Mapping[str, JSON] | None = None, **options: Any) -> ForeignCall:
-    """Describe a workflow or batch member that another SDK runs, by its kind and JSON input.
+    """Describe a job that another SDK runs, for use as a child job or in a workflow or batch.
 
-    The options are the same as for ``JobFunction.using()``.
+    The options are the same as for ``JobFunction.using()``. Methods that also take inputs, such as
+    ``ctx.spawn_many()``, use ``input`` as the defaults for each of them.
     """
     check_name("kind", kind)
     if input is not None:
         enqueue.check_mapping(input)
-    merged = merge_options(JobOptions(), options, where=f"call_kind({kind!r})", allowed=OF_THE_ROW)
+    definition = registry.find(kind)
+    defaults = JobOptions(encrypted=definition is not None and definition.options.encrypted)
+    merged = merge_options(defaults, options, where=f"call_kind({kind!r})", allowed=OF_THE_ROW)
     return ForeignCall(kind, input or {}, merged)
+
+
+def foreign_rows(call: ForeignCall, inputs: Iterable[Mapping[str, JSON]], now: datetime) -> Iterator[NewJob]:
+    """Yield a row for each input, using the call's own input as the defaults."""
+    for index, arguments in enumerate(inputs):
+        path = f"inputs[{index}]"
+        value = {**call.input, **enqueue.check_mapping(arguments, path)}
+        yield enqueue.build_foreign_job(call.kind, value, call.options, now, path)
 
 
 def as_call(job: object, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> AnyCall:

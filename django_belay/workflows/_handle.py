@@ -168,7 +168,8 @@ class WorkflowHandle:
 
     def job(self, name: str) -> JobHandle:
         """Return the handle of the named member, or raise ``InvalidWorkflow`` if there is none."""
-        matches = [row for row in self._states() if member_name(row.job_id, row.name) == name]
+        names = self._spellings(name)
+        matches = [row for row in self._states() if member_name(row.job_id, row.name) in names]
         if not matches:
             raise InvalidWorkflow(f"Workflow {self.id!r} has no member {name!r}.")
         return JobHandle(matches[-1].job_id, state=matches[-1].state)
@@ -243,6 +244,10 @@ class WorkflowHandle:
     ) -> list[int] | Deferred[list[int]]:
         """Async variant of ``signal()``."""
         return await sync_to_async(self.signal)(name, payload, join=join)
+
+    def _spellings(self, name: str) -> tuple[str, ...]:
+        """Return the names under which a member may be stored."""
+        return (name,)
 
     @releasing_connections()
     def _states(self) -> list[MemberState]:

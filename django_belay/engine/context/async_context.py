@@ -17,7 +17,7 @@ from django_belay.contract.job import JSON, Job
 from django_belay.engine.context.blocking import call_for_future
 from django_belay.engine.context.steps import CostOption
 from django_belay.engine.context.sync_context import JobContext
-from django_belay.engine.rows import Spawnable
+from django_belay.engine.rows import ChildJob
 from django_belay.exceptions import LeaseLost
 
 T = TypeVar("T")
@@ -134,13 +134,11 @@ class AsyncJobContext:
         """Suspend the job and, unlike ``asyncio.sleep()``, free its slot. See ``JobContext.sleep()``."""
         await self._call(lambda: self._context.sleep(name, seconds))
 
-    async def spawn(self, name: str, job: Spawnable | str, input: Mapping[str, Any] | None = None) -> int:
+    async def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
         """Enqueue a child job and return its id. See ``JobContext.spawn()``."""
         return await self._call_enqueuing(lambda: self._context.spawn(name, job, input))
 
-    async def spawn_many(
-        self, name: str, job: Spawnable | str, inputs: Iterable[Mapping[str, Any]]
-    ) -> list[int]:
+    async def spawn_many(self, name: str, job: ChildJob, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
         """Enqueue a child job for each input and return their ids. See ``JobContext.spawn_many()``."""
         return await self._call_enqueuing(lambda: self._context.spawn_many(name, job, inputs))
 
@@ -153,7 +151,7 @@ class AsyncJobContext:
     async def map_children(
         self,
         name: str,
-        job: Spawnable | str,
+        job: ChildJob,
         inputs: Iterable[Mapping[str, Any]],
         *,
         return_exceptions: bool = False,

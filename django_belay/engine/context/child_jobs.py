@@ -18,7 +18,7 @@ from django_belay.contract.state import is_terminal
 from django_belay.contract.wait_record import wait_record
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.context.steps import Steps
-from django_belay.engine.rows import ChildRowBuilder, Spawnable, wrap_insert
+from django_belay.engine.rows import ChildJob, ChildRowBuilder, wrap_insert
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import call_hook, format_count, job_log_fields, worker_log
@@ -55,7 +55,7 @@ class ChildJobs:
         self._spawned: dict[str, list[int]] = {}
         self._waits = 0
 
-    def spawn(self, name: str, job: Spawnable | str, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
+    def spawn(self, name: str, job: ChildJob, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
         """Insert the child jobs unless the spawn is already recorded, and return their ids in order."""
         input_list = list(inputs)
         with self._run.engine():
@@ -73,7 +73,7 @@ class ChildJobs:
             self._spawned[name] = ids
             return list(ids)
 
-    def _insert(self, name: str, job: Spawnable | str, inputs: Sequence[Mapping[str, Any]]) -> list[int]:
+    def _insert(self, name: str, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[int]:
         if len(inputs) > MAX_CHILDREN:
             raise InvalidInput(
                 f"got {len(inputs):,} inputs, but the limit is {MAX_CHILDREN:,}; "
@@ -85,9 +85,7 @@ class ChildJobs:
             self._retry(lambda chunk=chunk: self._insert_chunk(chunk))  # type: ignore[misc]
         return self._find_child_ids(name, len(rows))
 
-    def _build_rows(
-        self, name: str, job: Spawnable | str, inputs: Sequence[Mapping[str, Any]]
-    ) -> list[NewJob]:
+    def _build_rows(self, name: str, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[NewJob]:
         """Build all rows up front, so that an invalid input prevents every insert."""
         services, parent_id = self._services, self._run.job.id
         builder = ChildRowBuilder(job, services.registry, services.options, now=services.clock.now())

@@ -17,7 +17,7 @@ from django_belay.engine.context.debits import Debits
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.context.steps import CostOption, Steps, check_step_name
 from django_belay.engine.context.waits import Waits, as_timeout, check_scope, check_signal_name
-from django_belay.engine.rows import Spawnable
+from django_belay.engine.rows import ChildJob
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields
@@ -176,7 +176,7 @@ class JobContext:
             raise ValueError("ctx.sleep() requires a number of seconds or a timedelta, got None.")
         self._lazy_waits.sleep(name, duration)
 
-    def spawn(self, name: str, job: Spawnable | str, input: Mapping[str, Any] | None = None) -> int:
+    def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
         """Enqueue a child job and return its id.
 
         ``input`` is a dictionary of the child's arguments. See ``spawn_many()`` for the other arguments and
@@ -185,7 +185,7 @@ class JobContext:
         [job_id] = self.spawn_many(name, job, [{} if input is None else input])
         return job_id
 
-    def spawn_many(self, name: str, job: Spawnable | str, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
+    def spawn_many(self, name: str, job: ChildJob, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
         """Enqueue a child job for each input, and return their ids in the same order.
 
         Child jobs can start immediately. They use their own options, such as queue, priority and budget,
@@ -195,6 +195,7 @@ class JobContext:
         Args:
             name: A name that is unique among the job's spawns.
             job: A ``@job`` function, optionally with ``.using()``, or a kind, which may be another SDK's.
+                To set the options of another SDK's job, pass ``workflows.call_kind(kind, queue=...)``.
             inputs: A dictionary of arguments for each of up to 50,000 child jobs. May be empty.
 
         Raises:
@@ -227,7 +228,7 @@ class JobContext:
     def map_children(
         self,
         name: str,
-        job: Spawnable | str,
+        job: ChildJob,
         inputs: Iterable[Mapping[str, Any]],
         *,
         return_exceptions: bool = False,
