@@ -14,12 +14,14 @@ from typing import Any
 
 from django_belay import conf
 from django_belay._api.async_wrappers import make_async
+from django_belay._api.elixir import get_override_warning
 from django_belay._options import check_name
 from django_belay.contract import queue_opts
 from django_belay.contract.job import JSON
 from django_belay.contract.queue_opts import QueueOpts
 from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidQueue
+from django_belay.logs import get_logger
 from django_belay.storage.base import QueueRow
 
 __all__ = [
@@ -38,6 +40,8 @@ __all__ = [
     "put",
     "resume",
 ]
+
+logger = get_logger("django_belay.client")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,8 +84,12 @@ def put(name: str, **opts: Any) -> QueueInfo:
     - ``rate``: A rate limit, such as ``{"allowed": 100, "period": 60}`` with the period in seconds. Add
       ``"estimate"`` for the units that each job uses, or ``"resource"`` to share the limit between queues.
     - ``partition``: ``("input", key)`` or ``("meta", key)``, to limit concurrency per value of that key.
+
+    Elixir nodes serve every queue that has runtime options, so this logs a warning if there are Elixir jobs.
     """
     stored = check(name, opts)
+    if warning := get_override_warning(name):
+        logger.warning("%s", warning, extra={"belay_queue": name})
     storage_for_client().storage.put_queue(name, stored, now=conf.clock().now())
     return get(name)
 

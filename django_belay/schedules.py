@@ -20,7 +20,7 @@ from typing import Any, Literal
 from django_belay import conf
 from django_belay._api import enqueue
 from django_belay._api.async_wrappers import make_async
-from django_belay._api.cron_job import build_job, get_settings_schedules
+from django_belay._api.cron_job import build_job, encode_options, get_settings_schedules, is_external
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay._options import check_name
 from django_belay.contract.cron import parse_schedule
@@ -79,6 +79,8 @@ class Schedule:
         next_run: The next slot, or ``None`` if the schedule is paused or invalid.
         problem: The error message if the schedule is invalid.
         is_registered: Whether this project defines a job function for ``kind``.
+        is_external: Whether another SDK stored the schedule for an unregistered kind. Only that SDK enqueues
+            its jobs. You can pause, resume or delete it, but not change or run it.
     """
 
     name: str
@@ -95,6 +97,7 @@ class Schedule:
     next_run: datetime | None
     problem: str | None
     is_registered: bool
+    is_external: bool = False
 
 
 def get(name: str) -> Schedule:
@@ -144,10 +147,11 @@ def put(
             sets for this schedule, or UTC.
         catch_up: Which missed slots to enqueue: ``"latest"`` (the default), ``"all"`` or ``"none"``.
         paused: Whether the schedule is paused. ``None`` keeps the current value.
-        **options: The job's ``queue``, ``priority``, ``max_attempts``, ``partition_key`` or ``meta``.
+        **options: The job's ``queue``, ``priority``, ``max_attempts``, ``partition_key``, ``meta`` or
+            ``unique``. A unique key must be a string, on its own or in a ``Unique``.
 
     Raises:
-        InvalidCron: The name, expression, time zone or an option is invalid.
+        InvalidCron: The name, expression, time zone or an option is invalid, or the schedule is external.
         UnknownKind: The kind is not registered.
         InvalidInput: The input does not match the job's signature or cannot be stored.
         PayloadTooLarge: The input exceeds ``MAX_INPUT_BYTES``.
@@ -216,10 +220,12 @@ def run_now(name: str) -> JobHandle:
     This also works while the schedule is paused, and does not affect its regular runs.
 
     Raises:
-        EnqueueError: The schedule does not exist, or its options or input are invalid.
+        EnqueueError: The schedule does not exist, is external, or has invalid options or input.
     """
     now = _now()
-    job = build_job(_Schedules.read().find(name), now)
+    entry = _Schedules.read().find(name)
+    _reject_external(entry)
+    job = build_job(entry, now)
     return JobHandle.of_insertion(enqueue.insert_one(replace(job, cron_name=name), now))
 
 
@@ -229,6 +235,7 @@ def make_scheduler(storage: Storage, *, clock: Clock | None = None) -> Scheduler
         storage=storage,
         clock=clock or conf.clock(),
         build=build_job,
+        is_external=is_external,
         settings=get_settings_schedules(),
         interval_s=conf.get().cron_interval,
     )
@@ -266,7 +273,7 @@ class _Schedules:
             expression=entry.expression,
             kind=entry.kind,
             input=entry.input,
-            options=entry.opts,
+            options=entry.opts if problem or entry.name in self.rows else encode_options(entry),
             timezone=entry.timezone or "UTC",
             catch_up=entry.catch_up or "latest",
             paused=entry.paused,
@@ -276,6 +283,7 @@ class _Schedules:
             next_run=next_run,
             problem=problem,
             is_registered=entry.kind in registry,
+            is_external=is_external(entry),
         )
 
     def _origin(self, name: str) -> Origin:
@@ -284,14 +292,24 @@ class _Schedules:
         return "row over settings" if name in self.settings else "row"
 
 
+def _reject_external(entry: CronRow | None) -> None:
+    if entry is not None and is_external(entry):
+        raise InvalidCron(
+            f"Schedule {entry.name!r:.80} is run by another SDK, which has the options of {entry.kind!r:.80}. "
+            "Change or run it there. To replace it, delete it first."
+        )
+
+
 def _evaluate(entry: CronRow) -> tuple[str | None, datetime | None]:
     """Return a schedule's error message and its next slot. Either can be ``None``."""
     now = _now()
     try:
         schedule = parse_schedule(entry.expression, entry.timezone)
-        build_job(entry, now)
+        if not is_external(entry):
+            build_job(entry, now)
     except BelayError as error:
-        return str(error), None
+        # Another SDK may accept an expression that this one does not.
+        return None if is_external(entry) else str(error), None
     except Exception as error:  # A job's key callable failed. The other schedules must still be listed.
         return f"{type(error).__name__}: {error}", None
     return None, None if entry.paused else next(schedule.after(now), None)
@@ -313,8 +331,9 @@ def _build_row(
     parse_schedule(expression, timezone)
     if catch_up is not None and catch_up not in CATCH_UP:
         raise InvalidCron(f"catch_up must be one of {', '.join(map(repr, CATCH_UP))}, got {catch_up!r:.40}.")
+    existing = _Schedules.read().merged.get(name)
+    _reject_external(existing)
     if paused is None:
-        existing = _Schedules.read().merged.get(name)
         paused = existing is not None and existing.paused
     row = CronRow(
         name=name,
@@ -347,8 +366,8 @@ def _json_input(kind: str | JobFunction[..., Any], input: Mapping[str, Any] | No
 
 
 def _as_stored(row: CronRow) -> CronRow:
-    """Return the row with its input validated and, if the job requires it, encrypted."""
-    return replace(row, input=build_job(row, _now()).input)
+    """Validate a row, convert its options to JSON and, if the job requires it, encrypt its input."""
+    return replace(row, input=build_job(row, _now()).input, opts=encode_options(row))
 
 
 def _comparable(row: CronRow) -> CronRow:

@@ -14,11 +14,11 @@ from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.exceptions import ConfigurationError, InvalidCron
-from django_belay.registry import JobDefinition, JobOptions, registry
-from django_belay.storage.base import CronRow
+from django_belay.registry import JobDefinition, JobOptions, Unique, registry
+from django_belay.storage.base import CronRow, ForeignCronRow
 
 #: The options that every SDK accepts in ``belay_crons.opts``. All others come from the job's definition.
-OPTIONS = ("queue", "priority", "max_attempts", "partition_key", "meta")
+OPTIONS = ("queue", "priority", "max_attempts", "partition_key", "meta", "unique")
 
 
 def get_settings_schedules() -> dict[str, CronRow]:
@@ -36,6 +36,27 @@ def get_settings_schedules() -> dict[str, CronRow]:
         )
         for cron in conf.get().crons.values()
     }
+
+
+def is_external(entry: CronRow) -> bool:
+    """Return whether a schedule must be left to the SDK that wrote it.
+
+    Only the job's code has its default queue and attempts, and knows whether to encrypt the input.
+    """
+    return isinstance(entry, ForeignCronRow) and entry.kind not in registry
+
+
+def encode_options(entry: CronRow) -> dict[str, Any]:
+    """Return a valid schedule's options as JSON. Omit nulls, which the Elixir SDK would use as values."""
+    stored = {name: value for name, value in entry.opts.items() if value is not None}
+    if "unique" in stored and (unique := _options(entry, registry.find(entry.kind)).unique) is not None:
+        if unique.within is not None:
+            stored["unique"] = {"key": unique.key, "within": int(unique.within.total_seconds())}
+        elif unique.scope == "always":
+            stored["unique"] = {"key": unique.key, "scope": unique.scope}
+        else:
+            stored["unique"] = unique.key
+    return stored
 
 
 def build_job(entry: CronRow, now: datetime) -> NewJob:
@@ -84,5 +105,22 @@ def _options(entry: CronRow, definition: JobDefinition | None) -> JobOptions:
     overrides = {name: value for name, value in entry.opts.items() if value is not None}
     if callable(overrides.get("partition_key")):
         raise InvalidCron("A schedule's partition_key must be a string. Set a callable in @job instead.")
+    if "unique" in overrides:
+        overrides["unique"] = _parse_unique(overrides["unique"], is_registered=definition is not None)
     base = JobOptions() if definition is None else definition.options
     return merge_options(base, overrides, where="Schedule", allowed=OPTIONS)
+
+
+def _parse_unique(value: Any, *, is_registered: bool) -> Unique:
+    if isinstance(value, Mapping):
+        fields = {name: item for name, item in value.items() if item is not None}
+        if not {"key"} <= fields.keys() <= {"key", "within", "scope"}:
+            raise InvalidCron("A schedule's unique option takes 'key', and optionally 'within' or 'scope'.")
+        value = Unique(**fields)
+    unique = value if isinstance(value, Unique) else Unique(value)
+    if not isinstance(unique.key, str):
+        raise InvalidCron("A schedule's unique key must be a string. Set a callable in @job instead.")
+    if not is_registered and unique != Unique(unique.key):
+        # Pausing stores the schedule, and a stored object makes the Elixir SDK skip all due schedules.
+        raise InvalidCron("A schedule of an unregistered kind accepts only a string as its unique option.")
+    return unique

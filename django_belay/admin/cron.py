@@ -139,7 +139,7 @@ class CronAdmin(NamedObjectAdmin):
         context = self.get_page_context(
             request,
             title,
-            form=form if self.can_change(request) else None,
+            form=form if self.can_change(request) and not (obj and obj.is_external) else None,
             runs=None if runs is None else [format_timestamp(run, now) for run in runs],
             **({} if obj is None else self._detail_context(request, obj, now)),
             **extra,
@@ -151,6 +151,7 @@ class CronAdmin(NamedObjectAdmin):
             "name": schedule.name,
             "jobs_url": jobs_url(cron=schedule.name),
             "summary": _summary(schedule, now),
+            "is_external": schedule.is_external,
             "note": get_unregistered_notice(schedule),
             "action_buttons": self.get_action_buttons(request, schedule.name, _available_actions(schedule)),
         }
@@ -183,12 +184,14 @@ def _summary(schedule: Schedule, now: datetime) -> dict[str, str]:
         _("Job"): sanitize(schedule.kind),
         _("Last run"): "–" if last is None else format_timestamp(last, now),
         _("Next run"): "–" if next_run is None else format_timestamp(next_run, now),
-        _("Source"): str(_ORIGINS[schedule.origin]),
+        _("Source"): _("another SDK") if schedule.is_external else str(_ORIGINS[schedule.origin]),
     }
 
 
 def _available_actions(schedule: Schedule) -> list[str]:
-    names = ["run", "resume" if schedule.paused else "pause"]
+    names = ["resume" if schedule.paused else "pause"]
+    if not schedule.is_external:
+        names.append("run")
     return names if schedule.origin == "settings" else [*names, "delete"]
 
 

@@ -66,9 +66,10 @@ class CronForm(forms.Form):
         help_text=_("Leave queue, priority and max attempts blank to use the job’s defaults."),
     )
     partition_key = forms.CharField(label=_("Partition key"), required=False)
+    unique = forms.CharField(label=_("Unique key"), required=False, strip=False)
     meta = JSONTextField(label=_("Meta"), required=False)
 
-    options = ("queue", "priority", "max_attempts", "partition_key", "meta")
+    options = ("queue", "priority", "max_attempts", "partition_key", "meta", "unique")
 
     def __init__(self, data: Any = None, *, request: HttpRequest, schedule: Schedule | None = None) -> None:
         self.schedule = schedule
@@ -107,6 +108,13 @@ class CronForm(forms.Form):
         except BelayError as error:
             raise forms.ValidationError(str(error)) from error
         return zone
+
+    def clean_unique(self) -> str | dict[str, Any]:
+        """Keep the stored window or scope, for which the form has no fields."""
+        key: str = self.cleaned_data["unique"]
+        options = None if self.schedule is None else self.schedule.options
+        stored = options.get("unique") if isinstance(options, Mapping) else None
+        return {**stored, "key": key} if key and isinstance(stored, Mapping) else key
 
     def clean(self) -> dict[str, Any]:
         """Apply the same validation as ``schedules.put()``."""
@@ -167,6 +175,8 @@ def _initial(schedule: Schedule, hidden_values: Mapping[str, Any]) -> dict[str, 
         "catch_up": schedule.catch_up,
         **{name: options.get(name) for name in CronForm.options},
     }
+    if isinstance(initial["unique"], Mapping):
+        initial["unique"] = initial["unique"].get("key")
     return {name: value for name, value in initial.items() if name not in hidden_values}
 
 

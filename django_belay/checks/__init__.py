@@ -310,7 +310,8 @@ def _check_schedules(config: conf.Settings) -> Iterator[checks.CheckMessage]:
         if cron.kind not in registry and cron.kind != conf.MISSING_KIND:
             yield checks.Warning(
                 f'BELAY["CRONS"]["{cron.name}"]["kind"] is {cron.kind!r}, which is not a registered job.',
-                hint="Correct the kind, or silence this check if another Belay SDK runs the job.",
+                hint="Correct the kind, or silence this check if another Belay SDK runs the job. That "
+                "SDK's defaults do not apply: set the queue in options. The input is not encrypted.",
                 id="belay.W004",
             )
         elif isinstance(queue := cron.options.get("queue"), str):

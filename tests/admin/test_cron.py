@@ -76,6 +76,15 @@ def test_new_schedule_is_previewed_before_saving(admin_client: Client) -> None:
     assert "send_receipt" in LogEntry.objects.get(object_id="digest").change_message
 
 
+def test_editing_keeps_the_unique_window(admin_client: Client) -> None:
+    schedules.put("digest", "@daily", ENTRY["kind"], {"order_id": 7}, unique={"key": "k", "within": 60})
+    assert admin_client.get(change_url("digest")).context["form"]["unique"].value() == "k"
+    save(admin_client, change_url("digest"), **ENTRY, unique="new")
+    assert schedules.get("digest").options["unique"] == {"key": "new", "within": 60}
+    save(admin_client, change_url("digest"), **ENTRY, unique="")
+    assert "unique" not in schedules.get("digest").options
+
+
 def test_changed_expression_requires_new_preview(admin_client: Client) -> None:
     save(admin_client, ADD, **ENTRY)
     preview = admin_client.post(change_url("digest"), ENTRY)

@@ -61,7 +61,7 @@ def find_alerts(metrics: Metrics) -> list[Alert]:
 
 
 def _workers(metrics: Metrics) -> Iterator[Alert]:
-    ready = sum(queue.stats.ready for queue in metrics.queues)
+    ready = sum(queue.stats.ready for queue in metrics.queues if not _is_left_to_elixir(queue, metrics))
     if ready and not any(worker.status == "working" for worker in metrics.workers):
         text = ngettext(
             "%(count)s job is due, but no workers are running. Start one with manage.py belay_worker.",
@@ -125,8 +125,38 @@ def _queues(metrics: Metrics) -> Iterator[Alert]:
     has_workers = any(worker.status == "working" for worker in metrics.workers)
     for queue in metrics.queues:
         yield from _failures(queue, metrics)
-        if queue.stats.ready:
+        yield from _shared_with_elixir(queue, metrics)
+        if queue.stats.ready and not _is_left_to_elixir(queue, metrics):
             yield from _waiting(queue, metrics, has_workers=has_workers)
+
+
+def _is_python_queue(queue: QueueMetrics) -> bool:
+    return queue.info.in_settings or queue.slots is not None
+
+
+def _is_left_to_elixir(queue: QueueMetrics, metrics: Metrics) -> bool:
+    return queue.name in metrics.elixir_queues and not _is_python_queue(queue)
+
+
+def _shared_with_elixir(queue: QueueMetrics, metrics: Metrics) -> Iterator[Alert]:
+    if not metrics.elixir_queues or not _is_python_queue(queue):
+        return
+    info = queue.info
+    is_only_paused = not info.opts and (info.is_paused or info.paused_nodes)
+    if queue.name in metrics.elixir_queues:
+        text = _(
+            "Queue %(queue)s contains Elixir jobs but is also a queue of this project. Give each SDK its own "
+            "queues, and start workers with --queue."
+        )
+    elif info.opts is not None and not is_only_paused:
+        text = _(
+            "Queue %(queue)s has runtime limits, so Elixir nodes also serve it and fail its Python jobs. "
+            "Reset the queue to its settings."
+        )
+    else:
+        return
+    link = Link(page_url("queue_change", queue.name), _("View queue"), "view_queue")
+    yield Alert("wait", text % {"queue": sanitize(queue.name)}, (link,), queue.name)
 
 
 def _failures(queue: QueueMetrics, metrics: Metrics) -> Iterator[Alert]:
@@ -219,7 +249,7 @@ def _schedules(metrics: Metrics) -> Iterator[Alert]:
         elif item.missed is not None:
             text = _("Schedule %(name)s missed its run at %(at)s UTC. Check that a worker is running.")
             params["at"] = formats.date_format(item.missed, "DATETIME_FORMAT")
-        elif not schedule.is_registered:
+        elif not (schedule.is_registered or schedule.is_external):
             level = "wait"
             text = _(
                 "Schedule %(name)s enqueues %(kind)s, which is not registered in this project. Check that "

@@ -11,6 +11,7 @@ from django.db.models import Q
 from django.utils.timezone import get_default_timezone, is_aware, make_aware
 
 from django_belay import client, conf, queues, schedules
+from django_belay._api.elixir import find_elixir_queues
 from django_belay.contract.admission import Rate, WindowUsage, units_spent, window_start
 from django_belay.contract.cron import parse_schedule
 from django_belay.contract.job import JSON
@@ -98,6 +99,7 @@ class Metrics:
 
     Attributes:
         oldest_expired_lease: The earliest expiry time among leases that have not been reclaimed.
+        elixir_queues: The queues that contain Elixir jobs.
         storage: Backend statistics from ``Storage.facts()``.
     """
 
@@ -110,6 +112,7 @@ class Metrics:
     spenders: Sequence[Spender]
     oldest_expired_lease: datetime | None
     storage: Mapping[str, JSON]
+    elixir_queues: frozenset[str] = frozenset()
 
 
 def read_metrics() -> Metrics:
@@ -133,6 +136,7 @@ def read_metrics() -> Metrics:
         spenders=recent_spenders(now=now, within=HOUR),
         oldest_expired_lease=_oldest_expired_lease(now),
         storage=storage.stats(),
+        elixir_queues=find_elixir_queues(),
     )
 
 
@@ -220,7 +224,8 @@ def _schedules(now: datetime) -> list[ScheduleMetrics]:
 def _missed(schedule: Schedule, now: datetime) -> datetime | None:
     """Return the time of the latest scheduled run if it is overdue, otherwise ``None``."""
     known = [at for at in (schedule.last_slot, schedule.updated_at) if at is not None]
-    if schedule.paused or schedule.problem is not None or not known:
+    # The last run of an external schedule is unknown once its job has been pruned.
+    if schedule.is_external or schedule.paused or schedule.problem is not None or not known:
         return None
     slots = parse_schedule(schedule.expression, schedule.timezone).until(now - LATE_AFTER)
     newest = next(slots, None)

@@ -58,6 +58,7 @@ class Scheduler:
 
     Args:
         build: Builds a schedule's job.
+        is_external: Returns whether a schedule is left to another SDK.
         settings: The schedules defined in the settings, by name.
         interval_s: The time between calls of ``tick()``. Slots between two ticks count as on time.
     """
@@ -68,12 +69,14 @@ class Scheduler:
         storage: Storage,
         clock: Clock,
         build: JobBuilder,
+        is_external: Callable[[CronRow], bool] = lambda _: False,
         settings: Mapping[str, CronRow] | None = None,
         interval_s: float = 20.0,
     ) -> None:
         self._storage = storage
         self._clock = clock
         self._build = build
+        self._is_external = is_external
         self._settings = dict(settings or {})
         self._interval = timedelta(seconds=interval_s)
         self._ticked_at: datetime | None = None
@@ -101,6 +104,7 @@ class Scheduler:
         entries = merge_entries(self._settings, self._storage.list_crons())
         last_slots = self._storage.last_cron_slots()
         self._edited_at = self._edits.sync((entries[name] for name in self._settings), last_slots, now)
+        entries = {name: entry for name, entry in entries.items() if not self._is_external(entry)}
         self._forget_all_but(entries)
         fired: list[FiredSlot] = []
         blocked: Unavailable | None = None

@@ -8,7 +8,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import schedules
 from django_belay.contract.cron.due import CATCH_UP
-from django_belay.exceptions import BelayError
+from django_belay.exceptions import BelayError, InvalidCron
 from django_belay.handles import JobHandle
 from django_belay.management import output
 from django_belay.management.output import PrintingCommand
@@ -19,7 +19,7 @@ Change: TypeAlias = Callable[[str], object]
 Skip: TypeAlias = Callable[[Schedule], str | None]
 
 COLUMNS = ("name", "expression", "time zone", "kind", "catch up", "source", "last run", "next run", "problem")
-ROW_OPTIONS = ("queue", "priority", "max_attempts", "partition_key")
+ROW_OPTIONS = ("queue", "priority", "max_attempts", "partition_key", "unique")
 
 # A stable value of the JSON output. The text output explains it instead.
 _SETTINGS_ONLY = 'stands in BELAY["CRONS"] alone; remove it there, or pause it'
@@ -108,7 +108,7 @@ class Command(PrintingCommand):
         self._change(options, schedules.delete, skip=_skip_if_settings_only)
 
     def _run(self, options: dict[str, Any]) -> None:
-        self._change(options, schedules.run_now, skip=lambda _: None)
+        self._change(options, schedules.run_now, skip=_fail_if_external)
 
     def _change(self, options: dict[str, Any], change: Change, *, skip: Skip) -> None:
         names = dict.fromkeys(options["names"])
@@ -161,6 +161,11 @@ def _apply_change(name: str, change: Change, skip: Skip, *, dry_run: bool) -> _R
     return _Result(name=name, status="done", job_id=result.id if isinstance(result, JobHandle) else None)
 
 
+def _fail_if_external(schedule: Schedule) -> None:
+    if schedule.is_external:
+        raise InvalidCron("This schedule is run by another SDK. Enqueue its job there.")
+
+
 def _skip_if_settings_only(schedule: Schedule) -> str | None:
     return _SETTINGS_ONLY if schedule.origin == "settings" else None
 
@@ -185,6 +190,9 @@ def _add_put_arguments(parser: CommandParser) -> None:
     )
     output.add_job_options(parser)
     parser.add_argument("--partition-key", help="The partition key to store with the job.")
+    parser.add_argument(
+        "--unique", metavar="KEY", help="Skip a run if an unfinished job has this unique key."
+    )
     output.add_dry_run(parser)
     output.add_format(parser)
 
@@ -197,8 +205,8 @@ def _as_json(schedule: Schedule) -> dict[str, Any]:
 def _row(schedule: Schedule) -> tuple[object, ...]:
     return (
         schedule.name, schedule.expression, schedule.timezone, schedule.kind, schedule.catch_up,
-        schedule.origin.replace("row", "runtime"), schedule.last_slot, _format_next_run(schedule),
-        schedule.problem,
+        "another SDK" if schedule.is_external else schedule.origin.replace("row", "runtime"),
+        schedule.last_slot, _format_next_run(schedule), schedule.problem,
     )  # fmt: skip
 
 

@@ -5,8 +5,10 @@ from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
-from django_belay import queues
+from django_belay import conf, queues
+from django_belay._api.elixir import find_elixir_queues, get_override_warning
 from django_belay.contract import queue_opts
+from django_belay.db import storage_for_client
 from django_belay.management import output
 from django_belay.management.output import PrintingCommand
 from django_belay.queues import QueueInfo
@@ -79,8 +81,11 @@ class Command(PrintingCommand):
 
     def _put(self, options: dict[str, Any]) -> None:
         stored = queues.check(options["name"], _parse_options(options))
+        if warning := get_override_warning(options["name"]):
+            self.stderr.write(f"Warning: {warning}")
         if not options["dry_run"]:
-            queues.put(options["name"], **stored)
+            # queues.put() would repeat the warning in the log.
+            storage_for_client().storage.put_queue(options["name"], stored, now=conf.clock().now())
         self._report(options, "set", opts=stored)
 
     def _delete(self, options: dict[str, Any]) -> None:
@@ -94,7 +99,11 @@ class Command(PrintingCommand):
     def _pause(self, options: dict[str, Any]) -> None:
         name, node = options["name"], options["node"]
         info = queues.get(name)
-        if not info.in_settings and info.opts is None:
+        if name in find_elixir_queues():
+            self.stderr.write(
+                f"Warning: queue {name!r} contains Elixir jobs, and Elixir nodes ignore pauses."
+            )
+        elif not info.in_settings and info.opts is None:
             # Probably a typo, but not an error, because a worker may serve the queue with --queue.
             self.stderr.write(f"Warning: unknown queue {name!r}. Check the spelling.")
         if not options["dry_run"]:

@@ -37,7 +37,7 @@ from django_belay.storage.base.jobs import (
     QueueStats,
 )
 from django_belay.storage.base.maintenance import MaintenanceStorage
-from django_belay.storage.base.runtime import CronRow, NodeRow, QueueRow, RuntimeStorage
+from django_belay.storage.base.runtime import CronRow, ForeignCronRow, NodeRow, QueueRow, RuntimeStorage
 from django_belay.storage.base.signals import SignalStorage
 from django_belay.storage.base.steps import (
     SHORT_HISTORY_STEPS,
@@ -63,6 +63,7 @@ __all__ = [
     "CronRow",
     "Demand",
     "FollowUps",
+    "ForeignCronRow",
     "Inserted",
     "JobFilter",
     "Listener",

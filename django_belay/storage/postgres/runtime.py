@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from django_belay.contract.job import JSON, NewJob
-from django_belay.storage.base import CronRow, Inserted, NodeRow, QueueRow
+from django_belay.storage.base import CronRow, ForeignCronRow, Inserted, NodeRow, QueueRow
 from django_belay.storage.postgres.grouping import create_wait_budget
 from django_belay.storage.postgres.insert import get_queues_to_poke, insert_in_transaction
 from django_belay.storage.postgres.locks import timeout_params
@@ -46,6 +46,10 @@ class RuntimeMixin(StoreMixin):
             for name, opts, paused, updated_at, nodes in self.session.run("list_queues")
         ]
 
+    def list_queue_kinds(self) -> list[tuple[str, str]]:
+        """Return the distinct queue and kind pairs of the stored jobs. A very long list is truncated."""
+        return [(queue, kind) for queue, kind in self.session.run("queue_kinds")]
+
     def pause_queue(self, name: str, *, node: str | None = None, now: datetime) -> None:
         statement = "set_queue_paused" if node is None else "pause_queue_on_node"
         self.session.run(statement, {"name": name, "node": node, "paused": True, "now": now})
@@ -66,6 +70,7 @@ class RuntimeMixin(StoreMixin):
                 "paused": cron.paused,
                 "timezone": cron.timezone,
                 "catch_up": cron.catch_up,
+                "foreign": isinstance(cron, ForeignCronRow),
                 "now": now,
             },
         )
@@ -76,7 +81,7 @@ class RuntimeMixin(StoreMixin):
     def list_crons(self) -> list[CronRow]:
         rows = self.session.run("list_crons")
         return [
-            CronRow(
+            (ForeignCronRow if foreign else CronRow)(
                 name=name,
                 expression=expression,
                 kind=kind,
@@ -87,7 +92,7 @@ class RuntimeMixin(StoreMixin):
                 catch_up=catch_up,
                 updated_at=updated_at,
             )
-            for name, expression, kind, input_, opts, paused, timezone, catch_up, updated_at in rows
+            for name, expression, kind, input_, opts, paused, timezone, catch_up, updated_at, foreign in rows
         ]
 
     def pause_cron(self, name: str, *, now: datetime) -> bool:

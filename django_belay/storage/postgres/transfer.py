@@ -10,7 +10,7 @@ from typing import Any, Final
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import JSON
 from django_belay.exceptions import StorageError
-from django_belay.storage.base import CronRow
+from django_belay.storage.base import ForeignCronRow
 from django_belay.storage.postgres.rows import job_from_row
 from django_belay.storage.postgres.session import Params, Rows, Session, Transaction
 from django_belay.storage.postgres.store import PostgresStore
@@ -137,6 +137,7 @@ class PostgresRows:
                 "timezone": cron.timezone,
                 "catch_up": cron.catch_up,
                 "updated_at": encode_column(cron.updated_at),
+                **({"foreign": True} if isinstance(cron, ForeignCronRow) else {}),
             }
 
     def load(self, table: str, rows: Sequence[Row], *, now: datetime) -> None:
@@ -159,10 +160,7 @@ class PostgresRows:
             self._run("pause_queue_on_node", {"name": row["name"], "node": node, "now": updated_at})
 
     def _load_cron(self, row: Row, now: datetime) -> None:
-        cron = CronRow(**{**row, "updated_at": None})
-        params = {name: getattr(cron, name) for name in ("name", "expression", "kind", "paused")}
-        params |= {"timezone": cron.timezone, "catch_up": cron.catch_up}
-        params |= {"input": _to_json(cron.input), "opts": _to_json(cron.opts)}
+        params = {"foreign": False, **row, "input": _to_json(row["input"]), "opts": _to_json(row["opts"])}
         self._run("put_cron", {**params, "now": parse_timestamp(row["updated_at"]) or now})
 
     def finish(self, *, now: datetime) -> None:

@@ -156,6 +156,10 @@ def test_claim_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
     assert root["Shared Hit Blocks"] + root["Shared Read Blocks"] < 150
 
 
+def test_queue_kinds_does_not_scan_backlog(backlog: psycopg.Connection[Any]) -> None:
+    assert_reads_few_rows(explain(backlog, "queue_kinds", {}))
+
+
 def test_claim_does_not_scan_short_queues(connection: psycopg.Connection[Any]) -> None:
     """With many short queues, reading and sorting a whole queue can look cheapest to the planner."""
     connection.execute(

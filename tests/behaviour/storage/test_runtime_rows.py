@@ -16,6 +16,7 @@ from django_belay.storage.base import (
     ClaimRound,
     CronRow,
     Demand,
+    ForeignCronRow,
     Inserted,
     JobFilter,
     NodeRow,
@@ -100,7 +101,7 @@ def test_rows_written_by_elixir_sdk_are_readable(store: Storage, connection: psy
     )
     assert store.list_queues() == [QueueRow(name="q", opts={"partition": ["input", "t"]})]
     assert store.list_crons() == [
-        CronRow(name="c", expression="@daily", kind="App.Mailer", input={}, opts={})
+        ForeignCronRow(name="c", expression="@daily", kind="App.Mailer", input={}, opts={})
     ]
 
 

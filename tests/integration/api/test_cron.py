@@ -155,21 +155,75 @@ def test_unique_callable_receives_typed_arguments(
 
 
 @pytest.mark.postgres
-def test_schedule_from_another_sdk_fires(clock: SimClock) -> None:
-    execute(
-        "INSERT INTO belay_crons (name, expression, worker, input, opts)"
-        " VALUES ('elixir', '* * * * *', 'MyApp.Mailer', '{\"a\": 1}', '{\"queue\": \"mailers\", \"max_attempts\": 3}')"
-    )
-    [job] = fire_next(start_scheduler(), clock)
-    assert (job.kind, job.queue, job.max_attempts, job.input) == ("MyApp.Mailer", "mailers", 3, {"a": 1})
-    assert not schedules.get("elixir").is_registered
+def test_unknown_kind_in_a_row_with_our_marker_fires(clock: SimClock) -> None:
+    """Every release has written both rows, even without a time zone or catch-up policy."""
+    execute("INSERT INTO belay_crons (name, expression, worker) VALUES ('ours', '* * * * *', 'MyApp.Mailer')")
+    execute("INSERT INTO belay_x_crons (name) VALUES ('ours')")
+    assert [job.kind for job in fire_next(start_scheduler(), clock)] == ["MyApp.Mailer"]
+
+
+def test_foreign_kind_in_settings_fires_before_and_after_a_pause(clock: SimClock) -> None:
+    options = {"queue": "mailers", "priority": None}
+    with settings_with(
+        CRONS={"ours": {"expression": "* * * * *", "kind": "MyApp.Mailer", "options": options}}
+    ):
+        scheduler = start_scheduler()
+        fired = fire_next(scheduler, clock)
+        schedules.pause("ours")
+        schedules.resume("ours")
+        fired += fire_next(scheduler, clock)
+        fired.append(client.get_row(schedules.run_now("ours").id))
+    assert [(job.kind, job.queue) for job in fired] == [("MyApp.Mailer", "mailers")] * 3
+    assert rows()[0].opts == {"queue": "mailers"}
+
+
+@pytest.mark.parametrize(
+    ("unique", "stored", "mode"),
+    [
+        ("k", "k", "incomplete"),
+        (Unique("k"), "k", "incomplete"),
+        (Unique("k", scope="always"), {"key": "k", "scope": "always"}, "always"),
+        (Unique("k", within=timedelta(hours=1)), {"key": "k", "within": 3600}, "window"),
+    ],
+)
+def test_unique_option(clock: SimClock, unique: Any, stored: Any, mode: str) -> None:
+    entry = {"expression": "* * * * *", "kind": ECHO, "input": {"value": 1}, "options": {"unique": unique}}
+    with settings_with(CRONS={"static": entry}):
+        schedules.put("stored", "* * * * *", ECHO, {"value": 1}, unique=unique)
+        assert [schedule.options for schedule in schedules.list()] == [{"unique": stored}] * 2
+        first, second = fire_next(start_scheduler(), clock)
+    assert (second.id, second.unique_mode) == (first.id, mode)
+
+
+@pytest.mark.parametrize(
+    "unique", ["", 5, str, Unique(str), {"key": "k", "ttl": 1}, {"key": "k", "within": 0}]
+)
+def test_invalid_unique_option_is_rejected(unique: Any) -> None:
+    with pytest.raises(InvalidCron, match="unique"):
+        schedules.put("echo", "@daily", ECHO, {"value": 1}, unique=unique)
+
+
+def test_foreign_kind_accepts_only_a_plain_unique_key() -> None:
+    entry = {
+        "expression": "@daily",
+        "kind": "MyApp.Mailer",
+        "options": {"unique": Unique("k", scope="always")},
+    }
+    with settings_with(CRONS={"ours": entry}), pytest.raises(InvalidCron, match="only a string"):
+        schedules.pause("ours")
+    assert rows() == []
+
+
+def test_command_sets_unique_key() -> None:
+    call_command("belay_cron", "put", "echo", "@daily", ECHO, '--input={"value": 1}', "--unique=k")
+    assert rows()[0].opts == {"unique": "k"}
 
 
 @pytest.mark.postgres
 @pytest.mark.parametrize(
     ("column", "value", "message"),
     [
-        ("opts", '{"unique": "x"}', "does not accept the option 'unique'"),
+        ("opts", '{"timeout": 5}', "does not accept the option 'timeout'"),
         ("opts", '{"queue": ""}', "queue"),
         ("opts", '{"priority": 1e40}', "priority"),
         ("opts", '{"max_attempts": -1}', "max_attempts"),
@@ -255,7 +309,7 @@ def test_belay_crons_contains_only_contract_options() -> None:
         ({"catch_up": "some"}, InvalidCron, "'latest', 'all', 'none'"),
         ({"priority": "high"}, InvalidCron, "priority"),
         ({"queue": ""}, InvalidCron, "queue"),
-        ({"unique": "x"}, InvalidCron, "does not accept the option 'unique'"),
+        ({"budget": "x"}, InvalidCron, "does not accept the option 'budget'"),
         ({"run_after": timedelta(1)}, InvalidCron, "does not accept the option 'run_after'"),
         ({"colour": "red"}, InvalidCron, "does not accept the option 'colour'"),
         ({"partition_key": str}, InvalidCron, "partition_key"),
@@ -449,7 +503,7 @@ def test_command_put_and_list() -> None:
         "name": "echo", "expression": "0 8 * * *", "kind": ECHO, "options": {"priority": -3, "meta": {"team": "a"}},
         "timezone": "Europe/Berlin", "catch_up": "all", "paused": False, "origin": "row",
         "updated_at": "2030-01-01T12:00:20Z", "last_slot": None, "next_run": "2030-01-02T07:00:00Z",
-        "problem": None, "is_registered": True,
+        "problem": None, "is_registered": True, "is_external": False,
     }  # fmt: skip
     heading, line = belay_cron("list").splitlines()
     assert heading.split()[:2] == ["name", "expression"]

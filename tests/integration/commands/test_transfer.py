@@ -116,6 +116,20 @@ def empty_tables() -> None:
         )
 
 
+def test_import_keeps_a_schedule_external(tmp_path: Path, use_journal: Callable[[], Any]) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO belay_crons (name, expression, worker) VALUES ('c', '@daily', 'App.Mail')"
+        )
+    transfer("export", str(tmp_path / "first"))
+    with use_journal():
+        transfer("import", str(tmp_path / "first"))
+        transfer("export", str(tmp_path / "second"))
+    empty_tables()
+    transfer("import", str(tmp_path / "second"))
+    assert schedules.get("c").is_external
+
+
 def test_round_trip_preserves_all_rows(tmp_path: Path, use_journal: Callable[[], Any]) -> None:
     populate()
     first, second, third = (tmp_path / name for name in ("first", "second", "third"))
