@@ -6,10 +6,11 @@ import errno
 import hashlib
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from django_belay.exceptions import JournalError
+from django_belay.exceptions import CorruptRecord, JournalError
 from django_belay.storage.journal.format.errors import journal_error, with_location
 from django_belay.storage.journal.format.limits import MAX_MANIFEST_BYTES
 from django_belay.storage.journal.format.manifest import Manifest, decode_manifest
@@ -17,6 +18,7 @@ from django_belay.storage.journal.format.metadata import (
     CURRENT_BYTES,
     MARKER_BYTES,
     Current,
+    check_version,
     decode_current,
     decode_marker,
 )
@@ -100,6 +102,8 @@ def read_metadata(directory: Directory, name: str) -> bytes:
         raise journal_error("physical_corruption", "metadata_missing_or_invalid", path=path) from error
     try:
         info = os.fstat(file.fd)
+        if disk.is_single_file(info) and LIMITS[name] < info.st_size <= MAX_MANIFEST_BYTES:
+            _decode(check_version, disk.read_exactly(file.fd, 0, info.st_size), path)
         if not disk.is_single_file(info) or not 0 < info.st_size <= LIMITS[name]:
             raise journal_error("physical_corruption", "metadata_missing_or_invalid", info.st_size, path=path)
         data = disk.read_exactly(file.fd, 0, info.st_size + 1)
@@ -115,8 +119,14 @@ def read_metadata(directory: Directory, name: str) -> bytes:
 def _read_epoch(
     epochs: Directory, epoch: Directory, current: Current, current_bytes: bytes, marker_bytes: bytes
 ) -> Generation:
-    layout.check_epoch(epoch)
     path = epoch.child(layout.MANIFEST)
+    try:
+        layout.check_epoch(epoch)
+    except CorruptRecord:
+        # A newer manifest explains the unexpected files, such as the RECOVERY index of Tay 2.
+        with suppress(CorruptRecord):
+            _decode(decode_manifest, read_metadata(epoch, layout.MANIFEST), path)
+        raise
     manifest_bytes = read_metadata(epoch, layout.MANIFEST)
     manifest = _decode(decode_manifest, manifest_bytes, path)
     if manifest.store_id != current.store_id:

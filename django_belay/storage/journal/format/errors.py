@@ -22,12 +22,18 @@ _RESTORE_OR_SALVAGE: Final = (
     "the store is corrupt; keep the directory, and restore a backup or run `belay_journal salvage`"
 )
 _NO_SALVAGE: Final = "the store cannot be salvaged without this file; keep the directory and restore a backup"
-_OTHER_VERSION: Final = "the format is not supported; open the store with the version that wrote it"
+_OTHER_VERSION: Final = (
+    "the format is not supported (this version reads Store v2 up to Tay 1.8); "
+    "leave the store unchanged and open it with the version that wrote it"
+)
 _INCOMPLETE_INIT: Final = (
     "the store is incomplete; restore a backup, or delete the directory if an interrupted `init` left it"
 )
 _INCOMPLETE: Final = "the store is incomplete; run `belay_journal verify` for details"
 _DISK_FULL: Final = "the file system is full; free some space and try again"
+_NO_HEADROOM: Final = (
+    "compaction needs disk space for a new copy of the remaining jobs; free some space and try again"
+)
 _EXHAUSTED: Final = "the store is now read-only; run `belay_journal salvage` to copy it to a new store"
 
 _ADVICE_BY_KIND: Final = {
@@ -60,6 +66,7 @@ _ADVICE_BY_CODE: Final = {
     "base_digest": _NO_SALVAGE,
     "base_size": _NO_SALVAGE,
     "byte_budget": "the store exceeds the size limit; increase `--max-bytes`",
+    "candidate_limit": _NO_HEADROOM,
     "catalog_must_be_external": "the catalog must be outside the source, the destination and any other store",
     "destination_exists": "the destination already exists; move it or choose another path",
     "eacces": "run the command as a user who can access the path and its parent directories",
@@ -74,6 +81,7 @@ _ADVICE_BY_CODE: Final = {
     "or use `--durability write` in development",
     "filesystem_not_validated": "this location is not known to be durable; use a permanent directory on "
     "ext4, XFS or Btrfs, `--validated-filesystem` if you trust it, or `--durability write` in development",
+    "insufficient_headroom": _NO_HEADROOM,
     "insufficient_space": _DISK_FULL,
     "invalid_catalog": "use the catalog file that `belay_journal backup` created",
     "missing_history": _INCOMPLETE,
@@ -91,7 +99,7 @@ _ADVICE_BY_CODE: Final = {
             "metadata_missing_or_invalid", "metadata_length", "metadata_checksum", "marker_format",
             "current_format", "store_id", "current_fields", "store_id_mismatch", "epoch_mismatch",
             "manifest_digest", "manifest_length", "manifest_keys", "manifest_entries", "manifest_fields",
-            "manifest_id", "base_inventory",
+            "manifest_format", "manifest_id", "base_inventory",
         ),
         _NO_SALVAGE,
     ),
@@ -121,7 +129,7 @@ def with_location(
 def with_diagnosis(error: JournalError, description: str, advice: str | None = None) -> JournalError:
     """Return a copy of the error whose message describes the file or directory found at its path."""
     location = "" if error.path is None else f" in {error.path}"
-    advice = advice or _ADVICE_BY_CODE.get(error.refusal) or _ADVICE_BY_KIND.get(error.kind, "")
+    advice = advice or _get_advice(error.kind, error.refusal)
     return _get_error_class(error.kind)(
         f"{error.refusal}{location}: found {description}; {advice}",
         refusal=error.refusal,
@@ -163,7 +171,7 @@ def journal_error(
         message += f" at byte {offset}"
     if last_good_sequence is not None:
         message += f", last good sequence {last_good_sequence}"
-    advice = advice or _ADVICE_BY_CODE.get(code) or _ADVICE_BY_KIND.get(kind)
+    advice = advice or _get_advice(kind, code)
     if advice:
         message += f": {advice}"
     return _get_error_class(kind)(
@@ -175,6 +183,14 @@ def journal_error(
         offset=offset,
         last_good_sequence=last_good_sequence,
     )
+
+
+def _get_advice(kind: str, code: str) -> str:
+    advice = _ADVICE_BY_CODE.get(code)
+    # The same codes report damaged metadata and the intact metadata of a newer version.
+    if advice is None or (advice == _NO_SALVAGE and kind in _UNSUPPORTED):
+        return _ADVICE_BY_KIND.get(kind, "")
+    return advice
 
 
 def _get_error_class(kind: str) -> type[JournalError]:

@@ -15,6 +15,7 @@ from .errors import journal_error
 from .limits import READ_LIMITS, ValueLimits
 from .validators import is_attempt, is_id, is_seq, is_time
 from .value import Value, decode_value
+from .versions import check_supported
 
 COMPLETED: Final = 0
 RETRYABLE: Final = 1
@@ -151,6 +152,7 @@ def decode_event_v1(
 
 def event_from_fields(event_type: int, fields: Mapping[str, Value], order: Value = None) -> JobEvent:
     """Build and validate a job event. The caller must have checked the keys of ``fields``."""
+    check_supported(fields, "invalid_event")
     arguments: dict[str, Any] = dict(fields)
     if event_type == 1:
         arguments["definition"] = parse_definition(fields["definition"])

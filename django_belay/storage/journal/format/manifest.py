@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeAlias, cast
 
 from .errors import journal_error
 from .limits import MAX_MANIFEST_BYTES, MAX_SEALED_BYTES, ValueLimits
-from .metadata import append_crc, check_crc, check_length
+from .metadata import append_crc, check_crc, check_length, check_version
 from .validators import is_id, is_seq, is_time, is_u64
 from .value import Value, decode_value, encode_value
 
@@ -47,6 +47,9 @@ class Retention:
 
     unit: Literal["infinity", "hours", "minutes"] = "infinity"
     amount: int = 0
+
+    def __str__(self) -> str:
+        return "infinity" if self.unit == "infinity" else f"{self.amount} {self.unit}"
 
     @property
     def milliseconds(self) -> int | None:
@@ -145,6 +148,7 @@ def encode_manifest(manifest: Manifest) -> bytes:
 def decode_manifest(data: bytes | memoryview) -> Manifest:
     if len(data) > MAX_MANIFEST_BYTES:
         raise journal_error("physical_corruption", "metadata_length", len(data))
+    check_version(data)
     check_length(data, FRAMING_BYTES, exact=False)
     check_crc(data)
     magic, version, reserved, length = HEAD.unpack_from(data)
@@ -153,6 +157,8 @@ def decode_manifest(data: bytes | memoryview) -> Manifest:
     if length != len(data) - FRAMING_BYTES:
         raise journal_error("physical_corruption", "manifest_length", length)
     value = decode_value(bytes(data[HEAD.size : -4]), _LIMITS)
+    if type(value) is dict and (unknown := value.keys() - _REQUIRED - {_FRONTIER}):
+        raise journal_error("unsupported_semantics", "manifest_keys", f"unknown key {min(unknown)!a:.80}")
     if type(value) is not dict or value.keys() - {_FRONTIER} != _REQUIRED:
         raise journal_error("physical_corruption", "manifest_keys")
     return _from_map(value)
@@ -164,7 +170,9 @@ def parse_retention(value: Value) -> Retention:
         return INFINITY
     if type(value) is dict and len(value) == 1:
         (unit, amount), *_ = value.items()
-        maximum = {"hours": MAX_HOURS, "minutes": MAX_MINUTES}.get(unit, -1)
+        maximum = {"hours": MAX_HOURS, "minutes": MAX_MINUTES}.get(unit)
+        if maximum is None:
+            raise journal_error("unsupported_semantics", "terminal_retention", f"unknown unit {unit!a:.80}")
         if type(amount) is int and 0 <= amount <= maximum:
             return Retention(unit=cast(Literal["hours", "minutes"], unit), amount=amount)
     raise journal_error("physical_corruption", "terminal_retention")

@@ -22,6 +22,7 @@ CURRENT: Final = struct.Struct(">4sB3s16s16s32sI")
 MARKER_BYTES: Final = 28
 CURRENT_BYTES: Final = 76
 _CRC: Final = struct.Struct(">I")
+_FORMAT_CODES: Final = {b"TAY2": "marker_format", b"TAYC": "current_format", b"TAYM": "manifest_format"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +43,7 @@ def encode_marker(store_id: bytes) -> bytes:
 
 def decode_marker(data: bytes | memoryview) -> bytes:
     """Decode the STORE-V2 file and return the store ID."""
+    check_version(data)
     check_length(data, MARKER_BYTES, exact=True)
     check_crc(data)
     magic, version, reserved, store_id, _ = MARKER.unpack(data)
@@ -59,6 +61,7 @@ def encode_current(current: Current) -> bytes:
 
 
 def decode_current(data: bytes | memoryview) -> Current:
+    check_version(data)
     check_length(data, CURRENT_BYTES, exact=True)
     check_crc(data)
     magic, version, reserved, store_id, epoch_id, digest, _ = CURRENT.unpack(data)
@@ -72,6 +75,13 @@ def decode_current(data: bytes | memoryview) -> Current:
 def append_crc(body: bytes) -> bytes:
     """Return ``body`` followed by its CRC32C checksum."""
     return body + _CRC.pack(crc32c(body))
+
+
+def check_version(data: bytes | memoryview) -> None:
+    """Reject a metadata file of any length that has a higher version and a valid checksum."""
+    code = _FORMAT_CODES.get(bytes(data[:4]))
+    if code is not None and len(data) > 8 and data[4] > 1 and append_crc(bytes(data[:-4])) == data:
+        raise journal_error("unsupported_physical", code, f"version {data[4]}")
 
 
 def check_length(data: bytes | memoryview, size: int, *, exact: bool) -> None:

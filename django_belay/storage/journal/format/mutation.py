@@ -36,6 +36,7 @@ from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, MAX_U64, READ_LIMITS, ValueLimi
 from .template import Template, map_header, text
 from .validators import ZERO_ID, is_seq
 from .value import Value, decode_value, encode_value
+from .versions import MAX_DIAGNOSTIC, MAX_OUTCOME
 
 PREFIX: Final = struct.Struct(">16sBQQQ")
 PREFIX_BYTES: Final = 41
@@ -123,7 +124,7 @@ def _encode_inserted_body(event: Inserted) -> bytes:
 def _decode_full(payload: bytes, limits: ValueLimits) -> JobEvent:
     job_id, kind, expected, new, at = PREFIX.unpack_from(payload)
     if kind not in BODY_KEYS:
-        raise journal_error("invalid_payload", "mutation_kind", kind)
+        raise journal_error("unsupported_semantics" if kind else "invalid_payload", "mutation_kind", kind)
     body = decode_value(payload[PREFIX_BYTES:], limits)
     if job_id == ZERO_ID:
         raise journal_error("invalid_payload", "job_id")
@@ -195,6 +196,8 @@ def _match_finished(payload: bytes, job_id: bytes, expected: int, at: int) -> Jo
         numbers = _RETRYING.match(payload, PREFIX_BYTES)
         if numbers:
             code, disposition, token, attempt, due, outcome = numbers
+            if code > MAX_DIAGNOSTIC or outcome > MAX_OUTCOME:
+                return None
             event = Finished(
                 job_id=job_id, expected_revision=expected, at=at, diagnostic=code, disposition=disposition,
                 execution_token=token, next_attempt=attempt, next_due_at=due, outcome=outcome,

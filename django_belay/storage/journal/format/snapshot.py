@@ -25,6 +25,7 @@ from .limits import MAX_PAYLOAD_BYTES, MAX_TIME, READ_LIMITS, ValueLimits
 from .template import Template, map_header, text
 from .validators import is_id, is_optional_time, is_seq, is_time
 from .value import Value, decode_value, encode_value
+from .versions import check_supported
 
 PREFIX: Final = struct.Struct(">16sQQB")
 TOKEN: Final = struct.Struct(">Q")
@@ -226,6 +227,7 @@ def _from_map(
         raise journal_error("invalid_payload", "snapshot_state")
     if not is_id(job_id):
         raise journal_error("invalid_payload", "job_id")
+    check_supported(value)
     definition = parse_definition(value["definition"])
     if definition is None:
         raise journal_error("invalid_payload", "definition")
