@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import stat
+from contextlib import suppress
 
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.segment import parse_segment_name
@@ -18,9 +19,25 @@ def remove_previous_generation(root: Directory, generation: Generation) -> bool:
     A failure is harmless, because deletion resumes the next time the store is opened.
     """
     source = generation.manifest.source_epoch_id
-    if source is None or source == generation.current.epoch_id:
+    return source is None or _remove_generation(root, generation, layout.epoch_name(source))
+
+
+def remove_abandoned_generations(root: Directory, generation: Generation) -> None:
+    """Delete the directories that killed compactions left behind, ignoring failures.
+
+    The caller must hold the compaction lock. Store v2 does not allow recovery to delete them.
+    """
+    for name in layout.list_names(generation.epochs):
+        if layout.CANDIDATE_PATTERN.fullmatch(name):
+            with suppress(OSError, JournalError):
+                remove_candidate(generation.epochs, name)
+        elif layout.EPOCH_PATTERN.fullmatch(name):
+            _remove_generation(root, generation, name)
+
+
+def _remove_generation(root: Directory, generation: Generation, name: str) -> bool:
+    if name == layout.epoch_name(generation.current.epoch_id):
         return True
-    name = layout.epoch_name(source)
     try:
         info = disk.entry_stat(generation.epochs, name)
         if info is None:
