@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import sys
 import time
@@ -30,6 +31,7 @@ from django_belay.storage.journal.format.describe import KINDS, describe, is_kno
 from django_belay.storage.journal.format.errors import with_advice, with_diagnosis
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, MAX_HOURS, Retention
+from django_belay.storage.journal.rpc.owner import get_longest_retention
 from django_belay.storage.journal.store.retention import prune_offline
 
 EXIT_FAILURE = 1
@@ -48,8 +50,8 @@ _WRONG_PATH_CODES = frozenset(
         "store_v1_unsupported",
     }
 )
+_SUMMARY_FIELDS = ("store_id", "segments", "records", "bytes", "retention", "extension_records")
 # Replaces the usual advice to preserve the directory, which does not apply to "decode".
-_SUMMARY_FIELDS = ("store_id", "segments", "records", "bytes", "retention")
 _DECODE_ADVICE = "see docs/reference/store-v2.md for the expected format"
 _METHODS = {"import": "load"}
 _PERMISSION_CODES = frozenset({"eacces", "eperm"})
@@ -69,7 +71,9 @@ class Command(PrintingCommand):
         self._add_store_parser(
             actions, "init", "Create a new store.", "--retention", "--use-empty", "--durability"
         )
-        self._add_store_parser(actions, "inspect", "Print statistics about a store.")
+        self._add_store_parser(
+            actions, "inspect", "Print statistics about a store, and whether it is portable to Tay 1.8."
+        )
         self._add_store_parser(
             actions, "verify", "Check a store's integrity. Exit with status 1 if it is invalid."
         )
@@ -115,8 +119,7 @@ class Command(PrintingCommand):
             now_ms=_now_ms(),
             retention=options["retention"] or Retention(unit="hours", amount=24),
             use_empty=options["use_empty"],
-            durability=options["durability"],
-            validated_filesystem=options["validated_filesystem"],
+            **_get_write_settings(path, options),
         )
         return {"path": path, "store_id": store_id.hex()}
 
@@ -147,12 +150,12 @@ class Command(PrintingCommand):
             raise with_advice(error, _DECODE_ADVICE) from None
 
     def do_compact(self, options: dict[str, Any]) -> dict[str, Any]:
-        journal_options = JournalOptions(
-            durability=options["durability"], validated_filesystem=options["validated_filesystem"]
-        )
+        path = self._path(options)
+        journal_options = JournalOptions(**_get_write_settings(path, options))
         progress = self._read_progress()
-        with open_journal(self._path(options), journal_options, progress=progress) as journal:
-            retention = options["retention"] or journal.recovered.manifest.terminal_retention
+        with open_journal(path, journal_options, progress=progress) as journal:
+            stored = journal.recovered.manifest.terminal_retention
+            retention = options["retention"] or _get_default_retention(path, stored)
             now_ms = _now_ms()
             report = compact(
                 journal,
@@ -162,7 +165,7 @@ class Command(PrintingCommand):
                 pruner=prune_offline(journal, retention, now_ms=now_ms),
                 throttle=self._compaction_progress(journal),
             )
-        return {**asdict(report), "epoch_id": report.epoch_id.hex()}
+        return {**asdict(report), "epoch_id": report.epoch_id.hex(), "retention": str(retention)}
 
     def do_backup(self, options: dict[str, Any]) -> dict[str, Any]:
         source, destination, catalog = _paths(options)
@@ -179,8 +182,7 @@ class Command(PrintingCommand):
         report = salvage(
             _absolute(options["source"], "SOURCE"),
             _absolute(options["destination"], "DESTINATION"),
-            durability=options["durability"],
-            validated_filesystem=options["validated_filesystem"],
+            **_get_write_settings(options["destination"], options),
             progress=self._read_progress(),
             write_progress=self._record_progress("written"),
             verify_progress=self._record_progress("checked"),
@@ -249,7 +251,8 @@ class Command(PrintingCommand):
             parser.add_argument(
                 "--retention",
                 type=_parse_retention,
-                help="The number of hours to keep finished jobs, or infinity.",
+                help="The number of hours to keep finished jobs, or infinity. Defaults to "
+                + ("24." if name == "init" else "the longest RETENTION period for the configured journal."),
             )
         if "--use-empty" in extras:
             parser.add_argument("--use-empty", action="store_true", help="Allow an existing empty directory.")
@@ -322,12 +325,11 @@ class Command(PrintingCommand):
             raise to_command_error(error, returncode=EXIT_USAGE) from error
         if journal is None or not journal.directory:
             raise CommandError("No journal is configured. Specify the store's path.", returncode=EXIT_USAGE)
-        return os.path.join(os.path.abspath(journal.directory), "store")
+        return os.path.join(os.path.realpath(journal.directory), "store")
 
     def _copy_options(self, options: dict[str, Any]) -> CopyOptions:
         return CopyOptions(
-            durability=options["durability"],
-            validated_filesystem=options["validated_filesystem"],
+            **_get_write_settings(options["destination"], options),
             max_files=options["max_files"],
             max_bytes=options["max_bytes"],
         )
@@ -342,7 +344,11 @@ class Command(PrintingCommand):
     def _print_fields(self, fields: dict[str, Any], indent: str) -> None:
         if "extended_jobs" in fields and "open_frame" in fields:  # The JSON output has the format's details.
             jobs = sum(fields["jobs"].values()) + fields["extended_jobs"]
-            fields = {"jobs": jobs, **{name: fields[name] for name in _SUMMARY_FIELDS}}
+            fields = {
+                "jobs": jobs,
+                **{name: fields[name] for name in _SUMMARY_FIELDS},
+                "portable to Tay 1.8": "yes" if fields["portable"] else "no",
+            }
         for name, value in fields.items():
             head = f"{indent}{name.replace('_', ' ')}:"
             if name == "fault" and value is not None:
@@ -403,6 +409,36 @@ class Command(PrintingCommand):
             return None
         bar.show(0, 1, "reading the source", step="read")
         return lambda done, total: bar.show(done, total, f"{done:,} of {total:,} bytes copied", step="copied")
+
+
+def _get_write_settings(path: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the durability options for a store. In the journal's directory, they default to its settings."""
+    defaults = conf.JournalOptions()
+    with suppress(ConfigurationError):
+        journal = conf.get().journal
+        if journal is not None and Path(os.path.realpath(path)).is_relative_to(
+            os.path.realpath(journal.directory)
+        ):
+            defaults = journal
+    return {
+        "durability": options["durability"] or defaults.durability,
+        "validated_filesystem": options["validated_filesystem"] or defaults.validated_filesystem,
+    }
+
+
+def _get_default_retention(path: str, stored: Retention) -> Retention:
+    """Return a retention period that deletes no job earlier than the store's owner would."""
+    try:
+        config = conf.get()
+    except ConfigurationError:
+        return INFINITY
+    if config.journal is None:
+        return stored
+    configured = get_longest_retention(config.retention)
+    if os.path.realpath(path) == os.path.realpath(os.path.join(config.journal.directory, "store")):
+        return configured
+    # Another store may be a copy of this journal or belong to another project.
+    return max(stored, configured, key=lambda retention: retention.milliseconds or math.inf)
 
 
 def _paths(options: dict[str, Any]) -> tuple[str, str, str]:
@@ -474,8 +510,8 @@ def _add_durability(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--durability",
         choices=["sync", "write"],
-        default="sync",
-        help="Whether to flush writes to disk (sync, the default) or not (write, for development only).",
+        help="Whether to flush writes to disk (sync) or not (write, for development only). Defaults to the "
+        "journal's setting inside its directory, and to sync elsewhere.",
     )
     parser.add_argument(
         "--validated-filesystem",

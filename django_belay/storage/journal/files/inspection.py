@@ -32,6 +32,9 @@ class Summary:
     captured_at: int
     retention: str
     highest: str
+    extension_records: int
+    #: Whether Tay 1.8 supports every record in the current generation.
+    portable: bool
 
 
 def inspect(path: str, budgets: ReadBudgets | None = None, *, progress: Progress | None = None) -> Summary:
@@ -50,7 +53,6 @@ def inspect(path: str, budgets: ReadBudgets | None = None, *, progress: Progress
 
 def summarize(recovered: RecoveredStore) -> Summary:
     manifest, state = recovered.manifest, recovered.state
-    retention = manifest.terminal_retention
     return Summary(
         store_id=recovered.generation.store_id.hex(),
         epoch_id=manifest.epoch_id.hex(),
@@ -66,8 +68,10 @@ def summarize(recovered: RecoveredStore) -> Summary:
         schedules=len(state.schedules),
         open_frame=state.open_frame is not None,
         captured_at=manifest.captured_at,
-        retention="infinity" if retention.unit == "infinity" else f"{retention.amount} {retention.unit}",
+        retention=str(manifest.terminal_retention),
         highest=recovered.segments[-1].state,
+        extension_records=recovered.extension_records,
+        portable=recovered.extension_records == 0 and not state.has_nonstandard_schedules,
     )
 
 
