@@ -25,6 +25,7 @@ nav:
       - how-to/admin.md
       - how-to/monitoring.md
       - how-to/postgresql.md
+      - how-to/elixir.md
       - how-to/journal.md
       - how-to/journal-recovery.md
   - Background:
@@ -49,6 +50,7 @@ nav:
       - reference/checks.md
       - reference/platforms.md
       - reference/store-v2.md
+      - reference/conformance.md
       - reference/benchmarks.md
       - reference/soak.md
       - reference/glossary.md
