@@ -191,14 +191,28 @@ def test_a_cost_may_depend_on_the_value(bench: Workbench) -> None:
     assert row.spent_tokens == 120
 
 
-def test_cancellation_takes_effect_at_next_step(bench: Workbench, clock: SimClock) -> None:
+@pytest.mark.parametrize("budget", ["budget_usd_micros", "budget_tokens"])
+def test_last_step_over_budget_fails_the_job(bench: Workbench, budget: str) -> None:
+    returned: list[int] = []
+
     def job(ctx: JobContext) -> None:
+        returned.append(ctx.step("only", int, cost=Cost(usd=1, tokens=2)))
+
+    row = bench.run_once(job, **{budget: 1})
+    assert (row.state, returned) == ("failed", [])
+    assert row.errors[-1]["error"] == "budget_exceeded"
+
+
+def test_cancellation_takes_effect_at_next_step(bench: Workbench, clock: SimClock) -> None:
+    calls: list[str] = []
+
+    def job(ctx: JobContext) -> None:
+        ctx.step("before", calls.append, "before")
         bench.storage.request_cancel(ctx.id, reason="operator", now=clock.now())
-        ctx.step("never", lambda: pytest.fail("ran after the request"))
+        ctx.step("after", calls.append, "after")
 
     row = bench.run_once(job)
-    assert row.state == "cancelled"
-    assert bench.storage.get_steps(row.id) == []
+    assert (row.state, calls) == ("cancelled", ["before"])
 
 
 def test_a_lost_lease_is_noticed_at_the_next_step(bench: Workbench, clock: SimClock) -> None:
