@@ -125,8 +125,9 @@ class JobFunction(Generic[P, R]):
     def enqueue_many(self, inputs: Iterable[Mapping[str, Any]]) -> EnqueueReport:
         """Enqueue one job for each dictionary of keyword arguments, and report their IDs and duplicates.
 
-        Any number of inputs is accepted. Either all of them are enqueued or none is. Transactions and
-        exceptions are the same as for ``enqueue()``, and error messages include the index of the input.
+        Any number of inputs is accepted. Either all of them are enqueued or none is, except that the journal
+        writes a call above 16 MiB in parts. Transactions and exceptions are the same as for ``enqueue()``,
+        and error messages include the index of the input.
         """
         now = conf.clock().now()
         return EnqueueReport(insert_many(list(self._builder(now).make_many(inputs)), now))
