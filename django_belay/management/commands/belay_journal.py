@@ -155,7 +155,7 @@ class Command(PrintingCommand):
         progress = self._read_progress()
         with open_journal(path, journal_options, progress=progress) as journal:
             stored = journal.recovered.manifest.terminal_retention
-            retention = options["retention"] or _get_default_retention(path, stored)
+            retention = options["retention"] or _get_default_retention(stored)
             now_ms = _now_ms()
             report = compact(
                 journal,
@@ -252,7 +252,7 @@ class Command(PrintingCommand):
                 "--retention",
                 type=_parse_retention,
                 help="The number of hours to keep finished jobs, or infinity. Defaults to "
-                + ("24." if name == "init" else "the longest RETENTION period for the configured journal."),
+                + ("24." if name == "init" else "the longest of the store's and the RETENTION periods."),
             )
         if "--use-empty" in extras:
             parser.add_argument("--use-empty", action="store_true", help="Allow an existing empty directory.")
@@ -426,7 +426,7 @@ def _get_write_settings(path: str, options: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _get_default_retention(path: str, stored: Retention) -> Retention:
+def _get_default_retention(stored: Retention) -> Retention:
     """Return a retention period that deletes no job earlier than the store's owner would."""
     try:
         config = conf.get()
@@ -435,9 +435,6 @@ def _get_default_retention(path: str, stored: Retention) -> Retention:
     if config.journal is None:
         return stored
     configured = get_longest_retention(config.retention)
-    if os.path.realpath(path) == os.path.realpath(os.path.join(config.journal.directory, "store")):
-        return configured
-    # Another store may be a copy of this journal or belong to another project.
     return max(stored, configured, key=lambda retention: retention.milliseconds or math.inf)
 
 

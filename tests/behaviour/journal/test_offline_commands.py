@@ -35,8 +35,8 @@ def create_with_old_job(path: Path, *, retention: str) -> None:
     [
         ("store", "24", 30, (), 0),
         ("store", "24", None, (), 0),
-        ("store", "infinity", 1, (), 1),
-        ("store", "infinity", 1, ("{path}",), 1),
+        ("store", "infinity", 1, (), 0),
+        ("store", "24", 1, ("{path}",), 1),
         ("store", "24", 30, ("--retention", "48"), 1),
         ("other", "24", 30, ("{path}",), 0),
         ("other", "infinity", 1, ("{path}",), 0),
@@ -95,4 +95,4 @@ def test_configured_directory_can_be_a_symbolic_link(settings: Any, tmp_path: Pa
     create_with_old_job(tmp_path / "real" / "store", retention="infinity")
     (tmp_path / "link").symlink_to("real")
     settings.BELAY = {"STORAGE": {"BACKEND": conf.JOURNAL, "OPTIONS": {"directory": tmp_path / "link"}}}
-    assert "expired jobs: 1" in run("compact", *WRITE)
+    assert "expired jobs: 1" in run("compact", "--retention", "24", *WRITE)

@@ -17,16 +17,16 @@ from .history import History
 OPTIONS = JournalOptions(durability="write", writer="inline")
 
 
-def test_compaction_deletes_abandoned_generations_but_opening_does_not(root: str) -> None:
+def test_compaction_deletes_abandoned_candidates_but_opening_does_not(root: str) -> None:
     [current] = Path(root, "epochs").iterdir()
-    abandoned = [current.with_name(name) for name in (layout.candidate_name(), layout.epoch_name(b"a" * 16))]
-    unrelated = current.with_name(f"{current.name}.copy")
-    for path in (*abandoned, unrelated):
+    abandoned = current.with_name(layout.candidate_name())
+    unrelated = current.with_name(layout.epoch_name(b"a" * 16))
+    for path in (abandoned, unrelated):
         shutil.copytree(current, path)
-    (abandoned[0] / "MANIFEST").unlink()
+    (abandoned / "MANIFEST").unlink()
     with open_journal(root, OPTIONS) as journal:
-        assert all(path.exists() for path in abandoned)
-        # The space is freed first, so even a compaction that fails deletes them.
+        assert abandoned.exists()
+        # The space is freed first, so even a compaction that fails deletes it.
         journal.append([History(seed=1).draw(journal.state)])
         catch_error(compact, journal, now_ms=1, retention=INFINITY, candidate_limit=0)
     assert set(current.parent.iterdir()) == {current, unrelated}

@@ -19,25 +19,9 @@ def remove_previous_generation(root: Directory, generation: Generation) -> bool:
     A failure is harmless, because deletion resumes the next time the store is opened.
     """
     source = generation.manifest.source_epoch_id
-    return source is None or _remove_generation(root, generation, layout.epoch_name(source))
-
-
-def remove_abandoned_generations(root: Directory, generation: Generation) -> None:
-    """Delete the directories that killed compactions left behind, ignoring failures.
-
-    The caller must hold the compaction lock. Store v2 does not allow recovery to delete them.
-    """
-    for name in layout.list_names(generation.epochs):
-        if layout.CANDIDATE_PATTERN.fullmatch(name):
-            with suppress(OSError, JournalError):
-                remove_candidate(generation.epochs, name)
-        elif layout.EPOCH_PATTERN.fullmatch(name):
-            _remove_generation(root, generation, name)
-
-
-def _remove_generation(root: Directory, generation: Generation, name: str) -> bool:
-    if name == layout.epoch_name(generation.current.epoch_id):
+    if source is None or source == generation.current.epoch_id:
         return True
+    name = layout.epoch_name(source)
     try:
         info = disk.entry_stat(generation.epochs, name)
         if info is None:
@@ -113,3 +97,15 @@ def remove_candidate(epochs: Directory, name: str) -> None:
     finally:
         candidate.close()
     disk.rmdir(epochs, name, "abandon.rmdir")
+
+
+def remove_abandoned_candidates(epochs: Directory) -> None:
+    """Delete the temporary directories of killed compactions, ignoring failures.
+
+    The caller must hold the compaction lock. Complete generations are kept, because one may be newer than
+    ``CURRENT`` if a backup was copied over the store.
+    """
+    for name in layout.list_names(epochs):
+        if layout.CANDIDATE_PATTERN.fullmatch(name):
+            with suppress(OSError, JournalError):
+                remove_candidate(epochs, name)

@@ -33,7 +33,7 @@ from django_belay.storage.journal.state.store_state import UndoLog
 
 from . import disk, layout
 from .base import BaseWriter, get_fingerprint
-from .cleanup import remove_abandoned_generations, remove_candidate, remove_previous_generation
+from .cleanup import remove_abandoned_candidates, remove_candidate, remove_previous_generation
 from .creation import publish_current
 from .delta import CompactedBase, Delta, DeltaWriter
 from .disk import Directory, File, compute_sha256
@@ -246,7 +246,7 @@ def _build(
     stack: ExitStack,
 ) -> _Build:
     generation = journal.recovered.generation
-    remove_abandoned_generations(journal.ownership.root, generation)
+    remove_abandoned_candidates(generation.epochs)
     sources = _digest_sources(generation.segments, start_point.sealed_below, throttle)
     orders = renumber_orders(journal.state) if offline else None
     selection = Selection(

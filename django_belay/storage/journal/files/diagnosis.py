@@ -111,7 +111,7 @@ def _describe_directory(path: str) -> Diagnosis | None:
     if layout.LEGACY_MARKER in names:
         return Diagnosis(
             description="a store in the Store v1 format",
-            advice="only Store v2 is supported, so migrate it with Tay 1.4.x first",
+            advice="only Store-v2 is supported, so migrate it with Tay 1.4.x first",
         )
     return _describe_nearby_store(path, names) or _describe_unrelated(names)
 

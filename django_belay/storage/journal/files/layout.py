@@ -25,7 +25,6 @@ MANIFEST: Final = "MANIFEST"
 LEGACY_MARKER: Final = "STORE"
 MAX_ENTRIES: Final = 100_000
 
-EPOCH_PATTERN: Final = re.compile(r"e-[0-9a-f]{32}")
 CANDIDATE_PATTERN: Final = re.compile(r"\.tay-candidate-[0-9a-f]{32}\.tmp")
 _STAGE: Final = re.compile(rb"\.tay-new-([0-9]{20})-[0-9a-f]{32}\.tmp")
 _STAGE_PREFIXES: Final = (b".tay-new-", b".tay-store-")
