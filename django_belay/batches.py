@@ -226,7 +226,7 @@ class BatchHandle(WorkflowHandle):
         """Async variant of ``cancel()``."""
         return await sync_to_async(self.cancel)(reason, on_complete=on_complete, join=join)
 
-    def _spellings(self, name: str) -> tuple[str, ...]:
+    def _get_stored_names(self, name: str) -> tuple[str, ...]:
         return COMPLETION_NAMES if name in COMPLETION_NAMES else (name,)
 
 

@@ -20,7 +20,13 @@ from typing import Any, Literal
 from django_belay import conf
 from django_belay._api import enqueue
 from django_belay._api.async_wrappers import make_async
-from django_belay._api.cron_job import build_job, encode_options, get_settings_schedules, is_external
+from django_belay._api.cron_job import (
+    build_job,
+    encode_options,
+    external_schedule_error,
+    get_settings_schedules,
+    is_external,
+)
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay._options import check_name
 from django_belay.contract.cron import parse_schedule
@@ -294,10 +300,7 @@ class _Schedules:
 
 def _reject_external(entry: CronRow | None) -> None:
     if entry is not None and is_external(entry):
-        raise InvalidCron(
-            f"Schedule {entry.name!r:.80} is run by another SDK, which has the options of {entry.kind!r:.80}. "
-            "Change or run it there. To replace it, delete it first."
-        )
+        raise external_schedule_error(entry.name)
 
 
 def _evaluate(entry: CronRow) -> tuple[str | None, datetime | None]:

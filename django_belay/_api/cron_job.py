@@ -124,3 +124,10 @@ def _parse_unique(value: Any, *, is_registered: bool) -> Unique:
         # Pausing stores the schedule, and a stored object makes the Elixir SDK skip all due schedules.
         raise InvalidCron("A schedule of an unregistered kind accepts only a string as its unique option.")
     return unique
+
+
+def external_schedule_error(name: str) -> InvalidCron:
+    """Return the error for an attempt to change or run another SDK's schedule."""
+    return InvalidCron(
+        f"Schedule {name!r:.80} belongs to another SDK. Change or run it there, or delete it first."
+    )

@@ -168,7 +168,7 @@ class WorkflowHandle:
 
     def job(self, name: str) -> JobHandle:
         """Return the handle of the named member, or raise ``InvalidWorkflow`` if there is none."""
-        names = self._spellings(name)
+        names = self._get_stored_names(name)
         matches = [row for row in self._states() if member_name(row.job_id, row.name) in names]
         if not matches:
             raise InvalidWorkflow(f"Workflow {self.id!r} has no member {name!r}.")
@@ -245,7 +245,7 @@ class WorkflowHandle:
         """Async variant of ``signal()``."""
         return await sync_to_async(self.signal)(name, payload, join=join)
 
-    def _spellings(self, name: str) -> tuple[str, ...]:
+    def _get_stored_names(self, name: str) -> tuple[str, ...]:
         """Return the names under which a member may be stored."""
         return (name,)
 

@@ -61,8 +61,11 @@ def alerts() -> list[str]:
 
 def test_scheduler_leaves_an_elixir_schedule(belay_clock: SimClock, caplog: pytest.LogCaptureFixture) -> None:
     put_elixir_cron()
-    run_scheduler(belay_clock)
-    assert (Job.objects.count(), storage().last_cron_slots(), caplog.messages) == (0, {}, [])
+    with caplog.at_level("INFO", "django_belay"):
+        run_scheduler(belay_clock)
+    assert (Job.objects.count(), storage().last_cron_slots()) == (0, {})
+    [message] = caplog.messages
+    assert message.startswith("Skipping schedule 'theirs'")
 
 
 def test_controls_do_not_take_over_an_elixir_schedule(belay_clock: SimClock) -> None:

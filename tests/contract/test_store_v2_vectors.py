@@ -1,4 +1,4 @@
-"""Test the journal's codecs against the published Store v2 vectors."""
+"""Test the journal's codecs against the published Store-v2 vectors."""
 
 from __future__ import annotations
 

@@ -28,6 +28,7 @@ MIN_FAILURES: Final = 3
 MAX_DEAD_ROWS: Final = 50_000
 MAX_DEAD_ROW_RATIO: Final = 0.2
 LOW_SPACE_BYTES: Final = 256 * 2**20
+HIGH_BUDGET_SHARE: Final = 0.9
 INDEX_LAG_S: Final = 5.0
 SLOW_WRITE_S: Final = 1.0
 
@@ -295,6 +296,14 @@ def _journal(stats: dict[str, Any]) -> Iterator[Alert]:
     if stats["room_bytes"] < LOW_SPACE_BYTES:
         text = _("The journal will reject writes after another %(size)s. Free up disk space.")
         yield Alert("bad", text % {"size": filesizeformat(stats["room_bytes"])})
+    for option, usage in stats.get("budgets", {}).items():  # An older owner doesn't report budgets.
+        if usage["used"] >= HIGH_BUDGET_SHARE * usage["limit"]:
+            text = _(
+                "The journal uses %(used)s of the %(limit)s that %(option)s allows, and rejects new jobs at "
+                "that limit."
+            )
+            sizes = {name: filesizeformat(size) for name, size in usage.items()}
+            yield Alert("bad", text % {"option": option, **sizes})
     if stats["index_lag_s"] is None:
         yield Alert("bad", _("The journal index is not being updated, so the admin may show outdated data."))
     elif stats["index_lag_s"] > INDEX_LAG_S:

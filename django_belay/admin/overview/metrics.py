@@ -100,7 +100,7 @@ class Metrics:
     Attributes:
         oldest_expired_lease: The earliest expiry time among leases that have not been reclaimed.
         elixir_queues: The queues that contain Elixir jobs.
-        storage: Backend statistics from ``Storage.facts()``.
+        storage: Backend statistics from ``Storage.stats()``.
     """
 
     now: datetime

@@ -183,7 +183,7 @@ class Steps:
         delay = foreign_step_delay(now - job.inserted_at)
         worker_log.warning(
             "Job %s (%s) has step %r, which only the Elixir SDK can resume; snoozing it for %.0f s. "
-            "Make sure that an Elixir node serves queue %r, or move or cancel the job.",
+            "Unless an Elixir node serves queue %r, move the job to an Elixir queue or cancel it.",
             job.id,
             job.kind,
             step.name,

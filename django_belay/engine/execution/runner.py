@@ -104,7 +104,7 @@ class Runner:
 
     def start_or_park(self, run: Run, context: JobContext) -> list[Ack]:
         """Announce the job's start, or submit and return an ack if it cannot resume here yet."""
-        if (outcome := self._check_resumable(context)) is None:
+        if (outcome := self._get_wait_outcome(context)) is None:
             call_hook(self._services.hooks.job_started, context)
             return []
         run.end()
@@ -124,7 +124,7 @@ class Runner:
             return self.finisher.finish(run, [AttemptResult(run, error=error)], started=started)
         return self.finisher.finish(run, [AttemptResult(run, value)], started=started)
 
-    def _check_resumable(self, context: JobContext) -> Awaiting | Snoozed | None:
+    def _get_wait_outcome(self, context: JobContext) -> Awaiting | Snoozed | None:
         """Return an outcome if the job's children are unfinished or another SDK must resume it.
 
         Ignore errors, which the job's first step will raise.

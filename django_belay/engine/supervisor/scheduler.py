@@ -88,6 +88,7 @@ class Scheduler:
         self._seen: dict[str, CronRow] = {}
         # The last error logged for each schedule, to avoid repeating it.
         self._logged: dict[str, str] = {}
+        self._external: set[str] = set()
 
     def tick(self) -> None:
         self.fire_due()
@@ -104,7 +105,7 @@ class Scheduler:
         entries = merge_entries(self._settings, self._storage.list_crons())
         last_slots = self._storage.last_cron_slots()
         self._edited_at = self._edits.sync((entries[name] for name in self._settings), last_slots, now)
-        entries = {name: entry for name, entry in entries.items() if not self._is_external(entry)}
+        entries = self._skip_external(entries)
         self._forget_all_but(entries)
         fired: list[FiredSlot] = []
         blocked: Unavailable | None = None
@@ -198,6 +199,18 @@ class Scheduler:
         if ticked_at is None or now - ticked_at > 2 * self._interval:
             return since
         return min(since, ticked_at)
+
+    def _skip_external(self, entries: Mapping[str, CronRow]) -> dict[str, CronRow]:
+        """Return the schedules that don't belong to another SDK, and log each of the others once."""
+        external = {name for name, entry in entries.items() if self._is_external(entry)}
+        for name in sorted(external - self._external):
+            cron_log.info(
+                "Skipping schedule %r: another SDK stored it, and kind %r is not registered.",
+                name,
+                entries[name].kind,
+            )
+        self._external = external
+        return {name: entry for name, entry in entries.items() if name not in external}
 
     def _forget_all_but(self, entries: Mapping[str, CronRow]) -> None:
         self._handled_until = {name: at for name, at in self._handled_until.items() if name in entries}

@@ -7,8 +7,9 @@ from typing import Any, TypeAlias
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import schedules
+from django_belay._api.cron_job import external_schedule_error
 from django_belay.contract.cron.due import CATCH_UP
-from django_belay.exceptions import BelayError, InvalidCron
+from django_belay.exceptions import BelayError
 from django_belay.handles import JobHandle
 from django_belay.management import output
 from django_belay.management.output import PrintingCommand
@@ -163,7 +164,7 @@ def _apply_change(name: str, change: Change, skip: Skip, *, dry_run: bool) -> _R
 
 def _fail_if_external(schedule: Schedule) -> None:
     if schedule.is_external:
-        raise InvalidCron("This schedule is run by another SDK. Enqueue its job there.")
+        raise external_schedule_error(schedule.name)
 
 
 def _skip_if_settings_only(schedule: Schedule) -> str | None:

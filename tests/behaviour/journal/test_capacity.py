@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from django_belay.admin.overview import alerts
 from django_belay.contract.job import NewJob
 from django_belay.contract.outcome import Failed
 from django_belay.engine.supervisor.scheduler import Scheduler
@@ -189,3 +190,11 @@ def test_split_insert_reports_the_jobs_that_were_enqueued(
         with pytest.raises(JournalFull, match=r"^Only the first 6 of the jobs were enqueued\. The journal"):
             add(store, clock, 16, input=INPUT)
         assert len(store.list_jobs(JobFilter(), limit=99)) == 6
+
+
+@each_budget
+def test_overview_reports_a_nearly_full_budget(tmp_path: Path, clock: SimClock, option: str) -> None:
+    with serve(tmp_path, clock, **{option: 2 * LIMIT}) as store:
+        assert option not in str(list(alerts._journal(store.stats())))
+        fill(store, clock)
+        assert f"that {option} allows" in str(list(alerts._journal(store.stats())))

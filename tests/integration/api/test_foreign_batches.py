@@ -45,7 +45,7 @@ async def notify_async(to: int) -> int:
     return to
 
 
-@job(kind="callback.chunk", chunk=Chunk(size=2))
+@job(kind="callback.chunk", queue="callback_chunks", chunk=Chunk(size=2))
 def notify_chunk(items: list[Item]) -> list[int]:
     return [item.to for item in items]
 

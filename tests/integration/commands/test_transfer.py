@@ -116,7 +116,9 @@ def empty_tables() -> None:
         )
 
 
-def test_import_keeps_a_schedule_external(tmp_path: Path, use_journal: Callable[[], Any]) -> None:
+def test_round_trip_keeps_a_schedule_external(
+    caplog: pytest.LogCaptureFixture, tmp_path: Path, use_journal: Callable[[], Any]
+) -> None:
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO belay_crons (name, expression, worker) VALUES ('c', '@daily', 'App.Mail')"
@@ -124,6 +126,7 @@ def test_import_keeps_a_schedule_external(tmp_path: Path, use_journal: Callable[
     transfer("export", str(tmp_path / "first"))
     with use_journal():
         transfer("import", str(tmp_path / "first"))
+        assert "Schedule 'c' was stored by another SDK" in caplog.text
         transfer("export", str(tmp_path / "second"))
     empty_tables()
     transfer("import", str(tmp_path / "second"))

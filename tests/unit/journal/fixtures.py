@@ -1,4 +1,4 @@
-"""Definitions of the Store v2 fixtures, built with the reference codec.
+"""Definitions of the Store-v2 fixtures, built with the reference codec.
 
 The bytes are committed in ``tests/fixtures/store_v2/`` and must never change. If a test fails, fix the
 code. ``python -m tests.unit.journal.fixtures`` writes missing files and never overwrites existing ones.

@@ -1,4 +1,4 @@
-"""An independent Store v2 reader and encoder, written from the format's documentation.
+"""An independent Store-v2 reader and encoder, written from the format's documentation.
 
 Tests use it to cross-check the package's output, so it imports nothing from the package and has its
 own CRC. It is slow, and reports invalid data with assertions.

@@ -1,4 +1,4 @@
-"""Check that the journal's error codes are tested and cover the codes that Store v2 defines.
+"""Check that the journal's error codes are tested and cover the codes that Store-v2 defines.
 
 The codes are collected from the source, so a new code fails here until a test mentions it.
 """
@@ -37,7 +37,7 @@ COMPACTION = (
     "unknown_publication_outcome", "online_delta_too_large", "availability_frontier", "terminal_retention",
     "retention_timestamp_unavailable",
 )  # fmt: skip
-# Store v2 error codes that this implementation never raises, with the reason for each.
+# Store-v2 error codes that this implementation never raises, with the reason for each.
 NOT_RAISED = {
     "callback": "An internal decoder error is a bug, and its exception propagates unchanged.",
     "already_sealed": "Only the writer seals segments, so callers cannot request it.",

@@ -23,7 +23,7 @@ _RESTORE_OR_SALVAGE: Final = (
 )
 _NO_SALVAGE: Final = "the store cannot be salvaged without this file; keep the directory and restore a backup"
 _OTHER_VERSION: Final = (
-    "the format is not supported (this version reads Store v2 up to Tay 1.8); "
+    "the format is not supported (this version reads Store-v2 up to Tay 1.8); "
     "leave the store unchanged and open it with the version that wrote it"
 )
 _INCOMPLETE_INIT: Final = (
@@ -90,7 +90,7 @@ _ADVICE_BY_CODE: Final = {
     "restore_catalog_required": "pass the backup's catalog file with `--verify CATALOG`",
     "segment_id_exhausted": _EXHAUSTED,
     "sequence_exhausted": _EXHAUSTED,
-    "store_v1_unsupported": "only the Store v2 format is supported",
+    "store_v1_unsupported": "only the Store-v2 format is supported",
     "unsafe_file": "only regular files with a single hard link can be copied; remove the file or its links",
     "unsafe_name": "file names must be printable ASCII and at most eight directories deep; "
     "remove any other files from the store",

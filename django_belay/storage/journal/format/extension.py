@@ -1,7 +1,7 @@
 """Extension records (types 128 to 131, schema 1) for data that Event v1 and v2 cannot represent.
 
 Each payload is a map with fixed keys. Most of the data is in a JSON body of at most 8 MiB. Other
-Store v2 implementations cannot read a store that contains these records.
+Store-v2 implementations cannot read a store that contains these records.
 """
 
 from __future__ import annotations

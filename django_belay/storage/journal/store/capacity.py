@@ -25,7 +25,7 @@ JOB_BYTES: Final = 2048
 
 _DESCRIPTIONS: Final = {
     "max_state_bytes": ("unfinished jobs", "Run or cancel some jobs"),
-    "max_history_bytes": ("segment files", "Compact the journal, with a shorter retention period if needed"),
+    "max_history_bytes": ("segment files", "Compact the journal once its finished jobs have expired"),
 }
 
 
@@ -56,10 +56,18 @@ class Capacity:
 
     def check(self, size: int) -> None:
         """Raise ``JournalFull`` if new jobs with a total size of ``size`` bytes exceed a budget."""
-        if size and self.max_state_bytes is not None:
-            self._check_budget("max_state_bytes", self.max_state_bytes, self._state_bytes, size)
-        if size and self.max_history_bytes is not None:
-            self._check_budget("max_history_bytes", self.max_history_bytes, self._measure_history(), size)
+        if size:
+            for option, usage in self.get_usage().items():
+                self._check_budget(option, usage["limit"], usage["used"], size)
+
+    def get_usage(self) -> dict[str, dict[str, int]]:
+        """Return the bytes used and allowed for each budget that is set."""
+        usage = {}
+        if self.max_state_bytes is not None:
+            usage["max_state_bytes"] = {"used": self._state_bytes, "limit": self.max_state_bytes}
+        if self.max_history_bytes is not None:
+            usage["max_history_bytes"] = {"used": self._measure_history(), "limit": self.max_history_bytes}
+        return usage
 
     def _check_budget(self, option: str, limit: int, used: int, size: int) -> None:
         if used + size <= limit:

@@ -161,6 +161,7 @@ class JournalStore:
         """Return the journal's statistics for monitoring."""
         with self.journal.lock:
             values = collect_stats(self.journal, self.memory)
+            values["budgets"] = self.capacity.get_usage()
         return {**values, "index_lag_s": self.index_lag()}
 
     def _apply(self, name: str, now: datetime, operation: Callable[[Transaction], T], *, part: int = 1) -> T:

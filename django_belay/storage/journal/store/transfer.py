@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from django_belay.exceptions import StorageError
+from django_belay.logs import get_logger
 from django_belay.storage.transfer import (
     TABLES,
     TIMESTAMP_COLUMNS,
@@ -118,6 +119,13 @@ def _make_importer(table: str) -> Callable[[Transaction, Row], None]:
     """Return a function that imports one row into an extension table."""
 
     def put(txn: Transaction, row: Row) -> None:
+        if table == "crons" and row.get("foreign") and not row["paused"]:
+            get_logger("django_belay.journal").warning(
+                "Schedule %r was stored by another SDK. Pause or delete it unless this project registers "
+                "kind %r, or workers will enqueue it without that SDK's options and encryption.",
+                row["name"],
+                row["kind"],
+            )
         stored = _to_stored(table, row)
         key = _key(table, stored)
         for name in _KEY_COLUMNS.get(table, ()):
