@@ -93,7 +93,7 @@ def foreign_rows(call: ForeignCall, inputs: Iterable[Mapping[str, JSON]], now: d
     for index, arguments in enumerate(inputs):
         path = f"inputs[{index}]"
         value = {**call.input, **enqueue.check_mapping(arguments, path)}
-        yield enqueue.build_foreign_job(call.kind, value, call.options, now, path)
+        yield replace(call, input=value).row(now, path=path)
 
 
 def as_call(job: object, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> AnyCall:
