@@ -16,7 +16,7 @@ from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.inputs.compiler import Compiler, allow_default
 from django_belay.contract.inputs.containers import describe_name_mismatch
 from django_belay.contract.inputs.scalars import ANY, TypeCodec, wrong_type_error
-from django_belay.contract.inputs.signatures import read_signature, resolve_annotation
+from django_belay.contract.inputs.signatures import function_name, read_signature, require_annotation
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb
 from django_belay.exceptions import ConfigurationError, InvalidInput
 
@@ -89,7 +89,7 @@ class InputCodec:
         for parameter in inputs:
             if parameter.kind in (_Parameter.VAR_POSITIONAL, _Parameter.POSITIONAL_ONLY):
                 raise ConfigurationError(
-                    f"Parameter {parameter.name!r} of {_function_name(function)}() cannot be passed by "
+                    f"Parameter {parameter.name!r} of {function_name(function)}() cannot be passed by "
                     "keyword. Job arguments are stored by name, so *args and positional-only "
                     "parameters are not supported."
                 )
@@ -209,7 +209,7 @@ class InputCodec:
         raise InvalidInput(problems, path=path, has_unknown_name=not arguments.keys() <= set(allowed))
 
     def _describe(self) -> str:
-        return f"{_function_name(self._function)}() takes {self.describe_arguments() or 'no arguments'}"
+        return f"{function_name(self._function)}() takes {self.describe_arguments() or 'no arguments'}"
 
     def _compile(self) -> _Compiled:
         # No lock is needed, because threads that compile concurrently produce equivalent results.
@@ -238,30 +238,14 @@ class InputCodec:
         if parameter.annotation is _Parameter.empty:
             return ANY
         try:
-            return allow_default(compiler.compile(_resolve(self._function, parameter)), parameter.default)
+            return allow_default(
+                compiler.compile(require_annotation(self._function, parameter)), parameter.default
+            )
         except ConfigurationError as error:
             raise ConfigurationError(
-                f"Parameter {parameter.name!r} of {_function_name(self._function)}(): {error}"
+                f"Parameter {parameter.name!r} of {function_name(self._function)}(): {error}"
             ) from error
 
 
 def _is_var_keyword(parameter: inspect.Parameter) -> bool:
     return parameter.kind is _Parameter.VAR_KEYWORD
-
-
-def _function_name(function: Callable[..., Any]) -> str:
-    return (getattr(function, "__qualname__", None) or repr(function)).removesuffix(".__init__")
-
-
-def _resolve(function: Callable[..., Any], parameter: inspect.Parameter) -> Any:
-    try:
-        return resolve_annotation(function, parameter, include_extras=True)
-    except (NameError, AttributeError, SyntaxError, TypeError) as error:
-        raise ConfigurationError(
-            f"the annotation {_format_annotation(parameter.annotation)} cannot be resolved: {error}. "
-            "Import the type at module level, outside any TYPE_CHECKING block."
-        ) from error
-
-
-def _format_annotation(annotation: Any) -> str:
-    return repr(annotation) if isinstance(annotation, str) else inspect.formatannotation(annotation)

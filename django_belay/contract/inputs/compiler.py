@@ -39,7 +39,8 @@ _WRAPPERS = (typing.Annotated, typing.Required, typing.NotRequired, typing.Final
 class Compiler:
     """Builds codecs from type annotations, including recursive types."""
 
-    def __init__(self) -> None:
+    def __init__(self, subject: str = "job arguments") -> None:
+        self._subject = subject  # What the types describe, for error messages.
         self._cache: dict[Any, TypeCodec] = {}
 
     def compile(self, annotation: Any) -> TypeCodec:
@@ -77,8 +78,9 @@ class Compiler:
         if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
             return self._build_once(annotation, lambda: self._dataclass(annotation))
         raise ConfigurationError(
-            f"{_type_name(annotation)} is not a supported type for job arguments. Use JSON types, datetime, "
-            "date, time, timedelta, UUID, Decimal, Enum, dataclasses, TypedDict, or collections of these."
+            f"{_type_name(annotation)} is not a supported type for {self._subject}. Use JSON types, "
+            "datetime, date, time, timedelta, UUID, Decimal, Enum, dataclasses, TypedDict, "
+            "or collections of these."
         )
 
     def _item(self, arguments: tuple[Any, ...]) -> TypeCodec:
@@ -120,7 +122,7 @@ class Compiler:
         if codec.kinds == {"int"}:
             return integer_key_codec(codec)
         raise ConfigurationError(
-            f"dict keys of type {codec.name} are not supported in job arguments. "
+            f"dict keys of type {codec.name} are not supported in {self._subject}. "
             "Use str, int, or a type that is stored as a string, such as UUID."
         )
 

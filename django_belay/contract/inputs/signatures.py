@@ -10,6 +10,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from django_belay.exceptions import ConfigurationError
+
 
 def read_signature(function: Callable[..., Any]) -> inspect.Signature:
     """Return a signature. Unlike ``inspect.signature()`` on Python 3.14, allow undefined names."""
@@ -34,3 +36,23 @@ def _globals(function: Any) -> dict[str, Any]:
         inner = inspect.unwrap(inner.func)
     namespace = getattr(inner, "__globals__", None) or getattr(type(inner).__call__, "__globals__", {})
     return dict(namespace)
+
+
+def function_name(function: Callable[..., Any]) -> str:
+    """Return the name of a function for error messages."""
+    return (getattr(function, "__qualname__", None) or repr(function)).removesuffix(".__init__")
+
+
+def require_annotation(function: Callable[..., Any], parameter: inspect.Parameter) -> Any:
+    """Return a parameter's resolved annotation, or raise ``ConfigurationError``."""
+    try:
+        return resolve_annotation(function, parameter, include_extras=True)
+    except (NameError, AttributeError, SyntaxError, TypeError) as error:
+        raise ConfigurationError(
+            f"the annotation {_format_annotation(parameter.annotation)} cannot be resolved: {error}. "
+            "Import the type at module level, outside any TYPE_CHECKING block."
+        ) from error
+
+
+def _format_annotation(annotation: Any) -> str:
+    return repr(annotation) if isinstance(annotation, str) else inspect.formatannotation(annotation)
