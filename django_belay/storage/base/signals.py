@@ -52,3 +52,11 @@ class SignalStorage(Protocol):
         crash cannot delete a newer signal. Do nothing and return ``None`` if the lease is lost or the step
         is already recorded.
         """
+
+    def clear_read_signal(
+        self, lease: Lease, scope: str, name: str, *, sent_at: datetime, step: str, now: datetime
+    ) -> bool | None:
+        """Like :meth:`clear_signal_in_run`, but keep a signal that is newer than ``sent_at``.
+
+        The result is false if the signal was kept.
+        """

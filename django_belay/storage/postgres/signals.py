@@ -81,11 +81,22 @@ class SignalMixin(StoreMixin):
     def clear_signal_in_run(
         self, lease: Lease, scope: str, name: str, *, step: str | None = None, now: datetime
     ) -> bool | None:
+        return self._clear_in_run(lease, scope, name, None, step, now)
+
+    def clear_read_signal(
+        self, lease: Lease, scope: str, name: str, *, sent_at: datetime, step: str, now: datetime
+    ) -> bool | None:
+        return self._clear_in_run(lease, scope, name, sent_at, step, now)
+
+    def _clear_in_run(
+        self, lease: Lease, scope: str, name: str, sent_at: datetime | None, step: str | None, now: datetime
+    ) -> bool | None:
         params = {
             "job_id": lease.job_id,
             "leased_by": lease.leased_by,
             "scope": scope,
             "name": name,
+            "sent_at": sent_at,
             "step": step,
             "now": now,
         }

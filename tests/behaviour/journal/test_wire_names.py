@@ -25,5 +25,5 @@ RESPONSE_NAMES = {"Applied", "Controlled", "Inserted", "Stale", "Standing", "Ste
 
 
 def test_released_names_are_unchanged() -> None:
-    assert set(OPERATIONS) == {operation.name for operation in OPERATIONS.values()} == OPERATION_NAMES
+    assert set(OPERATIONS) == {operation.name for operation in OPERATIONS.values()} >= OPERATION_NAMES
     assert set(responses._RECORDS) == set(responses._STORED_NAMES.values()) == RESPONSE_NAMES

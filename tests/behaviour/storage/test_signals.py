@@ -11,9 +11,11 @@ from typing import Any
 import psycopg
 import pytest
 
+from django_belay.contract.job import Lease
 from django_belay.contract.names import job_scope
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import Applied, ClaimRound, Demand, Storage
+from django_belay.storage.journal.rpc import dispatcher
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
 from tests.behaviour.concurrency import map_concurrently
@@ -29,6 +31,27 @@ def test_latest_payload_is_kept_until_cleared(store: Storage, clock: SimClock) -
     assert store.clear_signal("s", "go")
     assert not store.clear_signal("s", "go")
     assert store.find_signal(["s"], "go") is None
+
+
+def test_clear_read_signal_keeps_newer_signal(store: Storage, clock: SimClock) -> None:
+    lease, now = Lease.from_job(add_running(store, clock)[0]), clock.now()
+    store.put_signal("s", "go", 1, now=now)
+    [first] = store.list_signals("s")
+    store.put_signal("s", "go", 2, now=now)
+    assert store.clear_read_signal(lease, "s", "go", sent_at=first.inserted_at, step="a", now=now) is False
+    [second] = store.list_signals("s")
+    assert store.clear_read_signal(lease, "s", "go", sent_at=second.inserted_at, step="a", now=now) is None
+    assert store.clear_read_signal(lease, "s", "go", sent_at=second.inserted_at, step="b", now=now) is True
+    assert store.list_signals("s") == []
+    assert [step.value for step in store.get_steps(lease.job_id)] == [b"false", b"true"]
+
+
+def test_clear_read_signal_with_older_owner(
+    remote_store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatcher, "OPERATIONS", dict(dispatcher.OPERATIONS))
+    del dispatcher.OPERATIONS["clear_read_signal"]
+    test_clear_read_signal_keeps_newer_signal(remote_store, clock)
 
 
 def test_find_signal_uses_first_matching_scope(store: Storage, clock: SimClock) -> None:

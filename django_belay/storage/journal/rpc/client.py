@@ -43,7 +43,7 @@ from django_belay.storage.journal.store.ids import MAX_JOB_ID
 from django_belay.storage.journal.store.served import MAX_RESERVED_IDS
 from django_belay.storage.journal.store.store import ATOMIC_STEP_ERROR, CAPABILITIES, JournalStore
 
-from .connection import ClientSession, Connect, SessionPool
+from .connection import ClientSession, Connect, SessionPool, UnknownOperation
 from .frames import REQUEST_BYTES, TooMuch, encode_frame
 from .handshake import DEFAULT_WRITE_SETTINGS, WriteSettings
 from .leases import HeldLeases
@@ -221,6 +221,19 @@ class RemoteStore:
 
     def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
         return self._call(JournalStore.cancel_many, job_ids, reason=_sanitize_reason(reason), now=now)
+
+    def clear_read_signal(
+        self, lease: Lease, scope: str, name: str, *, sent_at: datetime, step: str, now: datetime
+    ) -> bool | None:
+        try:
+            return self._call(
+                JournalStore.clear_read_signal, lease, scope, name, sent_at=sent_at, step=step, now=now
+            )
+        except UnknownOperation:
+            # An older owner cannot compare and delete atomically.
+            if self.find_signal([scope], name, newer_than=sent_at) is not None:
+                name = ""  # No signal has this name, so only the step is recorded.
+            return self.clear_signal_in_run(lease, scope, name, step=step, now=now)
 
     durable_sequence = _remote(JournalStore.durable_sequence)
     check_schema = _remote(JournalStore.check_schema)

@@ -27,6 +27,10 @@ class ConnectionLost(Exception):
     """The connection was lost. The journal owner may or may not have executed the request."""
 
 
+class UnknownOperation(StorageError):
+    """The journal owner runs an older version that doesn't have the requested operation."""
+
+
 class Connection:
     """A connection to the journal owner that has completed the handshake.
 
@@ -159,6 +163,11 @@ class ClientSession:
                 raise decode_error(failure)
             case {"refused": str(reason)}:
                 self.close()
+                if reason.startswith(("unknown operation", "no operation is called")):
+                    raise UnknownOperation(
+                        f"The journal owner runs an older version of django_belay that does not support "
+                        f"{operation.method}(). Restart it with this version."
+                    )
                 raise StorageError(f"The journal owner rejected {operation.method}(): {reason}")
         self.close()
         raise StorageError(f"The journal owner's response does not match the {operation.method}() request.")

@@ -50,17 +50,26 @@ def clear(txn: Transaction, scope: str, name: str) -> bool:
     return True
 
 
-def clear_in_run(txn: Transaction, lease: Lease, scope: str, name: str, *, step: str | None) -> bool | None:
-    """Delete a signal on behalf of a running job, and return whether it existed.
+def clear_in_run(
+    txn: Transaction,
+    lease: Lease,
+    scope: str,
+    name: str,
+    *,
+    step: str | None,
+    sent_at: datetime | None = None,
+) -> bool | None:
+    """Delete a signal on behalf of a running job unless it is newer than ``sent_at``.
 
-    Do nothing and return ``None`` if the lease was lost or ``step`` is already recorded.
+    Return whether it was deleted, or ``None`` if the lease was lost or ``step`` is already recorded.
     """
     row = txn.indexes.open.get(lease.job_id)
     if row is None or row["state"] != "running" or row["leased_by"] != lease.leased_by:
         return None
     if step is not None and steps.find_step(txn, lease.job_id, step) is not None:
         return None
-    existed = clear(txn, scope, name)
+    is_newer = sent_at is not None and find_signal(txn, [scope], name, newer_than=sent_at) is not None
+    existed = not is_newer and clear(txn, scope, name)
     if step is not None:
         steps.record_free_step(txn, lease.job_id, step, b"true" if existed else b"false")
     return existed

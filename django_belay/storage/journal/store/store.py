@@ -552,6 +552,15 @@ class JournalStore:
             "clear_signal", now, lambda txn: signals.clear_in_run(txn, lease, scope, name, step=step)
         )
 
+    def clear_read_signal(
+        self, lease: Lease, scope: str, name: str, *, sent_at: datetime, step: str, now: datetime
+    ) -> bool | None:
+        return self._write(
+            "clear_signal",
+            now,
+            lambda txn: signals.clear_in_run(txn, lease, scope, name, step=step, sent_at=sent_at),
+        )
+
     def debit_rate(self, bucket: str, *, amount: int, period_s: int, now: datetime) -> None:
         self._write(
             "debit_rate",

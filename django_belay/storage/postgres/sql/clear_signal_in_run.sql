@@ -9,6 +9,7 @@ WITH held AS MATERIALIZED (
 ), cleared AS (
   DELETE FROM belay_signals AS s USING held
    WHERE s.scope = %(scope)s::text AND s.name = %(name)s::text
+     AND s.inserted_at <= COALESCE(%(sent_at)s::timestamptz, 'infinity')
   RETURNING s.name
 ), noted AS (
   INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)
