@@ -1,0 +1,94 @@
+"""Compute the fingerprint of a step call's arguments.
+
+Fingerprints are stored in step histories. Changing the result for any value breaks unfinished jobs.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import MAX_PREC, Context, Decimal
+from enum import Enum
+from hashlib import sha256
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+
+_NOT_DATA = "?"
+_MAX_DEPTH = 64
+_EXACT = Context(prec=MAX_PREC)
+
+
+def fingerprint(value: object) -> str:
+    """Return 16 hex digits that identify the data in a value. All objects that are not data are equal."""
+    return sha256(_describe(value, ()).encode(errors="surrogatepass")).hexdigest()[:16]
+
+
+def _describe(value: object, parents: tuple[int, ...]) -> str:
+    """Return a value's canonical text. An argument that is cyclic, too deep or unreadable is not data."""
+    try:
+        if id(value) in parents or len(parents) > _MAX_DEPTH:
+            raise RecursionError
+        return _describe_by_type(value, (*parents, id(value)))
+    except Exception:
+        if len(parents) > 1:
+            raise
+        return _NOT_DATA
+
+
+def _describe_by_type(value: Any, parents: tuple[int, ...]) -> str:
+    cls = type(value)  # isinstance() would evaluate lazy objects and accept mocks.
+    if value is None or cls is bool:
+        return str(value)
+    if issubclass(cls, Enum):
+        return _describe(value.value, parents)
+    if issubclass(cls, str):
+        return f"s{len(value)}:{value}"
+    if issubclass(cls, int | float):
+        return hex(int(value)) if value % 1 == 0 else float.hex(value)
+    if issubclass(cls, dict):
+        items = (f"{_describe(key, parents)}={_describe(item, parents)}" for key, item in dict.items(value))
+        return "{" + ",".join(sorted(items)) + "}"
+    if issubclass(cls, list | tuple):
+        return "[" + ",".join(_describe(item, parents) for item in value) + "]"
+    if issubclass(cls, set | frozenset):
+        return "<" + ",".join(sorted(_describe(item, parents) for item in value)) + ">"
+    if issubclass(cls, bytes | bytearray | memoryview):
+        return "b" + sha256(value).hexdigest()
+    if issubclass(cls, Decimal):
+        return "d" + _EXACT.to_sci_string(_EXACT.normalize(value))
+    if issubclass(cls, datetime) and value.utcoffset() is not None:
+        value = value.astimezone(UTC)
+    if issubclass(cls, date | time):
+        return f"t{value.isoformat()}"
+    if issubclass(cls, timedelta):
+        return f"p{value // timedelta.resolution}"
+    if issubclass(cls, UUID | PurePath):
+        return _describe(str(value), parents)
+    if hasattr(getattr(cls, "_meta", None), "concrete_model"):
+        return "m" + _describe([value._meta.label_lower, value.pk], parents)
+    if (dataclasses.is_dataclass(cls) or hasattr(cls, "model_fields")) and not issubclass(cls, BaseException):
+        return "o" + _describe(dict(_significant_fields(value, parents)), parents)
+    return _NOT_DATA
+
+
+def _significant_fields(value: Any, parents: tuple[int, ...]) -> Iterator[tuple[str, str]]:
+    """Describe the public fields of a dataclass or pydantic model that differ from their defaults."""
+    cls = type(value)
+    fields = getattr(cls, "model_fields", getattr(cls, "__pydantic_fields__", None))
+    if fields is None:
+        fields = {field.name: field for field in dataclasses.fields(value) if field.compare}
+    for name, field in fields.items():
+        if field.default_factory in (list, tuple, dict, set, frozenset):
+            default = field.default_factory()
+        elif callable(field.default_factory):
+            continue  # Factories such as uuid4() and now() return a different value in every run.
+        else:
+            default = field.default
+        if not name.startswith("_"):
+            text = _describe(getattr(value, name, default), parents)
+            if text != (_NOT_DATA if default is dataclasses.MISSING else _describe(default, parents)):
+                yield name, text
+    for name, item in (getattr(value, "__pydantic_extra__", None) or {}).items():
+        yield name, _describe(item, parents)

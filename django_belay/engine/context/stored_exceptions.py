@@ -1,0 +1,257 @@
+"""Store a step's exception as JSON, and rebuild it for later runs of the job.
+
+Decoding only uses classes that are already loaded, and never calls their ``__init__()``. If the original class
+cannot reproduce the exception, the result is an instance of a substitute: a subclass with the same name.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from pathlib import Path
+from types import BuiltinFunctionType, MemberDescriptorType
+from typing import Any, NoReturn
+from uuid import UUID
+
+from django_belay.contract.job import JSON
+
+_MAX_BYTES = 400_000
+_MAX_VALUES = 200_000
+_MAX_MESSAGE = 8_000
+_MAX_DEPTH = 24
+_MAX_BASES = 200
+
+#: Maps a stored tag to its type, encoder and decoder. Subclasses come before their bases.
+_SCALARS: dict[str, tuple[type, Callable[[Any], str], Callable[[str], object]]] = {
+    "str": (str, json.dumps, json.loads),  # Escapes lone surrogates, which envelopes reject.
+    "int": (int, int.__repr__, int),
+    "float": (float, float.__repr__, float),
+    "bytes": (bytes, bytes.hex, bytes.fromhex),
+    "decimal": (Decimal, str, Decimal),
+    "uuid": (UUID, str, UUID),
+    "path": (Path, lambda path: json.dumps(str(path)), lambda text: Path(json.loads(text))),
+    "datetime": (datetime, datetime.isoformat, datetime.fromisoformat),
+    "date": (date, date.isoformat, date.fromisoformat),
+    "time": (time, time.isoformat, time.fromisoformat),
+    "timedelta": (
+        timedelta,
+        lambda value: str(value // timedelta.resolution),
+        lambda text: timedelta(microseconds=int(text)),
+    ),
+}
+_CONTAINERS: dict[str, type] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, dict)}
+
+
+class _NotStored:
+    """A placeholder for an item of a container that is not plain data."""
+
+    def __repr__(self) -> str:
+        return "<not stored>"
+
+
+def encode_exception(error: Exception) -> dict[str, JSON]:
+    """Return an exception as JSON, without the attributes that are too large or are not plain data."""
+    return _Encoder().exception(error, ())
+
+
+def decode_exception(data: dict[str, JSON]) -> Exception:
+    """Rebuild an exception. If its class is not loaded, derive it from the base classes that are."""
+    # A class that is defined in a function can exist many times, and the caller may catch any of them.
+    classes = _find_classes(Exception, data["classes"])
+    if classes and _path(classes[0]) == data["classes"][0] and None not in data["attributes"].values():
+        with suppress(Exception):
+            error = _build(classes[0], data)
+            if _message(error) == data["message"] and all(isinstance(error, cls) for cls in classes):
+                return error
+    for bases in (classes, *([cls] for cls in classes)):
+        with suppress(Exception):
+            return _build(_substitute(bases, data), data)
+    return _build(_substitute([Exception], data), data)
+
+
+class _Encoder:
+    """Encodes each value as ``[tag, content]``, or as ``None`` if it cannot be stored."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self.count = 0
+
+    def exception(self, error: Exception, parents: tuple[object, ...]) -> dict[str, JSON]:
+        cls = type(error)
+        original = vars(cls).get("_belay_stored", {})
+        state: dict[str, object] = dict.fromkeys(original.get("attributes", ()), _NotStored())
+        with suppress(Exception):
+            state |= _read_state(error)
+        data: dict[str, JSON] = {
+            "type": cls.__name__,
+            "message": _message(error),
+            "classes": original.get("classes")
+            or [_path(base) for base in cls.__mro__ if issubclass(base, Exception)],
+            "attributes": dict.fromkeys(
+                [name for name in state if isinstance(name, str) and name.isidentifier()][:200]
+            ),
+        }
+        self.size += len(json.dumps(data))
+        for name in data["attributes"]:
+            size = self.size
+            try:
+                data["attributes"][name] = self.value(state[name], error, (*parents, error))
+            except Exception:
+                self.size = size
+        return data
+
+    def value(self, value: Any, owner: Exception, parents: tuple[object, ...]) -> JSON:
+        self.count += 1
+        self.size += 20
+        encoded = self._convert(value, owner, parents) if self.count <= _MAX_VALUES else None
+        if self.size > _MAX_BYTES or self.count > _MAX_VALUES:
+            raise OverflowError
+        return encoded
+
+    def _convert(self, value: Any, owner: Exception, parents: tuple[object, ...]) -> JSON:
+        cls = type(value)  # isinstance() would evaluate lazy objects.
+        if value is None or cls is bool:
+            return ["constant", value]
+        if value is owner:
+            return ["self", None]
+        if len(parents) > _MAX_DEPTH or any(value is parent for parent in parents):
+            return None
+        if issubclass(cls, Exception):
+            return ["exception", self.exception(value, parents)]
+        if issubclass(cls, Enum):
+            return ["enum", self.value((_path(cls), value.name, value.value), owner, parents)]
+        if cls.__name__ == "__proxy__":  # A lazy translation.
+            return self._convert(str(value), owner, parents)
+        for tag, (base, encode, _) in _SCALARS.items():
+            if issubclass(cls, base):
+                text = encode(value)
+                self.size += len(json.dumps(text))
+                return [tag, text]
+        for tag, base in _CONTAINERS.items():
+            if issubclass(cls, base):
+                items = value.items() if base is dict else value
+                return [tag, [self.value(item, owner, (*parents, value)) for item in items]]
+        return None
+
+
+def _read_state(error: Any) -> dict[str, object]:
+    """Return an exception's attributes, including slots and built-in fields such as ``errno``."""
+    state: dict[str, object] = {}
+    for cls in type(error).__mro__:
+        for name, member in vars(cls).items():
+            if isinstance(member, MemberDescriptorType) and not name.startswith("__"):
+                with suppress(AttributeError):
+                    # An unset built-in field reads as None, but setting it to None changes the message.
+                    if (value := member.__get__(error)) is not None or cls.__module__ != "builtins":
+                        state[name] = value
+    if hasattr(type(error), "from_exception_data"):  # pydantic's ValidationError
+        state |= {"title": error.title, "_line_errors": error.errors()}
+    state |= {"args": error.args, **vars(error)}
+    if isinstance(error.__cause__, Exception):
+        state["__cause__"] = error.__cause__
+    return state
+
+
+def _decode(encoded: JSON, owner: Exception | None = None) -> Any:
+    if encoded is None:
+        return _NotStored()
+    tag, content = encoded
+    if tag in _SCALARS:
+        return _SCALARS[tag][2](content)
+    if tag in _CONTAINERS:
+        return _CONTAINERS[tag](_decode(item, owner) for item in content)
+    if tag == "exception":
+        return decode_exception(content)
+    if tag == "enum":
+        path, name, value = _decode(content)
+        return next((cls.__members__.get(name, value) for cls in _find_classes(Enum, [path])), value)
+    return owner if tag == "self" else content
+
+
+def _build(cls: Any, data: dict[str, JSON]) -> Exception:
+    stored = {name: value for name, value in data["attributes"].items() if value is not None}
+
+    def pop(name: str, default: object) -> Any:
+        return _decode(stored.pop(name)) if name in stored else default
+
+    error: Exception
+    if issubclass(cls, ExceptionGroup):
+        error = ExceptionGroup.__new__(cls, pop("message", ""), pop("exceptions", [Exception(_NotStored())]))
+    elif hasattr(cls, "from_exception_data"):
+        lines = pop("_line_errors", [])
+        for line in lines:
+            if "url" not in line:  # Only pydantic's built-in error types have a URL.
+                custom = sys.modules["pydantic_core"].PydanticCustomError
+                line["type"] = custom(line["type"], line["msg"], line.get("ctx"))
+        error = cls.from_exception_data(pop("title", ""), lines)
+    else:
+        base = cls
+        while not isinstance(vars(base).get("__new__"), BuiltinFunctionType):
+            base = base.__base__
+        error = base.__new__(cls)
+    for name, value in stored.items():
+        with suppress(Exception):
+            BaseException.__setattr__(error, name, _decode(value, error))
+    return error
+
+
+def _substitute(bases: list[Any], data: dict[str, JSON]) -> type:
+    """Create a subclass that has the stored name and message, and explains its missing attributes."""
+
+    def raise_missing(error: Exception, name: str) -> NoReturn:
+        raise AttributeError(
+            f"{data['type']} was restored from the step history and has no attribute {name!r}. "
+            "Only plain data of limited size is stored. Read the attribute inside the step instead."
+        )
+
+    def get_attribute(error: Exception, name: str) -> object:
+        if name not in missing:
+            with suppress(Exception):
+                return bases[0].__getattr__(error, name)
+        raise_missing(error, name)
+
+    missing = [
+        name for name, value in data["attributes"].items() if value is None and not hasattr(Exception, name)
+    ]
+    module, _, qualname = data["classes"][0].partition(":")
+    namespace = {
+        **{name: property(partial(raise_missing, name=name)) for name in missing if name != "exceptions"},
+        "_belay_stored": data,
+        "__module__": module,
+        "__qualname__": qualname,
+        "__getattr__": get_attribute,
+        "__str__": lambda _: data["message"],
+    }
+    if missing:  # The inherited method may read a missing attribute.
+        namespace["__repr__"] = lambda _: f"{data['type']}({data['message']!r})"
+    return type(data["type"], tuple(bases), namespace)
+
+
+def _find_classes(root: type, paths: list[str]) -> list[Any]:
+    """Return the loaded subclasses that have the given paths, in the order of the paths and newest first."""
+    found: dict[str, list[type]] = {path: [] for path in paths}
+    pending, seen = [root], set()
+    while pending:
+        cls = pending.pop()
+        if id(cls) not in seen and "_belay_stored" not in vars(cls):
+            seen.add(id(cls))
+            pending += type.__subclasses__(cls)
+            found.get(_path(cls), []).append(cls)
+    return [cls for classes in found.values() for cls in classes[:_MAX_BASES]]
+
+
+def _path(cls: type) -> str:
+    return f"{cls.__module__}:{cls.__qualname__}"
+
+
+def _message(error: Exception) -> str:
+    try:
+        return str(error)[:_MAX_MESSAGE].encode(errors="backslashreplace").decode()
+    except Exception:
+        return "<exception str() failed>"
