@@ -31,6 +31,14 @@ if TYPE_CHECKING:
     from django_belay.engine.context.chunk_context import ChunkContext
     from django_belay.engine.context.sync_context import JobContext
     from django_belay.jobs import JobFunction, job
+    from django_belay.steps import (
+        apatched,
+        current_async_context,
+        current_context,
+        current_step,
+        patched,
+        step,
+    )
     from django_belay.workflows import Workflow
 
 __all__ = [
@@ -51,14 +59,20 @@ __all__ = [
     "aenqueue_job",
     "aget_job",
     "alist_jobs",
+    "apatched",
     "areplay",
     "astats",
+    "current_async_context",
+    "current_context",
+    "current_step",
     "enqueue_job",
     "get_job",
     "job",
     "list_jobs",
+    "patched",
     "replay",
     "stats",
+    "step",
 ]
 
 # Imported on first use, so that importing the version or an exception does not load a database driver.
@@ -82,6 +96,12 @@ _LAZY = {
     "list_jobs": ("django_belay.client", "list_jobs"),
     "replay": ("django_belay.client", "replay"),
     "stats": ("django_belay.client", "stats"),
+    "apatched": ("django_belay.steps", "apatched"),
+    "current_async_context": ("django_belay.steps", "current_async_context"),
+    "current_context": ("django_belay.steps", "current_context"),
+    "current_step": ("django_belay.steps", "current_step"),
+    "patched": ("django_belay.steps", "patched"),
+    "step": ("django_belay.steps", "step"),
 }
 
 

@@ -253,6 +253,10 @@ class StepReused(BelayError, ValueError):
     """A job used a step name twice in one attempt while ``BELAY["STRICT_STEPS"]`` is enabled."""
 
 
+class StepMismatch(BelayError):
+    """A job's ``@step`` calls differ from its step history. The attempt fails even if the job catches this."""
+
+
 class NotReplayable(BelayError, ValueError):
     """A job cannot be replayed because its kind records no step history."""
 

@@ -91,9 +91,9 @@ def channel(database: str) -> str:
     return ("belay_" + _NOT_IN_CHANNEL.sub("_", database))[:_CHANNEL_BYTES]
 
 
-def sleep_step(name: str) -> str:
-    """Return the name of the reserved step that records when a sleep ends."""
-    return f"$sleep:{name}"
+def sleep_step(name: str, occurrence: int = 1) -> str:
+    """Return the name of the reserved step that records when a job's nth sleep with this name ends."""
+    return f"$sleep:{name}" if occurrence == 1 else f"$sleep:{name}#{occurrence}"
 
 
 def spawn_step(name: str) -> str:

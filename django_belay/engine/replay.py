@@ -6,7 +6,7 @@ A replay stops at the first operation with no recorded result, such as a new ste
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NoReturn, TypeAlias, cast
 
@@ -14,9 +14,11 @@ from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import JSON, Job, Lease, Step
 from django_belay.contract.masking import mask_secrets
-from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, await_step, is_reserved, sleep_step
+from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
-from django_belay.engine.context.steps import RecordedValue, Steps, check_step_name, find_foreign_step
+from django_belay.contract.step_history import HIDDEN, PATCH
+from django_belay.engine.context.history import History
+from django_belay.engine.context.steps import RecordedValue, Steps, find_foreign_step
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import Run
@@ -37,7 +39,6 @@ ReplayOutcome: TypeAlias = Literal["done", "blocked", "raised", "cancelled", "fa
 
 _HOLDER: Final = "replay"
 _MAX_FRAMES: Final = 20
-_CHILDREN_WAIT_PREFIX: Final = await_step(CHILDREN_SIGNAL, 0)[:-1]
 # The storage methods that a replay may call. Any other method is treated as a write.
 _READS: Final = frozenset(
     {
@@ -203,7 +204,7 @@ def _describe_park(park: Park, storage: _ReadOnlyStorage) -> Blocked:
 
 def _compare(result: Replay, job: Job, steps: ReplaySteps) -> None:
     result.read, result.repeated = list(steps.read), sorted(steps.repeated)
-    result.unread = list(steps.unread())
+    result.unread = list(steps.history.unused())
     expected = [name for name in steps.recorded if name in steps.read]
     differing = (pair for pair in zip(expected, result.read, strict=False) if pair[0] != pair[1])
     result.out_of_order = next(differing, None)
@@ -245,28 +246,17 @@ class ReplaySteps(Steps):
                 f"Step {foreign.name!r} of job {foreign.job_id} was recorded in the Elixir SDK's format. "
                 "Run the job with the SDK that started it."
             )
-        self._history = {step.name: step for step in steps}
+        self._history = History(steps)
         self._stopper = stopper
-        self._requested: set[str] = set()
         self.recorded = [step.name for step in steps if not is_reserved(step.name)]
         self.read: dict[str, None] = {}
         self.repeated: set[str] = set()
         self.sleeping: str | None = None
 
-    def unread(self) -> Iterator[str]:
-        """Yield the names of the recorded steps that the code did not use."""
-        for name in self._load():
-            if name.startswith(ATTEMPT_STEP):
-                continue  # The engine records these steps, not the job's code.
-            used = self._requested if is_reserved(name) else self.read
-            # A completed wait does not read its ":until" step, and neither does a wait for finished children.
-            if name.removesuffix(":until") not in used and not name.startswith(_CHILDREN_WAIT_PREFIX):
-                yield name
-
     def look_up(self, name: str) -> RecordedValue | None:
         """Return a step's recorded value, or stop the replay if there is none."""
-        check_step_name(name)
-        step = self._load().get(name)
+        step = self.find(name)
+        self.skip(name)  # A replay never calls the function, even that of an unfinished step.
         if step is None:
             self._stopper.stop(Blocked(on="step", name=name, detail="it is not in the journal"))
         if name in self.read:
@@ -282,15 +272,17 @@ class ReplaySteps(Steps):
         """Return a reserved step. Stop the replay at an unrecorded ``spawn()`` or ``clear_signal()``."""
         kind, _, rest = name.partition(":")
         self.sleeping = rest if name == sleep_step(rest) else None
-        self._requested.add(name)
         step = super().find(name)
         if step is None and kind in ("$spawn", "$clear"):
             self._stopper.stop(_describe_unrecorded(name))
         return step
 
     def record(self, name: str, value: Any) -> Any:
-        """Stop the replay instead of recording a step."""
-        self._stopper.stop(_describe_unrecorded(name))
+        """Stop the replay instead of recording a step, unless the step is only a marker."""
+        if not name.startswith((*HIDDEN, PATCH)):
+            self._stopper.stop(_describe_unrecorded(name))
+        self.remember(name, envelope.encode(value))
+        return value
 
     def track_name(self, name: str) -> None:
         """Do nothing, because a replay does not log reused names."""

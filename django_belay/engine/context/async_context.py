@@ -15,10 +15,12 @@ from asgiref.sync import sync_to_async
 
 from django_belay.contract.job import JSON, Job
 from django_belay.engine.context.blocking import call_for_future
-from django_belay.engine.context.steps import CostOption
+from django_belay.engine.context.calls import called_from_task
+from django_belay.engine.context.steps import CostOption, StepSpec
+from django_belay.engine.context.suspension import Suspension
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.rows import ChildJob
-from django_belay.exceptions import LeaseLost
+from django_belay.exceptions import LeaseLost, Park, Snooze
 
 T = TypeVar("T")
 
@@ -46,7 +48,18 @@ class AsyncJobContext:
         attempt: The attempt number, starting at 1. Snoozes and waits do not consume an attempt.
     """
 
-    __slots__ = ("_call", "_context", "_has_ended", "_open_steps", "attempt", "id", "job", "kind")
+    __slots__ = (
+        "_call",
+        "_context",
+        "_has_ended",
+        "_open_steps",
+        "_order",
+        "_suspension",
+        "attempt",
+        "id",
+        "job",
+        "kind",
+    )
 
     def __init__(self, context: JobContext, call: Caller) -> None:
         self.job: Job = context.job
@@ -58,6 +71,8 @@ class AsyncJobContext:
         # The task of each running step, keyed by a future that completes with the step.
         self._open_steps: dict[asyncio.Future[None], asyncio.Task[Any] | None] = {}
         self._has_ended = False
+        self._order = asyncio.Lock()
+        self._suspension = Suspension(context._calls)
 
     @property
     def meta(self) -> JSON:
@@ -87,28 +102,27 @@ class AsyncJobContext:
         Raises:
             TypeError: ``atomic`` is true and the function is async.
         """
-        with self._open_step(name):
-            if atomic:
-                if inspect.iscoroutinefunction(function):
-                    raise TypeError(
-                        f"Step {name!r} needs a synchronous function for atomic=True, "
-                        "because Django does not support async transactions."
-                    )
-                step: functools.partial[Any] = functools.partial(
-                    self._context.step, name, function, *args, cost=cost, atomic=True, **kwargs
-                )
-                return await call_sync(step)
-            steps = self._context._steps
-            recorded = await self._call(lambda: steps.look_up(name)) if steps.blocks else steps.look_up(name)
-            if recorded is not None:
-                result: T = recorded.value
-                return result
-            try:
-                value = await _perform(function, args, kwargs)
-                return await self._call(lambda: steps.record_result(name, value, cost=cost))
-            except Exception:
-                steps.untrack_name(name)
-                raise
+        if atomic and inspect.iscoroutinefunction(function):
+            raise TypeError(
+                f"Step {name!r} needs a synchronous function for atomic=True, "
+                "because Django does not support async transactions."
+            )
+        calls, steps = self._context._calls, self._context._steps
+        frame = calls.named_frame(name)
+        spec = StepSpec(name=frame.path, cost=cost, atomic=atomic)
+        body = functools.partial(function, *args, **kwargs)
+        with self._open_step(frame.path):
+            look_up = functools.partial(calls.look_up, frame)
+            if recorded := await self._call_durable(look_up) if steps.blocks else look_up():
+                return recorded.value  # type: ignore[no-any-return]
+            with self._context._in_step(frame):
+                if atomic:
+                    return await call_sync(frame.entered()(lambda: steps.perform(spec, body)))
+                value = body() if _is_async(function) else await call_sync(frame.entered()(body))
+                with frame.entered():
+                    while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
+                        value = await value
+                return await self._call(lambda: steps.record_result(spec, value))
 
     async def wait_signal(
         self,
@@ -118,13 +132,13 @@ class AsyncJobContext:
         newer: bool = False,
     ) -> JSON:
         """Wait for a signal and return its payload. See ``JobContext.wait_signal()``."""
-        return await self._call(
+        return await self._call_in_order(
             lambda: self._context.wait_signal(name, timeout=timeout, scope=scope, newer=newer)
         )
 
     async def clear_signal(self, name: str, scope: str | None = None) -> bool:
-        """Delete a signal and return whether it existed. See ``JobContext.clear_signal()``."""
-        return await self._call(lambda: self._context.clear_signal(name, scope=scope))
+        """Delete a signal and return whether one was deleted. See ``JobContext.clear_signal()``."""
+        return await self._call_in_order(lambda: self._context.clear_signal(name, scope=scope))
 
     async def steering(self) -> JSON:
         """Return the latest payload sent with ``steer()``, or ``None``. See ``JobContext.steering()``."""
@@ -132,7 +146,7 @@ class AsyncJobContext:
 
     async def sleep(self, name: str, seconds: float | timedelta) -> None:
         """Suspend the job and, unlike ``asyncio.sleep()``, free its slot. See ``JobContext.sleep()``."""
-        await self._call(lambda: self._context.sleep(name, seconds))
+        await self._call_in_order(lambda: self._context.sleep(name, seconds))
 
     async def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
         """Enqueue a child job and return its id. See ``JobContext.spawn()``."""
@@ -144,7 +158,7 @@ class AsyncJobContext:
 
     async def wait_children(self, name: str | None = None, *, return_exceptions: bool = False) -> list[JSON]:
         """Wait for child jobs to finish and return their results. See ``JobContext.wait_children()``."""
-        return await self._call(
+        return await self._call_in_order(
             lambda: self._context.wait_children(name, return_exceptions=return_exceptions)
         )
 
@@ -183,9 +197,25 @@ class AsyncJobContext:
 
     async def _call_enqueuing(self, function: Callable[[], T]) -> T:
         """Call a function that enqueues jobs, in a thread where ``META`` functions see the job's state."""
-        if self._context._services.options.meta_sources:
-            return await call_sync(function)
-        return await self._call(function)
+        has_meta = self._context._services.options.meta_sources
+        return await self._call_in_order(function, call_sync if has_meta else None)
+
+    async def _call_in_order(self, function: Callable[[], T], call: Caller | None = None) -> T:
+        """Make a call that may suspend the job. Concurrent calls are numbered in the order they started."""
+        try:
+            async with self._order:
+                return await self._call_durable(function, call)
+        except (Park, Snooze) as request:
+            await self._suspension.suspend(request)
+
+    async def _call_durable(self, function: Callable[[], T], call: Caller | None = None) -> T:
+        self._context._calls.check_stop()
+        self._context._calls.move_on()
+        token = called_from_task.set(True)
+        try:
+            return await (call or self._call)(function)
+        finally:
+            called_from_task.reset(token)
 
     async def end_steps(self) -> None:
         """Cancel and await leftover steps, so that they cannot overlap with the next run. Internal."""
@@ -202,12 +232,14 @@ class AsyncJobContext:
             raise LeaseLost
         finished = asyncio.get_running_loop().create_future()
         self._open_steps[finished] = asyncio.current_task()
+        self._suspension.running.add(name)
         try:
             yield
         except asyncio.CancelledError:  # The job may retry the step, for example after asyncio.timeout().
             self._context._steps.untrack_name(name)
             raise
         finally:
+            self._suspension.running.discard(name)
             del self._open_steps[finished]
             finished.set_result(None)
 
@@ -215,15 +247,5 @@ class AsyncJobContext:
         return f"<AsyncJobContext of {self.kind} {self.id}, attempt {self.attempt}>"
 
 
-async def _perform(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-    is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
-        getattr(function, "__call__", None)  # noqa: B004 - an object whose call is async
-    )
-    value = (
-        function(*args, **kwargs)
-        if is_async
-        else await sync_to_async(call_for_future)(function, *args, **kwargs)
-    )
-    while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
-        value = await value
-    return value
+def _is_async(function: Callable[..., Any]) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)

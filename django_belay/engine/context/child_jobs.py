@@ -6,8 +6,8 @@ the spawn, so a crash between inserting the children and recording the step crea
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
 from typing import Any, TypeVar
 
 from django_belay.contract import envelope, names
@@ -15,7 +15,10 @@ from django_belay.contract.erasure import check_result_not_erased
 from django_belay.contract.job import JSON, NewJob, Step
 from django_belay.contract.job_error import job_error
 from django_belay.contract.state import is_terminal
+from django_belay.contract.step_history import join_path
 from django_belay.contract.wait_record import wait_record
+from django_belay.engine.context.calls import Calls
+from django_belay.engine.context.history import CHILDREN_WAIT
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.context.steps import Steps
 from django_belay.engine.rows import ChildJob, ChildRowBuilder, wrap_insert
@@ -42,24 +45,24 @@ INSERT_BATCH = 1_000
 MAX_CHILDREN = 50_000
 
 _SPAWN_PREFIX = names.spawn_step("")
-_WAIT_PREFIX = names.await_step(names.CHILDREN_SIGNAL, 0)[:-1]
 
 
 class ChildJobs:
     """The child jobs that one run spawns and waits for."""
 
-    def __init__(self, run: Run, services: Services, steps: Steps) -> None:
+    def __init__(self, run: Run, services: Services, steps: Steps, calls: Calls) -> None:
         self._run = run
         self._services = services
         self._steps = steps
-        self._spawned: dict[str, list[int]] = {}
-        self._waits = 0
+        self._calls = calls
 
     def spawn(self, name: str, job: ChildJob, inputs: Iterable[Mapping[str, Any]]) -> list[int]:
         """Insert the child jobs unless the spawn is already recorded, and return their ids in order."""
         input_list = list(inputs)
-        with self._run.engine():
+        with self._calls.durable(), self._run.engine():
+            name = self._calls.qualify(name)
             step_name = names.spawn_step(name)
+            self._calls.link(step_name)
             self._steps.track_name(step_name)
             step = self._steps.find(step_name)
             if step is None:
@@ -70,8 +73,7 @@ class ChildJobs:
             ids = _read_ids(step)
             if len(ids) != len(input_list):
                 self._warn_inputs_changed(name, len(ids), len(input_list))
-            self._spawned[name] = ids
-            return list(ids)
+            return ids
 
     def _insert(self, name: str, job: ChildJob, inputs: Sequence[Mapping[str, Any]]) -> list[int]:
         if len(inputs) > MAX_CHILDREN:
@@ -136,10 +138,9 @@ class ChildJobs:
 
     def wait(self, name: str | None, *, return_exceptions: bool) -> list[JSON]:
         """Return the results of the child jobs, or park until they have all finished."""
-        spawns = self._select_spawns(name)
-        self._waits += 1
-        with self._run.engine():
-            ids = [job_id for spawn in spawns for job_id in self._spawned[spawn]]
+        with self._calls.durable(), self._run.engine():
+            spawns, steps = self._select_spawns(name), self._steps.history.steps
+            ids = [job_id for spawn in spawns for job_id in _read_ids(steps[names.spawn_step(spawn)])]
             outcomes = self._wait_for_outcomes(spawns, ids) if ids else {}
         results = [_decode_result(outcomes[job_id]) for job_id in ids]
         failures = [result for result in results if isinstance(result, JobError)]
@@ -148,12 +149,23 @@ class ChildJobs:
         return results
 
     def _select_spawns(self, name: str | None) -> list[str]:
-        if name is None:
-            return list(self._spawned)
-        if name not in self._spawned:
-            known = ", ".join(map(repr, self._spawned)) or "none"
+        """Return the spawn with this name, or all spawns so far of the job or the enclosing ``@step`` call."""
+        frame, history = self._calls.frame, self._steps.history
+        if name is not None:
+            for outer in frame.chain():
+                spawn = join_path(outer.step.name if outer.step else "", name)
+                if self._has_spawned(names.spawn_step(spawn)):
+                    return [spawn]
+        steps = history.nested_in(frame.step.name) if frame.step else self._steps.names()
+        spawns = [step.removeprefix(_SPAWN_PREFIX) for step in steps if self._has_spawned(step)]
+        if name is not None:
+            known = ", ".join(map(repr, spawns)) or "none"
             raise ValueError(f"Unknown spawn {name!r} in wait_children(). Spawns so far: {known}.")
-        return [name]
+        return spawns
+
+    def _has_spawned(self, step: str) -> bool:
+        history = self._steps.history
+        return step.startswith(_SPAWN_PREFIX) and step in history.used and step in history.steps
 
     def _wait_for_outcomes(self, spawns: Sequence[str], ids: Sequence[int]) -> dict[int, ChildOutcome]:
         self._park_if_unfinished(spawns)
@@ -177,9 +189,14 @@ class ChildJobs:
 
     def _record_wait(self, spawns: Sequence[str]) -> None:
         """Record the awaited spawns, so that a woken parent can check them before its code starts."""
-        step = names.await_until_step(names.CHILDREN_SIGNAL, self._waits)
-        if self._steps.find(step) is None:
+        if not self._awaited_spawns().issuperset(spawns):
+            steps = (names.await_until_step(names.CHILDREN_SIGNAL, number) for number in itertools.count(1))
+            step = next(step for step in steps if self._steps.find(step) is None)
             self._steps.record(step, {**wait_record(until=None), "spawns": list(spawns)})
+
+    def _awaited_spawns(self) -> set[str]:
+        waits = [step for step in self._steps.names() if step.startswith(CHILDREN_WAIT)]
+        return {name for step in waits for name in _read_spawns(self._steps.find(step))}
 
     def _recheck_unfinished(self, spawns: Sequence[str]) -> bool:
         """Clear the stale wake-up signal, then return whether any child job is still unfinished (§8.4)."""
@@ -216,8 +233,7 @@ class ChildJobs:
         """Return a ``Park`` if the job was woken while some awaited child jobs are still unfinished."""
         if self._run.is_first:
             return None
-        waits = [step for step in self._steps.names() if step.startswith(_WAIT_PREFIX)]
-        spawns = {name for step in waits for name in _read_spawns(self._steps.find(step))}
+        spawns = self._awaited_spawns()
         if not spawns or not self._has_unfinished(sorted(spawns)):
             return None
         return self._park() if self._recheck_unfinished(sorted(spawns)) else None
@@ -259,5 +275,5 @@ def _read_spawns(step: Step | None) -> list[str]:
 
 def _chunks(rows: Sequence[NewJob], size: int) -> Iterator[list[NewJob]]:
     remaining = iter(rows)
-    while chunk := list(islice(remaining, size)):
+    while chunk := list(itertools.islice(remaining, size)):
         yield chunk

@@ -6,6 +6,8 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
+from enum import Enum
+from itertools import count
 from typing import Any, TypeAlias
 
 from django_belay.contract import envelope
@@ -14,6 +16,8 @@ from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.money import Cost, to_dollars
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
+from django_belay.contract.step_history import COST, Header, unwrap
+from django_belay.engine.context.history import History
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
@@ -34,6 +38,8 @@ MAX_NAME_LENGTH = 255
 
 # Marks a step name whose reuse has already been logged.
 _WARNED = object()
+# The job kinds and value types for which this process has logged a change of type.
+_warned_of_type: set[tuple[str, type]] = set()
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,11 +49,27 @@ class RecordedValue:
     value: Any
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepSpec:
+    """How to record a step's result.
+
+    Attributes:
+        convert: Returns the data to store for a result.
+        is_typed: Whether the caller converts the stored data back to the result's type.
+    """
+
+    name: str
+    cost: CostOption
+    atomic: bool = False
+    convert: Callable[[Any], Any] = lambda value: value
+    is_typed: bool = False
+
+
 class Steps:
     """The step history of one run.
 
-    A resumed job loads its history in one query, and a first run skips that query. The methods for reserved
-    steps, such as ``find()`` and ``record()``, must be called inside ``run.engine()``.
+    A resumed job loads its history in one query, and a first run skips that query. Methods other than
+    ``perform()`` and ``record_result()`` must be called inside ``run.engine()``.
 
     Attributes:
         blocks: Whether a lookup can block on storage, and therefore must not run in an event loop.
@@ -58,52 +80,56 @@ class Steps:
     def __init__(self, run: Run, services: Services) -> None:
         self._run = run
         self._services = services
-        self._history: dict[str, Step] | None = None
+        self._history: History | None = None
         self._load_lock = threading.Lock()
         self._used: dict[str, object] = {}
         self._budget_stop: BudgetStop | None = None
         self._warned_of_transaction = False
 
-    def perform(self, name: str, body: Callable[[], Any], *, cost: CostOption, atomic: bool) -> Any:
-        """Return a step's recorded value, first calling ``body`` and recording its result if necessary."""
-        recorded = self.look_up(name)
-        if recorded is not None:
-            return recorded.value
-        try:
-            if atomic:
-                return self._perform_atomically(name, body, cost)
-            return self.record_result(name, body(), cost=cost)
-        except Exception:
-            self.untrack_name(name)
-            raise
+    def perform(self, spec: StepSpec, body: Callable[[], Any]) -> Any:
+        """Call ``body``, record its result and return the value as later runs will read it."""
+        return self._perform_atomically(spec, body) if spec.atomic else self.record_result(spec, body())
 
     def look_up(self, name: str) -> RecordedValue | None:
         """Return a step's recorded value. If there is none, check that the run may continue."""
-        check_step_name(name)
-        with self._run.engine():
-            self.track_name(name)
-            recorded = self._load().get(name)
-            if recorded is not None:
-                return RecordedValue(envelope.decode(recorded.value))
+        self.track_name(name)
+        recorded = self.find(name)
+        if recorded is None:
             self.check_status()
             return None
+        self.skip(name)
+        return RecordedValue(envelope.decode(recorded.value))
 
-    def record_result(self, name: str, value: Any, *, cost: CostOption) -> Any:
+    def skip(self, name: str) -> None:
+        """Treat the calls inside a finished step as made, since its function does not run again."""
+        history = self.history
+        if not history.nested_in(name) and not self._run.definition.is_async:
+            history.link_old_waits(name)
+        for nested in history.nested_in(name):
+            history.used.add(nested)
+            if nested in history.linked and nested in history.steps:
+                self.track_name(nested)
+
+    def record_result(self, spec: StepSpec, value: Any) -> Any:
         """Record a step's result and cost, and return the value as later runs will read it."""
-        price = _resolve_cost(cost, value)
+        price = _resolve_cost(spec.cost, value)
         with self._run.engine():
-            self._warn_of_transaction(name)
-            step = self._encode(name, value, price)
-            written = self._write(step)
-            return self._after_write(step, written)
+            self._warn_of_transaction(spec.name)
+            try:
+                step = self._encode(spec, value, price)
+            except Exception:
+                self._record_cost(spec.name, price)
+                raise
+            return self._after_write(step, self._write(step))
 
     def find(self, name: str) -> Step | None:
-        """Return the recorded step with this name, if any."""
-        return self._load().get(name)
+        """Return the recorded step with this name, if any, and mark it as used."""
+        self.history.used.add(name)
+        return self.history.steps.get(name)
 
     def names(self) -> list[str]:
         """Return the names of all recorded steps."""
-        return list(self._load())
+        return list(self.history.steps)
 
     def record(self, name: str, value: Any) -> Any:
         """Record a reserved step and return its stored value. Raise ``Interrupt`` if the run must stop."""
@@ -111,7 +137,7 @@ class Steps:
         step = NewStep(name=name, value=data)
         written = self._write(step)
         self._remember(step, written.value)
-        self._snooze_if_foreign([self._load()[name]])
+        self._snooze_if_foreign([self.history.steps[name]])
         self._raise_if_stopped(written.status)
         return envelope.decode(written.value)
 
@@ -157,14 +183,15 @@ class Steps:
             extra=job_log_fields(self._run.job),
         )
 
-    def _load(self) -> dict[str, Step]:
+    @property
+    def history(self) -> History:
         if self._history is None:
             with self._load_lock:  # The steps of an async job can run concurrently.
                 if self._history is None:
-                    self._history = {} if self._run.is_first else self._read_history()
+                    self._history = History(() if self._run.is_first else self._read_history())
         return self._history
 
-    def _read_history(self) -> dict[str, Step]:
+    def _read_history(self) -> Iterable[Step]:
         job_id = self._run.job.id
         steps = self._run.prefetched_steps
         if steps is None:
@@ -173,7 +200,7 @@ class Steps:
             )
         self._run.prefetched_steps = None
         self._snooze_if_foreign(steps)
-        return {step.name: step for step in steps}
+        return steps
 
     def _snooze_if_foreign(self, steps: Iterable[Step]) -> None:
         """Raise ``Snooze`` to leave the job to the Elixir SDK, if that SDK recorded a reserved step."""
@@ -208,9 +235,36 @@ class Steps:
         if status.cancel_requested:
             raise Cancel(CANCEL_REQUESTED)
 
-    def _encode(self, name: str, value: Any, price: Cost) -> NewStep:
-        data = envelope.encode(value, limit=self._services.options.max_step_bytes)
-        return NewStep(name=name, value=data, usd_micros=price.usd_micros, tokens=price.tokens)
+    def _encode(self, spec: StepSpec, value: Any, price: Cost) -> NewStep:
+        data = envelope.encode(spec.convert(value), limit=self._services.options.max_step_bytes)
+        if not spec.is_typed:
+            self._warn_of_type_change(spec.name, value, data)
+        return NewStep(name=spec.name, value=data, usd_micros=price.usd_micros, tokens=price.tokens)
+
+    def _record_cost(self, name: str, price: Cost) -> None:
+        """Charge for a step whose value cannot be stored. The step itself stays unrecorded."""
+        if price.usd_micros or price.tokens:
+            number = next(n for n in count(1) if self.find(f"{COST}{name}:{n}") is None)
+            value = envelope.encode(Header(parents=(name,)).wrap(None))
+            step = NewStep(
+                name=f"{COST}{name}:{number}", value=value, usd_micros=price.usd_micros, tokens=price.tokens
+            )
+            self._after_write(step, self._write(step))
+
+    def _warn_of_type_change(self, name: str, value: Any, data: bytes) -> None:
+        job = self._run.job
+        key = (job.kind, type(value))
+        if key in _warned_of_type or (not isinstance(value, Enum) and unwrap(envelope.decode(data)) == value):
+            return
+        _warned_of_type.add(key)
+        worker_log.warning(
+            "Step %r of job %s returned a value of type %s, but the job receives its JSON form. To keep "
+            "Python types, decorate the function with @step and annotate its return type.",
+            name,
+            job.id,
+            type(value).__name__,
+            extra=job_log_fields(job),
+        )
 
     def _warn_of_transaction(self, name: str) -> None:
         """Warn once per run that a rollback would undo a step's writes but leave the step recorded."""
@@ -265,7 +319,7 @@ class Steps:
         return envelope.decode(written.value)
 
     def _remember(self, step: NewStep, value: bytes | None) -> None:
-        self._load()[step.name] = Step(
+        recorded = Step(
             job_id=self._run.job.id,
             seq=0,
             name=step.name,
@@ -274,42 +328,38 @@ class Steps:
             tokens=step.tokens,
             inserted_at=None,
         )
+        self.history.used.add(step.name)
+        self.history.add(recorded)
 
-    def _perform_atomically(self, name: str, body: Callable[[], Any], cost: CostOption) -> Any:
+    def _perform_atomically(self, spec: StepSpec, body: Callable[[], Any]) -> Any:
         """Commit the step function's database writes and the step's record in one transaction."""
-        try:
-            step, written = self._commit_together(name, body, cost)
-        except _AlreadyRecorded as conflict:
-            with self._run.engine():
-                return self._after_write(conflict.step, conflict.written)
-        with self._run.engine():
-            return self._after_write(step, written)
-
-    def _commit_together(
-        self, name: str, body: Callable[[], Any], cost: CostOption
-    ) -> tuple[NewStep, StepWritten]:
         run, services = self._run, self._services
-        with run.uninterrupted(), ExitStack() as after_commit, services.storage.atomic_step() as storage:
-            with run.user_code():
-                value = body()
-                price = _resolve_cost(cost, value)
-            run.check()
-            # Hold the gate through the commit, so that nothing is committed after the gate closes.
-            after_commit.enter_context(services.gate)
-            step = self._encode(name, value, price)
-            written = self._put(storage, step)
-            if not written.inserted:
-                raise _AlreadyRecorded(step, written)
-        return step, written
+        unrecorded_cost = _FREE
+        try:
+            with run.uninterrupted(), ExitStack() as after_commit, services.storage.atomic_step() as storage:
+                with run.user_code():
+                    value = body()
+                    unrecorded_cost = _resolve_cost(spec.cost, value)
+                run.check()
+                # Hold the gate through the commit, so that nothing is committed after the gate closes.
+                after_commit.enter_context(services.gate)
+                step = self._encode(spec, value, unrecorded_cost)
+                unrecorded_cost = _FREE
+                written = self._put(storage, step)
+                if not written.inserted:
+                    raise _AlreadyRecorded
+        except _AlreadyRecorded:
+            pass
+        except Exception:
+            with run.engine():
+                self._record_cost(spec.name, unrecorded_cost)
+            raise
+        with run.engine():
+            return self._after_write(step, written)
 
 
 class _AlreadyRecorded(Exception):
     """Raised to roll back an atomic step that another run recorded first."""
-
-    def __init__(self, step: NewStep, written: StepWritten) -> None:
-        super().__init__(step.name)
-        self.step = step
-        self.written = written
 
 
 def check_step_name(name: object) -> None:

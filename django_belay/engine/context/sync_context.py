@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, NoReturn, TypeVar
 
@@ -12,10 +13,12 @@ import orjson
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.names import STEER_SIGNAL
+from django_belay.engine.context.calls import Calls
 from django_belay.engine.context.child_jobs import ChildJobs
 from django_belay.engine.context.debits import Debits
+from django_belay.engine.context.frames import Frame
 from django_belay.engine.context.outage import retry_during_outage
-from django_belay.engine.context.steps import CostOption, Steps, check_step_name
+from django_belay.engine.context.steps import CostOption, Steps, StepSpec, check_step_name
 from django_belay.engine.context.waits import Waits, as_timeout, check_scope, check_signal_name
 from django_belay.engine.rows import ChildJob
 from django_belay.engine.run import Run
@@ -37,7 +40,8 @@ class JobContext:
     """
 
     __slots__ = (
-        "_children", "_debits", "_log", "_run", "_services", "_steps", "_waits", "attempt", "id", "job", "kind",
+        "_calls", "_children", "_debits", "_log", "_run", "_services", "_steps", "_waits",
+        "attempt", "id", "job", "kind",
     )  # fmt: skip
 
     def __init__(self, run: Run, services: Services, *, steps: Steps | None = None) -> None:
@@ -48,6 +52,7 @@ class JobContext:
         self._run = run
         self._services = services
         self._steps = Steps(run, services) if steps is None else steps
+        self._calls = Calls(run, self._steps)
         self._waits: Waits | None = None
         self._children: ChildJobs | None = None
         self._debits: Debits | None = None
@@ -91,6 +96,7 @@ class JobContext:
 
         Returns:
             The result after conversion to JSON and back, even on the first run. A tuple becomes a list.
+            To keep Python types, use ``@step``.
 
         Raises:
             ValueError: The name is invalid.
@@ -100,7 +106,23 @@ class JobContext:
             ConfigurationError: ``atomic`` is unsupported, or was used inside an ``atomic()`` block.
             Interrupt: The job was cancelled, exceeded its budget or lost its lease. Do not catch this.
         """
-        return self._steps.perform(name, lambda: function(*args, **kwargs), cost=cost, atomic=atomic)  # type: ignore[no-any-return]
+        frame = self._calls.named_frame(name)
+        if recorded := self._calls.look_up(frame):
+            return recorded.value  # type: ignore[no-any-return]
+        spec = StepSpec(name=frame.path, cost=cost, atomic=atomic)
+        with self._in_step(frame):
+            return self._steps.perform(spec, lambda: function(*args, **kwargs))  # type: ignore[no-any-return]
+
+    @contextmanager
+    def _in_step(self, frame: Frame) -> Iterator[None]:
+        try:
+            with frame.entered():
+                yield
+        except Exception:
+            self._steps.untrack_name(frame.path)
+            raise
+        finally:
+            self._calls.drop_failures(frame.path)
 
     def wait_signal(
         self,
@@ -135,10 +157,11 @@ class JobContext:
         )
 
     def clear_signal(self, name: str, scope: str | None = None) -> bool:
-        """Delete a signal and return whether it existed.
+        """Delete a signal and return whether one was deleted.
 
-        The call is recorded, so later runs do not delete a signal that was sent in the meantime. To skip a
-        workflow's signal without deleting it for the other members, use ``wait_signal(newer=True)``.
+        The first call after a wait deletes only the signal that the wait returned, never a newer one. The
+        call is recorded, so later runs do not repeat it. To skip a workflow's signal without deleting it for
+        the other members, use ``wait_signal(newer=True)``.
 
         Args:
             name: The signal's name.
@@ -164,7 +187,7 @@ class JobContext:
         The job records its wake-up time and stops. It then runs again from the start and this call returns.
 
         Args:
-            name: A name that is unique among the job's sleeps.
+            name: A name for the step history. Calls with the same name are numbered, so each one sleeps.
             seconds: The duration, in seconds or as a timedelta.
 
         Raises:
@@ -214,7 +237,8 @@ class JobContext:
         The job parks while it waits, as in ``wait_signal()``.
 
         Args:
-            name: The spawn to wait for. Defaults to all spawns so far.
+            name: The spawn to wait for. Defaults to all spawns so far of the job or, inside a ``@step``
+                function, of that call.
             return_exceptions: Instead of raising, return a ``JobFailed``, ``JobCancelled`` or
                 ``BudgetExceeded`` instance for each child job that did not succeed.
 
@@ -251,13 +275,13 @@ class JobContext:
     @property
     def _lazy_waits(self) -> Waits:
         if self._waits is None:
-            self._waits = Waits(self._run, self._services, self._steps)
+            self._waits = Waits(self._run, self._services, self._steps, self._calls)
         return self._waits
 
     @property
     def _lazy_children(self) -> ChildJobs:
         if self._children is None:
-            self._children = ChildJobs(self._run, self._services, self._steps)
+            self._children = ChildJobs(self._run, self._services, self._steps, self._calls)
         return self._children
 
     def emit(self, payload: JSON) -> int:
@@ -320,7 +344,9 @@ class JobContext:
     def snooze(self, delay: float | timedelta) -> NoReturn:
         """Stop the job and rerun it after ``delay`` (seconds or a timedelta), consuming no attempt."""
         wait = delay if isinstance(delay, timedelta) else timedelta(seconds=delay)
-        raise Snooze(self._services.clock.now() + max(wait, timedelta(0)))
+        snooze = Snooze(self._services.clock.now() + max(wait, timedelta(0)))
+        self._calls.stop = self._calls.stop or snooze
+        raise snooze
 
     def __repr__(self) -> str:
         return f"<JobContext of {self.kind} {self.id}, attempt {self.attempt}>"

@@ -7,10 +7,10 @@ outcome as soon as that is known.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, TypeVar
 
 from django_belay.contract import envelope, names
@@ -18,6 +18,7 @@ from django_belay.contract.job import JSON, Signal, Step
 from django_belay.contract.names import check_signal_key
 from django_belay.contract.outcome import iso
 from django_belay.contract.wait_record import parse_utc_timestamp, wait_record
+from django_belay.engine.context.calls import Calls
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.context.steps import Steps
 from django_belay.engine.run import Run
@@ -31,7 +32,7 @@ MAX_WAIT = timedelta(days=100 * 366)
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Wait:
-    """One ``wait_signal()`` call. ``occurrence`` counts the run's waits for the same name, from 1."""
+    """One ``wait_signal()`` call. ``occurrence`` counts the job's waits for the same name, from 1."""
 
     name: str
     occurrence: int
@@ -65,28 +66,26 @@ class RecordedWait:
 class Waits:
     """The signal waits and sleeps of one run."""
 
-    def __init__(self, run: Run, services: Services, steps: Steps) -> None:
+    def __init__(self, run: Run, services: Services, steps: Steps, calls: Calls) -> None:
         self._run = run
         self._services = services
         self._steps = steps
-        self._counts: Counter[str] = Counter()
-        self._clears: Counter[str] = Counter()
+        self._calls = calls
 
     def signal(self, name: str, *, timeout: timedelta | None, scope: str | None, newer: bool) -> JSON:
         """Return a signal's payload, or park the job until the signal arrives."""
         job = self._run.job
-        self._counts[name] += 1
-        wait = Wait(
-            name=name,
-            occurrence=self._counts[name],
-            scope=scope,
-            read_scopes=names.read_scopes(job.id, job.workflow_id, scope),
-            timeout=timeout,
-            newer=newer,
-        )
         # Park is raised inside the block, so no interrupt can come between recording the deadline and
         # parking.
-        with self._run.engine():
+        with self._calls.durable(), self._run.engine():
+            wait = Wait(
+                name=name,
+                occurrence=self._calls.number(partial(names.await_step, name)),
+                scope=scope,
+                read_scopes=names.read_scopes(job.id, job.workflow_id, scope),
+                timeout=timeout,
+                newer=newer,
+            )
             outcome = self._find_outcome(wait) or self._resolve_or_park(wait)
         if outcome.is_timeout:
             raise SignalTimeout(
@@ -96,10 +95,9 @@ class Waits:
 
     def clear(self, name: str, scope: str | None) -> bool:
         """Delete a signal unless an earlier run already did, and return whether it existed."""
-        self._clears[name] += 1
-        step = names.clear_step(name, self._clears[name])
         target_scope = names.job_scope(self._run.job.id) if scope is None else scope
-        with self._run.engine():
+        with self._calls.durable(), self._run.engine():
+            step = names.clear_step(name, self._calls.number(partial(names.clear_step, name)))
             recorded = self._steps.find(step)
             if recorded is None:
                 recorded = self._clear_once(step, target_scope, name)
@@ -156,7 +154,7 @@ class Waits:
     def _record_outcome(self, wait: Wait, outcome: WaitOutcome) -> WaitOutcome:
         """Record and return a wait's outcome. An outcome that another run recorded first takes precedence."""
         step = names.await_step(wait.name, wait.occurrence)
-        self._steps.record(step, _encode_outcome(outcome))
+        self._steps.record(step, {**_encode_outcome(outcome), "version": 2})
         recorded = self._find_outcome(wait)
         assert recorded is not None
         return recorded
@@ -191,12 +189,18 @@ class Waits:
 
     def sleep(self, name: str, duration: timedelta) -> None:
         """Record the wake-up time on the first call, and snooze the job until that time has passed."""
-        step_name = names.sleep_step(name)
-        with self._run.engine():
-            self._steps.track_name(step_name)
+        with self._calls.durable(), self._run.engine():
+            occurrence = self._calls.number(partial(names.sleep_step, name))
+            step_name = names.sleep_step(name, occurrence)
             step = self._steps.find(step_name)
             now = self._services.clock.now()
             if step is None:
+                if (
+                    occurrence > 1
+                    and not self._run.definition.is_async
+                    and self._steps.history.is_replaying()
+                ):
+                    return  # The job got past this call under a version that did not repeat sleeps.
                 until = now + duration
                 self._steps.record(step_name, iso(until))
                 step = self._steps.find(step_name)
@@ -209,13 +213,28 @@ class Waits:
         storage = self._services.storage
         return self._retry(lambda: storage.find_signal(scopes, name, newer_than=newer_than))
 
+    def _last_read(self, name: str) -> datetime | None:
+        """Return the timestamp of the signal that the last wait returned, unless it was cleared since."""
+        for step in reversed(self._steps.names()):
+            stem, _, number = step.rpartition(":")
+            if stem == f"$clear:{name}":
+                break
+            if stem == f"$await:{name}" and number != "until":
+                return _read_outcome(self._steps.history.steps[step]).inserted_at
+        return None
+
     def _clear_once(self, step: str, scope: str, name: str) -> Step:
+        services, lease, sent_at = self._services, self._run.lease, self._last_read(name)
+
         def clear() -> Step | None:
-            services = self._services
+            now = services.clock.now()
             with services.gate:
-                services.storage.clear_signal_in_run(
-                    self._run.lease, scope, name, step=step, now=services.clock.now()
-                )
+                if sent_at is None:
+                    services.storage.clear_signal_in_run(lease, scope, name, step=step, now=now)
+                else:
+                    services.storage.clear_read_signal(
+                        lease, scope, name, sent_at=sent_at, step=step, now=now
+                    )
             return services.storage.find_step(self._run.job.id, step)
 
         recorded = self._retry(clear)

@@ -12,6 +12,7 @@ from django_belay.contract.envelope import EnvelopeError
 from django_belay.contract.error_entry import error_entry, named_entry
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed
+from django_belay.engine.context.calls import RECORDED_FAILURE
 from django_belay.engine.options import Backoff
 from django_belay.engine.telemetry import job_log_fields, worker_log
 from django_belay.exceptions import (
@@ -122,7 +123,7 @@ def build_error_entry(error: BaseException, job: Job, *, now: datetime) -> dict[
 
 def is_final(error: BaseException, job: Job, options: JobOptions) -> bool:
     """Return whether this error fails the job without another retry."""
-    if job.attempt >= job.max_attempts:
+    if job.attempt >= job.max_attempts or RECORDED_FAILURE in getattr(error, "__notes__", ()):
         return True
     errors = _flatten(error)
     if any(isinstance(exc, (*PERMANENT_ERRORS, *options.give_up_on)) for exc in (error, *errors)):

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from contextvars import Context
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 from asgiref.sync import async_to_sync
@@ -20,6 +21,7 @@ from django_belay.contract.outcome import CANCEL_REQUESTED, Awaiting, Cancelled,
 from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.context.async_context import AsyncJobContext, call_sync
+from django_belay.engine.context.current import CurrentJob
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.decided_run import DecidedRun
 from django_belay.engine.execution.chunk_runner import ChunkRunner
@@ -151,7 +153,8 @@ class Runner:
     def _call_function(self, context: JobContext) -> Any:
         definition = context._run.definition
         arguments = (context,) if definition.takes_context else ()
-        return definition.function(*arguments, **self.decode_input(context._run))
+        function = partial(definition.function, *arguments, **self.decode_input(context._run))
+        return CurrentJob(context).call(function)
 
     async def call_async(self, context: JobContext, async_context: AsyncJobContext) -> Any:
         """Call an async job inside its middleware."""
@@ -160,7 +163,8 @@ class Runner:
         def call(_context: JobContext) -> Any:
             run.check()  # The attempt may have been stopped while middleware ran in a thread.
             arguments = (async_context,) if run.definition.takes_context else ()
-            return run.definition.function(*arguments, **self.decode_input(run))
+            function = partial(run.definition.function, *arguments, **self.decode_input(run))
+            return CurrentJob(context, async_context).call_async(function)
 
         return await call_async_job(call, self._services.options.middleware, context)
 

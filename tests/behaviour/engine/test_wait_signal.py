@@ -84,7 +84,7 @@ def test_recorded_timeout_is_replayed_on_retry(bench: Workbench, clock: SimClock
     assert bench.run().state == "awaiting"
     clock.advance(10)
     assert bench.run().state == "ready"
-    assert steps(bench, job_id)["$await:go:1"] == {"timeout": True}
+    assert steps(bench, job_id)["$await:go:1"] == {"timeout": True, "version": 2}
     # A signal that arrives after the timeout was recorded does not change the result.
     send(bench, f"job:{job_id}", 1)
     row = bench.run()
@@ -175,12 +175,12 @@ def test_rescheduling_times_out_current_wait(
     bench.storage.reschedule(row.id, ready_at=clock.now(), now=clock.now())
     row = bench.run()
     assert row.state == "awaiting"
-    assert steps(bench, row.id)["$await:go:1"] == {"timeout": True}
+    assert steps(bench, row.id)["$await:go:1"] == {"timeout": True, "version": 2}
     assert "$await:go:2" not in steps(bench, row.id)
     clock.advance(1)
     bench.storage.reschedule(row.id, ready_at=clock.now(), now=clock.now())
     row = bench.run()
-    assert steps(bench, row.id)["$await:go:2"] == {"timeout": True}
+    assert steps(bench, row.id)["$await:go:2"] == {"timeout": True, "version": 2}
 
 
 def test_second_wait_returns_same_signal(bench: Workbench) -> None:

@@ -1,0 +1,95 @@
+"""The records that tie steps to the calls that made them. Only this SDK writes and reads them.
+
+The contract identifies a step by its name alone (§8.2). A ``@step`` result, and each reserved step named here,
+is stored as ``{"$call": header, "value": value}``, where the header says which call the record belongs to.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from django_belay.contract import envelope
+from django_belay.contract.job import JSON, Step
+
+#: A ``@step`` call or a concurrent task that has started to make durable calls of its own.
+STARTED: Final = "$started:"
+#: A link from a ``ctx`` call inside a step to its record. The value has the record's ``step`` and ``number``.
+NESTED: Final = "$nested:"
+#: A ``@step`` call's ``error`` that the job caught, or the time (``cancelled_after``) at which it cancelled it.
+FAILED: Final = "$failed:"
+#: A failed attempt of a ``@step`` call, with its ``error`` and the end of its backoff (``until``).
+RETRY: Final = "$retry:"
+#: The cost of a step whose value could not be stored.
+COST: Final = "$cost:"
+#: The result of ``patched()``.
+PATCH: Final = "$patch:"
+#: The prefixes of the records that tell a user nothing.
+HIDDEN: Final = (STARTED, NESTED)
+
+_MAX_PATH_LENGTH: Final = 255
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Header:
+    """The call that a record belongs to.
+
+    Attributes:
+        parents: The names of the steps that the record is part of, outermost first.
+        call: The name of the ``@step`` call or concurrent task, if the record describes one.
+        position: The place of that call in its caller's sequence of ``@step`` calls.
+        arguments: The fingerprint of each argument of a ``@step`` call.
+    """
+
+    parents: tuple[str, ...] = ()
+    call: str = ""
+    position: str = ""
+    arguments: Mapping[str, str] | None = None
+
+    def wrap(self, value: Any) -> dict[str, Any]:
+        """Return the data to store for ``value``."""
+        fields = {"in": self.parents, "name": self.call, "at": self.position, "args": self.arguments}
+        return {
+            "$call": {key: field for key, field in fields.items() if field or field == {}},
+            "value": value,
+        }
+
+
+def unwrap(data: JSON) -> JSON:
+    """Return a decoded step value without its header, if it has one."""
+    return data["value"] if isinstance(data, dict) and data.keys() == {"$call", "value"} else data
+
+
+def read_value(step: Step) -> JSON:
+    return unwrap(envelope.decode(step.value))
+
+
+def read_header(step: Step) -> Header | None:
+    if step.value is None or step.value[:10] != b'{"$call":{':
+        return None
+    fields = envelope.decode(step.value)["$call"]
+    return Header(
+        parents=tuple(fields.get("in", ())),
+        call=fields.get("name", ""),
+        position=fields.get("at", ""),
+        arguments=fields.get("args"),
+    )
+
+
+def described_steps(step: Step) -> Iterator[str]:
+    """Yield the names of the records that a step's header applies to: its own and any that it links to."""
+    yield step.name
+    if step.name.startswith(NESTED):
+        yield read_value(step)["step"]
+
+
+def join_path(parent: str, name: str) -> str:
+    """Return the name of a call inside ``parent``. A long name is shortened with a hash."""
+    if not parent:
+        return name
+    path = f"{parent}/{name}"
+    if len(path) <= _MAX_PATH_LENGTH:
+        return path
+    return f"{hashlib.sha256(path.encode()).hexdigest()[:16]}/{name[-200:]}"

@@ -1,0 +1,231 @@
+"""Give each durable call the same name, and the same outcome, in every run of a job."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+from django_belay.contract.step_history import (
+    FAILED,
+    NESTED,
+    PATCH,
+    STARTED,
+    Header,
+    join_path,
+    read_value,
+    unwrap,
+)
+from django_belay.engine.context.frames import Frame, current_frame, get_caller
+from django_belay.engine.context.steps import RecordedValue, Steps, check_step_name
+from django_belay.engine.run import Run
+from django_belay.exceptions import Park, Snooze
+
+#: Whether this thread is making a call for an asyncio task, which handles failures and suspension itself.
+called_from_task: ContextVar[bool] = ContextVar("belay_called_from_task", default=False)
+
+#: The note on a recorded failure that ends a job. Such a job is not retried.
+RECORDED_FAILURE = (
+    "The job made further durable calls after this step failed, so every retry would replay the failure. "
+    "Fork the job to run the step again."
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Failure:
+    """A ``@step`` call that raised in ``frame``, while ``other_tasks`` were running."""
+
+    error: BaseException
+    header: Header
+    value: Any
+    frame: Frame
+    other_tasks: Collection[object]
+
+
+class Calls:
+    """The durable calls of one run.
+
+    Attributes:
+        uses_step_functions: Whether the run has called a ``@step`` function.
+        stop: The suspension or mismatch that ends the run, even if the job's code catches it.
+        caught: The failures that the job has moved past and that are yet to be recorded.
+        recorded_errors: The exceptions that later runs will raise again.
+    """
+
+    def __init__(self, run: Run, steps: Steps) -> None:
+        self._run = run
+        self._steps = steps
+        self._lock = threading.RLock()
+        self._failures: dict[Failure, None] = {}
+        self._named_frames: dict[str, Frame] = {}
+        self._highest: dict[str, int] = {}
+        self.root = Frame()
+        self.uses_step_functions = False
+        self.stop: BaseException | None = None
+        self.caught: list[Failure] = []
+        self.recorded_errors: list[BaseException] = []
+
+    @property
+    def frame(self) -> Frame:
+        """The frame of the calling code, or the one that it inherited from the code that started it."""
+        inherited, caller = current_frame.get() or self.root, get_caller()
+        # async_to_sync() copies the frame of its finished task back to the caller.
+        for frame in inherited.chain():
+            if frame.owner is caller:
+                return frame
+            if not frame.is_task:
+                break
+        return inherited
+
+    @contextmanager
+    def job(self) -> Iterator[None]:
+        """Run the job's function."""
+        try:
+            with self.root.entered():
+                yield
+        except BaseException as error:
+            if error is not self.stop and not self._run.is_interrupted:
+                self.check_stop()
+            if self.is_recorded(error):
+                error.add_note(RECORDED_FAILURE)
+            raise
+        self.check_stop()
+        self.caught.extend(self._failures)
+
+    @contextmanager
+    def durable(self) -> Iterator[None]:
+        """Make a durable call from synchronous code."""
+        is_direct = not called_from_task.get()
+        if is_direct:
+            self.check_stop()
+            self.move_on()
+        self.record_caught()
+        try:
+            yield
+        except (Park, Snooze) as suspension:
+            if is_direct:
+                self.stop = self.stop or suspension
+            raise
+
+    def check_stop(self) -> None:
+        """Keep ``finally`` blocks and exception handlers from running steps while the job is stopping."""
+        if self.stop is not None and self.uses_step_functions:
+            raise self.stop
+
+    def add_failure(self, error: BaseException, header: Header, value: Any, frame: Frame) -> None:
+        """Hold a failure until the job moves past it. If the job does not, a retry runs the step again."""
+        caller = get_caller()
+        tasks = asyncio.all_tasks() - {caller} if isinstance(caller, asyncio.Task) else ()
+        self._failures[Failure(error=error, header=header, value=value, frame=frame, other_tasks=tasks)] = (
+            None
+        )
+
+    def drop_failures(self, parent: str) -> None:
+        """Discard the unrecorded failures inside a step whose function has ended."""
+        for failure in list(self._failures):
+            if parent in failure.frame.parents:
+                self._failures.pop(failure, None)
+
+    def move_on(self) -> None:
+        """Mark as caught the failures that would otherwise have kept the caller from getting here."""
+        if not self._failures:
+            return
+        frame, caller = self.frame, get_caller()
+        for failure in list(self._failures):
+            is_sibling = caller is not frame.owner and caller in failure.other_tasks
+            if failure.error is sys.exception() or (not is_sibling and frame in failure.frame.chain()):
+                self.caught.append(failure)
+                self._failures.pop(failure, None)
+
+    def record_caught(self) -> None:
+        if self.caught:
+            with self._run.engine(), self._lock:
+                while self.caught:
+                    failure = self.caught[0]
+                    self._steps.record(FAILED + failure.header.call, failure.header.wrap(failure.value))
+                    self.recorded_errors.append(self.caught.pop(0).error)
+
+    def is_recorded(self, error: BaseException) -> bool:
+        return any(error is recorded for recorded in self.recorded_errors)
+
+    def record_started(self, frame: Frame) -> None:
+        """Record the unfinished calls around a frame, so that a different call cannot reuse their records."""
+        for outer in reversed(list(frame.chain())):
+            if outer.header and not self._steps.find(STARTED + outer.path):
+                self._steps.record(STARTED + outer.path, outer.header.wrap(None))
+
+    def qualify(self, name: str) -> str:
+        """Return the stored name of a named step or spawn, which is local to the enclosing ``@step`` call."""
+        step = self.frame.step
+        return name if step is None else join_path(step.name, name)
+
+    def named_frame(self, name: str) -> Frame:
+        """Return the frame of a ``ctx.step()`` call. A failed step that is repeated continues to count."""
+        check_step_name(name)
+        outer, name = self.frame, self.qualify(name)
+        frame = Frame(outer=outer, path=name, parents=(*outer.parents, name), step=outer.step)
+        return self._named_frames.setdefault(name, frame)
+
+    def look_up(self, frame: Frame) -> RecordedValue | None:
+        """Return the recorded value of a ``ctx.step()`` call, if any."""
+        with self.durable(), self._run.engine():
+            self.link(frame.path)
+            return self._steps.look_up(frame.path)
+
+    def link(self, step: str) -> None:
+        """Record which steps a named step or spawn is nested in, if any."""
+        frame = self.frame
+        if frame.parents and not self._steps.find(link := NESTED + join_path(frame.path, step)):
+            self._record_link(link, frame, step, 1)
+
+    def number(self, step_name: Callable[[int], str]) -> int:
+        """Return the number of a wait, sleep or clear. ``step_name`` gives the record's name for a number.
+
+        Calls with the same name share one sequence per job. A nested call records the number that it takes,
+        and the job's own function uses the remaining numbers in order.
+        """
+        frame, key, history = self.frame, step_name(1), self._steps.history
+        with self._lock:
+            number = frame.count(key)
+            if frame is self.root:
+                while step_name(number) in history.linked:
+                    number = frame.count(key)
+            elif recorded := self._steps.find(link := NESTED + join_path(frame.path, step_name(number))):
+                number = read_value(recorded)["number"]
+            else:
+                number = self._find_free_number(frame, step_name)
+                number = self._record_link(link, frame, step_name(number), number)
+            self._highest[key] = max(number, self._highest.get(key, 0))
+            return number
+
+    def _find_free_number(self, frame: Frame, step_name: Callable[[int], str]) -> int:
+        history, number = self._steps.history, self._highest.get(step_name(1), 0)
+        # Inside ctx.step(), a record without a link may be this call's own, from before links existed.
+        may_reuse = not any(outer.header for outer in frame.chain())
+        while True:
+            number += 1
+            name = step_name(number)
+            is_recorded = name in history.steps or f"{name}:until" in history.steps
+            if name not in history.linked and (may_reuse or not is_recorded):
+                return number
+
+    def _record_link(self, link: str, frame: Frame, step: str, number: int) -> int:
+        self.record_started(frame)
+        value = Header(parents=frame.parents).wrap({"step": step, "number": number})
+        return int(unwrap(self._steps.record(link, value))["number"])
+
+    def patched(self, name: str) -> bool:
+        """Return and record whether the job, or the enclosing step, had not been past this point before."""
+        parents = self.frame.parents
+        parent = parents[-1] if parents else None
+        step = PATCH + join_path(parent or "", name)
+        with self.durable(), self._run.engine():
+            if recorded := self._steps.find(step):
+                return bool(read_value(recorded))
+            is_new = not any(self._steps.history.unused(parent))
+            return bool(unwrap(self._steps.record(step, Header(parents=parents).wrap(is_new))))

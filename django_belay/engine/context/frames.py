@@ -1,0 +1,92 @@
+"""Track which job, step and concurrent task the calling code is in."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+
+from django_belay.contract.step_history import Header
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepInfo:
+    """The running call of a ``@step`` function.
+
+    Attributes:
+        name: The call's name in the step history, such as ``charge#2``.
+        attempt: The step's own attempt number, starting at 1.
+        idempotency_key: A key that is the same whenever this call runs again, and differs between calls,
+            jobs and forks. Outside a job, every call gets a random key.
+    """
+
+    name: str
+    attempt: int
+    idempotency_key: str
+
+
+@dataclass(slots=True, kw_only=True, eq=False)
+class Frame:
+    """A sequence of durable calls: the job's function, a step's function or a concurrent task in either.
+
+    Each frame counts its own calls, so that their names do not depend on skipped steps or on other tasks.
+
+    Attributes:
+        path: The name of the step or task. It is empty for the job's function.
+        parents: The names of the steps that the calls are inside, outermost first.
+        step: The innermost ``@step`` call.
+        header: What to record before the first call, for a ``@step`` call or a task.
+        owner: The asyncio task or the thread that runs the frame.
+        steps: The number of ``@step`` calls so far.
+        counts: The number of other calls so far, by name.
+    """
+
+    outer: Frame | None = None
+    path: str = ""
+    parents: tuple[str, ...] = ()
+    step: StepInfo | None = None
+    header: Header | None = None
+    is_task: bool = False
+    owner: object = None
+    steps: int = 0
+    counts: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def position(self) -> str:
+        """The position of the next ``@step`` call."""
+        return f"{self.path}#{self.steps + 1}"
+
+    def count(self, name: str) -> int:
+        """Count a call and return its number, starting at 1."""
+        number = self.counts[name] = self.counts.get(name, 0) + 1
+        return number
+
+    def chain(self) -> Iterator[Frame]:
+        """Yield this frame and the frames around it, innermost first."""
+        frame: Frame | None = self
+        while frame is not None:
+            yield frame
+            frame = frame.outer
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        self.owner = get_caller()
+        token = current_frame.set(self)
+        try:
+            yield
+        finally:
+            current_frame.reset(token)
+
+
+current_frame: ContextVar[Frame | None] = ContextVar("belay_frame", default=None)
+
+
+def get_caller() -> object:
+    """Return the running asyncio task or, outside an event loop, the thread."""
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return threading.current_thread()

@@ -1,0 +1,65 @@
+"""Suspend an async job without losing the work of its concurrent steps."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import NoReturn
+
+from django_belay.engine.context.calls import Calls
+from django_belay.exceptions import Park, Snooze
+
+#: How long to wait for the next step to finish. It may be blocked on a lock that a suspended task holds.
+STEP_GRACE_S = 120.0
+
+
+class Suspension:
+    """Lets the running steps of an async job finish before the job parks, snoozes or fails.
+
+    Attributes:
+        running: The names of the steps that can still make progress.
+    """
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
+        self._requests: list[Park | Snooze] = []
+        self._lock = asyncio.Lock()
+        self.running: set[str] = set()
+
+    async def suspend(self, request: Park | Snooze) -> NoReturn:
+        """Hold the calling task until no step is running, then stop the whole job."""
+        calls = self._calls
+        if calls.stop is None and calls.uses_step_functions:
+            self.running.difference_update(calls.frame.parents)
+            self._requests.append(request)
+            try:
+                async with self._lock:
+                    await self._stop_job()
+            finally:
+                self._requests.remove(request)
+        calls.stop = calls.stop or request
+        calls.check_stop()
+        raise request
+
+    async def _stop_job(self) -> None:
+        calls = self._calls
+        if calls.stop is not None:
+            return
+        await self.wait_for_steps()
+        snoozes = [request for request in self._requests if isinstance(request, Snooze)]
+        calls.stop = calls.stop or min(snoozes, key=lambda snooze: snooze.until, default=self._requests[0])
+        # Raising is not enough, because gather(return_exceptions=True) would return the interrupt.
+        job_task = calls.root.owner
+        if isinstance(job_task, asyncio.Task) and job_task is not asyncio.current_task():
+            job_task.cancel()
+
+    async def wait_for_steps(self) -> None:
+        await asyncio.sleep(0)  # Let tasks start that were created together with the caller.
+        seen: set[str] = set()
+        deadline = 0.0
+        while self.running:
+            if self.running != seen:
+                seen, deadline = set(self.running), time.monotonic() + STEP_GRACE_S
+            elif time.monotonic() > deadline:
+                return
+            await asyncio.sleep(0.01)

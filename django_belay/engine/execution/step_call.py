@@ -1,0 +1,290 @@
+"""Run or replay one call of a ``@step`` function."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import cached_property, partial
+from itertools import count
+from typing import Any, NoReturn
+
+from django_belay.contract import envelope
+from django_belay.contract.inputs.returns import return_codec
+from django_belay.contract.inputs.scalars import ANY, TypeCodec
+from django_belay.contract.json_value import JsonError
+from django_belay.contract.outcome import iso
+from django_belay.contract.step_history import FAILED, RETRY, STARTED, Header, join_path, read_value, unwrap
+from django_belay.engine.context.current import CurrentJob
+from django_belay.engine.context.fingerprints import fingerprint
+from django_belay.engine.context.frames import Frame, StepInfo, current_frame, get_caller
+from django_belay.engine.context.steps import CostOption, StepSpec
+from django_belay.engine.context.stored_exceptions import decode_exception, encode_exception
+from django_belay.engine.execution.outcomes import backoff_delay, is_final
+from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import LeaseLost, Park, Snooze, StepMismatch
+from django_belay.registry import JobOptions
+
+#: How much later than in an earlier run a concurrent task may start or be cancelled.
+TASK_DELAY_S = 10.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepDefinition:
+    """A ``@step`` function and its options. ``retries`` has the options that it shares with jobs."""
+
+    function: Callable[..., Any]
+    name: str
+    cost: CostOption
+    atomic: bool
+    ignored: set[str]
+    retries: JobOptions
+
+    @cached_property
+    def codec(self) -> TypeCodec:
+        return return_codec(self.function)
+
+
+class StepCall:
+    """A call, which is numbered when it is created. For an async function, that is before it is awaited."""
+
+    def __init__(self, job: CurrentJob, definition: StepDefinition, arguments: dict[str, str]) -> None:
+        self._job, self._definition = job, definition
+        context = self._context = job.context
+        self._calls, self._steps, self._run = context._calls, context._steps, context._run
+        is_typed = definition.codec is not ANY  # This rejects an invalid annotation before any work is done.
+        self._calls.uses_step_functions = True
+        self._calls.check_stop()
+        self._calls.move_on()
+        with self._run.engine():
+            self._history = self._steps.history
+        outer = self._calls.frame
+        # The position at which the history must have no other unreached call before this one may run.
+        self._position = outer.position
+        if outer.owner is not get_caller():
+            outer = self._start_task(outer, arguments)
+        self._outer = outer
+        name = self._name = join_path(outer.path, f"{definition.name}#{outer.steps + 1}")
+        self._header = Header(parents=outer.parents, call=name, position=outer.position, arguments=arguments)
+        self._inner_header = replace(self._header, parents=(*outer.parents, name))
+        self._spec = StepSpec(
+            name=name, cost=definition.cost, atomic=definition.atomic, convert=self._encode, is_typed=is_typed
+        )
+        self._attempt = next(n for n in count(1) if not self._steps.find(f"{RETRY}{name}:{n}"))
+        self._has_returned = False
+        outer.steps += 1
+        self._reach(self._header)
+        self._check_history()
+
+    def run(self, function: Callable[[], Any]) -> Any:
+        def body() -> Any:
+            value = function()
+            self._has_returned = True
+            return value
+
+        with self._calls.durable():
+            if self._is_recorded():
+                return self._replay()
+            for delay_s in self._delays_for_tasks():
+                time.sleep(delay_s)
+            with self._noting_failure():
+                self._prepare()
+                try:
+                    with self._context._in_step(self._new_frame()):
+                        return self._decode(self._steps.perform(self._spec, body))
+                except Exception as error:
+                    self._retry(error)
+                    raise
+
+    async def run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        context = self._job.async_context
+        if self._calls.caught:
+            await context._call(self._calls.record_caught)
+        if self._is_recorded():
+            await self._await_cancellation()
+            return self._replay()
+        for delay_s in self._delays_for_tasks():
+            await asyncio.sleep(delay_s)
+        with self._noting_failure():
+            try:
+                with context._open_step(self._name):
+                    await context._call(self._prepare)
+                    return await self._perform_async(function)
+            except (Park, Snooze) as request:
+                await context._suspension.suspend(request)
+
+    async def _perform_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        call = self._job.async_context._call
+        try:
+            with self._context._in_step(self._new_frame()):
+                value = await function()
+                self._has_returned = True
+                return self._decode(await call(lambda: self._steps.record_result(self._spec, value)))
+        except Exception as error:
+            await call(partial(self._retry, error))
+            raise
+
+    def _start_task(self, outer: Frame, arguments: dict[str, str]) -> Frame:
+        """Return a frame for a concurrent task. Tasks start in any order, so its first call identifies it."""
+        first_call = f"{self._definition.name}({fingerprint(arguments)})"
+        path = join_path(outer.path, f"task-{fingerprint([first_call, outer.count(first_call)])[:12]}")
+        header = Header(parents=outer.parents, call=path, position=outer.position)
+        frame = Frame(
+            outer=outer,
+            path=path,
+            parents=outer.parents,
+            step=outer.step,
+            header=header,
+            is_task=True,
+            owner=get_caller(),
+        )
+        if isinstance(frame.owner, asyncio.Task):  # A pool thread has a different caller for each call.
+            current_frame.set(frame)
+        self._reach(header)
+        if STARTED + path in self._history.steps:
+            self._position = frame.position
+        return frame
+
+    def _new_frame(self) -> Frame:
+        job = self._run.job
+        # The insertion time distinguishes databases that share an account with a service.
+        key = f"belay-{job.id}-{fingerprint([int(job.inserted_at.timestamp()), job.kind, self._name])}"
+        step = StepInfo(name=self._name, attempt=self._attempt, idempotency_key=key)
+        header = self._inner_header
+        return Frame(outer=self._outer, path=self._name, parents=header.parents, step=step, header=header)
+
+    def _reach(self, header: Header) -> None:
+        self._history.used.add(STARTED + header.call)
+        self._history.unreached.get(header.position, set()).discard(header.call)
+
+    def _check_history(self) -> None:
+        recorded = self._history.calls.get(self._header.position, self._header)
+        if recorded.call != self._name:
+            self._raise_mismatch(f"an earlier run called {recorded.call!r} at this point")
+        before, now = recorded.arguments or {}, self._header.arguments or {}
+        for parameter in sorted({*before, *now} - self._definition.ignored):
+            if before.get(parameter) != now.get(parameter):
+                self._raise_mismatch(
+                    f"an earlier run passed a different value for {parameter!r}",
+                    "Compute changing values, such as the time or a query's results, in a step, or list the "
+                    "parameter in ignore_args. ",
+                )
+
+    def _delays_for_tasks(self) -> Iterator[float]:
+        """Yield delays until the recorded tasks have started, which shows that this call replaces none."""
+        deadline = time.monotonic() + TASK_DELAY_S
+        while unreached := list(self._history.unreached.get(self._position, ())):
+            if time.monotonic() > deadline:
+                self._raise_mismatch(
+                    f"an earlier run started {min(unreached)!r} at this point",
+                    "Each concurrent task must start with the same step and arguments in every run. ",
+                )
+            yield 0.05
+
+    def _raise_mismatch(self, problem: str, advice: str = "") -> NoReturn:
+        self._calls.stop = self._calls.stop or StepMismatch(
+            f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}"
+            "If the code has changed, guard the change with patched() or fork the job."
+        )
+        raise self._calls.stop
+
+    def _is_recorded(self) -> bool:
+        return self._name in self._history.steps or FAILED + self._name in self._history.steps
+
+    async def _await_cancellation(self) -> None:
+        """If the job cancelled this call, as ``asyncio.timeout()`` does, wait for it to do so again."""
+        failure = self._steps.find(FAILED + self._name)
+        if failure and (seconds := read_value(failure).get("cancelled_after")) is not None:
+            self._skip_failed()
+            await asyncio.sleep(seconds + TASK_DELAY_S)
+
+    def _skip_failed(self) -> None:
+        self._history.used.add(self._name)
+        self._steps.skip(self._name)
+
+    def _replay(self) -> Any:
+        # A failure takes precedence over a value that was recorded too late for the job to see it.
+        if failure := self._steps.find(FAILED + self._name):
+            if "error" not in (value := read_value(failure)):
+                self._raise_mismatch("an earlier run cancelled it")
+            self._skip_failed()
+            self._calls.recorded_errors.append(error := decode_exception(value["error"]))
+            raise error
+        recorded = self._steps.look_up(self._name)
+        assert recorded is not None
+        return self._decode(recorded.value)
+
+    def _prepare(self) -> None:
+        """Check that the function may run now."""
+        self._calls.check_stop()
+        if self._job.has_returned and not self._outer.parents:
+            raise LeaseLost
+        with self._run.engine():
+            if retry := self._steps.find(f"{RETRY}{self._name}:{self._attempt - 1}"):
+                until = datetime.fromisoformat(read_value(retry)["until"])
+                if until > self._context._services.clock.now() and self._steps.blocks:
+                    raise Snooze(until)
+            self._steps.look_up(self._name)
+            self._calls.record_started(self._outer)
+
+    @contextmanager
+    def _noting_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self._calls.add_failure(
+                error, self._inner_header, {"error": encode_exception(error)}, self._outer
+            )
+            raise
+        except asyncio.CancelledError as error:
+            value = {"cancelled_after": round(time.monotonic() - self._job.started, 3)}
+            self._calls.add_failure(error, self._inner_header, value, self._outer)
+            raise
+
+    def _retry(self, error: Exception) -> None:
+        """Record a failed attempt and snooze the job, unless the failure is final."""
+        options, services = self._definition.retries, self._context._services
+        job = replace(self._run.job, attempt=self._attempt, max_attempts=options.max_attempts or 1)
+        if (
+            self._has_returned
+            or self._calls.stop
+            or self._calls.is_recorded(error)
+            or is_final(error, job, options)
+        ):
+            return
+        delay = backoff_delay(options.backoff or services.options.backoff, job)
+        until = services.clock.now() + delay
+        with self._run.engine():
+            value = self._inner_header.wrap({"error": encode_exception(error), "until": iso(until)})
+            self._steps.record(f"{RETRY}{self._name}:{self._attempt}", value)
+        worker_log.warning(
+            "Step %r of job %s raised %s on attempt %s of %s; retrying in %.1f s.",
+            self._name,
+            job.id,
+            type(error).__name__,
+            job.attempt,
+            job.max_attempts,
+            delay.total_seconds(),
+            extra=job_log_fields(self._run.job),
+        )
+        raise Snooze(until)
+
+    def _encode(self, value: Any) -> Any:
+        try:
+            return self._header.wrap(self._definition.codec.encode(value))
+        except JsonError as error:
+            raise envelope.EnvelopeError(
+                f"The result of step {self._name!r} does not match its return annotation: "
+                f"value{error.short_path}: {error.message}"
+            ) from None
+
+    def _decode(self, data: Any) -> Any:
+        try:
+            return self._definition.codec.decode(unwrap(data))
+        except JsonError as error:
+            self._raise_mismatch(
+                f"its recorded value does not match its return annotation (value{error.short_path}: {error.message})"
+            )

@@ -1,0 +1,174 @@
+"""The ``@step`` decorator, and functions for code that runs under a job without its ``ctx``."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import uuid
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, TypeVar, overload
+
+from asgiref.sync import iscoroutinefunction, markcoroutinefunction
+
+from django_belay._options import merge_options
+from django_belay.contract.inputs.signatures import read_signature
+from django_belay.contract.money import Cost
+from django_belay.engine.context.async_context import AsyncJobContext
+from django_belay.engine.context.current import CurrentJob, current_job
+from django_belay.engine.context.fingerprints import fingerprint
+from django_belay.engine.context.frames import Frame, StepInfo, current_frame
+from django_belay.engine.context.steps import CostOption, check_step_name
+from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.execution.step_call import StepCall, StepDefinition
+from django_belay.engine.options import Backoff
+from django_belay.exceptions import ConfigurationError
+from django_belay.registry import JobOptions
+
+__all__ = [
+    "StepInfo",
+    "apatched",
+    "current_async_context",
+    "current_context",
+    "current_step",
+    "patched",
+    "step",
+]
+
+F = TypeVar("F", bound=Callable[..., Any])
+_Errors = type[Exception] | Sequence[type[Exception]]
+
+_RETRY_OPTIONS = ("max_attempts", "backoff", "retry_on", "give_up_on")
+
+
+@overload
+def step(function: F, /) -> F: ...
+@overload
+def step(
+    *,
+    name: str | None = None,
+    cost: CostOption = None,
+    atomic: bool = False,
+    ignore_args: Collection[str] = (),
+    max_attempts: int = 1,
+    backoff: Backoff | None = None,
+    retry_on: _Errors | None = None,
+    give_up_on: _Errors = (),
+) -> Callable[[F], F]: ...
+def step(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
+    """Make a function or method, sync or async, a durable step.
+
+    Under a job, each call is numbered and its result is recorded. Later runs of the job get that result,
+    converted to the annotated return type, without calling the function. Outside a job, the function runs
+    normally and the options have no effect. The options are:
+
+    - ``name``: The name in the step history. Defaults to the function's name.
+    - ``cost``: A ``Cost`` to charge to the job's budget, or a callable that computes it from the result.
+    - ``atomic``: Commit the function's ORM writes and the step's record in one transaction. Requires the
+      PostgreSQL backend and a synchronous function.
+    - ``ignore_args``: The parameters whose values may differ between runs. A difference in any other
+      argument raises ``StepMismatch``.
+    - ``max_attempts``: The number of attempts before an exception reaches the caller. Defaults to 1.
+    - ``backoff``, ``retry_on``, ``give_up_on``: As for ``@job``, but for the step's own attempts.
+
+    Raises:
+        ConfigurationError: An option is unknown or invalid.
+    """
+    if function is None:
+        return lambda function: _decorate(function, **options)
+    return _decorate(function, **options)
+
+
+def _decorate(
+    function: Callable[..., Any],
+    *,
+    name: str | None = None,
+    cost: CostOption = None,
+    atomic: bool = False,
+    ignore_args: Collection[str] = (),
+    **options: Any,
+) -> Callable[..., Any]:
+    if not (inspect.isfunction(function) or inspect.ismethod(function)):
+        raise ConfigurationError(f"@step must directly decorate a function, got {function!r:.60}.")
+    where = f"@step on {function.__module__}.{function.__qualname__}"
+    signature, is_async = read_signature(function), iscoroutinefunction(function)
+    ignored = {ignore_args} if isinstance(ignore_args, str) else set(ignore_args)
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise ConfigurationError(f"{where}: a generator cannot be a step. Return a list instead.")
+    if atomic and is_async:
+        raise ConfigurationError(f"{where}: atomic=True needs a synchronous function.")
+    if not (cost is None or isinstance(cost, Cost) or callable(cost)):
+        raise ConfigurationError(f'{where}: cost must be a Cost, such as Cost(usd="0.40"), or a callable.')
+    if unknown := ignored - signature.parameters.keys():
+        raise ConfigurationError(f"{where}: ignore_args names the unknown parameter {min(unknown)!r}.")
+    name = function.__name__ if name is None else name
+    check_step_name(name)
+    allowed = (*_RETRY_OPTIONS, "name", "cost", "atomic", "ignore_args")
+    retries = merge_options(JobOptions(), options, where=where, allowed=allowed)
+    definition = StepDefinition(
+        function=function, name=name, cost=cost, atomic=atomic, ignored=ignored, retries=retries
+    )
+
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        body = functools.partial(function, *args, **kwargs)
+        if (job := current_job.get()) is None:
+            frame = Frame(step=StepInfo(name=name, attempt=1, idempotency_key=f"belay-{uuid.uuid4().hex}"))
+            return _await_in(frame, body) if is_async else frame.entered()(body)()
+        try:
+            arguments = signature.bind(*args, **kwargs).arguments
+        except TypeError:  # Another decorator may supply or consume arguments.
+            arguments = {"*": args, **kwargs}
+        call = StepCall(
+            job,
+            definition,
+            {key: fingerprint(value) for key, value in arguments.items() if key not in ignored},
+        )
+        return call.run_async(body) if is_async else call.run(body)
+
+    return markcoroutinefunction(wrapper) if is_async else wrapper
+
+
+async def _await_in(frame: Frame, function: Callable[[], Any]) -> Any:
+    with frame.entered():
+        return await function()
+
+
+def current_step() -> StepInfo:
+    """Return the innermost running ``@step`` call. Raise ``ConfigurationError`` if there is none."""
+    frame = current_frame.get()
+    if frame is None or frame.step is None:
+        raise ConfigurationError("current_step() must be called from a @step function.")
+    return frame.step
+
+
+def current_context() -> JobContext:
+    """Return the running job's context for synchronous code. Raise ``ConfigurationError`` outside a job."""
+    return _require_job().context
+
+
+def current_async_context() -> AsyncJobContext:
+    """Return the running job's context for async code. Raise ``ConfigurationError`` outside a job."""
+    return _require_job().async_context
+
+
+def _require_job() -> CurrentJob:
+    if (job := current_job.get()) is None:
+        raise ConfigurationError("This call needs a running job. In tests, enqueue one and call drain().")
+    return job
+
+
+def patched(name: str) -> bool:
+    """Return whether the job should run the new side of a code change.
+
+    The result is false for a job that got past this point before the call was added, and true for other
+    jobs and outside a job. It is recorded once per job, or once per call of the enclosing step.
+    """
+    check_step_name(name)
+    job = current_job.get()
+    return job is None or job.context._calls.patched(name)
+
+
+async def apatched(name: str) -> bool:
+    """Async variant of ``patched()``."""
+    job = current_job.get()
+    return job is None or await job.async_context._call_in_order(lambda: patched(name))
