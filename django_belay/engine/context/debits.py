@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+
 from django_belay.contract.admission import MAX_COUNT, Rate
 from django_belay.contract.names import resource_bucket
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import Unavailable
 
 
 class Debits:
     """The rate limit debits of one run.
 
     The first debit against the queue's own rate limit refunds the estimate to the time window of the claim.
-    A debit that is retried during an outage may count twice.
+    During an outage, a debit may count twice and a refund may be lost, so usage is never undercounted.
     """
 
     def __init__(self, run: Run, services: Services, *, jobs: int = 1) -> None:
@@ -57,24 +62,18 @@ class Debits:
         if claimed_at.timestamp() // rate.period_s == now.timestamp() // rate.period_s:
             self._add(bucket, rate, amount - estimate)
             return
-        retry_during_outage(
-            self._run,
-            lambda: self._services.storage.debit_rate(
-                bucket, amount=-estimate, period_s=rate.period_s, now=claimed_at
-            ),
-            timeout_s=self._services.options.ack_retry_s,
-        )
+        self._add(bucket, rate, -estimate, at=claimed_at)
         self._add(bucket, rate, amount)
 
-    def _add(self, bucket: str, rate: Rate, amount: int) -> None:
-        if not amount:
-            return
-        now = self._services.clock.now()
-        retry_during_outage(
-            self._run,
-            lambda: self._services.storage.debit_rate(bucket, amount=amount, period_s=rate.period_s, now=now),
-            timeout_s=self._services.options.ack_retry_s,
-        )
+    def _add(self, bucket: str, rate: Rate, amount: int, *, at: datetime | None = None) -> None:
+        services = self._services
+        now = at or services.clock.now()
+        debit = partial(services.storage.debit_rate, bucket, amount=amount, period_s=rate.period_s, now=now)
+        if amount > 0:
+            retry_during_outage(self._run, debit, timeout_s=services.options.ack_retry_s)
+        elif amount < 0:
+            with suppress(Unavailable):  # The refund may have been applied, so it must not be repeated.
+                debit()
 
     def _warn(self, resource: str | None) -> None:
         # Rate limits can be removed at run time, which must not fail a job that has done its work.

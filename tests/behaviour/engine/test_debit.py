@@ -12,6 +12,7 @@ import pytest
 from django_belay.contract.admission import Limits, Rate
 from django_belay.engine.options import QueueOptions
 from django_belay.engine.run import Run
+from django_belay.exceptions import Unavailable
 from django_belay.storage.base import ClaimRound, Demand, Storage
 from django_belay.testing.clock import SimClock
 from tests.behaviour.workbench import Workbench
@@ -64,6 +65,24 @@ def test_first_debit_refunds_estimate(bench: Workbench, connection: psycopg.Conn
 def test_zero_debit_refunds_estimate(bench: Workbench, connection: psycopg.Connection[Any]) -> None:
     run(bench, lambda ctx: ctx.debit(0) and None)
     assert used(connection, "resource:llm") == 0
+
+
+@pytest.mark.parametrize("elapsed_s", [0, 70])
+def test_refund_is_not_repeated_after_lost_response(
+    bench: Workbench, connection: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch, elapsed_s: int
+) -> None:
+    def lose_response(*args: Any, **kwargs: Any) -> None:
+        monkeypatch.undo()
+        bench.storage.debit_rate(*args, **kwargs)
+        raise Unavailable("The connection was lost.")
+
+    def job(ctx: Any) -> None:
+        bench.clock.advance(elapsed_s)
+        monkeypatch.setattr(bench.storage, "debit_rate", lose_response)
+        ctx.debit(3)
+
+    run(bench, job)
+    assert used(connection, "resource:llm") == 3
 
 
 def test_estimate_is_credited_to_the_window_of_the_claim(
