@@ -19,10 +19,16 @@ class MigrateSchema(Operation):
     """Bring the belay_* tables up to date, as ``manage.py belay_migrate`` does.
 
     The operation only affects PostgreSQL. Reversing it keeps the tables, which may hold other SDKs' jobs.
+
+    Args:
+        index: The index that the migration adds. ``sqlmigrate`` then prints only that index.
     """
 
     reversible = True
     atomic = False  # Indexes on non-empty tables are built concurrently.
+
+    def __init__(self, index: str | None = None) -> None:
+        self.index = index
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
         """Do nothing. Separate operations define the model state."""
@@ -38,7 +44,7 @@ class MigrateSchema(Operation):
         if not _applies_to(connection, app_label):
             return
         if schema_editor.collect_sql:
-            schema_editor.collected_sql.extend(_ddl(connection))
+            schema_editor.collected_sql.extend(_ddl(connection, self.index))
         else:
             _migrate(connection)
 
@@ -76,8 +82,12 @@ def _migrate(connection: BaseDatabaseWrapper) -> None:
         migrate_schema(connection)
 
 
-def _ddl(connection: BaseDatabaseWrapper) -> list[str]:
+def _ddl(connection: BaseDatabaseWrapper, index: str | None) -> list[str]:
     from django_belay.storage.postgres import schema
 
     connection.ensure_connection()
-    return schema.ddl(connection.connection, conf.partitions())
+    scripts = schema.ddl(connection.connection, conf.partitions())
+    if index is None:
+        return scripts
+    [script] = (script for script in scripts if f"CREATE INDEX {index}" in script)
+    return [script.replace("CREATE INDEX", "CREATE INDEX CONCURRENTLY IF NOT EXISTS")]

@@ -22,7 +22,16 @@ JOB_COLUMNS = tuple(field.name for field in fields(Job))
 _JOB = "{job}"
 _JOB_COLUMNS_SQL = ", ".join(f"j.{name}" for name in JOB_COLUMNS)
 # ``{errors}`` expands to the fragment in ``sql/_errors.sql``, and so on.
-_INCLUDES = ("errors", "channel", "waiters", "signal_timestamp", "wake", "dep_keys", "set_timeouts")
+_INCLUDES = (
+    "errors",
+    "channel",
+    "waiters",
+    "signal_timestamp",
+    "wake",
+    "dep_keys",
+    "set_timeouts",
+    "next_seq",
+)
 
 
 @cache

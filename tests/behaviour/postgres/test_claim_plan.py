@@ -246,6 +246,23 @@ def make_params(name: str) -> dict[str, Any]:
     return {param: values[param] for param in param_names}
 
 
+def test_recording_a_step_does_not_read_a_long_history(connection: psycopg.Connection[Any]) -> None:
+    """The statistics describe short histories, as they do when a long job starts."""
+    connection.execute(
+        "INSERT INTO belay_jobs (id, kind, queue, state, leased_by, inserted_at) "
+        "VALUES (0, 'k', 'q', 'running', 'n', now());"
+        "INSERT INTO belay_steps (job_id, seq, name) SELECT n, 1, 's' FROM generate_series(1, 5000) AS n;"
+        "ANALYZE belay_steps;"
+        "INSERT INTO belay_steps (job_id, seq, name) SELECT 0, n, n FROM generate_series(1, 1000) AS n"
+    )
+    params = {
+        **make_params("put_steps"), "job_id": 0, "name": "a", "value": b"1", "usd_micros": 0, "tokens": 0,
+        "now": NOW, "leased_by": "n", "scope": "s", "step": "b", "sent_at": None,
+    }  # fmt: skip
+    for name in ("put_step", "put_steps", "clear_signal_in_run"):
+        assert_reads_few_rows(explain(connection, name, params))
+
+
 PRUNE_PARAMS = {
     "state": "succeeded",
     "before": NOW - timedelta(hours=1),

@@ -125,3 +125,11 @@ def test_get_short_histories_omits_long_or_large_histories(store: Storage, clock
     histories = store.get_short_histories([empty, short, many, large])
     assert histories == {empty: [], short: store.get_steps(short)}
     assert [step.name for step in histories[short]] == [f"s{n:02}" for n in range(16)]
+
+
+@pytest.mark.usefixtures("one_owner")
+def test_long_history_is_numbered_consecutively(store: Storage, clock: SimClock) -> None:
+    [job] = add_running(store, clock)
+    for number in range(40):
+        store.put_step(job.id, NewStep(name=str(number), value=b"1"), now=clock.now())
+    assert [step.seq for step in store.get_steps(job.id)] == list(range(1, 41))

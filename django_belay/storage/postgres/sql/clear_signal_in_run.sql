@@ -1,24 +1,24 @@
 -- clear_signal_in_run · contract §8.1 · belay_jobs, belay_steps and belay_signals primary keys
 -- Delete the signal and record the step atomically, only if the attempt still holds its lease.
-WITH held AS MATERIALIZED (
+WITH job AS MATERIALIZED (
   SELECT j.id FROM belay_jobs AS j
    WHERE j.id = %(job_id)s::bigint AND j.state = 'running' AND j.leased_by = %(leased_by)s::text
      AND NOT EXISTS (SELECT 1 FROM belay_steps AS s
                       WHERE s.job_id = %(job_id)s::bigint AND s.name = %(step)s::text)
      FOR KEY SHARE
 ), cleared AS (
-  DELETE FROM belay_signals AS s USING held
+  DELETE FROM belay_signals AS s USING job
    WHERE s.scope = %(scope)s::text AND s.name = %(name)s::text
      AND s.inserted_at <= COALESCE(%(sent_at)s::timestamptz, 'infinity')
   RETURNING s.name
 ), noted AS (
   INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)
-  SELECT held.id,
-         (SELECT COALESCE(MAX(s.seq), 0) + 1 FROM belay_steps AS s WHERE s.job_id = held.id),
+  SELECT job.id,
+         {next_seq},
          %(step)s::text,
          convert_to(CASE WHEN EXISTS (SELECT 1 FROM cleared) THEN 'true' ELSE 'false' END, 'UTF8'),
          0, 0, %(now)s::timestamptz
-    FROM held
+    FROM job
    WHERE %(step)s::text IS NOT NULL
 )
-SELECT EXISTS (SELECT 1 FROM held), EXISTS (SELECT 1 FROM cleared)
+SELECT EXISTS (SELECT 1 FROM job), EXISTS (SELECT 1 FROM cleared)

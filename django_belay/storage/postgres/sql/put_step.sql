@@ -10,7 +10,7 @@ WITH job AS (
 ), written AS (
   INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)
   SELECT job.id,
-         (SELECT COALESCE(MAX(s.seq), 0) + 1 FROM belay_steps AS s WHERE s.job_id = job.id),
+         {next_seq},
          %(name)s::text, %(value)s::bytea, %(usd_micros)s::bigint, %(tokens)s::bigint,
          %(now)s::timestamptz
     FROM job
@@ -24,10 +24,9 @@ WITH job AS (
    WHERE j.id = job.id AND (%(usd_micros)s::bigint <> 0 OR %(tokens)s::bigint <> 0)
   RETURNING j.spent_usd_micros, j.spent_tokens
 )
-SELECT EXISTS (SELECT 1 FROM written),
-       (SELECT s.value FROM belay_steps AS s WHERE s.job_id = job.id AND s.name = %(name)s::text),
-       EXISTS (SELECT 1 FROM belay_steps AS s WHERE s.job_id = job.id AND s.name = %(name)s::text),
+SELECT EXISTS (SELECT 1 FROM written), s.value, s.job_id IS NOT NULL,
        job.state, job.leased_by, job.cancel_requested, job.budget_usd_micros, job.budget_tokens,
        COALESCE(charged.spent_usd_micros, job.spent_usd_micros),
        COALESCE(charged.spent_tokens, job.spent_tokens)
   FROM job LEFT JOIN charged ON true
+  LEFT JOIN belay_steps AS s ON s.job_id = %(job_id)s::bigint AND s.name = %(name)s::text

@@ -16,7 +16,7 @@ WITH given AS MATERIALIZED (
 ), written AS (
   INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)
   SELECT job.id,
-         (SELECT COALESCE(MAX(s.seq), 0) + 1 FROM belay_steps AS s WHERE s.job_id = job.id),
+         {next_seq},
          g.name, g.value, 0, 0, g.inserted_at
     FROM job JOIN given AS g ON g.job_id = job.id
   ON CONFLICT (job_id, name) DO NOTHING
