@@ -23,8 +23,16 @@ from typing import Any
 
 from django_belay import conf
 from django_belay._api.async_wrappers import make_async, make_async_iterator
-from django_belay._api.control import check_move, check_text, report_cancelled, resolve_timestamp
+from django_belay._api.control import (
+    check_budget,
+    check_move,
+    check_text,
+    report_cancelled,
+    resolve_timestamp,
+    retry_with_budget,
+)
 from django_belay.client import job_filter
+from django_belay.contract.money import Budget
 from django_belay.contract.state import (
     INCOMPLETE,
     MOVABLE,
@@ -76,16 +84,26 @@ def where(**parts: Any) -> JobFilter:
     return jobs
 
 
-def retry(jobs: JobFilter, *, limit: int | None = None) -> Iterator[Controlled]:
-    """Retry failed and cancelled jobs. In a workflow, dependencies are retried before their dependents."""
+def retry(jobs: JobFilter, *, budget: Budget | None = None, limit: int | None = None) -> Iterator[Controlled]:
+    """Retry failed and cancelled jobs. In a workflow, dependencies are retried before their dependents.
+
+    ``budget`` applies to each job. See ``client.retry()``.
+    """
+    if budget is not None:
+        check_budget(budget)
+
+    def retry_all(storage: Storage, ids: Sequence[int], now: datetime) -> list[Controlled]:
+        if budget is None:
+            return storage.retry_many(ids, now=now)
+        # Start with the oldest job, so that a shared budget is raised before the descendants run.
+        results = {job_id: retry_with_budget(storage, job_id, budget, now) for job_id in sorted(ids)}
+        # A workflow member that was retried before its dependency has been cancelled again.
+        doomed = [job_id for job_id, result in results.items() if result.done and result.state == "cancelled"]
+        results.update(zip(doomed, storage.retry_many(doomed, now=now), strict=True))
+        return [results[job_id] for job_id in ids]
+
     # The storage backend needs all the IDs at once to order them. It commits them in batches itself.
-    yield from _apply_in_batches(
-        jobs,
-        source_states("retry"),
-        limit,
-        lambda storage, ids, now: storage.retry_many(ids, now=now),
-        size=None,
-    )
+    yield from _apply_in_batches(jobs, source_states("retry"), limit, retry_all, size=None)
 
 
 def cancel(

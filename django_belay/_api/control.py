@@ -13,7 +13,9 @@ from django_belay._api.timezones import to_aware
 from django_belay._options import MAX_INT4, check_name
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.json_value import dump_jsonb
+from django_belay.contract.money import Budget
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
+from django_belay.contract.shared_budget import shares_budget
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound, PayloadTooLarge
@@ -76,12 +78,41 @@ def report_cancelled(results: list[Controlled]) -> list[Controlled]:
     return results
 
 
-def retry(job_id: int, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+def retry(
+    job_id: int, *, budget: Budget | None = None, join: bool = False
+) -> Controlled | Deferred[Controlled]:
     """Retry a failed or cancelled job, allowing it at least one more attempt.
 
     The job is left unchanged if another job now has its unique key.
+
+    Args:
+        job_id: The job's ID.
+        budget: New limits, which include what the job has already spent. An omitted limit is unchanged. If
+            the job's budget includes its children, the descendants that it stopped are retried too.
+        join: Inside ``atomic()``, retry as part of the transaction instead of after the commit.
     """
-    return _control(job_id, "retrying", join, lambda storage, now: storage.retry(job_id, now=now))
+    if budget is None:
+        return _control(job_id, "retrying", join, lambda storage, now: storage.retry(job_id, now=now))
+    check_budget(budget)
+    return _control(
+        job_id, "retrying", join, lambda storage, now: retry_with_budget(storage, job_id, budget, now)
+    )
+
+
+def check_budget(budget: Budget) -> None:
+    """Raise ``InvalidInput`` unless ``budget`` is a ``Budget`` with at least one limit."""
+    if not isinstance(budget, Budget) or budget == Budget():
+        raise InvalidInput(f"must be a Budget with usd or tokens, got {budget!r:.60}.", path="budget")
+
+
+def retry_with_budget(storage: Storage, job_id: int, budget: Budget, now: datetime) -> Controlled:
+    """Retry a job with new limits, unless that would extend its budget to children that it does not track."""
+    try:
+        if budget.include_children and not shares_budget(job := storage.get_job(job_id)):
+            return Controlled(job_id=job_id, state=job.state, reason="enqueued without include_children")
+    except JobNotFound:
+        return Controlled.missing(job_id)
+    return storage.retry_with_budget(job_id, usd_micros=budget.usd_micros, tokens=budget.tokens, now=now)
 
 
 def reschedule(

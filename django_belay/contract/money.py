@@ -71,15 +71,20 @@ class Budget:
     Attributes:
         usd: The limit in US dollars, as a ``Decimal``, an ``int`` or a string, or ``None`` for no limit.
         tokens: The limit in tokens, or ``None`` for no limit.
+        include_children: Whether the steps of the job's children and further descendants count too.
 
     Raises:
-        ValueError: An amount is negative, too large or a float, or ``usd`` has more than six decimal places.
+        ValueError: An amount is negative, too large or a float, ``usd`` has more than six decimal places, or
+            ``include_children`` is set without a limit.
     """
 
     usd: Dollars | None = None
     tokens: int | None = None
+    include_children: bool = False
 
     def __post_init__(self) -> None:
+        if self.include_children and self.usd is None and self.tokens is None:
+            raise ValueError("include_children requires a limit in usd or tokens.")
         if self.usd is not None:
             to_micros(self.usd)
         if self.tokens is not None:

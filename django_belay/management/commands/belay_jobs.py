@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import bulk, client
+from django_belay.contract.money import Budget
 from django_belay.contract.state import INCOMPLETE, MOVABLE, RESCHEDULABLE, TERMINAL, State, source_states
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
@@ -215,12 +216,30 @@ def _parse_at(options: dict[str, Any]) -> datetime:
     return output.parse_timestamp("--at", options["at"])
 
 
+def _parse_budget(options: dict[str, Any]) -> Budget | None:
+    usd, tokens = options["budget_usd"], options["budget_tokens"]
+    try:
+        return None if usd is None and tokens is None else Budget(usd=usd, tokens=tokens)
+    except ValueError as error:
+        raise CommandError(f"Invalid budget: {error}") from None
+
+
 ACTIONS = {
     "retry": Action(
         help="Run failed or cancelled jobs again.",
         states=source_states("retry"),
-        apply=lambda handle, options: handle.retry(),
-        apply_bulk=lambda jobs, options: bulk.retry(jobs, limit=options["limit"]),
+        apply=lambda handle, options: client.retry(handle.id, budget=_parse_budget(options)),
+        apply_bulk=lambda jobs, options: bulk.retry(
+            jobs, budget=_parse_budget(options), limit=options["limit"]
+        ),
+        flags={
+            "--budget-usd": {"metavar": "USD", "help": "The new dollar limit, including past spending."},
+            "--budget-tokens": {
+                "type": int,
+                "metavar": "N",
+                "help": "The new token limit, including past spending.",
+            },
+        },
     ),
     "cancel": Action(
         help="Cancel unfinished jobs.",

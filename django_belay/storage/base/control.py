@@ -68,6 +68,15 @@ class ControlStorage(Protocol):
     def retry(self, job_id: int, *, now: datetime) -> Controlled:
         """Retry a finished job. A workflow member with dependencies is held until they allow it to run."""
 
+    def retry_with_budget(
+        self, job_id: int, *, usd_micros: int | None, tokens: int | None, now: datetime
+    ) -> Controlled:
+        """Atomically retry a job and change its budget. A limit of ``None`` keeps its current value.
+
+        If the budget is shared, also retry the descendants that it stopped. If there are any, the operation
+        succeeds even if the job itself is in a state that cannot be retried.
+        """
+
     def request_cancel(
         self, job_id: int, *, reason: str, tree: bool = False, now: datetime
     ) -> list[Controlled]:

@@ -41,6 +41,9 @@ class StepStorage(Protocol):
     def get_run_status(self, job_id: int) -> RunStatus:
         """Return the job status that is checked before each step, or raise ``JobNotFound``."""
 
+    def get_run_statuses(self, job_ids: Sequence[int]) -> Mapping[int, RunStatus]:
+        """Return the statuses of several jobs by ID, omitting jobs that do not exist."""
+
     def get_steps(self, job_id: int) -> list[Step]:
         """Return a job's recorded steps, ordered by ``seq``."""
 
@@ -59,6 +62,11 @@ class StepStorage(Protocol):
         Raises:
             JobNotFound: The job does not exist. Nothing was written.
         """
+
+    def put_shared_step(
+        self, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
+    ) -> StepWritten:
+        """Like :meth:`put_step`, but atomically charge the cost to the ancestors that still exist too."""
 
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
         """Append an event to a job's stream and return its ``seq``, or raise ``JobNotFound``."""

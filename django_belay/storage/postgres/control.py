@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
@@ -28,12 +29,32 @@ MAX_TREE_SCANS = 20
 
 class ControlMixin(StoreMixin):
     def retry(self, job_id: int, *, now: datetime) -> Controlled:
+        return self._retry_one(lambda transaction: _retry(transaction, [job_id], poke=self.poke, now=now)[0])
+
+    def retry_with_budget(
+        self, job_id: int, *, usd_micros: int | None, tokens: int | None, now: datetime
+    ) -> Controlled:
+        def operation(transaction: Transaction) -> Controlled:
+            [result] = _retry(transaction, [job_id], poke=self.poke, now=now)
+            if result.code not in (None, "wrong_state"):
+                return result
+            stopped = [row[0] for row in transaction.run("find_budget_stopped", {"job_id": job_id})]
+            if not (result.done or stopped):
+                return result
+            transaction.run("set_budget", {"job_id": job_id, "usd_micros": usd_micros, "tokens": tokens})
+            # Retrying a child job never finishes it, so its parent needs no lock. There may be thousands.
+            rows = read_rows(transaction, stopped).values()
+            intents = [replace(_retry_intent(row, now), parent_id=None) for row in rows]
+            retried = apply_transition(transaction, intents, poke=self.poke, now=now)
+            transaction.run("reset_retried", {"ids": list(retried.changes)})
+            return replace(result, reason=None)
+
+        return self._retry_one(operation)
+
+    def _retry_one(self, operation: Callable[[Transaction], Controlled]) -> Controlled:
         for last_try in (False, True):
             try:
-                [result] = atomically(
-                    self.session, lambda transaction: _retry(transaction, [job_id], poke=self.poke, now=now)
-                )
-                return result
+                return atomically(self.session, operation)
             except Conflict:
                 # Another job took the unique key after the check. A second try reports which job.
                 if last_try or self.session.is_joined():

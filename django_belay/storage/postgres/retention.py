@@ -69,8 +69,11 @@ def _prune_state(
         page = _read_page(session, cursors, state, before=before, limit=remaining)
         ids = [
             job_id
-            for job_id, _, inserted_at, window_key, is_needed in page
-            if not is_needed and _is_window_closed(window_key, inserted_at, now)
+            for job_id, _, inserted_at, window_key, is_needed, shares_budget in page
+            if not is_needed
+            and _is_window_closed(window_key, inserted_at, now)
+            # Unfinished descendants still charge the budget.
+            and not (shares_budget and session.run("find_descendants", {"job_id": job_id}))
         ]
         count, pending = _delete(session, ids, state, before=before)
         deleted += count

@@ -34,6 +34,9 @@ class StepMixin(StoreMixin):
             return self._status_reader.submit(job_id)
         return _read_status(self.session, job_id)
 
+    def get_run_statuses(self, job_ids: Sequence[int]) -> Mapping[int, RunStatus]:
+        return _read_statuses(self.session, job_ids)
+
     def get_steps(self, job_id: int) -> list[Step]:
         if self._history_reader is not None:
             return self._history_reader.submit(job_id)
@@ -57,6 +60,16 @@ class StepMixin(StoreMixin):
             return self._step_writer.submit(write)
         return _put_step(self.session, write)
 
+    def put_shared_step(
+        self, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
+    ) -> StepWritten:
+        return _put_step(self.session, StepWrite(job_id, step, now), ancestor_ids)
+
+
+def _read_statuses(session: Session, job_ids: Sequence[int]) -> dict[int, RunStatus]:
+    rows = session.run("get_run_statuses", {"job_ids": list(job_ids)})
+    return {row[0]: _parse_status(row[1:]) for row in rows}
+
 
 def _read_status(session: Session, job_id: int) -> RunStatus:
     rows = session.run("get_run_status", {"job_id": job_id})
@@ -74,18 +87,21 @@ def _find_step(session: Session, job_id: int, name: str) -> Step | None:
     return _parse_step(rows[0]) if rows else None
 
 
-def _put_step(session: Session, write: StepWrite) -> StepWritten:
-    rows = session.run(
-        "put_step",
-        {
-            "job_id": write.job_id,
-            "name": write.step.name,
-            "value": write.step.value,
-            "usd_micros": write.step.usd_micros,
-            "tokens": write.step.tokens,
-            "now": write.now,
-        },
-    )
+def _put_step(session: Session, write: StepWrite, ancestor_ids: Sequence[int] = ()) -> StepWritten:
+    params = {
+        "job_id": write.job_id,
+        "name": write.step.name,
+        "value": write.step.value,
+        "usd_micros": write.step.usd_micros,
+        "tokens": write.step.tokens,
+        "now": write.now,
+    }
+    if ancestor_ids:
+        _, rows = session.run_together(
+            ["charge_ancestors", "put_step"], {**params, "ids": list(ancestor_ids)}
+        )
+    else:
+        rows = session.run("put_step", params)
     if not rows:
         raise JobNotFound(write.job_id)
     return _get_write_result(session, write, rows[0])
@@ -106,8 +122,7 @@ def create_status_reader(session: Session) -> Coalescer[int, RunStatus]:
     """Return a coalescer that batches run status reads from concurrent threads."""
 
     def read_batch(job_ids: Sequence[int]) -> list[RunStatus | Exception]:
-        rows = session.run("get_run_statuses", {"job_ids": list(job_ids)})
-        statuses = {row[0]: _parse_status(row[1:]) for row in rows}
+        statuses = _read_statuses(session, job_ids)
         return [statuses.get(job_id) or JobNotFound(job_id) for job_id in job_ids]
 
     return Coalescer(partial(_read_status, session), read_batch, key=lambda job_id: job_id)

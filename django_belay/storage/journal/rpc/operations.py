@@ -43,6 +43,7 @@ READ_ONLY: Final = frozenset(
     {
         "check_schema", "child_ends", "children", "durable_sequence", "facts", "find_by_unique_key",
         "find_claimed", "find_expired", "find_signal", "find_spawned", "find_step", "get_job",
+        "get_run_statuses",
         "get_short_journals", "get_standing", "get_steps", "has_incomplete_child", "has_open_member",
         "has_retry_ahead", "last_cron_slots", "list_crons", "list_events", "list_nodes", "list_queues",
         "list_signals", "look_at_jobs", "queue_stats", "read_clock", "workflow_jobs", "workflow_states",

@@ -9,11 +9,13 @@ from typing import Any
 from django_belay.contract import names, transition
 from django_belay.contract.erasure import ERASED, ERASED_TEXT
 from django_belay.contract.outcome import Cancelled, apply_outcome
+from django_belay.contract.shared_budget import is_stopped_by_ancestor, shares_budget
 from django_belay.contract.state import MOVABLE, RESCHEDULABLE, is_terminal, source_states
 from django_belay.storage.base import Controlled
 
 from . import transitions
-from .row import Row, check_numbers
+from .row import Row, check_numbers, row_to_job
+from .steps import to_run_status
 from .transaction import Transaction
 
 
@@ -33,6 +35,29 @@ def retry(txn: Transaction, job_ids: Sequence[int]) -> list[Controlled]:
                 taken_keys[row["unique_key"]] = job_id
     transitions.propagate(txn)
     return [results.get(job_id) or _applied_result(txn, job_id) for job_id in job_ids]
+
+
+def retry_with_budget(
+    txn: Transaction, job_id: int, *, usd_micros: int | None, tokens: int | None
+) -> Controlled:
+    """Change a job's budget, and retry the job and the descendants that the budget stopped."""
+    [result] = retry(txn, [job_id])
+    if result.code not in (None, "wrong_state"):
+        return result
+    row = txn.get(job_id)
+    descendants = txn.indexes.list_descendants(job_id) if shares_budget(row_to_job(row)) else []
+    failed = (txn.get(child_id) for child_id in descendants if txn.get_state(child_id) == "failed")
+    stopped = [child for child in failed if is_stopped_by_ancestor(to_run_status(child), child["errors"])]
+    if not (result.done or stopped):
+        return result
+    if usd_micros is not None:
+        txn.edit(row)["budget_usd_micros"] = usd_micros
+    if tokens is not None:
+        txn.edit(row)["budget_tokens"] = tokens
+    check_numbers(txn.get(job_id))
+    for child in stopped:
+        _retry(txn, child)
+    return _applied_result(txn, job_id)
 
 
 def _retry(txn: Transaction, row: Row) -> None:
@@ -71,15 +96,8 @@ def cancel(txn: Transaction, job_ids: Sequence[int], *, reason: str) -> list[Con
 
 def collect_tree(txn: Transaction, job_id: int) -> list[int]:
     """Return the IDs of a job and its unfinished descendants, including those below finished jobs."""
-    descendants: set[int] = set()
-    to_visit = [job_id]
-    while to_visit:
-        children = txn.indexes.children.get(to_visit.pop())
-        new = [] if children is None else [child for child in children.states if child not in descendants]
-        descendants.update(new)
-        to_visit += new
-    descendants.discard(job_id)
-    return [job_id, *(descendant for descendant in sorted(descendants) if not _is_finished(txn, descendant))]
+    descendants = txn.indexes.list_descendants(job_id)
+    return [job_id, *(descendant for descendant in descendants if not _is_finished(txn, descendant))]
 
 
 def _is_finished(txn: Transaction, job_id: int) -> bool:

@@ -263,6 +263,17 @@ class Indexes:
             if self.open.get(row["id"]) is row:
                 self.get_ready_queue(row["queue"]).push(row)
 
+    def list_descendants(self, job_id: int) -> list[int]:
+        """Return the IDs of a job's descendants in ascending order."""
+        descendants: set[int] = set()
+        to_visit = [job_id]
+        while to_visit:
+            children = self.children.get(to_visit.pop())
+            new = [] if children is None else [child for child in children.states if child not in descendants]
+            descendants.update(new)
+            to_visit += new
+        return sorted(descendants - {job_id})
+
     def list_leased(self, queue: str, now_ms: int) -> list[Row]:
         """Return a queue's running jobs whose leases haven't expired (§6)."""
         rows = (self.open[job_id] for job_id in self.running.get(queue, ()))

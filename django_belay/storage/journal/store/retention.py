@@ -9,6 +9,7 @@ import sys
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 
+from django_belay.contract.shared_budget import get_child_meta
 from django_belay.contract.state import TERMINAL, State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
 from django_belay.storage.journal.files.journal import Journal
@@ -16,7 +17,7 @@ from django_belay.storage.journal.format.manifest import Retention
 
 from .indexes import RETRIABLE
 from .memory import Memory
-from .row import Row
+from .row import Row, row_to_job
 from .timestamps import floor_ms, to_datetime
 
 
@@ -31,7 +32,8 @@ def prune_jobs(
     """Prune up to ``limit`` finished jobs that are past their retention period, and return the count.
 
     A job is kept if its parent or workflow is unfinished, if it succeeded and a retry of its parent or of
-    another workflow member would need it, or if its uniqueness window hasn't ended.
+    another workflow member would need it, if it shares a budget with an unfinished descendant, or if its
+    uniqueness window hasn't ended.
 
     Args:
         workflow_times: A cache of workflow insertion times. Only :func:`prune_on_startup` passes it.
@@ -129,6 +131,8 @@ def _is_needed(memory: Memory, row: Row, now: datetime, *, is_id_reused: bool) -
             return True
         if has_succeeded and memory.get_finished_state(parent_id) in RETRIABLE:
             return True
+    if row["id"] in indexes.children and _is_budget_in_use(memory, row["id"]):
+        return True
     is_member = row["workflow_id"] is not None and not is_id_reused
     workflow = indexes.workflows.get(row["workflow_id"] or "") if is_member else None
     if workflow is not None and (workflow.open or (has_succeeded and workflow.retriable)):
@@ -139,3 +143,10 @@ def _is_needed(memory: Memory, row: Row, now: datetime, *, is_id_reused: bool) -
     assert full_row is not None
     ends_at = window_ends_at(row["unique_key"], to_datetime(full_row["inserted_at"]))
     return ends_at is not None and ends_at > now
+
+
+def _is_budget_in_use(memory: Memory, job_id: int) -> bool:
+    row = memory.find(job_id)
+    if row is None or not get_child_meta(row_to_job(row)):
+        return False
+    return any(child_id in memory.indexes.open for child_id in memory.indexes.list_descendants(job_id))

@@ -118,9 +118,12 @@ class ServedStore(JournalStore):
             for result in results
         ]
 
-    def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
+    def put_shared_step(
+        self, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
+    ) -> StepWritten:
         def put(txn: Transaction) -> StepWritten:
-            return replace(steps.put_step(txn, job_id, step), value=None)  # Stored responses omit values.
+            # Stored responses omit values.
+            return replace(steps.put_step(txn, job_id, step, ancestor_ids), value=None)
 
         written = self._write("put_step", now, put)
         if written.inserted:

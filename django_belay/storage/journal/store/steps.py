@@ -51,8 +51,8 @@ def find_step(txn: Transaction, job_id: int, name: str) -> Step | None:
     return None if row is None else _to_step(row)
 
 
-def put_step(txn: Transaction, job_id: int, step: NewStep) -> StepWritten:
-    """Record a step and add its cost to the job's spending (§8.2).
+def put_step(txn: Transaction, job_id: int, step: NewStep, ancestor_ids: Sequence[int] = ()) -> StepWritten:
+    """Record a step and add its cost to the spending of the job and the given ancestors (§8.2).
 
     If the step is already recorded, the first value is kept but the cost is charged again.
 
@@ -63,9 +63,10 @@ def put_step(txn: Transaction, job_id: int, step: NewStep) -> StepWritten:
     row = txn.get(job_id)
     if step.usd_micros or step.tokens:
         row = txn.edit(row)
-        row["spent_usd_micros"] += step.usd_micros
-        row["spent_tokens"] += step.tokens
-        check_numbers(row)
+        for charged in (row, *(txn.edit(txn.get(other)) for other in set(ancestor_ids) if txn.has(other))):
+            charged["spent_usd_micros"] += step.usd_micros
+            charged["spent_tokens"] += step.tokens
+            check_numbers(charged)
     existing = find_step(txn, job_id, step.name)
     if existing is not None:
         return StepWritten(value=existing.value, inserted=False, status=to_run_status(row))

@@ -453,6 +453,15 @@ class JournalStore:
     def retry(self, job_id: int, *, now: datetime) -> Controlled:
         return self.retry_many([job_id], now=now)[0]
 
+    def retry_with_budget(
+        self, job_id: int, *, usd_micros: int | None, tokens: int | None, now: datetime
+    ) -> Controlled:
+        return self._write(
+            "retry",
+            now,
+            lambda txn: control.retry_with_budget(txn, job_id, usd_micros=usd_micros, tokens=tokens),
+        )
+
     def request_cancel(
         self, job_id: int, *, reason: str, tree: bool = False, now: datetime
     ) -> list[Controlled]:
@@ -491,6 +500,11 @@ class JournalStore:
     def get_run_status(self, job_id: int) -> RunStatus:
         return self._read(lambda txn: steps.to_run_status(txn.get(job_id)))
 
+    def get_run_statuses(self, job_ids: Sequence[int]) -> Mapping[int, RunStatus]:
+        return self._read(
+            lambda txn: {job_id: steps.to_run_status(row) for job_id in job_ids if (row := txn.find(job_id))}
+        )
+
     def get_steps(self, job_id: int) -> list[Step]:
         return self._read(lambda txn: steps.get_steps(txn, job_id))
 
@@ -501,7 +515,12 @@ class JournalStore:
         return self._read(lambda txn: steps.find_step(txn, job_id, name))
 
     def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
-        return self._write("put_step", now, lambda txn: steps.put_step(txn, job_id, step))
+        return self.put_shared_step(job_id, step, (), now=now)
+
+    def put_shared_step(
+        self, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
+    ) -> StepWritten:
+        return self._write("put_step", now, lambda txn: steps.put_step(txn, job_id, step, ancestor_ids))
 
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
         return self._write("append_event", now, lambda txn: steps.append_event(txn, job_id, payload))

@@ -1,11 +1,13 @@
 -- find_prunable · contract §8.7 · belay_jobs_prune_idx, belay_x_jobs_open_members_idx,
--- belay_x_jobs_failed_members_idx, belay_jobs primary key
+-- belay_x_jobs_failed_members_idx, belay_jobs_parent_idx, belay_jobs primary key
 -- unprepared
 -- Return a page of finished jobs past their retention period, oldest first, and whether each is still needed.
 -- A job is needed while its parent or workflow is unfinished. A succeeded job is also needed while its parent
--- or another member of its workflow can be retried.
+-- or another member of its workflow can be retried. The last column marks parents under a shared budget.
 WITH page AS MATERIALIZED (
-  SELECT j.id, j.finished_at, j.inserted_at, j.unique_key, j.unique_mode, j.parent_id, j.workflow_id
+  SELECT j.id, j.finished_at, j.inserted_at, j.unique_key, j.unique_mode, j.parent_id, j.workflow_id,
+         CASE WHEN j.meta ?| '{$budget_shared,$budget_ancestors}'
+              THEN (SELECT true FROM belay_jobs AS c WHERE c.parent_id = j.id LIMIT 1) END AS shares_budget
     FROM belay_jobs AS j
    WHERE j.state = %(state)s::text
      AND j.finished_at IS NOT NULL
@@ -29,6 +31,7 @@ SELECT page.id, page.finished_at, page.inserted_at,
          OR EXISTS (SELECT 1 FROM belay_jobs AS p
                      WHERE p.id = page.parent_id
                        AND (p.state IN ('ready', 'running', 'awaiting', 'held', 'paused')
-                            OR (%(state)s::text = 'succeeded' AND p.state IN ('failed', 'cancelled'))))
+                            OR (%(state)s::text = 'succeeded' AND p.state IN ('failed', 'cancelled')))),
+       page.shares_budget
   FROM page
  ORDER BY page.finished_at, page.id

@@ -1,0 +1,46 @@
+"""Enforce a job's own budget and the budgets that its ancestors share with it (§8.2)."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from django_belay.contract.job import RunStatus
+from django_belay.contract.money import to_dollars
+from django_belay.contract.shared_budget import get_ancestors
+from django_belay.engine.context.outage import retry_during_outage
+from django_belay.engine.run import Run
+from django_belay.engine.services import Services
+from django_belay.exceptions import BudgetStop
+from django_belay.storage.base import NewStep, StepWritten, Storage
+
+
+def put_step(storage: Storage, run: Run, step: NewStep, *, now: datetime) -> StepWritten:
+    """Record a step and charge its cost to every budget that includes the job."""
+    if (step.usd_micros or step.tokens) and (ancestors := get_ancestors(run.job)):
+        return storage.put_shared_step(run.job.id, step, ancestors, now=now)
+    return storage.put_step(run.job.id, step, now=now)
+
+
+def find_stop(run: Run, services: Services, status: RunStatus) -> BudgetStop | None:
+    """Return the interrupt to raise if any budget that includes the job is exceeded."""
+    if status.over_budget:
+        return BudgetStop(_describe_spend(status))
+    if ancestors := get_ancestors(run.job):
+        statuses = retry_during_outage(
+            run, lambda: services.storage.get_run_statuses(ancestors), timeout_s=services.options.ack_retry_s
+        )
+        for job_id, shared in statuses.items():
+            if shared.over_budget:
+                return BudgetStop(f"job {job_id} and its descendants {_describe_spend(shared)}")
+    return None
+
+
+def _describe_spend(status: RunStatus) -> str:
+    parts = []
+    if status.budget_usd_micros is not None:
+        parts.append(
+            f"spent ${to_dollars(status.spent_usd_micros)} of ${to_dollars(status.budget_usd_micros)}"
+        )
+    if status.budget_tokens is not None:
+        parts.append(f"spent {status.spent_tokens} of {status.budget_tokens} tokens")
+    return "; ".join(parts)
