@@ -10,7 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from django_belay.contract.inputs import InputCodec
+from django_belay.contract.inputs.model_items import ModelInputCodec
 from django_belay.contract.inputs.signatures import read_signature, resolve_annotation
+from django_belay.contract.pydantic_models import is_model
 from django_belay.exceptions import ConfigurationError
 
 
@@ -26,7 +28,7 @@ class ChunkItems:
 def inspect_chunk_function(function: Callable[..., Any], *, where: str, context: str) -> ChunkItems:
     """Inspect a chunk function, which must be synchronous and take ``(ctx, items)`` or ``(items)``.
 
-    If ``items`` is annotated as a list of a dataclass, each job takes that class's fields as arguments.
+    If ``items`` is a list of a dataclass or Pydantic model, each job takes that class's fields as arguments.
     Without an annotation, or with a list of dictionaries, a job takes any keyword arguments.
     """
     if inspect.iscoroutinefunction(function):
@@ -39,6 +41,8 @@ def inspect_chunk_function(function: Callable[..., Any], *, where: str, context:
             "Declare the arguments of each job in a dataclass, as in items: list[Page]."
         )
     item_type = _item_type(function, names[-1], where)
+    if item_type is not None and is_model(item_type):
+        return ChunkItems(ModelInputCodec(item_type), None, takes_context)
     codec = (
         InputCodec.for_function(_anything)
         if item_type is None
@@ -62,12 +66,15 @@ def _item_type(function: Callable[..., Any], name: str, where: str) -> type | No
     if typing.get_origin(annotation) in (list, Sequence) and len(type_args) == 1:
         if dataclasses.is_dataclass(type_args[0]) and isinstance(type_args[0], type):
             return type_args[0]
+        if is_model(type_args[0]) and not type_args[0].__pydantic_root_model__:
+            return typing.cast(type, type_args[0])
         if (typing.get_origin(type_args[0]) or type_args[0]) in (dict, Any):
             return None
     elif annotation is list:
         return None
     raise ConfigurationError(
-        f"{where}: {name!r} must be a list of a dataclass or list[dict[str, Any]], got {annotation!r}."
+        f"{where}: {name!r} must be a list of a dataclass, of a Pydantic model with named fields, "
+        f"or list[dict[str, Any]], got {annotation!r}."
     )
 
 

@@ -13,6 +13,7 @@ UUID          ``"0f8fad5b-d9cb-469f-a165-70867728950e"``
 Decimal       its digits as text, ``"12.30"``
 Enum          the member's value if all values are scalars, else its name
 dataclass     object of its fields
+model         object of its fields, as Pydantic serializes them
 set           array, in a stable order
 ============  ======================================================
 """
@@ -23,6 +24,7 @@ import dataclasses
 import math
 import re
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
@@ -33,11 +35,15 @@ import orjson
 
 from django_belay.contract.json_value import (
     EXTRA_TYPES,
+    MAX_DEPTH,
     MAX_UINT64,
     MIN_INT64,
     JsonError,
+    JsonRules,
+    normalize_json,
     unsupported_type_error,
 )
+from django_belay.contract.pydantic_models import dump_model, is_model
 
 _DURATION = re.compile(
     r"(?P<sign>-?)P(?:(?P<days>\d{1,9})D)?"
@@ -109,6 +115,15 @@ def _encode_dataclass(value: Any) -> dict[str, Any]:
     return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
 
 
+def _encode_model(value: Any) -> Any:
+    if dataclasses.is_dataclass(value):
+        # A Pydantic dataclass is encoded like any other, unless it has fields that only Pydantic supports.
+        with suppress(JsonError, RecursionError):
+            rules = JsonRules.envelope(max_depth=MAX_DEPTH, convert=to_json_type)
+            return normalize_json(_encode_dataclass(value), rules)
+    return dump_model(type(value), value, exact=False)
+
+
 _ENCODERS: dict[type, Callable[[Any], Any]] = {
     datetime: datetime.isoformat,
     date: date.isoformat,
@@ -133,6 +148,8 @@ def to_json_type(value: Any) -> Any:
     encoder = _ENCODERS.get(type(value)) or _find_base_encoder(value)
     if encoder is not None:
         return encoder(value)
+    if is_model(type(value)):
+        return _encode_model(value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return _encode_dataclass(value)
     if isinstance(value, (bytes, bytearray, memoryview)):

@@ -172,7 +172,7 @@ def _write(value: Any) -> bytes:
 
 
 #: The extra types that ``json_encoding`` supports, for error messages.
-EXTRA_TYPES = "Dataclasses, sets, datetime, date, time, timedelta, UUID, Decimal and Enum"
+EXTRA_TYPES = "Dataclasses, Pydantic models, sets, datetime, date, time, timedelta, UUID, Decimal and Enum"
 
 
 def unsupported_type_error(value: Any, advice: str) -> JsonError:

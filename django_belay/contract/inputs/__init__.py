@@ -16,7 +16,12 @@ from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.inputs.compiler import Compiler, allow_default
 from django_belay.contract.inputs.containers import describe_name_mismatch
 from django_belay.contract.inputs.scalars import ANY, TypeCodec, wrong_type_error
-from django_belay.contract.inputs.signatures import function_name, read_signature, require_annotation
+from django_belay.contract.inputs.signatures import (
+    function_name,
+    omit_defaults,
+    read_signature,
+    require_annotation,
+)
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, dump_jsonb
 from django_belay.exceptions import ConfigurationError, InvalidInput
 
@@ -130,7 +135,7 @@ class InputCodec:
     ) -> tuple[dict[str, Any], bytes]:
         """Return the result of ``encode()`` and its JSON bytes, which validation produces anyway."""
         arguments = self._bind(args, kwargs, path) if args else kwargs
-        members = self._convert(arguments, (self._compiled or self._compile()).encoders, path)
+        members = self._encode(arguments, path)
         if is_encrypted(members):
             raise InvalidInput(
                 "an object whose only key is '$enc' is reserved for encrypted inputs", path=path
@@ -150,6 +155,10 @@ class InputCodec:
             raise InvalidInput(wrong_type_error(input, "a JSON object of job arguments").message, path=path)
         return self._convert(input, (self._compiled or self._compile()).decoders, path)
 
+    def normalize(self, input: Mapping[str, Any]) -> dict[str, Any]:
+        """Re-encode a stored input without default values, so that equivalent calls have equal inputs."""
+        return self.encode((), omit_defaults(self._signature, self.decode(input)))
+
     def check_names(self, names: Collection[str], *, path: str = "input") -> None:
         """Raise ``InvalidInput`` if the function does not accept one of these argument names."""
         if (self._compiled or self._compile()).encoders.extra is None and not set(names) <= set(
@@ -164,6 +173,9 @@ class InputCodec:
         return ", ".join(
             f"{name}: {kind}{'' if name in self.required else ' (optional)'}" for name, kind in types.items()
         )
+
+    def _encode(self, arguments: Mapping[str, Any], path: str) -> dict[str, Any]:
+        return self._convert(arguments, (self._compiled or self._compile()).encoders, path)
 
     def _convert(self, arguments: Mapping[str, Any], converters: _Converters, path: str) -> dict[str, Any]:
         by_name, extra = converters.by_name, converters.extra

@@ -15,6 +15,7 @@ from django_belay.contract.inputs.containers import (
     dict_codec,
     integer_key_codec,
     list_codec,
+    model_codec,
     optional_codec,
     set_codec,
     tuple_codec,
@@ -22,6 +23,7 @@ from django_belay.contract.inputs.containers import (
     union_codec,
 )
 from django_belay.contract.inputs.scalars import ANY, NONE, SCALARS, TypeCodec, enum_codec, literal_codec
+from django_belay.contract.pydantic_models import is_model, model_fields
 from django_belay.exceptions import ConfigurationError
 
 _LISTS = (
@@ -39,8 +41,9 @@ _WRAPPERS = (typing.Annotated, typing.Required, typing.NotRequired, typing.Final
 class Compiler:
     """Builds codecs from type annotations, including recursive types."""
 
-    def __init__(self, subject: str = "job arguments") -> None:
-        self._subject = subject  # What the types describe, for error messages.
+    def __init__(self, *, returns: bool = False) -> None:
+        self._returns = returns
+        self._subject = "return values" if returns else "job arguments"
         self._cache: dict[Any, TypeCodec] = {}
 
     def compile(self, annotation: Any) -> TypeCodec:
@@ -73,6 +76,8 @@ class Compiler:
         if origin in _DICTS:
             key, value = arguments or (str, Any)
             return dict_codec(self._key(key), self.compile(value))
+        if is_model(origin) and annotation not in self._cache and self._needs_pydantic(annotation):
+            return model_codec(annotation)
         if typing.is_typeddict(annotation):
             return self._build_once(annotation, lambda: self._typed_dict(annotation))
         if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
@@ -80,8 +85,22 @@ class Compiler:
         raise ConfigurationError(
             f"{_type_name(annotation)} is not a supported type for {self._subject}. Use JSON types, "
             "datetime, date, time, timedelta, UUID, Decimal, Enum, dataclasses, TypedDict, "
-            "or collections of these."
+            "Pydantic 2 models, or collections of these."
         )
+
+    def _needs_pydantic(self, model: Any) -> bool:
+        """Return whether a Pydantic class cannot be stored as a standard dataclass, which takes precedence."""
+        if not (isinstance(model, type) and dataclasses.is_dataclass(model)):
+            return True
+        if any(field.validation_alias for field in model_fields(model).values()):
+            return True
+        cache = dict(self._cache)
+        try:
+            self._build_once(model, lambda: self._dataclass(model))
+        except ConfigurationError:
+            self._cache = cache  # Discard the placeholders of unfinished codecs.
+            return True
+        return False
 
     def _item(self, arguments: tuple[Any, ...]) -> TypeCodec:
         return self.compile(arguments[0]) if arguments else ANY
@@ -140,7 +159,11 @@ class Compiler:
             for field in fields
         }
         required = frozenset(field.name for field in fields if not _has_default(field))
-        return dataclass_codec(cls, members, required)
+        # Job results are stored with their init=False fields.
+        ignored = frozenset(
+            field.name for field in dataclasses.fields(cls) if self._returns and not field.init
+        )
+        return dataclass_codec(cls, members, required, ignored)
 
     def _typed_dict(self, cls: Any) -> TypeCodec:
         hints = resolve_class(cls)

@@ -1,13 +1,15 @@
-"""JSON codecs for lists, tuples, sets, dicts, dataclasses, typed dicts and unions."""
+"""JSON codecs for lists, tuples, sets, dicts, dataclasses, Pydantic models, typed dicts and unions."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
-from django_belay.contract.inputs.scalars import KINDS, TypeCodec, wrong_type_error
+from django_belay.contract.inputs.scalars import ALL_KINDS, KINDS, TypeCodec, wrong_type_error
 from django_belay.contract.json_encoding import sort_set_items
 from django_belay.contract.json_value import JsonError
+from django_belay.contract.pydantic_models import dump_model, is_model, load_model, model_class, model_fields
 
 
 def _convert_items(values: Any, convert: Callable[[Any], Any]) -> list[Any]:
@@ -174,8 +176,13 @@ def _check_names(
     )
 
 
-def dataclass_codec(cls: type, members: dict[str, TypeCodec], required: frozenset[str]) -> TypeCodec:
-    """Return the codec for a dataclass, which is stored as a JSON object of its ``__init__`` fields."""
+def dataclass_codec(
+    cls: type, members: dict[str, TypeCodec], required: frozenset[str], ignored: frozenset[str]
+) -> TypeCodec:
+    """Return the codec for a dataclass, which is stored as a JSON object of its ``__init__`` fields.
+
+    Decoding skips the keys in ``ignored``.
+    """
     name = cls.__name__
     encoders = {field: codec.encode for field, codec in members.items()}
     decoders = {field: codec.decode for field, codec in members.items()}
@@ -188,16 +195,33 @@ def dataclass_codec(cls: type, members: dict[str, TypeCodec], required: frozense
     def decode(value: Any) -> Any:
         if type(value) is not dict:
             raise wrong_type_error(value, f"{name} as a JSON object")
+        if ignored:
+            value = {key: item for key, item in value.items() if key not in ignored}
         _check_names(value, members, required, name)
         fields = _convert_members(value, decoders)
         try:
             return cls(**fields)
         except Exception as error:  # __post_init__() can raise anything.
-            raise JsonError(
-                f"creating {name} from the stored fields raised {type(error).__name__}"
-            ) from error
+            raise JsonError(f"creating {name} from the stored fields raised {type(error).__name__}") from (
+                None if is_model(cls) else error
+            )  # Pydantic's errors contain values.
 
     return TypeCodec(name, encode, decode, frozenset({"object"}))
+
+
+def model_codec(annotation: Any) -> TypeCodec:
+    """Return the codec for a Pydantic model or dataclass, which Pydantic serializes and validates."""
+    cls, name = model_class(annotation), annotation.__name__
+
+    def encode(value: Any) -> Any:
+        if model_class(type(value)) is not cls:  # A subclass's extra fields would be lost.
+            raise wrong_type_error(value, name)
+        return dump_model(annotation, value, exact=True)
+
+    decode = partial(load_model, annotation)
+    if getattr(cls, "__pydantic_root_model__", False) or cls.__pydantic_decorators__.model_serializers:
+        return TypeCodec(name, encode, decode, ALL_KINDS - {"null"})
+    return TypeCodec(name, encode, decode, frozenset({"object"}), fields=frozenset(model_fields(cls)))
 
 
 def typed_dict_codec(name: str, members: dict[str, TypeCodec], required: frozenset[str]) -> TypeCodec:
@@ -260,7 +284,12 @@ def union_codec(arms: list[TypeCodec]) -> TypeCodec:
 
     def decode(value: Any) -> Any:
         kind = KINDS.get(type(value))
-        for arm in readers:
+        ordered = readers
+        if kind == "object":
+            ordered = sorted(
+                readers, key=lambda arm: 0 if arm.fields is None else len(value.keys() - arm.fields)
+            )
+        for arm in ordered:
             if kind in arm.kinds:
                 try:
                     return arm.decode(value)

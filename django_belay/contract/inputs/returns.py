@@ -24,6 +24,6 @@ def return_codec(function: Callable[..., Any]) -> TypeCodec:
     parameter = inspect.Parameter("result", inspect.Parameter.KEYWORD_ONLY, annotation=annotation)
     try:
         resolved = require_annotation(function, parameter)
-        return ANY if resolved in (NoReturn, Never) else Compiler("return values").compile(resolved)
+        return ANY if resolved in (NoReturn, Never) else Compiler(returns=True).compile(resolved)
     except ConfigurationError as error:
         raise ConfigurationError(f"The return type of {function_name(function)}(): {error}") from error

@@ -40,6 +40,7 @@ class TypeCodec:
         decode: Converts JSON to a value, or raises ``JsonError`` if it is invalid.
         kinds: The JSON types that ``encode`` can return.
         rank: The decoding order within a union. More specific types have a lower rank and are tried first.
+        fields: The field names of a type that ignores other keys. A union tries it last if it would do so.
     """
 
     name: str
@@ -47,6 +48,7 @@ class TypeCodec:
     decode: Callable[[Any], Any]
     kinds: frozenset[JsonKind]
     rank: int = 0
+    fields: frozenset[str] | None = None
 
 
 def wrong_type_error(value: Any, expected: str) -> JsonError:

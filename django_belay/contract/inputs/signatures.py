@@ -6,7 +6,7 @@ import functools
 import inspect
 import sys
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from types import SimpleNamespace
 from typing import Any
 
@@ -56,3 +56,11 @@ def require_annotation(function: Callable[..., Any], parameter: inspect.Paramete
 
 def _format_annotation(annotation: Any) -> str:
     return repr(annotation) if isinstance(annotation, str) else inspect.formatannotation(annotation)
+
+
+def omit_defaults(signature: inspect.Signature, arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments that differ from their parameter's default. ``True`` differs from ``1``."""
+    defaults = {name: (type(p.default) is bool, p.default) for name, p in signature.parameters.items()}
+    return {
+        name: value for name, value in arguments.items() if (type(value) is bool, value) != defaults.get(name)
+    }
