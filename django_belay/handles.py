@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from decimal import Decimal
-from typing import TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 
@@ -23,6 +23,13 @@ from django_belay.engine.replay import Replay
 from django_belay.storage.base import Controlled, Inserted
 
 T = TypeVar("T")
+if TYPE_CHECKING:
+    import typing_extensions
+
+    # The default keeps a bare JobHandle valid under strict type checking.
+    R_co = typing_extensions.TypeVar("R_co", covariant=True, default=Any)
+else:
+    R_co = TypeVar("R_co", covariant=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +61,7 @@ class StepRecord:
         return is_reserved(self.name)
 
 
-class JobHandle:
+class JobHandle(Generic[R_co]):
     """A reference to an enqueued job, with methods to inspect and control it.
 
     The methods that change the job behave like the functions of the same name in ``django_belay.client``.
@@ -125,7 +132,7 @@ class JobHandle:
         assert self._job is not None
         return self._job
 
-    def refresh(self) -> JobHandle:
+    def refresh(self) -> Self:
         """Reload the job and return this handle.
 
         Raises:
@@ -147,6 +154,17 @@ class JobHandle:
             JobError: The job failed, was cancelled, or did not finish in time.
         """
         return results.await_result(self.id, timeout=timeout)
+
+    def typed_result(self, timeout: float | None = None) -> R_co:
+        """Wait as ``result()`` does, and convert the result to the job function's annotated return type.
+
+        Raises:
+            JobError: The job failed, was cancelled, or did not finish in time.
+            InvalidInput: The stored result does not match the annotation.
+            ConfigurationError: The annotation is undefined or unsupported, or the job is a chunk job.
+            UnknownKind: The job's function is not registered in this process.
+        """
+        return cast(R_co, results.decode_typed_result(results.poll_until_finished(self.id, timeout)))
 
     def cancel(
         self, reason: str = "", *, tree: bool = False, join: bool = False
@@ -212,13 +230,18 @@ class JobHandle:
         """Return up to ``limit`` of the job's events with a sequence number greater than ``after``."""
         return control.get_events(self.id, after=after, limit=limit)
 
-    async def arefresh(self) -> JobHandle:
+    async def arefresh(self) -> Self:
         """Async variant of ``refresh()``."""
         return await sync_to_async(self.refresh)()
 
     async def aresult(self, timeout: float | None = None) -> JSON:
         """Async variant of ``result()``. It does not occupy a thread while waiting."""
         return await results.aawait_result(self.id, timeout=timeout)
+
+    async def atyped_result(self, timeout: float | None = None) -> R_co:
+        """Async variant of ``typed_result()``. It does not occupy a thread while waiting."""
+        job = await results.apoll_until_finished(self.id, timeout)
+        return cast(R_co, await sync_to_async(results.decode_typed_result)(job))
 
     async def acancel(
         self, reason: str = "", *, tree: bool = False, join: bool = False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
 
 #: A job receives its context if its first parameter has this name.
 CONTEXT = "ctx"
@@ -44,7 +45,7 @@ _EQUIVALENT_METHODS = {
 }
 
 
-class JobFunction(Generic[P, R]):
+class JobFunction(Generic[P, R_co]):
     """A function decorated with ``@job``.
 
     Use ``enqueue()`` to run it in a worker. Calling it directly runs it as a plain function, and you must
@@ -65,7 +66,7 @@ class JobFunction(Generic[P, R]):
         """The name that identifies this function in stored jobs. Keep it stable across deployments."""
         return self.definition.kind
 
-    def __call__(self, *args: Any, **kwargs: Any) -> R:
+    def __call__(self, *args: Any, **kwargs: Any) -> R_co:
         try:
             return self.definition.function(*args, **kwargs)  # type: ignore[no-any-return]
         except TypeError as error:
@@ -97,7 +98,7 @@ class JobFunction(Generic[P, R]):
         changed = self.options is not self.definition.options
         return _restore, (self.kind, self.options if changed else None)
 
-    def using(self, **options: Any) -> JobFunction[P, R]:
+    def using(self, **options: Any) -> JobFunction[P, R_co]:
         """Return a copy of this job function that enqueues with different options.
 
         Args:
@@ -110,6 +111,12 @@ class JobFunction(Generic[P, R]):
         merged = merge_options(self.options, options, where=f"{self.kind}.using()", allowed=OF_THE_ROW)
         return JobFunction(self.definition, merged)
 
+    @overload
+    def enqueue(
+        self: JobFunction[P, Coroutine[Any, Any, R]], *args: P.args, **kwargs: P.kwargs
+    ) -> JobHandle[R]: ...
+    @overload
+    def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R_co]: ...
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobHandle:
         """Enqueue a job with the given arguments and return its handle.
 
@@ -132,6 +139,12 @@ class JobFunction(Generic[P, R]):
         now = conf.clock().now()
         return EnqueueReport(insert_many(list(self._builder(now).make_many(inputs)), now))
 
+    @overload
+    def enqueue_on_commit(
+        self: JobFunction[P, Coroutine[Any, Any, R]], *args: P.args, **kwargs: P.kwargs
+    ) -> Deferred[JobHandle[R]]: ...
+    @overload
+    def enqueue_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Deferred[JobHandle[R_co]]: ...
     def enqueue_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Deferred[JobHandle]:
         """Validate the arguments now and enqueue the job when the current transaction commits.
 
@@ -149,6 +162,12 @@ class JobFunction(Generic[P, R]):
             insert, using=_transaction_alias(), description=f"enqueueing {self.kind}"
         )
 
+    @overload
+    async def aenqueue(
+        self: JobFunction[P, Coroutine[Any, Any, R]], *args: P.args, **kwargs: P.kwargs
+    ) -> JobHandle[R]: ...
+    @overload
+    async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R_co]: ...
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> JobHandle:
         """Async variant of ``enqueue()``."""
         return await sync_to_async(self.enqueue)(*args, **kwargs)
@@ -157,6 +176,12 @@ class JobFunction(Generic[P, R]):
         """Async variant of ``enqueue_many()``."""
         return await sync_to_async(self.enqueue_many)(inputs)
 
+    @overload
+    async def aenqueue_on_commit(
+        self: JobFunction[P, Coroutine[Any, Any, R]], *args: P.args, **kwargs: P.kwargs
+    ) -> Deferred[JobHandle[R]]: ...
+    @overload
+    async def aenqueue_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Deferred[JobHandle[R_co]]: ...
     async def aenqueue_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Deferred[JobHandle]:
         """Async variant of ``enqueue_on_commit()``."""
         return await sync_to_async(self.enqueue_on_commit)(*args, **kwargs)
@@ -196,7 +221,8 @@ def job(function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
     - ``timeout``: The time limit of each attempt, in seconds or as a ``timedelta``.
     - ``expires``: Cancel the job if it has not started this long after it became due, in seconds or as a
       ``timedelta``. Ignored for workflow members that have dependencies.
-    - ``unique``: A deduplication key, a callable that computes one from the arguments, or a ``Unique``.
+    - ``unique``: ``True`` to deduplicate by kind and arguments, a key that all kinds share, a callable that
+      computes such a key from the arguments, or a ``Unique``.
     - ``budget``: A ``Budget`` that limits the cost of the job's steps.
     - ``meta``: A JSON-serializable dictionary to store with the job.
     - ``partition_key``: A string to store with the job, or a callable that computes one from the arguments.

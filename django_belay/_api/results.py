@@ -4,23 +4,30 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from typing import Any
 
 from asgiref.sync import sync_to_async
 
 from django_belay._api.control import check_id, get_row
 from django_belay._api.listener import AsyncResultWaiter, ResultWaiter
 from django_belay.contract import envelope
+from django_belay.contract.inputs.returns import return_codec
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.job_error import job_error
+from django_belay.contract.json_value import JsonError
 from django_belay.contract.state import is_terminal
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobNotFound, ResultTimeout
+from django_belay.registry import registry
 
 FIRST_POLL_S = 0.005
 LAST_POLL_S = 0.2
 #: A waiter opens a connection for notifications only after this many seconds.
 LISTEN_AFTER_S = 0.1
+#: An async wait for a job that only a test can see is rejected after this many polls, a few seconds. Until
+#: then, another task of the test may run the job.
+ASYNC_TEST_POLLS = 20
 _DRAIN_HINT = "Call django_belay.testing.drain() first to run the job."
 
 
@@ -40,6 +47,30 @@ def await_result(job_id: int, *, timeout: float | None = None) -> JSON:
         ConfigurationError: The wait might never end. Either the current transaction enqueued or changed
             the job, or there is no timeout inside a transaction or for a job that only a test can see.
     """
+    return _result_or_raise(poll_until_finished(job_id, timeout))
+
+
+async def aawait_result(job_id: int, *, timeout: float | None = None) -> JSON:
+    """Async variant of ``await_result()``. It does not occupy a thread while waiting."""
+    return _result_or_raise(await apoll_until_finished(job_id, timeout))
+
+
+def decode_typed_result(job: Job) -> Any:
+    """Return a finished job's result as its function's return type, or raise the job's error."""
+    value = _result_or_raise(job)
+    definition = registry.get(job.kind)
+    if definition.options.chunk is not None:
+        raise ConfigurationError(
+            f"The return type of {job.kind} describes a whole chunk, not one job. Use result() instead."
+        )
+    try:
+        return return_codec(definition.function).decode(value)
+    except JsonError as error:
+        raise error.as_invalid_input("result") from error.__cause__
+
+
+def poll_until_finished(job_id: int, timeout: float | None) -> Job:
+    """Wait for a job to finish and return its row."""
     check_id(job_id)
     if timeout is None:
         reject_wait_in_transaction()
@@ -47,7 +78,7 @@ def await_result(job_id: int, *, timeout: float | None = None) -> JSON:
         for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
             job = _poll(job_id)
             if is_terminal(job.state):
-                return _result_or_raise(job)
+                return job
             if index == 0:
                 _reject_uncommitted_job(job_id)
                 if timeout is None:
@@ -56,8 +87,8 @@ def await_result(job_id: int, *, timeout: float | None = None) -> JSON:
     raise _timeout_error(job_id, timeout)
 
 
-async def aawait_result(job_id: int, *, timeout: float | None = None) -> JSON:
-    """Async variant of ``await_result()``. It does not occupy a thread while waiting."""
+async def apoll_until_finished(job_id: int, timeout: float | None) -> Job:
+    """Async variant of ``poll_until_finished()``."""
     check_id(job_id)
     if timeout is None:
         await sync_to_async(reject_wait_in_transaction)()
@@ -65,9 +96,11 @@ async def aawait_result(job_id: int, *, timeout: float | None = None) -> JSON:
         for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
             job = await sync_to_async(_poll)(job_id)
             if is_terminal(job.state):
-                return _result_or_raise(job)
+                return job
             if index == 0:
                 await sync_to_async(_reject_uncommitted_job)(job_id)
+            if index == ASYNC_TEST_POLLS and timeout is None:
+                await sync_to_async(reject_wait_for_test_job)(job_id)
             await waiter.wait(delay)
     raise await sync_to_async(_timeout_error)(job_id, timeout)
 

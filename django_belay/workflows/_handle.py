@@ -14,7 +14,12 @@ from asgiref.sync import sync_to_async
 
 from django_belay import conf
 from django_belay._api import control, enqueue
-from django_belay._api.results import poll_delays, reject_wait_for_test_job, reject_wait_in_transaction
+from django_belay._api.results import (
+    ASYNC_TEST_POLLS,
+    poll_delays,
+    reject_wait_for_test_job,
+    reject_wait_in_transaction,
+)
 from django_belay._options import check_name
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job, NewJob
@@ -142,7 +147,7 @@ class WorkflowHandle:
         if timeout is None:
             reject_wait_in_transaction()
             if self._is_unfinished():
-                reject_wait_for_test_job(self._states()[-1].job_id)
+                self._reject_wait_in_test()
         for delay in poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
             if not self._is_unfinished():
                 return self.status()
@@ -153,11 +158,17 @@ class WorkflowHandle:
         """Async variant of ``wait()``. ``await handle`` is a shortcut for calling it without a timeout."""
         if timeout is None:
             await sync_to_async(reject_wait_in_transaction)()
-        for delay in poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S):
+        for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
             if not await sync_to_async(self._is_unfinished)():
                 return await self.astatus()
+            if index == ASYNC_TEST_POLLS and timeout is None:
+                await sync_to_async(self._reject_wait_in_test)()
             await asyncio.sleep(delay)
         raise await sync_to_async(self._timeout_error)(timeout)
+
+    @releasing_connections()
+    def _reject_wait_in_test(self) -> None:
+        reject_wait_for_test_job(self._states()[-1].job_id)
 
     def __await__(self) -> Any:
         return self.await_end().__await__()

@@ -57,17 +57,17 @@ def isolated(ctx: JobContext, order_id: int) -> None: ...
 
 
 def use() -> None:
-    assert_type(bare.enqueue(1), JobHandle)
-    assert_type(bare.enqueue(order_id=1, note="x"), JobHandle)
-    assert_type(with_options.using(priority=-5).enqueue(order_id=1), JobHandle)
+    assert_type(bare.enqueue(1), JobHandle[str])
+    assert_type(bare.enqueue(order_id=1, note="x"), JobHandle[str])
+    assert_type(with_options.using(priority=-5).enqueue(order_id=1), JobHandle[None])
     assert_type(bare.enqueue_many([{"order_id": 1}]), EnqueueReport)
-    assert_type(bare.enqueue_on_commit(1), Deferred[JobHandle])
-    assert_type(without_context.enqueue(5), JobHandle)
+    assert_type(bare.enqueue_on_commit(1), Deferred[JobHandle[str]])
+    assert_type(without_context.enqueue(5), JobHandle[int])
     unannotated.enqueue(1)
-    assert_type(chunked.enqueue(number=1), JobHandle)
-    assert_type(awaited.enqueue(order_id=1), JobHandle)
-    assert_type(isolated.enqueue(1), JobHandle)
-    awaited.enqueue("one")  # pyright: ignore[reportArgumentType]
+    assert_type(chunked.enqueue(number=1), JobHandle[list[int]])
+    assert_type(awaited.enqueue(order_id=1), JobHandle[int])
+    assert_type(isolated.enqueue(1), JobHandle[None])
+    awaited.enqueue("one")  # pyright: ignore[reportArgumentType, reportCallIssue]
     bare.enqueue("one")  # pyright: ignore[reportArgumentType]
     bare.enqueue()  # pyright: ignore[reportCallIssue]
     with_options.enqueue(1, 2)  # pyright: ignore[reportCallIssue]
@@ -87,8 +87,17 @@ def handles() -> None:
 
 
 async def async_variants() -> None:
-    assert_type(await bare.aenqueue(1), JobHandle)
+    assert_type(await bare.aenqueue(1), JobHandle[str])
     assert_type(await bare.aenqueue_many([]), EnqueueReport)
     handle = await bare.aenqueue(order_id=1)
-    assert_type(await handle.arefresh(), JobHandle)
+    assert_type(await handle.arefresh(), JobHandle[str])
     await handle.aresult(timeout=5)
+
+
+async def typed_results() -> list[JobHandle]:
+    assert_type(bare.enqueue(1).typed_result(), str)
+    assert_type(awaited.using(unique=Unique(scope="always")).enqueue(1).refresh().typed_result(), int)
+    assert_type(awaited.enqueue_on_commit(1).get().typed_result(), int)
+    assert_type(await (await awaited.aenqueue(1)).atyped_result(timeout=5), int)
+    deferred: Deferred[JobHandle] = await awaited.aenqueue_on_commit(1)
+    return [bare.enqueue(1), awaited.enqueue(1), deferred.get()]
