@@ -103,11 +103,15 @@ def _check_errors(label: str, value: Any) -> Any:
 
 
 def _check_unique(label: str, value: Any) -> Unique | None:
-    if value is None:
+    if value is None or value is False:
         return None
     unique = value if isinstance(value, Unique) else Unique(value)
-    if not callable(unique.key) and not (isinstance(unique.key, str) and unique.key):
-        raise _invalid(f"{label} key", "a non-empty string or a callable", unique.key)
+    if (
+        unique.key is not True
+        and not callable(unique.key)
+        and not (isinstance(unique.key, str) and unique.key)
+    ):
+        raise _invalid(f"{label} key", "a non-empty string, a callable or True", unique.key)
     if unique.scope not in ("incomplete", "always"):
         raise _invalid(f"{label}.scope", "'incomplete' or 'always'", unique.scope)
     if unique.within is None:

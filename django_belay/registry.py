@@ -27,13 +27,14 @@ class Unique:
     """The ``unique`` option. While a key is in use, enqueueing with it returns the existing job (§5.2).
 
     Attributes:
-        key: A string, or a callable that receives the job's arguments by keyword and returns one.
+        key: A string, or a callable that receives the job's arguments by keyword and returns one. The
+            default, ``True``, derives the key from the job's kind and arguments.
         within: Allow one job per time window of this length, even if that job has finished.
         scope: ``"incomplete"`` frees the key when the job finishes. ``"always"`` keeps it until the job is
             deleted, and cannot be combined with ``within``.
     """
 
-    key: str | Callable[..., str] = field(kw_only=False)
+    key: str | Callable[..., str] | Literal[True] = field(default=True, kw_only=False)
     within: timedelta | None = None
     scope: Literal["incomplete", "always"] = "incomplete"
 
@@ -93,7 +94,7 @@ class JobOptions:
 class JobDefinition:
     """A registered job function with its options and input codec.
 
-    ``item_type`` is the dataclass of a chunk job's items, or ``None`` if they are dictionaries.
+    ``item_type`` is the dataclass of a chunk job's items, or ``None`` if the codec builds them.
     """
 
     kind: str

@@ -9,10 +9,12 @@ from functools import partial
 from typing import Any
 
 from django_belay import conf
+from django_belay._api.unique_keys import derive_key
 from django_belay.contract.job import NewJob
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.db import Insertion, storage_for_client
 from django_belay.engine.rows import Decode, RowBuilder, wrap_insert
+from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.exceptions import InvalidInput
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.signals import job_enqueued
@@ -22,7 +24,13 @@ from django_belay.storage.base import Inserted
 def make_row_builder(kind: str, options: JobOptions, *, now: datetime, decode: Decode = dict) -> RowBuilder:
     """Return a row builder that applies the project's settings."""
     return RowBuilder(
-        kind, options, limits=conf.get(), meta_sources=conf.meta_sources(), now=now, decode=decode
+        kind,
+        options,
+        limits=conf.get(),
+        meta_sources=conf.meta_sources(),
+        now=now,
+        decode=decode,
+        derive_key=partial(derive_key, kind, encrypted=options.encrypted),
     )
 
 
@@ -89,10 +97,17 @@ def insert_many(
     insert = (
         client.insert if workflow_id is None else partial(client.insert_workflow, workflow_id=workflow_id)
     )
+
+    def after_insert(inserted: Sequence[Inserted]) -> None:
+        if any(result.duplicate for result in inserted):
+            warn_about_shared_keys(client.storage, jobs, inserted)
+        if then is None:
+            send_job_enqueued(jobs, inserted)
+        else:
+            then(inserted)
+
     with wrap_insert(jobs, conf.meta_sources()) as outgoing:
-        insertion = insert(
-            outgoing.jobs, now=now, then=then or (lambda inserted: send_job_enqueued(jobs, inserted))
-        )
+        insertion = insert(outgoing.jobs, now=now, then=after_insert)
         outgoing.inserted = insertion.results
     return insertion
 

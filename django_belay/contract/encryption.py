@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import hmac
 import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -70,6 +71,13 @@ def decrypt(value: Mapping[str, Any], keys: Sequence[Key]) -> bytes:
 def decrypt_if_needed(input: Any, keys: Sequence[Key]) -> Any:
     """Return a stored input, decrypted and parsed if it is encrypted. See ``decrypt()`` for errors."""
     return loads(decrypt(input, keys)) if is_encrypted(input) else input
+
+
+def keyed_digest(data: bytes, keys: Sequence[Key]) -> str:
+    """Return a digest of an input that cannot be used to test guesses without the first key."""
+    _require_keys(keys)
+    subkey = hmac.digest(_resolve_key(keys[0], "ENCRYPTION_KEYS[0]"), b"django_belay.digest.v1", "sha256")
+    return hmac.digest(subkey, data, "sha256").hex()
 
 
 def _try_decrypt(cipher: AESGCM, iv: bytes, sealed: bytes) -> bytes | None:

@@ -9,6 +9,8 @@ from datetime import UTC, datetime, timedelta
 MAX_WINDOW_END = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 #: The longest possible window number: one-second windows reach 12 digits by the year 9999.
 MAX_DIGITS = 12
+#: The prefix of keys that are derived from a job's kind and arguments.
+DERIVED_PREFIX = "args:"
 
 
 def window_key(key: str, *, window: timedelta, now: datetime) -> str:

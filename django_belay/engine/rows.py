@@ -81,6 +81,7 @@ class RowBuilder:
     """Builds job rows that share a kind, options and timestamp. Shared columns are computed only once.
 
     ``decode`` converts an input back to the arguments that callable unique and partition keys receive.
+    ``derive_key`` returns the key of an input for ``unique=True``.
     """
 
     def __init__(
@@ -92,11 +93,13 @@ class RowBuilder:
         meta_sources: Iterable[MetaSource],
         now: datetime,
         decode: Decode = dict,
+        derive_key: Callable[[dict[str, Any]], str] | None = None,
     ) -> None:
         self._limits = limits
         self._options = options
         self._now = now
         self._decode = decode
+        self._derive_key = derive_key
         budget = options.budget
         self._shared: dict[str, Any] = {
             "kind": kind,
@@ -134,8 +137,14 @@ class RowBuilder:
 
     def _unique_columns(self, value: dict[str, Any]) -> dict[str, Any]:
         unique = self._options.unique
-        key = None if unique is None else self._resolve_key("unique", unique.key, value)
-        if unique is None or key is None:
+        if unique is None:
+            return {}
+        if unique.key is True:
+            assert self._derive_key is not None
+            key: str | None = self._derive_key(value)
+        else:
+            key = self._resolve_key("unique", unique.key, value)
+        if key is None:
             return {}
         if unique.within is not None:
             key = window_key(key, window=unique.within, now=self._now)

@@ -65,7 +65,7 @@ class BelayTask(Task):  # type: ignore[type-arg]  # Generic only in the stubs.
 
     # Some values are unhashable, so these fields are compared but not hashed.
     max_attempts: int | None = field(default=None, hash=False)
-    unique: str | Unique | None = field(default=None, hash=False)
+    unique: bool | str | Unique | None = field(default=None, hash=False)
     budget: Budget | None = field(default=None, hash=False)
     meta: Mapping[str, JSON] | None = field(default=None, hash=False)
     partition_key: str | None = field(default=None, hash=False)

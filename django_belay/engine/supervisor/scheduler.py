@@ -14,6 +14,7 @@ from django_belay.contract.cron import parse_schedule
 from django_belay.contract.cron.due import CATCH_UP, CatchUp, due_slots
 from django_belay.contract.job import NewJob
 from django_belay.engine.clock import Clock
+from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.engine.supervisor.schedule_edits import ScheduleEdits
 from django_belay.engine.telemetry import cron_log
 from django_belay.exceptions import BelayError, InvalidCron, Unavailable
@@ -177,6 +178,7 @@ class Scheduler:
             if inserted is not None:
                 fired.append(FiredSlot(name=entry.name, slot=slot, inserted=inserted))
                 _log_fired(entry, slot, inserted)
+                warn_about_shared_keys(self._storage, [job], [inserted])
         return fired
 
     def _initial_time(self, last: datetime | None, now: datetime) -> datetime:

@@ -789,3 +789,8 @@ def test_task_finished_carries_the_value_that_middleware_returned(sent: list[Any
     with override_belay(MIDDLEWARE=[f"{__name__}.wrap_result"]):
         result = run(tasks.echo, 1)
     assert sent[-1][2].return_value == result.return_value == [1]
+
+
+def test_unique_by_arguments() -> None:
+    echo = tasks.echo.using(unique=True)
+    assert echo.enqueue(1).id == echo.enqueue(twice=False, value=1).id != echo.enqueue(2).id

@@ -1,0 +1,49 @@
+"""Warn about unique keys that jobs of different kinds share (§5.2)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from django_belay.contract.job import NewJob
+from django_belay.contract.uniqueness import DERIVED_PREFIX
+from django_belay.exceptions import BelayError
+from django_belay.logs import get_logger
+from django_belay.registry import registry
+from django_belay.storage.base import Inserted, JobFilter, Storage
+
+logger = get_logger("django_belay.client")
+
+#: Limits the rows that one bulk enqueue reads for the warning.
+_MAX_HOLDERS = 100
+_warned_kinds: set[str] = set()
+
+
+def warn_about_shared_keys(storage: Storage, jobs: Sequence[NewJob], inserted: Sequence[Inserted]) -> None:
+    """Log a warning, once per kind and process, if a job is a duplicate of a job of another kind."""
+    skipped = {
+        result.job_id: job.kind
+        for job, result in zip(jobs, inserted, strict=True)
+        if result.duplicate
+        and job.unique_key
+        and not job.unique_key.startswith(DERIVED_PREFIX)
+        and job.kind not in _warned_kinds
+    }
+    if not skipped:
+        return
+    try:
+        holders = storage.list_jobs(JobFilter(ids=list(skipped)[:_MAX_HOLDERS]), limit=_MAX_HOLDERS)
+    except BelayError:  # The insert has succeeded, so the caller must not see an error.
+        return
+    for holder in holders:
+        kind = skipped[holder.id]
+        definition = registry.find(kind)
+        names = (kind,) if definition is None else (definition.kind, *definition.aliases)
+        if holder.kind not in names and kind not in _warned_kinds:
+            _warned_kinds.add(kind)
+            logger.warning(
+                "A job of kind %r was not enqueued because job %s of kind %r holds its unique key. Keys are "
+                "shared by all kinds. Use unique=True to deduplicate by kind and arguments.",
+                kind,
+                holder.id,
+                holder.kind,
+            )
