@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from django_belay.contract import envelope, names
 from django_belay.contract.erasure import check_result_not_erased
 from django_belay.contract.job import JSON, NewJob, Step
 from django_belay.contract.job_error import job_error
+from django_belay.contract.shared_budget import get_child_meta
 from django_belay.contract.state import is_terminal
 from django_belay.contract.step_history import join_path
 from django_belay.contract.wait_record import wait_record
@@ -91,7 +93,7 @@ class ChildJobs:
         """Build all rows up front, so that an invalid input prevents every insert."""
         services, parent_id = self._services, self._run.job.id
         builder = ChildRowBuilder(job, services.registry, services.options, now=services.clock.now())
-        return [
+        rows = [
             builder.make(
                 arguments,
                 path=f"inputs[{index}]",
@@ -101,6 +103,10 @@ class ChildJobs:
             )
             for index, arguments in enumerate(inputs)
         ]
+        if rows and (inherited := get_child_meta(self._run.job)):
+            meta = {**rows[0].meta, **inherited}  # The rows of a spawn share one dictionary.
+            return [replace(row, meta=meta) for row in rows]
+        return rows
 
     def _insert_chunk(self, rows: Sequence[NewJob]) -> None:
         services = self._services
@@ -142,6 +148,9 @@ class ChildJobs:
             spawns, steps = self._select_spawns(name), self._steps.history.steps
             ids = [job_id for spawn in spawns for job_id in _read_ids(steps[names.spawn_step(spawn)])]
             outcomes = self._wait_for_outcomes(spawns, ids) if ids else {}
+            if get_child_meta(self._run.job):
+                # Stop before the job can act on failures that a higher budget would undo.
+                self._steps.check_status()
         results = [_decode_result(outcomes[job_id]) for job_id in ids]
         failures = [result for result in results if isinstance(result, JobError)]
         if failures and not return_exceptions:

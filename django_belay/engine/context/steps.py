@@ -13,10 +13,11 @@ from typing import Any, TypeAlias
 from django_belay.contract import envelope
 from django_belay.contract.backoff import foreign_step_delay
 from django_belay.contract.job import RunStatus, Step
-from django_belay.contract.money import Cost, to_dollars
+from django_belay.contract.money import Cost
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
 from django_belay.contract.step_history import COST, Header, unwrap
+from django_belay.engine.context import budgets
 from django_belay.engine.context.history import History
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run
@@ -229,9 +230,9 @@ class Steps:
     def _raise_if_stopped(self, status: RunStatus) -> None:
         if not status.is_held_by(self._run.lease):
             raise LeaseLost
-        if status.over_budget:
-            self._budget_stop = BudgetStop(_describe_spend(status))
-            raise self._budget_stop
+        if stop := budgets.find_stop(self._run, self._services, status):
+            self._budget_stop = stop
+            raise stop
         if status.cancel_requested:
             raise Cancel(CANCEL_REQUESTED)
 
@@ -297,7 +298,7 @@ class Steps:
 
     def _put(self, storage: Storage, step: NewStep) -> StepWritten:
         try:
-            return storage.put_step(self._run.job.id, step, now=self._services.clock.now())
+            return budgets.put_step(storage, self._run, step, now=self._services.clock.now())
         except JobNotFound:
             raise LeaseLost from None
 
@@ -400,14 +401,3 @@ def _resolve_cost(cost: CostOption, value: Any) -> Cost:
 
 
 _FREE = Cost()
-
-
-def _describe_spend(status: RunStatus) -> str:
-    parts = []
-    if status.budget_usd_micros is not None:
-        parts.append(
-            f"spent ${to_dollars(status.spent_usd_micros)} of ${to_dollars(status.budget_usd_micros)}"
-        )
-    if status.budget_tokens is not None:
-        parts.append(f"spent {status.spent_tokens} of {status.budget_tokens} tokens")
-    return "; ".join(parts)
