@@ -14,7 +14,7 @@ from django_belay._api import control, results
 from django_belay._api.replay import replay
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
-from django_belay.contract.money import to_dollars
+from django_belay.contract.money import Budget, to_dollars
 from django_belay.contract.names import is_reserved
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import Insertion, storage_for_client
@@ -172,9 +172,9 @@ class JobHandle(Generic[R_co]):
         """Cancel the job, and its descendants if ``tree`` is true. See ``client.cancel()``."""
         return self._apply(lambda job_id: control.cancel(job_id, reason=reason, tree=tree, join=join))
 
-    def retry(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+    def retry(self, *, budget: Budget | None = None, join: bool = False) -> Controlled | Deferred[Controlled]:
         """Retry the job if it failed or was cancelled. See ``client.retry()``."""
-        return self._apply(lambda job_id: control.retry(job_id, join=join))
+        return self._apply(lambda job_id: control.retry(job_id, budget=budget, join=join))
 
     def replay(self) -> Replay:
         """Run the current code against the job's step history as a dry run. See ``client.replay()``."""
@@ -249,9 +249,11 @@ class JobHandle(Generic[R_co]):
         """Async variant of ``cancel()``."""
         return await sync_to_async(self.cancel)(reason, tree=tree, join=join)
 
-    async def aretry(self, *, join: bool = False) -> Controlled | Deferred[Controlled]:
+    async def aretry(
+        self, *, budget: Budget | None = None, join: bool = False
+    ) -> Controlled | Deferred[Controlled]:
         """Async variant of ``retry()``."""
-        return await sync_to_async(self.retry)(join=join)
+        return await sync_to_async(self.retry)(budget=budget, join=join)
 
     async def areplay(self) -> Replay:
         """Async variant of ``replay()``."""

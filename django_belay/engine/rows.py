@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeAlias, runtime_checkable
 from django_belay.contract.encryption import Key, encrypt
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import check_json, dump_jsonb
+from django_belay.contract.shared_budget import SHARED_KEY, without_budget_keys
 from django_belay.contract.uniqueness import window_key
 from django_belay.engine.options import MetaSource, WorkerOptions
 from django_belay.exceptions import ConfigurationError, InvalidInput, PayloadTooLarge
@@ -104,13 +105,15 @@ class RowBuilder:
         self._shared: dict[str, Any] = {
             "kind": kind,
             "queue": options.queue,
-            "meta": {**collect_meta(meta_sources), **options.meta},
+            "meta": without_budget_keys({**collect_meta(meta_sources), **options.meta}),
             "priority": options.priority,
             "max_attempts": options.max_attempts or self._limits.max_attempts,
             "ready_at": _ready_at(options.run_after, now),
             "budget_usd_micros": budget.usd_micros if budget else None,
             "budget_tokens": budget.tokens if budget else None,
         }
+        if budget and budget.include_children:
+            self._shared["meta"][SHARED_KEY] = True
         self._is_plain = options.unique is None and options.partition_key is None and not options.encrypted
 
     def make(self, value: dict[str, Any], data: bytes, *, path: str = "input", **fields: Any) -> NewJob:

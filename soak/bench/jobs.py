@@ -8,7 +8,7 @@ import time
 from asgiref.sync import sync_to_async
 from django.db import connections
 
-from django_belay import job
+from django_belay import Cost, job, step
 from soak.bench.models import Counter
 
 _thread = threading.local()
@@ -31,6 +31,17 @@ def steps(ctx, count: int) -> None:
         ctx.step(f"s{number}", int)
 
 
+@step
+def double(number: int) -> int:
+    return 2 * number
+
+
+@job(queue="bench")
+def decorated_steps(count: int) -> None:
+    for number in range(count):
+        double(number)
+
+
 @job(queue="bench")
 def child(n: int) -> int:
     return n
@@ -39,6 +50,16 @@ def child(n: int) -> int:
 @job(queue="bench")
 def parent(ctx, count: int) -> int:
     return len(ctx.map_children("fan", child, [{"n": n} for n in range(count)]))
+
+
+@job(queue="bench")
+def paid_child(ctx) -> None:
+    ctx.step("pay", int, cost=Cost(tokens=1))
+
+
+@job(queue="bench")
+def paid_parent(ctx, count: int) -> None:
+    ctx.map_children("fan", paid_child, [{}] * count)
 
 
 @job(queue="bench")
