@@ -213,6 +213,24 @@ class SignalTimeout(BelayError, TimeoutError):
     """The signal that a job was waiting for did not arrive before the deadline."""
 
 
+class ApprovalNotPending(BelayError, LookupError):
+    """An approval request is already answered, has timed out or does not exist."""
+
+
+class InvalidAnswer(BelayError, ValueError):
+    """An answer does not pass the validation of its approval request's form.
+
+    Attributes:
+        form: The bound form, which a view can render again.
+        errors: The error messages by field name.
+    """
+
+    def __init__(self, form: Any) -> None:
+        self.form = form
+        self.errors: dict[str, list[str]] = {field: list(errors) for field, errors in form.errors.items()}
+        super().__init__(" ".join(f"{field}: {' '.join(errors)}" for field, errors in self.errors.items()))
+
+
 class ChildrenFailed(BelayError):
     """At least one of the child jobs that a job waited for failed or was cancelled.
 

@@ -1,0 +1,86 @@
+"""Store a reference to a Django form, and its cleaned data, as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any, Final
+from uuid import UUID
+
+from django.apps import apps
+from django.db.models import Model, QuerySet
+from django.forms import BaseForm
+
+from django_belay.contract import envelope
+from django_belay.contract.job import JSON
+from django_belay.contract.json_encoding import parse_duration
+from django_belay.exceptions import ConfigurationError, InvalidAnswer
+
+
+def _deferred_instance(reference: list[Any]) -> Model:
+    """Build an instance without a query, so that the result does not depend on whether its row exists."""
+    label, database, pk = reference
+    model = apps.get_model(label)
+    instance = model.from_db(database, [], [])
+    instance.pk = pk
+    return instance
+
+
+_DECODERS: Final[dict[type, Callable[[Any], Any]]] = {
+    datetime: datetime.fromisoformat,
+    date: date.fromisoformat,
+    time: time.fromisoformat,
+    timedelta: parse_duration,
+    Decimal: Decimal,
+    UUID: UUID,
+    Model: _deferred_instance,
+    dict: dict,
+}
+_TAGS: Final = {f"${cls.__name__}": cls for cls in _DECODERS}
+
+
+def form_name(form: type[BaseForm]) -> str:
+    return f"{form.__module__}.{form.__qualname__}"
+
+
+def find_form(name: str) -> type[BaseForm]:
+    """Return the loaded form class with this name. Stored data never causes an import."""
+    classes = [BaseForm]
+    while classes:
+        if form_name(cls := classes.pop()) == name:
+            return cls
+        classes.extend(cls.__subclasses__())
+    raise ConfigurationError(
+        f"The form {name} is not loaded in this process. Define or import it at the top of the job's module."
+    )
+
+
+def clean(form: type[BaseForm], data: Mapping[str, Any]) -> JSON:
+    """Return a form's cleaned data as JSON data, or raise ``InvalidAnswer``."""
+    if not (bound := form(data=data)).is_valid():
+        raise InvalidAnswer(bound)
+    return envelope.decode(envelope.encode(_encode(bound.cleaned_data)))
+
+
+def _encode(value: Any) -> Any:
+    if isinstance(value, list | tuple | QuerySet):
+        return [_encode(item) for item in value]
+    if isinstance(value, dict):
+        if value.keys() & _TAGS:  # A JSONField's value must not be read as a tag.
+            return {"$dict": _encode(list(value.items()))}
+        return {key: _encode(item) for key, item in value.items()}
+    if isinstance(value, Model):
+        return {"$Model": [value._meta.label, value._state.db, _encode(value.pk)]}
+    return next(({tag: value} for tag, cls in _TAGS.items() if isinstance(value, cls)), value)
+
+
+def decode(data: JSON) -> Any:
+    """Restore the Python types in a result of ``clean()``."""
+    if isinstance(data, list):
+        return [decode(item) for item in data]
+    if not isinstance(data, dict):
+        return data
+    for tag in data.keys() & _TAGS:
+        return _DECODERS[_TAGS[tag]](decode(data[tag]))
+    return {key: decode(item) for key, item in data.items()}

@@ -1,0 +1,344 @@
+"""Suspend a job until a person approves or rejects a request."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from django.forms import BaseForm, FileField
+
+from django_belay import conf
+from django_belay._api import control, form_data
+from django_belay._api.async_wrappers import make_async
+from django_belay.contract import envelope
+from django_belay.contract.approval_record import ANSWER, REQUEST, open_requests
+from django_belay.contract.job import JSON, Job, Step
+from django_belay.contract.outcome import iso
+from django_belay.contract.state import is_terminal
+from django_belay.contract.step_history import Header, read_value, unwrap
+from django_belay.contract.wait_record import parse_utc_timestamp
+from django_belay.db import storage_for_client
+from django_belay.engine.context.async_context import call_sync
+from django_belay.engine.context.outage import retry_during_outage
+from django_belay.engine.context.waits import as_timeout
+from django_belay.engine.telemetry import job_log_fields, worker_log
+from django_belay.exceptions import (
+    ApprovalNotPending,
+    ConfigurationError,
+    InvalidAnswer,
+    InvalidInput,
+    SignalTimeout,
+)
+from django_belay.steps import current_async_context, current_context, current_step, step
+from django_belay.storage.base import JobFilter, NewStep
+
+if TYPE_CHECKING:
+    from django.contrib.auth.base_user import AbstractBaseUser
+    from django.contrib.auth.models import AnonymousUser
+
+__all__ = [
+    "Decision",
+    "PendingApproval",
+    "aapprove",
+    "apending",
+    "approve",
+    "areject",
+    "arequest",
+    "pending",
+    "reject",
+    "request",
+]
+
+# A signal payload that makes the job look for recorded answers.
+_WAKE_UP = "answered"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decision:
+    """The result of a request. Its truth value is ``approved``.
+
+    Attributes:
+        approved: Whether the request was approved.
+        by: The name of the person who answered. It is empty after a timeout.
+        at: When the answer or the timeout was recorded.
+        comment: The person's comment.
+        data: The form's cleaned data. It is empty if no form was filled in.
+        timed_out: Whether the deadline passed without an answer.
+    """
+
+    approved: bool
+    by: str
+    at: datetime
+    comment: str
+    data: dict[str, Any]
+    timed_out: bool
+
+    def __bool__(self) -> bool:
+        return self.approved
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PendingApproval:
+    """A request that is waiting for an answer.
+
+    Attributes:
+        job_id: The ID of the job that made the request.
+        id: The request's step name, such as ``approval#2``. It is unique within the job.
+        prompt: The text to show to the person.
+        requested_at: When the job made the request.
+        deadline: When the request times out, or ``None``.
+        form_name: The dotted name of the form class, or ``None``.
+    """
+
+    job_id: int
+    id: str
+    prompt: str
+    requested_at: datetime | None
+    deadline: datetime | None
+    form_name: str | None
+
+    @property
+    def form(self) -> type[BaseForm] | None:
+        """The form class, if any. Raises ``ConfigurationError`` if this process has not loaded it."""
+        return None if self.form_name is None else form_data.find_form(self.form_name)
+
+
+def request(
+    prompt: str,
+    *,
+    timeout: float | timedelta | None = None,
+    form: type[BaseForm] | None = None,
+    name: str = "approval",
+) -> Decision:
+    """Suspend the running job until a person answers or the timeout expires, and return the decision.
+
+    Args:
+        prompt: The text to show. Like a step's argument, it must be the same in every run of the job.
+        timeout: Seconds or a timedelta, measured from when the job first reaches this call.
+        form: A form class that the person must fill in to approve. It cannot have file fields.
+        name: The name in the step history.
+    """
+
+    @step(name=name)
+    def ask(prompt: str) -> Any:
+        return _wait(prompt, as_timeout(timeout), form)
+
+    return _to_decision(ask(str(prompt)))
+
+
+def arequest(
+    prompt: str,
+    *,
+    timeout: float | timedelta | None = None,
+    form: type[BaseForm] | None = None,
+    name: str = "approval",
+) -> Coroutine[Any, Any, Decision]:
+    """Async variant of ``request()``."""
+
+    @step(name=name)
+    async def ask(prompt: str) -> Any:
+        return await current_async_context()._call_in_order(
+            lambda: _wait(prompt, as_timeout(timeout), form), call_sync if form else None
+        )
+
+    async def decide() -> Decision:
+        return _to_decision(await call)
+
+    call = ask(str(prompt))  # Number the call now, as @step does, rather than when it is awaited.
+    return decide()
+
+
+def _wait(prompt: str, timeout: timedelta | None, form: type[BaseForm] | None) -> JSON:
+    """Record the request, and return its answer or park the job."""
+    if form is not None:
+        _check_form(form)
+    context, call = current_context(), current_step().name
+    run, steps, services, frame = context._run, context._steps, context._services, context._calls.frame
+
+    def record(prefix: str, value: JSON) -> JSON:
+        with run.engine():
+            context._calls.record_started(frame)
+            return unwrap(steps.record(prefix + call, Header(parents=frame.parents).wrap(value)))
+
+    def find_answer() -> JSON:
+        with run.engine():  # The answer can be newer than the history that this run loaded.
+            found = retry_during_outage(
+                run,
+                lambda: services.storage.find_step(run.job.id, ANSWER + call),
+                timeout_s=services.options.ack_retry_s,
+            )
+        return found and read_value(found)
+
+    until = None if timeout is None else iso(services.clock.now() + timeout)
+    recorded = record(REQUEST, {"prompt": prompt, "until": until, "form": form and form_data.form_name(form)})
+    deadline, answer = parse_utc_timestamp(recorded["until"]), None
+    while answer is None:
+        remaining = deadline and max(deadline - services.clock.now(), timedelta(0))
+        try:
+            payload = context.wait_signal(call, timeout=remaining, newer=True)
+        except SignalTimeout:
+            answer = {**_new_answer(False, "", "", {}), "timed_out": True}
+        else:
+            answer = find_answer()
+            # An earlier run has rejected the signal if it started another wait.
+            if answer is None and payload != _WAKE_UP and not any(steps.history.unused(call)):
+                answer = _read_signal(run.job, payload, form)
+    steps.skip(call)
+    return record(ANSWER, answer)
+
+
+def _check_form(form: object) -> None:
+    if not (isinstance(form, type) and issubclass(form, BaseForm)):
+        raise ConfigurationError(f"form must be a Django form class, got {form!r:.60}.")
+    if any(isinstance(field, FileField) for field in getattr(form, "base_fields", {}).values()):
+        raise ConfigurationError(f"{form.__name__} has a file field, which an approval cannot store.")
+
+
+def _read_signal(job: Job, payload: JSON, form: type[BaseForm] | None) -> JSON:
+    """Return the answer in a raw signal, or ``None`` if it is invalid."""
+    problem = 'expected {"approved": true or false, "by": a name}'
+    match {"comment": "", "data": None, **payload} if isinstance(payload, dict) else None:
+        case {
+            "approved": bool(approved),
+            "by": str(by),
+            "comment": str(comment),
+            "data": dict() | None as data,
+        } if by:
+            try:
+                cleaned = form_data.clean(form, data or {}) if form and (approved or data) else {}
+                return _new_answer(approved, by, comment, cleaned)
+            # Form fields expect strings, and some raise the other exceptions for other JSON types.
+            except (InvalidAnswer, AttributeError, TypeError):
+                problem = "the form data is invalid"
+    worker_log.warning(
+        "Job %s ignored an answer to %r: %s.", job.id, current_step().name, problem, extra=job_log_fields(job)
+    )
+    return None
+
+
+def _new_answer(approved: bool, by: str, comment: str, data: JSON) -> dict[str, JSON]:
+    at = iso(conf.clock().now())
+    return {"approved": approved, "by": by, "at": at, "comment": comment, "data": data, "timed_out": False}
+
+
+def _to_decision(answer: JSON) -> Decision:
+    return Decision(
+        **{**answer, "at": datetime.fromisoformat(answer["at"]), "data": form_data.decode(answer["data"])}
+    )
+
+
+def pending(job_id: int | None = None) -> list[PendingApproval]:
+    """Return the unanswered requests of one job, or of all awaiting jobs, oldest job first."""
+    if job_id is not None:
+        return _list_pending(control.get_row(job_id), control.get_steps(job_id))
+    storage, before_id = storage_for_client().storage, None
+    found: list[PendingApproval] = []
+    while jobs := storage.list_jobs(JobFilter(states=["awaiting"], before_id=before_id), limit=200):
+        histories = storage.get_short_histories([job.id for job in jobs])
+        for job in jobs:
+            found += _list_pending(job, histories.get(job.id) or storage.get_steps(job.id))
+        before_id = jobs[-1].id
+    return sorted(found, key=lambda approval: approval.job_id)
+
+
+def _list_pending(job: Job, steps: Sequence[Step]) -> list[PendingApproval]:
+    found = []
+    for call, record in () if is_terminal(job.state) else open_requests(steps).items():
+        value = read_value(record)
+        deadline = parse_utc_timestamp(value["until"])
+        if deadline is None or deadline > conf.clock().now():
+            found.append(
+                PendingApproval(
+                    job_id=job.id,
+                    id=call,
+                    prompt=value["prompt"],
+                    requested_at=record.inserted_at,
+                    deadline=deadline,
+                    form_name=value["form"],
+                )
+            )
+    return found
+
+
+def approve(
+    job_id: int,
+    *,
+    by: str | AbstractBaseUser | AnonymousUser,
+    data: Mapping[str, Any] | None = None,
+    comment: str = "",
+    request_id: str | None = None,
+) -> None:
+    """Approve a pending request and wake its job. Inside ``atomic()``, this takes effect at the commit.
+
+    Args:
+        job_id: The job's ID.
+        by: A name, or an authenticated user whose username is recorded. Permissions are not checked.
+        data: The data for the request's form, such as ``request.POST``. It is ignored if there is no form.
+        comment: Up to 1,000 characters.
+        request_id: The ``id`` of the request that the person saw. Defaults to the job's only pending request.
+            Pass it from a web page, so that a repeated submission cannot answer the job's next request.
+
+    Raises:
+        InvalidAnswer: The form is invalid. The request stays pending.
+        ApprovalNotPending: The request is already answered, has timed out or does not exist.
+        InvalidInput: ``by`` or ``comment`` is invalid, or several requests are pending and none was chosen.
+    """
+    _answer(job_id, request_id, True, by, data or {}, comment)
+
+
+def reject(
+    job_id: int,
+    *,
+    by: str | AbstractBaseUser | AnonymousUser,
+    data: Mapping[str, Any] | None = None,
+    comment: str = "",
+    request_id: str | None = None,
+) -> None:
+    """Reject a pending request. Like ``approve()``, but the form is validated only if ``data`` is given."""
+    _answer(job_id, request_id, False, by, data or None, comment)
+
+
+def _answer(
+    job_id: int, request_id: str | None, approved: bool, by: Any, data: Mapping[str, Any] | None, comment: str
+) -> None:
+    by = str(by.get_username()) if hasattr(by, "get_username") else by
+    if not control.check_text("by", by):
+        raise InvalidInput("must be a name or an authenticated user.", path="by")
+    control.check_text("comment", comment)
+    job, steps = control.get_row(job_id), control.get_steps(job_id)
+    matches = [approval for approval in _list_pending(job, steps) if request_id in (None, approval.id)]
+    if not matches:
+        if job.state == "awaiting" and any(record.name == f"{ANSWER}{job.await_name}" for record in steps):
+            control.signal(job_id, str(job.await_name), _WAKE_UP)  # The first sender may have crashed.
+        which = "" if request_id is None else f" {request_id!r}"
+        raise ApprovalNotPending(f"Job {job_id} has no pending approval request{which}.")
+    if len(matches) > 1:
+        ids = ", ".join(approval.id for approval in matches)
+        raise InvalidInput(
+            f"job {job_id} has several pending requests. Choose from {ids}.", path="request_id"
+        )
+    call, requests = matches[0].id, open_requests(steps)
+    cleaned = form_data.clean(form, data) if data is not None and (form := matches[0].form) else {}
+    control.check_payload(answer := _new_answer(approved, by, comment, cleaned))
+    value = envelope.encode({**envelope.decode(requests[call].value), "value": answer})
+
+    def send() -> None:
+        record = NewStep(name=ANSWER + call, value=value)
+        if storage_for_client().storage.put_step(job_id, record, now=conf.clock().now()).value != value:
+            raise ApprovalNotPending(f"Request {call!r} of job {job_id} has already been decided.")
+        # A job with concurrent requests is parked on only one of them.
+        for name in dict.fromkeys([call, job.await_name if job.state == "awaiting" else call]):
+            if name in requests:
+                control.signal(job_id, name, _WAKE_UP)
+
+    can_join = storage_for_client().storage.capabilities.transactional_enqueue
+    control.after_commit(
+        send, description=f"answering {call!r} of job {job_id}", join=can_join, run_first=True
+    )
+
+
+apending = make_async(pending)
+aapprove = make_async(approve)
+areject = make_async(reject)

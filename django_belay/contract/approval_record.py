@@ -1,0 +1,30 @@
+"""The step records of an approval. Only this SDK writes and reads them.
+
+An approval is a ``@step`` call that waits for a signal named after the call. The answer is a step, because a
+step keeps its first value, whereas a signal keeps its last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from django_belay.contract.job import Step
+from django_belay.contract.step_history import FAILED, read_header
+
+#: A request's ``prompt``, its deadline (``until``) and the name of its ``form``.
+REQUEST: Final = "$approval:"
+#: The fields of the decision. The sender records it, or the job does after a timeout or a raw signal.
+ANSWER: Final = "$answer:"
+
+
+def open_requests(steps: Sequence[Step]) -> dict[str, Step]:
+    """Return, by call name, the unanswered requests that the job has not moved past."""
+    closed = {step.name.removeprefix(FAILED).removeprefix(ANSWER) for step in steps}
+    return {
+        step.name.removeprefix(REQUEST): step
+        for step in steps
+        if step.name.startswith(REQUEST)
+        and (header := read_header(step))
+        and closed.isdisjoint(header.parents)
+    }

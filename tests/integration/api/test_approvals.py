@@ -1,0 +1,234 @@
+"""A job waits for a person's decision."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from django import forms
+from django.contrib.auth.models import AnonymousUser, Group, User
+from django.db import transaction
+from django.http import QueryDict
+
+from django_belay import approvals, client
+from django_belay.exceptions import ApprovalNotPending, ConfigurationError, InvalidAnswer, InvalidInput
+from django_belay.jobs import job
+from django_belay.steps import patched, step
+from django_belay.testing import drain
+
+pytestmark = pytest.mark.django_db
+
+decisions: list[approvals.Decision] = []
+
+
+@pytest.fixture(autouse=True)
+def reset_decisions() -> Iterator[None]:
+    yield
+    decisions.clear()
+
+
+class RefundForm(forms.Form):
+    amount = forms.DecimalField(max_value=100)
+    when = forms.DateTimeField(required=False)
+    notify = forms.ModelMultipleChoiceField(Group.objects.all(), required=False)
+    extra = forms.JSONField(required=False)
+
+
+@job(kind="approvals.refund", max_attempts=1)
+def refund(ctx) -> bool:
+    decisions.append(approvals.request("Refund?", timeout=60, form=RefundForm))
+    assert patched("new-code")
+    ctx.sleep("pause", 600)
+    return bool(decisions[-1])
+
+
+@job(kind="approvals.arefund", max_attempts=1)
+async def arefund(ctx) -> bool:
+    decisions.append(await approvals.arequest("Refund?", timeout=60, form=RefundForm))
+    await ctx.sleep("pause", 600)
+    return bool(decisions[-1])
+
+
+@step
+def review() -> bool:
+    return approvals.request("Continue?").approved
+
+
+@job(kind="approvals.loop", max_attempts=1)
+def loop(ctx) -> list[bool]:
+    return [review(), *(bool(approvals.request("Continue?")) for _ in range(2))]
+
+
+@job(kind="approvals.concurrent", max_attempts=1)
+async def concurrent(ctx) -> list[str]:
+    async def ask(prompt: str, timeout: int | None) -> str:
+        decisions.append(decision := await approvals.arequest(prompt, timeout=timeout))
+        return decision.by
+
+    return await asyncio.gather(ask("A", None), ask("B", 60), ask("C", 120))
+
+
+both = pytest.mark.parametrize("definition", [refund, arefund], ids=["sync", "async"])
+
+
+def start(definition: Any) -> int:
+    job_id = definition.enqueue().id
+    drain()
+    return job_id
+
+
+@both
+def test_decision_is_the_same_after_the_form_becomes_invalid(definition, belay_clock):
+    job_id, group, now = start(definition), Group.objects.create(name="sales"), belay_clock.now()
+    [asked] = approvals.pending()
+    assert (asked.job_id, asked.prompt, asked.form) == (job_id, "Refund?", RefundForm)
+    assert asked.deadline == now + timedelta(seconds=60)
+    assert client.replay(job_id).agrees
+    post = QueryDict(f'amount=9.90&when=2030-01-02T03:04Z&notify={group.pk}&extra={{"$UUID": 1}}')
+    approvals.approve(job_id, by=User(username="manager"), data=post, comment="Fine")
+    assert approvals.pending(job_id) == []
+    drain()
+    assert decisions[0].data["notify"][0].name == "sales"
+    Group.objects.all().delete()
+    belay_clock.advance(600)
+    drain()
+    assert client.get(job_id).result(timeout=0) is True
+    assert client.replay(job_id).agrees
+    when = datetime(2030, 1, 2, 3, 4, tzinfo=UTC)
+    data = {"amount": Decimal("9.90"), "when": when, "notify": [group], "extra": {"$UUID": 1}}
+    assert decisions == 3 * [
+        approvals.Decision(approved=True, by="manager", at=now, comment="Fine", data=data, timed_out=False)
+    ]
+
+
+def test_invalid_answer_raises_and_rejection_needs_no_data():
+    job_id = start(refund)
+    with pytest.raises(InvalidAnswer, match="amount: Ensure") as raised:
+        approvals.approve(job_id, by="manager", data={"amount": 101})
+    assert raised.value.form.has_error("amount", "max_value")
+    with pytest.raises(InvalidAnswer, match="required"):
+        approvals.approve(job_id, by="manager")
+    with pytest.raises(InvalidInput, match="authenticated"):
+        approvals.reject(job_id, by=AnonymousUser())
+    async_to_sync(approvals.areject)(job_id, by="manager")
+    drain()
+    assert [(bool(d), d.timed_out, d.data) for d in decisions] == [(False, False, {})]
+
+
+@both
+def test_invalid_signals_do_not_move_the_deadline(definition, belay_clock, caplog):
+    job_id = start(definition)
+    [asked] = approvals.pending(job_id)
+    valid = {"approved": True, "by": "manager", "data": {"amount": 1}}
+    for payload in None, {**valid, "approved": "no"}, {**valid, "data": {}}, {**valid, "data": {"when": 1}}:
+        belay_clock.advance(10)
+        client.signal(job_id, asked.id, payload)
+        drain()
+        assert approvals.pending() == [asked]
+        assert client.get_row(job_id).ready_at == asked.deadline
+    belay_clock.advance(20)
+    with pytest.raises(ApprovalNotPending):
+        approvals.reject(job_id, by="manager")
+    drain()
+    assert [(bool(d), d.timed_out, d.at) for d in decisions] == [(False, True, asked.deadline)]
+    assert caplog.text.count("ignored an answer") == 4
+
+
+@both
+def test_valid_signal_is_an_answer(definition):
+    job_id, group = start(definition), Group.objects.create(name="sales")
+    data = {"amount": "5", "notify": [group.pk]}
+    client.signal(job_id, "approval#1", {"approved": True, "by": "manager", "data": data})
+    drain()
+    assert [(d.by, d.data["amount"], d.data["notify"]) for d in decisions] == [("manager", 5, [group])]
+
+
+def test_signals_do_not_replace_an_answer():
+    job_id = start(refund)
+    client.signal(job_id, "approval#1", None)
+    drain()
+    approvals.reject(job_id, by="first")
+    client.signal(job_id, "approval#1", {"approved": False, "by": "second"})
+    drain()
+    assert [d.by for d in decisions] == ["first"]
+    assert client.get_row(job_id).state == "ready"
+
+
+def test_answer_applies_to_one_request():
+    job_id = start(loop)
+    for answer in approvals.approve, approvals.reject, approvals.approve:
+        [asked] = approvals.pending()
+        answer(job_id, by="manager")
+        with pytest.raises(ApprovalNotPending):
+            approvals.approve(job_id, by="manager")
+        drain()
+        with pytest.raises(ApprovalNotPending):
+            approvals.approve(job_id, by="manager", request_id=asked.id)
+        assert client.replay(job_id).agrees
+    assert client.get(job_id).result(timeout=0) == [True, False, True]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_first_of_two_overlapping_answers_wins(monkeypatch):
+    job_id = start(refund)
+    monkeypatch.setattr(RefundForm, "clean", lambda form: approvals.reject(job_id, by="first"))
+    with pytest.raises(ApprovalNotPending, match="already been decided"):
+        approvals.approve(job_id, by="second", data={"amount": 1})
+    drain()
+    assert [d.by for d in decisions] == ["first"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_answer_follows_the_transaction():
+    job_id = start(refund)
+    for by in "rolled back", "committed":
+        with transaction.atomic():
+            approvals.reject(job_id, by=by)
+            transaction.set_rollback(by == "rolled back")
+        drain()
+    assert [d.by for d in decisions] == ["committed"]
+
+
+def test_concurrent_requests_are_answered_in_any_order():
+    job_id = start(concurrent)
+    with pytest.raises(InvalidInput, match="several"):
+        approvals.approve(job_id, by="manager")
+    ids = {asked.prompt: asked.id for asked in approvals.pending()}
+    for prompt in "CAB":
+        approvals.approve(job_id, by=prompt, request_id=ids[prompt])
+        drain()
+        assert prompt in [d.by for d in decisions]
+    assert client.get(job_id).result(timeout=0) == ["A", "B", "C"]
+    assert client.replay(job_id).agrees
+
+
+def test_cancelled_job_has_no_pending_request():
+    client.cancel(job_id := start(refund))
+    assert approvals.pending(job_id) == []
+
+
+def test_form_that_is_not_loaded_prevents_approval(monkeypatch):
+    job_id = start(refund)
+    monkeypatch.setattr(RefundForm, "__module__", "moved")
+    with pytest.raises(ConfigurationError, match="not loaded"):
+        approvals.approve(job_id, by="manager")
+    approvals.reject(job_id, by="manager")
+
+
+@pytest.mark.parametrize(
+    ("form", "message"),
+    [
+        (None, "needs a running job"),
+        (RefundForm(), "form class"),
+        (type("UploadForm", (forms.Form,), {"file": forms.FileField()}), "file field"),
+    ],
+    ids=["no job", "instance", "file"],
+)
+def test_misuse_is_reported(form, message):
+    with pytest.raises(ConfigurationError, match=message):
+        approvals.request("Continue?", form=form)
