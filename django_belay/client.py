@@ -41,11 +41,13 @@ from django_belay._api.control import (
     steer,
     unfreeze,
 )
+from django_belay._api.fork import insert_fork
 from django_belay._api.replay import replay
 from django_belay._api.results import aawait_result, await_result
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay._options import OF_THE_ROW, check_name, merge_options
 from django_belay.contract.job import JSON
+from django_belay.contract.money import Budget
 from django_belay.contract.state import STATES, State
 from django_belay.db import storage_for_client
 from django_belay.engine.replay import Replay
@@ -68,6 +70,7 @@ __all__ = [
     "aclear_signal",
     "aenqueue_job",
     "aerase_payload",
+    "afork",
     "afreeze",
     "aget",
     "aget_events",
@@ -88,6 +91,7 @@ __all__ = [
     "clear_signal",
     "enqueue_job",
     "erase_payload",
+    "fork",
     "freeze",
     "get",
     "get_events",
@@ -139,6 +143,25 @@ def enqueue_job(
         merged = merge_options(JobOptions(), options, where=where, allowed=OF_THE_ROW)
         job = enqueue.build_foreign_job(kind, enqueue.check_mapping(arguments), merged, now)
     return JobHandle.of_insertion(enqueue.insert_one(job, now))
+
+
+def fork(job_id: int, from_step: str | None = None, *, budget: Budget | None = None) -> JobHandle:
+    """Enqueue a copy of a job that keeps the steps before ``from_step``, in the current transaction.
+
+    The original is not changed. The fork has no unique key, parent, workflow or schedule.
+
+    Args:
+        job_id: The ID of the original job.
+        from_step: The name of the first step, wait, sleep, approval or spawn to run again. By default, the
+            fork continues where the original stopped.
+        budget: The fork's limits. An omitted limit is the original's. Kept steps cost nothing.
+
+    Raises:
+        JobNotFound: The job does not exist.
+        InvalidInput: The name is unknown or ambiguous, or the job cannot be forked at that point.
+        PayloadErased: The job, or a child job that the fork would keep, was erased.
+    """
+    return JobHandle.of_insertion(insert_fork(job_id, from_step, budget))
 
 
 def get(job_id: int) -> JobHandle:
@@ -225,6 +248,7 @@ acancel = make_async(cancel)
 aclear_signal = make_async(clear_signal)
 aenqueue_job = make_async(enqueue_job)
 aerase_payload = make_async(erase_payload)
+afork = make_async(fork)
 afreeze = make_async(freeze)
 aget = make_async(get)
 aget_events = make_async(get_events)

@@ -18,7 +18,7 @@ from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.exceptions import InvalidInput
 from django_belay.registry import JobDefinition, JobOptions
 from django_belay.signals import job_enqueued
-from django_belay.storage.base import Inserted
+from django_belay.storage.base import Inserted, NewStep
 
 
 def make_row_builder(kind: str, options: JobOptions, *, now: datetime, decode: Decode = dict) -> RowBuilder:
@@ -83,12 +83,14 @@ def insert_many(
     now: datetime,
     *,
     workflow_id: str | None = None,
+    history: Sequence[NewStep] | None = None,
     then: Callable[[Sequence[Inserted]], None] | None = None,
 ) -> Insertion:
     """Insert all rows or none, in the caller's transaction.
 
     Args:
         workflow_id: Insert the rows as the members of this new workflow.
+        history: Insert the only row as a fork with these steps.
         then: Called with the results once the rows are inserted, instead of sending ``job_enqueued``.
     """
     if not jobs:
@@ -97,6 +99,8 @@ def insert_many(
     insert = (
         client.insert if workflow_id is None else partial(client.insert_workflow, workflow_id=workflow_id)
     )
+    if history is not None:
+        insert = partial(client.insert_fork, steps=history)
 
     def after_insert(inserted: Sequence[Inserted]) -> None:
         if any(result.duplicate for result in inserted):

@@ -26,6 +26,7 @@ ENTRY_BYTES: Final = 16_384
 MAX_ENTRIES: Final = 50
 OMITTED: Final = "omitted"
 
+_STEPS: Final = "_belay_steps"
 _MAX_FRAMES: Final = 50
 _MAX_INT: Final = 2**63
 # jsonb cannot store NUL, and UTF-8 cannot encode lone surrogates.
@@ -52,7 +53,22 @@ def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str
         "type": kind,
         "at": iso(at),
         "traceback": mask_and_truncate(_safe_traceback(error), max_bytes=TRACEBACK_BYTES, keep_end=True),
+        **step_field(error),
     }
+
+
+def note_step(error: BaseException, steps: Sequence[str]) -> None:
+    """Mark an exception with the names of the steps that it was raised in, outermost first."""
+    if vars(error).get(_STEPS, [])[: len(steps)] != list(steps):
+        vars(error)[_STEPS] = list(steps)
+
+
+def step_field(error: BaseException) -> dict[str, JSON]:
+    """Return an entry's ``steps`` field, if the exception or its direct cause came from a step."""
+    while _STEPS not in vars(error) and isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    sources = (error, error.__cause__, error.__context__)
+    return next(({"steps": vars(e)[_STEPS]} for e in sources if e is not None and _STEPS in vars(e)), {})
 
 
 def named_entry(name: str, *, attempt: int, at: datetime, detail: str | None = None) -> dict[str, JSON]:

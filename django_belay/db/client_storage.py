@@ -10,7 +10,7 @@ from typing import Protocol, TypeAlias
 from django_belay.contract.job import NewJob
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import Deferred
-from django_belay.storage.base import Inserted, Storage
+from django_belay.storage.base import Inserted, NewStep, Storage
 
 #: Receives the final results of an insert, either immediately or after the caller's commit.
 InsertCallback: TypeAlias = Callable[[Sequence[Inserted]], object]
@@ -51,6 +51,15 @@ class ClientStorage(Protocol):
         Raises:
             InvalidWorkflow: The workflow id or a member's unique key is in use. An insert that waits for
                 the commit may report this through ``deferred`` instead.
+        """
+        ...
+
+    def insert_fork(
+        self, jobs: Sequence[NewJob], *, steps: Sequence[NewStep], now: datetime, then: InsertCallback
+    ) -> Insertion:
+        """Insert one job and its steps atomically.
+
+        The job gets a ``started_at``, because workers do not read the history of a job's first run.
         """
         ...
 

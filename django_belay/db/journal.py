@@ -23,8 +23,8 @@ from django_belay.db.client_storage import InsertCallback, Insertion
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
 from django_belay.exceptions import ConfigurationError
-from django_belay.storage.base import Inserted, Storage
-from django_belay.storage.journal.rpc.client import check_workflow_size
+from django_belay.storage.base import Inserted, NewStep, Storage
+from django_belay.storage.journal.rpc.client import check_fork_size, check_workflow_size
 
 
 class JournalStorage(Storage, Protocol):
@@ -42,6 +42,10 @@ class JournalStorage(Storage, Protocol):
         self, jobs: Sequence[NewJob], ids: Sequence[int], *, workflow_id: str, now: datetime
     ) -> list[Inserted]:
         """Insert a new workflow under reserved ids, or raise ``InvalidWorkflow``."""
+        ...
+
+    def insert_fork(self, job: NewJob, job_id: int, steps: Sequence[NewStep], *, now: datetime) -> Inserted:
+        """Insert a job with a reserved ID, and its steps. Repeating the call has no effect."""
         ...
 
 
@@ -94,6 +98,22 @@ class JournalClient:
         return self._insert_on_commit(
             jobs, insert, now=now, then=then, description=f"enqueueing workflow {workflow_id!r}"
         )
+
+    def insert_fork(
+        self, jobs: Sequence[NewJob], *, steps: Sequence[NewStep], now: datetime, then: InsertCallback
+    ) -> Insertion:
+        """Insert one job and its steps like ``insert()``."""
+        [job] = jobs
+        check_fork_size(job, steps, now=now)
+
+        def insert(ids: Sequence[int]) -> list[Inserted]:
+            return [self.storage.insert_fork(job, ids[0], steps, now=now)]
+
+        if self.session.is_in_callers_transaction():
+            return self._insert_on_commit(jobs, insert, now=now, then=then, description=f"forking {job.kind}")
+        results = insert(self.storage.reserve_ids(1, now=now))
+        then(results)
+        return Insertion(results)
 
     def _insert_on_commit(
         self,

@@ -31,7 +31,7 @@ from django_belay.db.client_storage import InsertCallback, Insertion
 from django_belay.db.connect import driver_connection, open_connection, open_dsn
 from django_belay.db.transactions import CallersTransaction
 from django_belay.exceptions import ConfigurationError, SchemaMissing
-from django_belay.storage.base import Inserted, Storage
+from django_belay.storage.base import Inserted, NewStep, Storage
 from django_belay.storage.postgres import schema
 from django_belay.storage.postgres.connect import ConnectionSource
 from django_belay.storage.postgres.locks import lock
@@ -316,6 +316,21 @@ class PostgresClient:
             if result.duplicate:
                 raise duplicate_member_error(job, result.job_id, result.state)
         return inserted
+
+    def insert_fork(
+        self, jobs: Sequence[NewJob], *, steps: Sequence[NewStep], now: datetime, then: InsertCallback
+    ) -> Insertion:
+        """Insert one job and its steps in one transaction."""
+        params = {"names": [step.name for step in steps], "values": [step.value for step in steps]}
+
+        def work(opened: Transaction) -> list[Inserted]:
+            [result] = self.storage.insert_jobs(jobs, now=now)
+            opened.run("start_fork", {**params, "job_id": result.job_id})
+            return [result]
+
+        inserted = atomically(self.session, work)
+        then(inserted)
+        return Insertion(inserted)
 
     def is_uncommitted(self, job_id: int) -> bool:
         """Return whether the job's row was written by the current transaction."""

@@ -6,13 +6,15 @@ the spawn, so a crash between inserting the children and recording the step crea
 
 from __future__ import annotations
 
+import base64
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any, TypeVar
 
 from django_belay.contract import envelope, names
 from django_belay.contract.erasure import check_result_not_erased
+from django_belay.contract.fork import CHILD
 from django_belay.contract.job import JSON, NewJob, Step
 from django_belay.contract.job_error import job_error
 from django_belay.contract.shared_budget import get_child_meta
@@ -147,7 +149,9 @@ class ChildJobs:
         with self._calls.durable(), self._run.engine():
             spawns, steps = self._select_spawns(name), self._steps.history.steps
             ids = [job_id for spawn in spawns for job_id in _read_ids(steps[names.spawn_step(spawn)])]
-            outcomes = self._wait_for_outcomes(spawns, ids) if ids else {}
+            outcomes = {n: _read_outcome(step) for n in ids if (step := steps.get(f"{CHILD}{n}"))}
+            if own_ids := [job_id for job_id in ids if job_id not in outcomes]:
+                outcomes |= self._wait_for_outcomes(spawns, own_ids)
             if get_child_meta(self._run.job):
                 # Stop before the job can act on failures that a higher budget would undo.
                 self._steps.check_status()
@@ -249,6 +253,16 @@ class ChildJobs:
 
     def _retry(self, operation: Callable[[], T]) -> T:
         return retry_during_outage(self._run, operation, timeout_s=self._services.options.ack_retry_s)
+
+
+def encode_outcome(outcome: ChildOutcome) -> bytes:
+    """Encode a child's outcome for a fork's history. The result may be in another SDK's format."""
+    return envelope.encode({**asdict(outcome), "result": base64.b64encode(outcome.result or b"").decode()})
+
+
+def _read_outcome(step: Step) -> ChildOutcome:
+    fields = envelope.decode(step.value)
+    return ChildOutcome(result=base64.b64decode(fields.pop("result")) or None, **fields)
 
 
 def _decode_result(outcome: ChildOutcome) -> JSON:

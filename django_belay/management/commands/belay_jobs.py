@@ -23,7 +23,7 @@ MAX_EVENTS = 10_000
 
 
 class Command(PrintingCommand):
-    help = "Lists, shows, retries, cancels, reschedules, moves, freezes, unfreezes and erases jobs."
+    help = "Lists, shows, retries, forks, cancels, reschedules, moves, freezes, unfreezes and erases jobs."
 
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
@@ -44,6 +44,18 @@ class Command(PrintingCommand):
         show_parser = actions.add_parser("show", help="Show a job with its steps and events.")
         show_parser.add_argument("id", type=int, help="The ID of the job.")
         output.add_format(show_parser)
+        fork_parser = actions.add_parser("fork", help="Enqueue a copy of a job that keeps its first steps.")
+        fork_parser.add_argument("id", type=int, help="The ID of the job.")
+        fork_parser.add_argument(
+            "--from-step",
+            metavar="NAME",
+            help="The first step or wait to run again. Defaults to where the job stopped.",
+        )
+        fork_parser.add_argument("--budget-usd", metavar="USD", help="The dollar limit for new steps.")
+        fork_parser.add_argument(
+            "--budget-tokens", type=int, metavar="N", help="The token limit for new steps."
+        )
+        output.add_format(fork_parser, jsonl=False)
         for name, action in ACTIONS.items():
             subparser = actions.add_parser(name, help=action.help)
             subparser.add_argument(
@@ -100,6 +112,13 @@ class Command(PrintingCommand):
             self.stdout.write("\nEvents:")
             stream = [(event.seq, event.inserted_at, event.payload) for event in events]
             output.write_table(self.stdout, ("seq", "at", "payload"), stream)
+
+    def _fork(self, options: dict[str, Any]) -> None:
+        fork = client.fork(options["id"], options["from_step"], budget=_parse_budget(options))
+        if options["format"] == "text":
+            self.stdout.write(f"Forked job {options['id']} as job {fork.id}.")
+        else:
+            self.stdout.write(output.dump({"id": fork.id, "forked_from": options["id"]}))
 
     def _change(self, options: dict[str, Any], action: Action) -> None:
         filters = output.parse_filters(options)

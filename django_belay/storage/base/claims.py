@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 from typing import Protocol, TypeAlias
 
 from django_belay.contract.admission import Limits
+from django_belay.contract.fork import ORIGIN_KEY
 from django_belay.contract.job import JSON, Job, Lease, LeaseKey, NewJob
 from django_belay.contract.shared_budget import without_budget_keys
 from django_belay.contract.state import State
@@ -24,6 +25,7 @@ def no_follow_ups(_job_id: int, _kind: str) -> Sequence[NewJob]:
 def inherit_meta(follow_ups: Sequence[NewJob], meta: JSON) -> list[NewJob]:
     """Add a failed job's meta to its follow-ups. Their own keys take precedence."""
     inherited = without_budget_keys(meta) if isinstance(meta, dict) else {}
+    inherited.pop(ORIGIN_KEY, None)
     return [replace(job, meta={**inherited, **job.meta}) for job in follow_ups]
 
 

@@ -33,6 +33,7 @@ from django_belay.storage.base import (
     Inserted,
     JobFilter,
     Listener,
+    NewStep,
     Reclaimed,
     Renewal,
     Storage,
@@ -239,6 +240,7 @@ class RemoteStore:
     check_schema = _remote(JournalStore.check_schema)
     read_clock = _remote(JournalStore.read_clock)
     stats = _remote(JournalStore.stats)
+    insert_fork = _remote(JournalStore.insert_fork)
     insert_members = _remote(JournalStore.insert_members)
     get_job = _remote(JournalStore.get_job)
     scan_jobs = _remote(JournalStore.scan_jobs)
@@ -315,6 +317,16 @@ def check_workflow_size(jobs: Sequence[NewJob], *, workflow_id: str, now: dateti
         [jobs, [MAX_JOB_ID] * len(jobs)], {"workflow_id": workflow_id, "now": now}
     )
     encode_frame([MAX_JOB_ID, operation.name, arguments, False], limit=REQUEST_BYTES)
+
+
+def check_fork_size(job: NewJob, steps: Sequence[NewStep], *, now: datetime) -> None:
+    """Raise ``StorageError`` if a fork is too large to send in one request."""
+    operation = get_operation(JournalStore.insert_fork)
+    arguments = operation.encode_call([job, MAX_JOB_ID, steps], {"now": now})
+    try:
+        encode_frame([MAX_JOB_ID, operation.name, arguments, False], limit=REQUEST_BYTES)
+    except TooMuch as error:
+        raise TooMuch("The kept steps exceed one journal request. Fork from an earlier step.") from error
 
 
 def _sanitize_ack(ack: Ack) -> Ack:

@@ -21,6 +21,7 @@ JOURNAL_ONLY: Final[tuple[Callable[..., Any], ...]] = (
     JournalStore.adopt_leases,
     JournalStore.durable_sequence,
     JournalStore.find_expired,
+    JournalStore.insert_fork,
     JournalStore.insert_marked,
     JournalStore.insert_members,
     JournalStore.insert_reserved,
@@ -54,9 +55,9 @@ READ_ONLY: Final = frozenset(
 #: the current state. Jobs from a claim whose response was lost are reclaimed when their leases expire.
 REPEATABLE: Final = frozenset(
     {
-        "adopt_leases", "beat", "claim", "claim_limited", "insert_members", "insert_reserved", "prune_jobs",
-        "prune_nodes", "prune_rate", "prune_signals", "reclaim", "register_waiter", "renew_leases",
-        "reserve_ids", "resettle_parents", "resettle_signals", "resettle_workflows",
+        "adopt_leases", "beat", "claim", "claim_limited", "insert_fork", "insert_members", "insert_reserved",
+        "prune_jobs", "prune_nodes", "prune_rate", "prune_signals", "reclaim", "register_waiter",
+        "renew_leases", "reserve_ids", "resettle_parents", "resettle_signals", "resettle_workflows",
     }
 )  # fmt: skip
 

@@ -10,12 +10,13 @@ from django_belay.contract.job import NewJob
 from django_belay.contract.state import State
 from django_belay.contract.workflow_graph import duplicate_member_error, duplicate_workflow_error
 from django_belay.exceptions import Conflict, StorageError
-from django_belay.storage.base import Inserted
+from django_belay.storage.base import Inserted, NewStep
 
 from .ids import check_job_id
 from .indexes import WINDOWED
 from .read import workflow_states
 from .row import Row, check_numbers, check_payloads
+from .steps import add_steps
 from .timestamps import floor_ms
 from .transaction import Transaction
 
@@ -74,6 +75,15 @@ class Inserter:
         for job, result in zip(jobs, inserted, strict=True):
             if result.duplicate:
                 raise duplicate_member_error(job, result.job_id, result.state)
+        return inserted
+
+    def insert_fork(self, job: NewJob, job_id: int, steps: Sequence[NewStep]) -> Inserted:
+        """Insert a job with a reserved ID and a step history. Safe to repeat."""
+        txn, inserted = self._txn, self._insert(job, job_id)
+        if job_id in txn.rows:
+            txn.force_extended = True
+            txn.rows[job_id]["started_at"] = txn.now_ms
+            add_steps(txn, job_id, steps)
         return inserted
 
     def _insert(self, job: NewJob, reserved: int | None, mark: int | None = None) -> Inserted:

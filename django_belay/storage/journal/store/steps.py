@@ -70,22 +70,20 @@ def put_step(txn: Transaction, job_id: int, step: NewStep, ancestor_ids: Sequenc
     existing = find_step(txn, job_id, step.name)
     if existing is not None:
         return StepWritten(value=existing.value, inserted=False, status=to_run_status(row))
-    _add_step(txn, job_id, step)
+    add_steps(txn, job_id, [step])
     return StepWritten(value=step.value, inserted=True, status=to_run_status(row))
 
 
 def record_free_step(txn: Transaction, job_id: int, name: str, value: bytes) -> None:
     """Record a step that has no cost. The caller must check that it isn't already recorded."""
-    _add_step(txn, job_id, NewStep(name=name, value=value))
+    add_steps(txn, job_id, [NewStep(name=name, value=value)])
 
 
-def _add_step(txn: Transaction, job_id: int, step: NewStep) -> None:
+def add_steps(txn: Transaction, job_id: int, steps: Sequence[NewStep]) -> None:
+    """Append steps to a job's history. Call this at most once per job and transaction."""
     # A job's steps are only pruned together, so their count equals the highest sequence number.
-    seq = len(txn.indexes.steps.get(job_id, {})) + 1
-    txn.put(
-        "steps",
-        f"{job_id}/{seq}",
-        {
+    for seq, step in enumerate(steps, len(txn.indexes.steps.get(job_id, {})) + 1):
+        row = {
             "job_id": job_id,
             "seq": seq,
             "name": step.name,
@@ -93,8 +91,8 @@ def _add_step(txn: Transaction, job_id: int, step: NewStep) -> None:
             "usd_micros": step.usd_micros,
             "tokens": step.tokens,
             "inserted_at": txn.now_ms,
-        },
-    )
+        }
+        txn.put("steps", f"{job_id}/{seq}", row)
 
 
 def append_event(txn: Transaction, job_id: int, payload: JSON) -> int:

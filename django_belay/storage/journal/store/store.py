@@ -249,6 +249,10 @@ class JournalStore:
             "insert", now, lambda txn: Inserter(txn).insert_members(jobs, ids, workflow_id=workflow_id)
         )
 
+    def insert_fork(self, job: NewJob, job_id: int, steps: Sequence[NewStep], *, now: datetime) -> Inserted:
+        """Insert a job with a reserved ID, and its steps. Repeating the call has no effect."""
+        return self._write("insert", now, lambda txn: Inserter(txn).insert_fork(job, job_id, steps))
+
     def get_job(self, job_id: int) -> Job:
         return self._read(lambda txn: row_to_job(txn.get(job_id)))
 

@@ -1,0 +1,87 @@
+"""Enqueue a copy of a job with the first part of its step history."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from django_belay import conf
+from django_belay._api import control, enqueue
+from django_belay.contract import envelope
+from django_belay.contract.erasure import check_input_not_erased, check_result_not_erased
+from django_belay.contract.fork import CHILD, ORIGIN_KEY, cut_history
+from django_belay.contract.job import Job, NewJob, Step
+from django_belay.contract.money import Budget
+from django_belay.contract.names import spawn_step
+from django_belay.contract.shared_budget import SHARED_KEY, get_ancestors, shares_budget, without_budget_keys
+from django_belay.contract.state import is_terminal
+from django_belay.db import Insertion, storage_for_client
+from django_belay.engine.context.child_jobs import encode_outcome
+from django_belay.engine.context.steps import find_foreign_step
+from django_belay.exceptions import InvalidInput
+from django_belay.storage.base import NewStep
+
+
+def insert_fork(job_id: int, from_step: str | None, budget: Budget | None) -> Insertion:
+    """Insert a fork in the caller's transaction. See ``client.fork()``."""
+    if from_step is not None:
+        control.check_text("from_step", from_step)
+    if budget is not None:
+        control.check_budget(budget)
+    # Read the row last, so that it shows whether the steps had been erased or pruned.
+    steps, job = control.get_steps(job_id), control.get_row(job_id)
+    check_input_not_erased(job_id, job.input)
+    if not isinstance(job.input, dict):
+        raise InvalidInput(f"Cannot fork job {job_id} because its input is not a JSON object.")
+    if foreign := find_foreign_step(steps):
+        raise InvalidInput(f"Cannot fork job {job_id} because only the Elixir SDK can read {foreign.name!r}.")
+    point, kept = cut_history(job, steps, from_step)
+    # The copies have no cost, because the original paid for them.
+    copies = [NewStep(name=step.name, value=step.value or b"null") for step in kept]
+    history = [*_copy_child_outcomes(job_id, steps, kept), *copies]
+    row = _build_row(job, point, budget or Budget())
+    return enqueue.insert_many([row], conf.clock().now(), history=history)
+
+
+def _build_row(job: Job, point: str | None, budget: Budget) -> NewJob:
+    """Return the row of an independent job, without a unique key, parent, workflow or schedule."""
+    is_descendant = bool(get_ancestors(job))
+    if is_descendant and budget == Budget():
+        raise InvalidInput(
+            f"Job {job.id} shares an ancestor's budget, but a fork has no ancestors. Give the fork a budget."
+        )
+    meta = without_budget_keys(job.meta) if isinstance(job.meta, dict) else {}
+    meta[ORIGIN_KEY] = {"job": job.id, "step": point}
+    if budget.include_children or shares_budget(job) or is_descendant:
+        meta[SHARED_KEY] = True
+    return NewJob(
+        kind=job.kind,
+        queue=job.queue,
+        input=job.input,
+        meta=meta,
+        priority=job.priority,
+        max_attempts=job.max_attempts,
+        partition_key=job.partition_key,
+        budget_usd_micros=job.budget_usd_micros if budget.usd is None else budget.usd_micros,
+        budget_tokens=job.budget_tokens if budget.tokens is None else budget.tokens,
+    )
+
+
+def _copy_child_outcomes(job_id: int, steps: Sequence[Step], kept: Sequence[Step]) -> Iterator[NewStep]:
+    """Yield a record per child of the kept spawns, so that the fork still works after they are pruned."""
+    inherited = {step.name: step.value for step in steps if step.name.startswith(CHILD)}
+    for spawn in (step for step in kept if step.name.startswith(spawn_step(""))):
+        ids = envelope.decode(spawn.value)
+        outcomes = {child.job_id: child for child in storage_for_client().storage.child_outcomes(job_id, ids)}
+        for child_id in ids:
+            name, child = f"{CHILD}{child_id}", outcomes.get(child_id)
+            if value := inherited.get(name):
+                yield NewStep(name=name, value=value)
+            elif child and is_terminal(child.state):
+                check_result_not_erased(child_id, envelope.decode_or_opaque(child.result))
+                yield NewStep(name=name, value=encode_outcome(child))
+            else:
+                raise InvalidInput(
+                    f"Cannot fork job {job_id} after {spawn.name!r} because child job {child_id} "
+                    f"{'has not finished' if child else 'was pruned'}. "
+                    "To run new child jobs, fork from that step."
+                )

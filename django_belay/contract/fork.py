@@ -1,0 +1,117 @@
+"""Choose the records that a fork keeps from a job's step history."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from django_belay.contract.job import Job, Step
+from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved
+from django_belay.contract.step_history import (
+    COST,
+    FAILED,
+    PATCH,
+    RETRY,
+    STARTED,
+    described_steps,
+    read_header,
+)
+from django_belay.exceptions import InvalidInput
+
+#: The ``meta`` key with the ``job`` and the ``step`` that a job was forked from.
+ORIGIN_KEY: Final = "$forked_from"
+#: The prefix of a fork's records with the outcomes of the original's child jobs.
+CHILD: Final = "$child:"
+
+_CHILDREN_WAIT: Final = f"$await:{CHILDREN_SIGNAL}:"
+_NEVER_KEPT: Final = (ATTEMPT_STEP, CHILD, COST, RETRY, _CHILDREN_WAIT)
+_MAX_CHOICES: Final = 30
+
+
+def list_points(job: Job, steps: Sequence[Step]) -> dict[str, int]:
+    """Map each call that a fork can start from to the number of records that precede its first one."""
+    points: dict[str, int] = {}
+    for index, step in enumerate(steps):
+        header = read_header(step)
+        for name in (*(header.parents if header else ()), *described_steps(step)):
+            if not is_reserved(name) or name.startswith(("$await:", "$sleep:", "$spawn:")):
+                points.setdefault(_call_name(name), index)
+    for name in _failed_steps(job):
+        points.setdefault(name, len(steps))
+    return {name: index for name, index in points.items() if not name.startswith(_CHILDREN_WAIT)}
+
+
+def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str | None, list[Step]]:
+    """Return the full name of the fork point and the records to keep, or raise ``InvalidInput``."""
+    if name is None:
+        # Keeping the recorded failure that ended the job would end the fork too.
+        recorded = {step.name for step in steps}
+        name = next((call for call in _failed_steps(job) if FAILED + call in recorded), None)
+    if name is not None:
+        points = list_points(job, steps)
+        name = _resolve(job, points, name)
+        # An enclosing step is recorded after its contents, so this drops it too.
+        steps = steps[: points[name]]
+    recorded = {step.name for step in steps}
+    kept = [step for step in steps if _is_kept(step, recorded)]
+    while kept and kept[-1].name.startswith(PATCH):  # No kept record depends on the old code.
+        kept.pop()
+    return name, kept
+
+
+def _is_kept(step: Step, recorded: Collection[str]) -> bool:
+    if step.name.startswith(STARTED):
+        # A task's marker makes other tasks wait until it starts, but a fork can schedule them differently.
+        header = read_header(step)
+        return header is not None and header.arguments is not None
+    # A wait without an outcome starts again, with a new deadline.
+    return not step.name.startswith(_NEVER_KEPT) and _call_name(step.name) in recorded
+
+
+def _failed_steps(job: Job) -> list[str]:
+    """Return the steps that the job's last error was raised in. They may have no records."""
+    match job.errors:
+        case [*_, {"steps": [*names]}] if job.state != "succeeded":
+            return [name for name in names if isinstance(name, str)]
+    return []
+
+
+def _call_name(record: str) -> str:
+    """Return the name of the call that a record belongs to."""
+    if record.startswith((FAILED, STARTED)):
+        return record.partition(":")[2]
+    if record.startswith((RETRY, COST)):
+        return record.partition(":")[2].rpartition(":")[0]
+    return record.removesuffix(":until") if record.startswith("$await:") else record
+
+
+def _resolve(job: Job, points: Collection[str], name: str) -> str:
+    if (call := _call_name(name)) in points:
+        return call
+    matches = [point for point in points if _is_short_for(name, point)]
+    if len(matches) == 1:
+        return matches[0]
+    choices = [repr(point) for point in matches or points]
+    if len(choices) > _MAX_CHOICES:
+        choices[:-_MAX_CHOICES] = [f"{len(choices) - _MAX_CHOICES:,} earlier ones"]
+    listed = ", ".join(choices) or "none"
+    if matches:
+        raise InvalidInput(f"Step {name!r} of job {job.id} is ambiguous. Choices: {listed}.")
+    raise InvalidInput(
+        f"Job {job.id} has no step {name!r}. Choices: {listed}. "
+        "To continue after the last recorded step, omit the name."
+    )
+
+
+def _is_short_for(name: str, point: str) -> bool:
+    """Return whether ``name`` is ``point`` without its prefix, its enclosing steps or any of its numbers."""
+    if point.startswith("$await:"):
+        point = "#".join(point.rsplit(":", 1))
+    elif point.startswith("$sleep:") and not re.search(r"#\d+$", point):
+        point += "#1"
+    wanted = name.split("/")
+    parts = re.sub(r"^(\$\w+:)+", "", point).split("/")[-len(wanted) :]
+    return len(parts) == len(wanted) and all(
+        short in (part, re.sub(r"#\d+$", "", part)) for short, part in zip(wanted, parts, strict=True)
+    )
