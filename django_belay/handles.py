@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 from asgiref.sync import sync_to_async
 
 from django_belay._api import control, results
+from django_belay._api.fork import insert_fork
 from django_belay._api.replay import replay
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Event, Job, Signal, Step
@@ -176,6 +177,11 @@ class JobHandle(Generic[R_co]):
         """Retry the job if it failed or was cancelled. See ``client.retry()``."""
         return self._apply(lambda job_id: control.retry(job_id, budget=budget, join=join))
 
+    def fork(self, from_step: str | None = None, *, budget: Budget | None = None) -> JobHandle[R_co]:
+        """Enqueue a copy of the job that keeps the steps before ``from_step``. See ``client.fork()``."""
+        self._require_insert()
+        return JobHandle.of_insertion(insert_fork(self.id, from_step, budget))
+
     def replay(self) -> Replay:
         """Run the current code against the job's step history as a dry run. See ``client.replay()``."""
         return replay(self.id)
@@ -254,6 +260,10 @@ class JobHandle(Generic[R_co]):
     ) -> Controlled | Deferred[Controlled]:
         """Async variant of ``retry()``."""
         return await sync_to_async(self.retry)(budget=budget, join=join)
+
+    async def afork(self, from_step: str | None = None, *, budget: Budget | None = None) -> JobHandle[R_co]:
+        """Async variant of ``fork()``."""
+        return await sync_to_async(self.fork)(from_step, budget=budget)
 
     async def areplay(self) -> Replay:
         """Async variant of ``replay()``."""

@@ -25,7 +25,6 @@ ORIGIN_KEY: Final = "$forked_from"
 CHILD: Final = "$child:"
 
 _CHILDREN_WAIT: Final = f"$await:{CHILDREN_SIGNAL}:"
-_NEVER_KEPT: Final = (ATTEMPT_STEP, CHILD, COST, RETRY, _CHILDREN_WAIT)
 _MAX_CHOICES: Final = 30
 
 
@@ -65,8 +64,9 @@ def _is_kept(step: Step, recorded: Collection[str]) -> bool:
         # A task's marker makes other tasks wait until it starts, but a fork can schedule them differently.
         header = read_header(step)
         return header is not None and header.arguments is not None
-    # A wait without an outcome starts again, with a new deadline.
-    return not step.name.startswith(_NEVER_KEPT) and _call_name(step.name) in recorded
+    if step.name.startswith("$await:"):  # A wait without an outcome starts again, with a new deadline.
+        return _call_name(step.name) in recorded
+    return not step.name.startswith((ATTEMPT_STEP, CHILD, COST, RETRY))
 
 
 def _failed_steps(job: Job) -> list[str]:
