@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from django_belay.contract.inputs.model_items import ModelArguments
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.context.chunk_context import ChunkContext, ItemOutcome, Result
 from django_belay.engine.context.sync_context import JobContext
@@ -48,6 +49,8 @@ class ChunkRunner:
         try:
             definition = member.definition
             fields = self._runner.decode_input(member)
+            if isinstance(fields, ModelArguments):
+                return Result(fields.item)
             return Result(fields if definition.item_type is None else definition.item_type(**fields))
         except (Exception, Snooze) as error:
             return error

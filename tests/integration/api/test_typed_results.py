@@ -7,9 +7,9 @@ from decimal import Decimal
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
-from django_belay import Chunk, get_job, job
+from django_belay import Chunk, enqueue_job, get_job, job, step
 from django_belay.exceptions import ConfigurationError, InvalidInput, JobCancelled
-from django_belay.testing import drain
+from django_belay.testing import assert_enqueued, drain
 from django_belay.workflows import Workflow
 from tests.app import jobs
 
@@ -66,10 +66,14 @@ def test_pydantic_argument_step_value_and_result():
     class Price(pytest.importorskip("pydantic").BaseModel):
         net: Decimal
 
+    @step
+    def doubled(price: Price) -> Price:
+        return Price(net=price.net * 2)
+
     @job(kind="typed.price")
     def double(ctx, price: Price) -> Price:
         ctx.step("price", lambda: price)
-        return Price(net=price.net * 2)
+        return Price(net=doubled(price).net)
 
     handle = double.enqueue(Price(net="1.5"))
     drain()
@@ -96,3 +100,29 @@ def test_another_task_can_run_the_job_during_an_async_wait():
         return await waiting
 
     assert async_to_sync(wait_and_drain)() == 2
+
+
+@pytest.mark.parametrize("is_dataclass", [False, True])
+def test_pydantic_chunk_items(is_dataclass):
+    pydantic = pytest.importorskip("pydantic")
+
+    class Item(object if is_dataclass else pydantic.BaseModel):
+        net: Decimal = pydantic.Field(alias="netPrice", gt=0)
+        tags: list[str] = pydantic.Field(default_factory=list)
+
+    item_type = pydantic.dataclasses.dataclass(Item) if is_dataclass else Item
+    received = []
+
+    @job(kind="typed.items", queue="typed", chunk=Chunk(gather=0), unique=True)
+    def collect(items: list[item_type]):
+        received.extend(items)
+
+    first = collect.enqueue(net=Decimal("1.5"))
+    assert first == collect.enqueue(Decimal("1.5"), []) == enqueue_job("typed.items", {"net": "1.5"})
+    assert_enqueued(collect, net=Decimal("1.5"), tags=[], count=1)
+    with pytest.raises(InvalidInput, match="greater_than"):
+        collect.enqueue(net=0)
+    with pytest.raises(InvalidInput, match="unexpected tag"):
+        collect.enqueue(net=1, tag="a")
+    drain()
+    assert received == [item_type(netPrice="1.5")]
