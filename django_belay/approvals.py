@@ -173,9 +173,9 @@ def _wait(prompt: str, timeout: timedelta | None, form: type[BaseForm] | None) -
 
     until = None if timeout is None else iso(services.clock.now() + timeout)
     recorded = record(REQUEST, {"prompt": prompt, "until": until, "form": form and form_data.form_name(form)})
-    deadline, answer = parse_utc_timestamp(recorded["until"]), None
+    deadline, answer = parse_utc_timestamp(recorded["until"]), find_answer()
     while answer is None:
-        remaining = deadline and max(deadline - services.clock.now(), timedelta(0))
+        remaining = None if deadline is None else max(deadline - services.clock.now(), timedelta(0))
         try:
             payload = context.wait_signal(call, timeout=remaining, newer=True)
         except SignalTimeout:

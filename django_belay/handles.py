@@ -18,6 +18,8 @@ from django_belay.contract.job import JSON, Event, Job, Signal, Step
 from django_belay.contract.money import Budget, to_dollars
 from django_belay.contract.names import is_reserved
 from django_belay.contract.state import State, is_terminal
+from django_belay.contract.step_history import HIDDEN
+from django_belay.contract.step_values import plain_value
 from django_belay.db import Insertion, storage_for_client
 from django_belay.deferred import Deferred
 from django_belay.engine.replay import Replay
@@ -50,7 +52,7 @@ class StepRecord:
         return cls(
             seq=step.seq,
             name=step.name,
-            value=envelope.decode_or_opaque(step.value),
+            value=plain_value(step.name, envelope.decode_or_opaque(step.value)),
             usd=to_dollars(step.usd_micros),
             tokens=step.tokens,
             inserted_at=step.inserted_at,
@@ -229,8 +231,10 @@ class JobHandle(Generic[R_co]):
         return control.signals(self.id)
 
     def steps(self) -> list[StepRecord]:
-        """Return the job's recorded steps in order, with decoded values."""
-        return [StepRecord.of(step) for step in control.get_steps(self.id)]
+        """Return the job's recorded steps in order, with decoded values and without nesting markers."""
+        return [
+            StepRecord.of(step) for step in control.get_steps(self.id) if not step.name.startswith(HIDDEN)
+        ]
 
     def events(self, *, after: int = 0, limit: int = 1000) -> list[Event]:
         """Return up to ``limit`` of the job's events with a sequence number greater than ``after``."""

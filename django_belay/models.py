@@ -21,6 +21,7 @@ from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
 from django_belay.contract.names import is_reserved
 from django_belay.contract.state import INCOMPLETE, TERMINAL
+from django_belay.contract.step_values import plain_value
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ReadOnly
 from django_belay.fields import EARLIEST, LATEST, InstantField, StoredJSONField, TextArrayField
@@ -330,7 +331,7 @@ class Step(ReadOnlyModel):
     @property
     def decoded_value(self) -> JSON:
         """The decoded value, or an ``Opaque`` if it cannot be represented as JSON."""
-        return envelope.decode_or_opaque(self.value)
+        return plain_value(self.name, envelope.decode_or_opaque(self.value))
 
     @property
     def usd(self) -> Decimal:

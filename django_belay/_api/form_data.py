@@ -22,7 +22,7 @@ def _deferred_instance(reference: list[Any]) -> Model:
     """Build an instance without a query, so that the result does not depend on whether its row exists."""
     label, database, pk = reference
     model = apps.get_model(label)
-    instance = model.from_db(database, [], [])
+    instance: Model = model.from_db(database, [], [])
     instance.pk = pk
     return instance
 

@@ -13,6 +13,7 @@ from django.utils.translation import gettext as _
 from django_belay.admin.payload import format_full_value
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
+from django_belay.contract.step_values import plain_value
 from django_belay.models import Event, Job, Signal, Step
 
 #: Larger values are not sent to the browser.
@@ -44,6 +45,8 @@ def load_payload_text(job_id: int, source: str, name: str) -> str | None:
     value = rows.values_list(column, flat=True).first()
     if is_binary:
         value = envelope.decode_or_opaque(value)
+    if source == "step":
+        value = plain_value(name, value)
     return format_full_value(value.as_json() if isinstance(value, Opaque) else value)
 
 

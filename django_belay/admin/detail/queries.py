@@ -14,8 +14,10 @@ from django.db.models.functions import Cast, Length
 
 from django_belay.admin.history import entries_since
 from django_belay.admin.payload import MAX_BYTES
+from django_belay.contract.approval_record import REQUEST
 from django_belay.contract.names import read_scopes
 from django_belay.contract.state import INCOMPLETE
+from django_belay.contract.step_history import HIDDEN
 from django_belay.fields import StoredJSONField
 from django_belay.models import Event, Job, Signal, Step
 
@@ -78,7 +80,7 @@ class HistoryPage:
         steps: Step rows with their ``size``. ``content`` holds the value if it is small and may be shown.
         before: The step preceding this page, or ``None`` on the earliest page.
         back: The number of later pages.
-        total: The total number of steps that the job has recorded.
+        total: The number of steps on all pages.
         events: The latest events in this page's time range. ``older_events`` is true if there are more.
     """
 
@@ -102,6 +104,11 @@ class HistoryPage:
         """The end of this page's time range, or ``None`` on the latest page."""
         return self.steps[-1]["inserted_at"] if self.back and self.steps else None
 
+    @property
+    def approvals(self) -> set[str]:
+        """The IDs of the approval requests on this page."""
+        return {row["name"].removeprefix(REQUEST) for row in self.steps if row["name"].startswith(REQUEST)}
+
     def covers(self, timestamp: datetime | None) -> bool:
         """Return whether ``timestamp`` is in this page's time range. ``None`` belongs to the latest page."""
         if timestamp is None:
@@ -113,7 +120,7 @@ class HistoryPage:
 
 def read_history_page(job: Job, *, back: int, with_payloads: bool) -> HistoryPage:
     """Load the page of step history that is ``back`` pages before the latest."""
-    total = Step.objects.filter(job_id=job.pk).count()
+    total = _visible_steps(job.pk).count()
     back = min(back, max(0, (total - 1) // STEPS_PER_PAGE))
     rows = list(_steps(job.pk, with_payloads)[back * STEPS_PER_PAGE : (back + 1) * STEPS_PER_PAGE + 1])
     page = HistoryPage(
@@ -163,6 +170,10 @@ def read_children(job_id: int) -> ChildSummary:
     )
 
 
+def _visible_steps(job_id: int) -> QuerySet[Step]:
+    return Step.objects.filter(*(~Q(name__startswith=prefix) for prefix in HIDDEN), job_id=job_id)
+
+
 def _steps(job_id: int, with_payloads: bool) -> Any:
     """Return step rows, newest first. Internal steps are loaded even without the payload permission."""
     allowed = Q(size__lte=MAX_INTERNAL_BYTES, name__startswith="$")
@@ -170,7 +181,7 @@ def _steps(job_id: int, with_payloads: bool) -> Any:
         allowed |= Q(size__lte=MAX_BYTES)
     content = Case(When(allowed, then=F("value")), default=None, output_field=BinaryField())
     return (
-        Step.objects.filter(job_id=job_id)
+        _visible_steps(job_id)
         .order_by("-seq", "-name")
         .annotate(size=Length("value"))
         .annotate(content=content)

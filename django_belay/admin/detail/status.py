@@ -23,9 +23,11 @@ from django_belay.admin.formatting import (
 from django_belay.admin.payload import format_name, sanitize
 from django_belay.contract.names import CHILDREN_SIGNAL, job_scope, sleep_step
 from django_belay.contract.state import INCOMPLETE, STATES
+from django_belay.contract.step_history import RETRY
 from django_belay.models import Job
 
 from .queries import HistoryPage, count_states, urgency_order
+from .step_display import describe_internal_step
 
 #: For a job with more dependencies than this, the whole workflow is counted instead of looking up each name.
 MAX_NAME_LOOKUPS: Final = 200
@@ -95,6 +97,11 @@ class StatusSummary:
     def _describe_delay(self, due: datetime) -> str:
         """Explain whether a job that is not yet due is backing off, sleeping, scheduled or snoozed."""
         when = format_timestamp(due, self.now)
+        for row in self.history.steps:
+            name = row["name"]
+            if name.startswith(RETRY) and describe_internal_step(name, row["content"], self.now).until == due:
+                step = format_name(name.removeprefix(RETRY).rpartition(":")[0])
+                return format_html(_("Waiting until {when} to retry step {name}."), name=step, when=when)
         last = self._last_error()
         if self.job.attempt and last.get("attempt") == self.job.attempt:
             text = _("Attempt {number} failed. The next attempt is scheduled for {when}.")
@@ -119,10 +126,20 @@ class StatusSummary:
             )
             return
         name = format_name(job.await_name or "?")
+        is_approval = job.await_name in self.history.approvals
         if until is None or is_infinite(until):
-            yield format_html(_("Waiting for signal {name} with no timeout."), name=name)
+            text = (
+                _("Waiting for approval {name} with no timeout.")
+                if is_approval
+                else _("Waiting for signal {name} with no timeout.")
+            )
+            yield format_html(text, name=name)
         elif until > self.now:
-            text = _("Waiting for signal {name} until {when}.")
+            text = (
+                _("Waiting for approval {name} until {when}.")
+                if is_approval
+                else _("Waiting for signal {name} until {when}.")
+            )
             yield format_html(text, name=name, when=format_timestamp(until, self.now))
         else:
             text = _(

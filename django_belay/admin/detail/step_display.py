@@ -11,9 +11,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_belay.admin.formatting import format_number, format_time, format_timestamp, parse_timestamp
-from django_belay.admin.payload import decode, format_name
+from django_belay.admin.payload import decode, format_name, sanitize
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL
+from django_belay.contract.step_values import plain_value
 
 NO_VALUE: Final = object()
 
@@ -23,16 +24,18 @@ class StepDescription:
     """The timeline description of an internal step.
 
     Attributes:
-        tone: ``"wait"`` if the job waited at this step, otherwise ``"still"``.
+        tone: The color of the timeline entry.
         value: The payload to display, or ``NO_VALUE``.
+        error: A failure to display, in the format of a job's errors.
         parks: Whether the job stopped running at this step, so that the next step belongs to a later run.
-        until: The end of a sleep.
+        until: The end of a sleep or of a step's backoff.
         spawned: The name of a spawn, whose child jobs are listed with this step.
     """
 
     text: str
     tone: str = "still"
     value: Any = NO_VALUE
+    error: dict[str, Any] | None = None
     parks: bool = False
     until: datetime | None = None
     spawned: str | None = None
@@ -40,7 +43,7 @@ class StepDescription:
 
 def describe_internal_step(name: str, data: bytes | None, now: datetime) -> StepDescription:
     """Describe an internal step. Other SDKs' internal steps are private, so they are not interpreted."""
-    value: Any = NO_VALUE if data is None else decode(data)
+    value: Any = NO_VALUE if data is None else plain_value(name, decode(data))
     if data is not None and not envelope.is_etf(bytes(data)):
         kind, _colon, rest = name.removeprefix("$").partition(":")
         description = _DESCRIBERS[kind](rest, value, now) if kind in _DESCRIBERS else None
@@ -102,4 +105,72 @@ def _park(signal: str, value: dict[str, Any], now: datetime) -> StepDescription:
     return StepDescription(text=text, tone="wait", parks=True)
 
 
-_DESCRIBERS = {"sleep": _sleep, "spawn": _spawn, "clear": _clear, "await": _await}
+def _failed(name: str, value: Any, now: datetime) -> StepDescription | None:
+    match value:
+        case {"error": str()}:
+            text = format_html(_("Step {name} failed and the job continued"), name=format_name(name))
+            return StepDescription(text=text, tone="bad", error=value)
+        case {"cancelled_after": _}:
+            return StepDescription(
+                text=format_html(_("The job cancelled step {name}"), name=format_name(name))
+            )
+    return None
+
+
+def _retry(name: str, value: Any, now: datetime) -> StepDescription | None:
+    step, _colon, number = name.rpartition(":")
+    if not isinstance(value, dict) or (until := parse_timestamp(value.get("until"))) is None:
+        return None
+    template = _("Attempt {number} of step {name} failed (retry at {when})")
+    text = format_html(
+        template, number=sanitize(number), name=format_name(step), when=format_time(until, now)
+    )
+    return StepDescription(text=text, tone="bad", error=value, parks=True, until=until)
+
+
+def _cost(name: str, value: Any, now: datetime) -> StepDescription:
+    template = _("Step {name} ran, but its result could not be stored")
+    return StepDescription(text=format_html(template, name=format_name(name.rpartition(":")[0])), tone="bad")
+
+
+def _patch(name: str, value: Any, now: datetime) -> StepDescription | None:
+    if not isinstance(value, bool):
+        return None
+    template = _("Patch {name}: using the new code") if value else _("Patch {name}: using the old code")
+    return StepDescription(text=format_html(template, name=format_name(name)))
+
+
+def _approval(name: str, value: Any, now: datetime) -> StepDescription:
+    text = format_html(_("Requested approval {name}"), name=format_name(name))
+    prompt = value.get("prompt", value) if isinstance(value, dict) else value
+    return StepDescription(text=text, tone="wait", value=prompt, parks=True)
+
+
+def _answer(name: str, value: Any, now: datetime) -> StepDescription | None:
+    match value:
+        case {"timed_out": True}:
+            template, tone = _("Request {name} timed out"), "wait"
+        case {"approved": True}:
+            template, tone = _("Request {name} was approved"), "good"
+        case {"approved": False}:
+            template, tone = _("Request {name} was rejected"), "bad"
+        case _:
+            return None
+    details = {key: value[key] for key in ("by", "comment", "data") if value.get(key)}
+    return StepDescription(
+        text=format_html(template, name=format_name(name)), tone=tone, value=details or NO_VALUE
+    )
+
+
+_DESCRIBERS = {
+    "sleep": _sleep,
+    "spawn": _spawn,
+    "clear": _clear,
+    "await": _await,
+    "failed": _failed,
+    "retry": _retry,
+    "cost": _cost,
+    "patch": _patch,
+    "approval": _approval,
+    "answer": _answer,
+}

@@ -31,6 +31,7 @@ from django_belay.contract.names import (
     job_scope,
     spawn_key_prefix,
 )
+from django_belay.contract.step_history import unwrap
 from django_belay.models import Job
 
 from .payload_view import signal_key
@@ -144,8 +145,13 @@ class Timeline:
         failures = [
             at for entry in get_errors(self.job) if (at := parse_timestamp(entry.get("at"))) is not None
         ]
+        approvals = self.history.approvals
+        approval_waits = tuple(f"$await:{name}:" for name in approvals)
         for row in self.history.steps:
             at = row["inserted_at"]
+            if row["name"] in approvals or row["name"].startswith(approval_waits):
+                working_since = at  # The request and its answer have entries of their own.
+                continue
             if is_reserved(row["name"]):
                 description = describe_internal_step(row["name"], row["content"], self.now)
                 yield self._internal_step(row, description)
@@ -161,12 +167,16 @@ class Timeline:
     def _internal_step(self, row: dict[str, Any], description: StepDescription) -> TimelineEntry:
         url = self.urls.value(self.job.pk, "step", row["name"])
         is_shown = self.with_payloads and description.value is not NO_VALUE
+        payload = build_payload(description.value, url=url) if is_shown else None
+        if self.with_payloads and description.error:
+            payload = get_error_message(description.error)
         return TimelineEntry(
             key=f"step-{row['seq']}-{row['name']}",
             at=row["inserted_at"],
             tone=description.tone,
             text=description.text,
-            payload=build_payload(description.value, url=url) if is_shown else None,
+            details=tuple(filter(None, (format_cost(row["usd_micros"]), format_tokens(row["tokens"])))),
+            payload=payload,
             jobs=self._spawned(description.spawned),
         )
 
@@ -178,7 +188,7 @@ class Timeline:
             tone="run",
             text=format_html(_("Step {name}"), name=format_name(row["name"])),
             details=tuple(detail for detail in details if detail),
-            payload=self._payload(row, "step", row["name"], decode),
+            payload=self._payload(row, "step", row["name"], lambda data: unwrap(decode(data))),
         )
 
     def _events(self) -> Iterator[TimelineEntry]:
@@ -190,8 +200,9 @@ class Timeline:
         yield from build_event_entries(self.job.pk, events, self.with_payloads, self.urls)
 
     def _signals(self) -> Iterator[TimelineEntry]:
+        hidden = {CHILDREN_SIGNAL, *self.history.approvals}
         for row in self.history.signals:
-            if row["name"] == CHILDREN_SIGNAL or not self.history.covers(row["inserted_at"]):
+            if row["name"] in hidden or not self.history.covers(row["inserted_at"]):
                 continue
             name = format_name(row["name"])
             if row["name"] == STEER_SIGNAL:

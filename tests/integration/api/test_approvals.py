@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from io import StringIO
+from pathlib import Path
 from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
 from django import forms
 from django.contrib.auth.models import AnonymousUser, Group, User
+from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.http import QueryDict
 
@@ -232,3 +237,64 @@ def test_form_that_is_not_loaded_prevents_approval(monkeypatch):
 def test_misuse_is_reported(form, message):
     with pytest.raises(ConfigurationError, match=message):
         approvals.request("Continue?", form=form)
+
+
+def test_command_lists_and_answers_requests():
+    job_id, out = start(refund), StringIO()
+    call_command("belay_approvals", "list", "--format=jsonl", stdout=out)
+    arguments = [job_id, "--by=manager", "--request", json.loads(out.getvalue())["id"]]
+    with pytest.raises(CommandError, match="amount: Enter a number"):
+        call_command("belay_approvals", "approve", *arguments, "--field=amount=all")
+    call_command("belay_approvals", "approve", *arguments, "--field=amount=5")
+    drain()
+    assert [(d.approved, d.by, d.data["amount"]) for d in decisions] == [(True, "manager", 5)]
+
+
+def test_documented_view(rf, settings):
+    page = (Path(__file__).parents[3] / "docs/how-to/approvals.md").read_text()
+    _, view, template = re.findall(r"```(?:python|html)\n(.*?)```", page, re.S)
+    loaders = [("django.template.loaders.locmem.Loader", {"review.html": template})]
+    settings.TEMPLATES = [{"BACKEND": settings.TEMPLATES[0]["BACKEND"], "OPTIONS": {"loaders": loaders}}]
+    exec(view, namespace := {})
+    job_id = start(refund)
+
+    def post(amount: int) -> Any:
+        request = rf.post("/", {"request_id": "approval#1", "approve": "", "amount": amount})
+        request.user = User(username="manager", is_superuser=True)
+        return namespace["review"](request, job_id)
+
+    assert re.search('amount: Ensure.*value="approval#1".*name="amount"', post(101).text, re.S)
+    assert post(5).status_code == 302
+    assert "no pending approval" in post(6).text
+
+
+def test_step_listings_show_plain_values():
+    approvals.approve(job_id := start(loop), by="manager")
+    drain()
+    values = {record.name: record.value for record in client.get(job_id).steps()}
+    assert values["review#1"] is True
+    call_command("belay_jobs", "show", job_id, stdout=(out := StringIO()))
+    assert not re.search(r"\$(call|started|nested)", out.getvalue())
+
+
+def test_fork_from_a_request_asks_again():
+    job_id = start(loop)
+    for _ in range(3):
+        [asked] = approvals.pending()
+        approvals.approve(job_id, by="manager")
+        drain()
+    fork = client.fork(job_id, asked.id)
+    drain()
+    approvals.reject(fork.id, by="manager", request_id=asked.id)
+    drain()
+    assert fork.result(timeout=0) == [True, True, False]
+
+
+@pytest.mark.parametrize("from_step", [None, "approval#1"])
+def test_fork_of_a_waiting_job_has_a_new_deadline(from_step, belay_clock):
+    job_id = start(refund)
+    belay_clock.advance(30)
+    fork = client.fork(job_id, from_step)
+    drain()
+    [asked] = approvals.pending(fork.id)
+    assert asked.deadline == belay_clock.now() + timedelta(seconds=60)
