@@ -25,7 +25,7 @@ from .disk import Directory, File
 
 _FIRST_READ_BYTES: Final = 1024
 _MAX_OPEN_FILES: Final = 64
-#: The number of decoded multi-job operations to cache. Their jobs are often read consecutively.
+#: The number of decoded multi-job operations to cache per size class. Their jobs are often read together.
 _CACHE_SIZE: Final = 4
 
 
@@ -115,8 +115,11 @@ class SegmentReader:
 
     def _add_to_cache(self, location: int, columns_by_job: dict[bytes, dict[str, Any]]) -> None:
         self._cache[location] = columns_by_job
-        if len(self._cache) > _CACHE_SIZE:
-            self._cache.popitem(last=False)
+        # Evict only a record of similar size, so that small ones can't displace one that is slow to decode.
+        size_class = len(columns_by_job).bit_length() // 3
+        similar = [key for key, jobs in self._cache.items() if len(jobs).bit_length() // 3 == size_class]
+        if len(similar) > _CACHE_SIZE:
+            del self._cache[similar[0]]
 
     def result(self, location: int) -> ResultRecorded:
         """Return the job result stored at a location."""
