@@ -1,0 +1,147 @@
+"""The ``@step`` decorator in concurrent code."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from uuid import UUID, uuid4
+
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+
+from django_belay import apatched, current_async_context, step
+from django_belay.engine.execution import step_call
+
+calls = Counter()
+
+
+@pytest.fixture(autouse=True)
+def _reset_calls():
+    calls.clear()
+
+
+@step(ignore_args=["delay"])
+async def work(item, delay=0, failures=0) -> str:
+    calls[item] += 1
+    await asyncio.sleep(delay)
+    if calls[item] <= failures:
+        raise ConnectionError(item)
+    return item
+
+
+@step
+async def new_id() -> UUID:
+    return uuid4()
+
+
+async def pipeline(item, **options):
+    return await work(item, **options), await new_id()
+
+
+def test_tasks_get_their_own_values_in_any_order(driver):
+    seen = []
+
+    async def job(ctx):
+        tasks = [pipeline("a", delay=0.02), pipeline("b")]
+        seen.append(dict(await asyncio.gather(*(tasks[::-1] if len(seen) == 1 else tasks))))
+        await ctx.sleep("pause", 1)
+        await ctx.sleep("pause", 1)
+
+    driver.deploy(job).finish()
+    assert seen[0] == seen[1] == seen[2]
+    assert calls == {"a": 1, "b": 1}
+
+
+def test_uncaught_failure_is_retried_although_other_tasks_continued(driver):
+    async def job():
+        limit = asyncio.Semaphore(2)
+
+        async def limited(item, **options):
+            async with limit:
+                return await work(item, **options)
+
+        try:
+            return await asyncio.gather(
+                limited("a", delay=0.05, failures=1), limited("b", delay=0.1), limited("c")
+            )
+        finally:
+            await asyncio.sleep(0.01)
+
+    assert driver.deploy(job).finish() == ["a", "b", "c"]
+    assert calls == {"a": 2, "b": 1, "c": 1}
+
+
+def test_failure_returned_by_gather_is_replayed(driver):
+    async def job(ctx):
+        results = await asyncio.gather(pipeline("a", failures=1), work("b"), return_exceptions=True)
+        await asyncio.gather(pipeline("c", failures=1))
+        return [repr(result) for result in results]
+
+    assert driver.deploy(job).finish() == ["ConnectionError('a')", "'b'"]
+
+
+def test_suspension_waits_for_other_steps_and_is_not_returned_by_gather(driver):
+    retried, seen = step(max_attempts=2)(work.__wrapped__), []
+
+    @step
+    async def nap() -> None:
+        await current_async_context().sleep("pause", 60)
+
+    async def job():
+        seen.append(
+            await asyncio.gather(retried("a", failures=1), work("b", 0.05), nap(), return_exceptions=True)
+        )
+
+    driver.deploy(job).finish()
+    assert (seen, calls, driver.row.errors) == ([["a", "b", None]], {"a": 2, "b": 1}, [])
+
+
+def test_step_that_the_job_cancelled_does_not_run_again(driver):
+    async def job(ctx):
+        task = asyncio.create_task(work("card", delay=60))
+        while not calls:
+            await asyncio.sleep(0.001)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(task, 0.03)
+        await work("invoice")
+        await ctx.sleep("pause", 1)
+
+    driver.deploy(job).finish()
+    assert calls == {"card": 1, "invoice": 1}
+    assert driver.replay().agrees
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (lambda: asyncio.gather(pipeline("a")), lambda: asyncio.gather(pipeline("b"))),
+        (lambda: asyncio.gather(pipeline("a")), lambda: pipeline("a")),
+        (lambda: pipeline("a"), lambda: asyncio.gather(pipeline("a"))),
+    ],
+)
+def test_changed_tasks_are_a_mismatch(driver, monkeypatch, before, after):
+    monkeypatch.setattr(step_call, "TASK_DELAY_S", 0)
+    versions = [after, before]
+
+    async def job(ctx):
+        await versions.pop()()
+        await ctx.sleep("pause", 1)
+
+    driver.deploy(job).run()
+    assert "an earlier run started" in driver.run().errors[0]["error"]
+    assert calls == {"a": 1}
+
+
+def test_sync_and_async_steps_can_call_each_other(driver):
+    @step
+    def outer(item) -> str:
+        calls["outer"] += 1
+        return async_to_sync(work)(item) + async_to_sync(work)(item)
+
+    async def job(ctx):
+        values = [await sync_to_async(outer)(item) for item in "ab"]
+        await ctx.sleep("pause", 1)
+        return [*values, await apatched("change")]
+
+    assert driver.deploy(job).finish() == ["aa", "bb", True]
+    assert calls == {"outer": 2, "a": 2, "b": 2}

@@ -1,0 +1,273 @@
+"""The ``@step`` decorator in synchronous jobs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import date, timedelta
+from decimal import Decimal
+
+import pytest
+
+from django_belay import Cost, current_context, current_step, patched, step
+from django_belay.engine.context import steps
+from django_belay.exceptions import ConfigurationError
+from tests.behaviour.engine.driver import Driver
+
+
+@dataclass
+class Quote:
+    price: Decimal
+    days: tuple[date, ...]
+
+
+@step
+def first(value=None):
+    return value
+
+
+@step
+def second(value=None):
+    return value
+
+
+def flaky(failures, **options):
+    """Return a step that fails a number of times, and the list of its calls."""
+    calls = []
+
+    @step(**options)
+    def charge() -> str:
+        calls.append(current_step())
+        if len(calls) <= failures:
+            raise ConnectionError("declined")
+        return "charged"
+
+    return charge, calls
+
+
+def test_value_has_its_annotated_type_in_every_run(driver):
+    seen, value = [], Quote(Decimal("9.90"), (date(2030, 1, 2),))
+
+    class Shop:
+        @step(cost=lambda quote: Cost(usd=quote.price))
+        def quote(self) -> Quote:
+            return value
+
+    def job():
+        seen.append(Shop().quote())
+        current_context().sleep("pause", 1)
+
+    driver.deploy(job).finish()
+    assert seen == [value, value]
+    assert (driver.names[0], driver.row.spent_usd_micros) == ("quote#1", 9_900_000)
+
+
+def test_step_is_an_ordinary_function_outside_a_job():
+    charge, calls = flaky(1, max_attempts=3)
+    with pytest.raises(ConnectionError):
+        charge()
+    assert (charge(), first((1, 2)), patched("change")) == ("charged", (1, 2), True)
+    assert calls[0].idempotency_key != calls[1].idempotency_key
+    for function in (current_step, current_context):
+        with pytest.raises(ConfigurationError):
+            function()
+
+
+@pytest.mark.parametrize(
+    "options", [{"retries": 3}, {"cost": 0.4}, {"ignore_args": ["x"]}, {"max_attempts": 0}]
+)
+def test_invalid_option_is_rejected(options):
+    with pytest.raises(ConfigurationError, match=next(iter(options))):
+        flaky(0, **options)
+
+
+def test_unsupported_annotation_fails_before_the_function_runs(driver):
+    @step
+    def load() -> Driver:
+        pytest.fail("The function ran.")
+
+    row = driver.deploy(lambda: load()).run()
+    assert row.state == "failed"
+    assert "Driver" in row.errors[0]["error"]
+
+
+def test_uncaught_failure_runs_again_with_the_same_idempotency_key(driver):
+    charge, calls = flaky(1)
+    for job in (driver, None):
+        (job or Driver(driver.store, driver.clock)).deploy(lambda: [charge(), charge()]).finish()
+    keys = [call.idempotency_key for call in calls]
+    assert keys[0] == keys[1]
+    assert len(set(keys)) == 4
+
+
+@pytest.mark.parametrize("sleeps", [True, False])
+def test_caught_failure_is_replayed(driver, sleeps):
+    charge, calls = flaky(1)
+
+    def job(ctx):
+        try:
+            result = charge()
+        except ConnectionError as error:
+            result = f"invoiced: {error}"
+        if sleeps:
+            ctx.sleep("pause", 1)
+        return result
+
+    assert driver.deploy(job).finish() == "invoiced: declined"
+    assert len(calls) == 1
+    assert driver.replay().agrees
+
+
+def test_failure_raised_again_after_compensation_is_not_retried(driver):
+    charge, _ = flaky(1)
+
+    def job():
+        try:
+            charge()
+        except ConnectionError:
+            first("release the stock")
+            raise
+
+    row = driver.deploy(job).run()
+    assert (row.state, row.attempt) == ("failed", 1)
+    assert "Fork the job" in str(row.errors)
+
+
+def test_snoozing_after_a_failure_runs_the_step_again(driver):
+    charge, _ = flaky(1)
+
+    def job(ctx):
+        try:
+            return charge()
+        except ConnectionError:
+            ctx.snooze(60)
+
+    assert driver.deploy(job).finish() == "charged"
+
+
+def test_step_retries_with_backoff_without_using_job_attempts(driver):
+    charge, calls = flaky(2, max_attempts=3, backoff=[10, 20])
+    start = driver.clock.now()
+    assert driver.deploy(lambda: charge()).finish() == "charged"
+    assert [call.attempt for call in calls] == [1, 2, 3]
+    assert (driver.row.attempt, driver.clock.now() - start) == (1, timedelta(seconds=30))
+    assert driver.replay().agrees
+
+
+@pytest.mark.parametrize(
+    ("options", "count"), [({}, 3), ({"retry_on": KeyError}, 1), ({"give_up_on": OSError}, 1)]
+)
+def test_last_failed_attempt_reaches_the_caller(driver, options, count):
+    charge, calls = flaky(9, max_attempts=3, **options)
+
+    def job():
+        with suppress(ConnectionError):
+            charge()
+
+    driver.deploy(job).finish()
+    assert len(calls) == count
+
+
+def test_step_in_finally_does_not_run_while_the_job_is_suspended(driver):
+    def job(ctx):
+        try:
+            ctx.sleep("pause", 1)
+            first()
+        finally:
+            second()
+
+    driver.deploy(job).finish()
+    assert driver.names == ["$sleep:pause", "first#1", "second#2"]
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda ctx, cost: ctx.step("ask", object, cost=cost),
+        lambda ctx, cost: ctx.step("ask", lambda: "x" * 2**20, cost=cost),
+        lambda ctx, cost: step(cost=cost, max_attempts=3)(wrong_type)(),
+    ],
+)
+def test_cost_is_charged_if_the_value_cannot_be_stored(driver, call):
+    row = driver.deploy(lambda ctx: call(ctx, Cost(usd="0.40", tokens=7))).run()
+    assert (row.state, row.spent_usd_micros, row.spent_tokens) == ("failed", 400_000, 7)
+
+
+def wrong_type() -> int:
+    return "seven"
+
+
+def test_named_step_warns_once_if_its_value_changes_type(driver, caplog, monkeypatch):
+    monkeypatch.setattr(steps, "_warned_of_type", set())
+    driver.deploy(lambda ctx: [ctx.step("plain", dict, a=[1]), *(ctx.step(n, Decimal, n) for n in "12")])
+    assert driver.finish() == [{"a": [1]}, "1", "2"]
+    [warning] = [message for message in caplog.messages if "@step" in message]
+    assert "Decimal" in warning
+
+
+def original(ctx):
+    values = [first("a"), second("b")]
+    ctx.sleep("pause", 1)
+    return values
+
+
+@pytest.mark.parametrize(
+    ("changed", "message"),
+    [
+        (lambda: second("b"), "called 'first#1'"),
+        (lambda: [first("a"), first("new")], "called 'second#2'"),
+        (lambda: first("other"), "different value for 'value'"),
+        (lambda: step(name="first")(returns_int)("a"), "return annotation"),
+    ],
+)
+def test_changed_calls_fail_the_attempt_even_if_the_error_is_caught(driver, changed, message):
+    def job():
+        with suppress(Exception):
+            changed()
+
+    driver.deploy(original).run()
+    history = driver.names
+    assert not driver.deploy(job).replay().agrees
+    assert message in driver.run().errors[0]["error"]
+    assert driver.names == history
+    assert driver.deploy(original).finish() == ["a", "b"]
+
+
+def returns_int(value) -> int:
+    return 1
+
+
+def test_unfinished_step_does_not_continue_with_other_arguments(driver):
+    @step
+    def approve(amount):
+        return current_context().wait_signal("approval")
+
+    driver.deploy(lambda: approve(10)).run()
+    driver.signal("approval", True)
+    assert "'amount'" in driver.deploy(lambda: approve(1000)).run().errors[0]["error"]
+
+
+def test_ignored_arguments_and_keyword_spelling_may_change(driver):
+    driver.deploy(original).run()
+    lenient = step(ignore_args=["value"])(first.__wrapped__)
+    assert driver.deploy(lambda: [lenient("other"), second(value="b")]).finish() == ["a", "b"]
+
+
+@pytest.mark.parametrize(("is_old", "result"), [(True, ["a", "b"]), (False, ["a", "new", "b"])])
+def test_patch_applies_only_to_jobs_that_have_not_passed_it(driver, is_old, result):
+    def job(ctx):
+        values = [first("a"), *([first("new")] if patched("extra") else []), second("b")]
+        ctx.sleep("pause", 1)
+        assert patched("later")
+        return values
+
+    if is_old:
+        driver.deploy(original).run()
+        assert driver.deploy(job).replay().agrees
+    assert driver.deploy(job).finish() == result
+
+
+def test_patch_marker_can_be_removed(driver):
+    driver.deploy(lambda ctx: patched("extra") and original(ctx)).run()
+    assert driver.deploy(original).finish() == ["a", "b"]
+    assert driver.replay().agrees
