@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from django_belay.contract.approval_record import ANSWER, REQUEST
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved
 from django_belay.contract.step_history import (
@@ -24,7 +25,6 @@ ORIGIN_KEY: Final = "$forked_from"
 #: The prefix of a fork's records with the outcomes of the original's child jobs.
 CHILD: Final = "$child:"
 
-_CHILDREN_WAIT: Final = f"$await:{CHILDREN_SIGNAL}:"
 _MAX_CHOICES: Final = 30
 
 
@@ -38,7 +38,8 @@ def list_points(job: Job, steps: Sequence[Step]) -> dict[str, int]:
                 points.setdefault(_call_name(name), index)
     for name in _failed_steps(job):
         points.setdefault(name, len(steps))
-    return {name: index for name, index in points.items() if not name.startswith(_CHILDREN_WAIT)}
+    internal = {f"$await:{signal}" for signal in (CHILDREN_SIGNAL, *_approvals(steps))}
+    return {name: index for name, index in points.items() if name.rpartition(":")[0] not in internal}
 
 
 def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str | None, list[Step]]:
@@ -53,7 +54,12 @@ def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str 
         # An enclosing step is recorded after its contents, so this drops it too.
         steps = steps[: points[name]]
     recorded = {step.name for step in steps}
-    kept = [step for step in steps if _is_kept(step, recorded)]
+    # An unfinished approval starts again, because its deadline and its wake-up signal were the original's.
+    unfinished = {call for call in _approvals(steps) if recorded.isdisjoint((call, FAILED + call))}
+    for step in steps if unfinished else ():
+        if (header := read_header(step)) and unfinished.intersection(header.parents):
+            recorded.difference_update(described_steps(step))
+    kept = [step for step in steps if step.name in recorded and _is_kept(step, recorded)]
     while kept and kept[-1].name.startswith(PATCH):  # No kept record depends on the old code.
         kept.pop()
     return name, kept
@@ -69,6 +75,10 @@ def _is_kept(step: Step, recorded: Collection[str]) -> bool:
     return not step.name.startswith((ATTEMPT_STEP, CHILD, COST, RETRY))
 
 
+def _approvals(steps: Sequence[Step]) -> list[str]:
+    return [_call_name(step.name) for step in steps if step.name.startswith(REQUEST)]
+
+
 def _failed_steps(job: Job) -> list[str]:
     """Return the steps that the job's last error was raised in. They may have no records."""
     match job.errors:
@@ -79,7 +89,7 @@ def _failed_steps(job: Job) -> list[str]:
 
 def _call_name(record: str) -> str:
     """Return the name of the call that a record belongs to."""
-    if record.startswith((FAILED, STARTED)):
+    if record.startswith((ANSWER, FAILED, REQUEST, STARTED)):
         return record.partition(":")[2]
     if record.startswith((RETRY, COST)):
         return record.partition(":")[2].rpartition(":")[0]
