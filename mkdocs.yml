@@ -12,6 +12,9 @@ nav:
   - Writing jobs:
       - how-to/jobs.md
       - how-to/steps.md
+      - how-to/budgets.md
+      - how-to/approvals.md
+      - how-to/pydantic-ai.md
       - how-to/signals.md
       - how-to/workflows.md
       - how-to/schedules.md
@@ -21,6 +24,8 @@ nav:
       - how-to/migrating.md
   - Running jobs:
       - how-to/deploy.md
+      - how-to/changing-code.md
+      - how-to/forks.md
       - how-to/queues.md
       - how-to/admin.md
       - how-to/monitoring.md
@@ -36,6 +41,7 @@ nav:
   - Reference:
       - Python API:
           - reference/api/jobs.md
+          - reference/api/steps.md
           - reference/api/context.md
           - reference/api/handles.md
           - reference/api/client.md

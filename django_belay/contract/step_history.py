@@ -26,8 +26,10 @@ RETRY: Final = "$retry:"
 COST: Final = "$cost:"
 #: The result of ``patched()``.
 PATCH: Final = "$patch:"
+#: A fork's copy of the outcome of one of the original job's children.
+CHILD: Final = "$child:"
 #: The prefixes of the records that tell a user nothing.
-HIDDEN: Final = (STARTED, NESTED)
+HIDDEN: Final = (STARTED, NESTED, CHILD)
 
 _MAX_PATH_LENGTH: Final = 255
 

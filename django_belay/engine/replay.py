@@ -16,7 +16,7 @@ from django_belay.contract.job import JSON, Job, Lease, Step
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, sleep_step
 from django_belay.contract.state import State, is_terminal
-from django_belay.contract.step_history import HIDDEN, PATCH
+from django_belay.contract.step_history import HIDDEN, PATCH, read_header
 from django_belay.engine.context.history import History
 from django_belay.engine.context.steps import RecordedValue, Steps, find_foreign_step
 from django_belay.engine.context.sync_context import JobContext
@@ -205,8 +205,10 @@ def _describe_park(park: Park, storage: _ReadOnlyStorage) -> Blocked:
 def _compare(result: Replay, job: Job, steps: ReplaySteps) -> None:
     result.read, result.repeated = list(steps.read), sorted(steps.repeated)
     result.unread = list(steps.history.unused())
-    expected = [name for name in steps.recorded if name in steps.read]
-    differing = (pair for pair in zip(expected, result.read, strict=False) if pair[0] != pair[1])
+    # @step calls check their own order, and can overlap even in a synchronous job.
+    named = dict.fromkeys(name for name in steps.read if read_header(steps.history.steps[name]) is None)
+    expected = [name for name in steps.recorded if name in named]
+    differing = (pair for pair in zip(expected, named, strict=False) if pair[0] != pair[1])
     result.out_of_order = next(differing, None)
     if result.ending == "done" and job.state == "succeeded":
         result.matches = envelope.decode_or_opaque(job.result) == result.value

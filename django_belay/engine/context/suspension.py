@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from datetime import UTC, datetime
 from typing import NoReturn
 
 from django_belay.engine.context.calls import Calls
@@ -46,8 +47,7 @@ class Suspension:
         if calls.stop is not None:
             return
         await self.wait_for_steps()
-        snoozes = [request for request in self._requests if isinstance(request, Snooze)]
-        calls.stop = calls.stop or min(snoozes, key=lambda snooze: snooze.until, default=self._requests[0])
+        calls.stop = calls.stop or min(self._requests, key=_wake_time)
         # Raising is not enough, because gather(return_exceptions=True) would return the interrupt.
         job_task = calls.root.owner
         if isinstance(job_task, asyncio.Task) and job_task is not asyncio.current_task():
@@ -63,3 +63,9 @@ class Suspension:
             elif time.monotonic() > deadline:
                 return
             await asyncio.sleep(0.01)
+
+
+def _wake_time(request: Park | Snooze) -> datetime:
+    if isinstance(request, Snooze):
+        return request.until
+    return request.deadline or datetime.max.replace(tzinfo=UTC)

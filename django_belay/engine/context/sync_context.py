@@ -10,6 +10,7 @@ from typing import Any, NoReturn, TypeVar
 
 import orjson
 
+from django_belay.contract.error_entry import note_step
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.names import STEER_SIGNAL
@@ -118,7 +119,8 @@ class JobContext:
         try:
             with frame.entered():
                 yield
-        except Exception:
+        except BaseException as error:
+            note_step(error, frame.parents)
             self._steps.untrack_name(frame.path)
             raise
         finally:

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 
 from django_belay.contract.backoff import retry_delay
 from django_belay.contract.envelope import EnvelopeError
-from django_belay.contract.error_entry import error_entry, named_entry
+from django_belay.contract.error_entry import error_entry, named_entry, step_field
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed
 from django_belay.engine.context.calls import RECORDED_FAILURE
@@ -74,7 +74,7 @@ def classify_exception(
         case Cancel(reason=reason):
             return Cancelled(reason=reason)
         case Fail(reason=reason):
-            return Failed(error=named_entry(str(reason), attempt=job.attempt, at=now))
+            return Failed(error=named_entry(str(reason), attempt=job.attempt, at=now) | step_field(error))
         case BudgetStop(detail=detail):
             return Failed(error=named_entry("budget_exceeded", attempt=job.attempt, at=now, detail=detail))
     entry = build_error_entry(error, job, now=now)

@@ -145,3 +145,11 @@ def test_sync_and_async_steps_can_call_each_other(driver):
 
     assert driver.deploy(job).finish() == ["aa", "bb", True]
     assert calls == {"outer": 2, "a": 2, "b": 2}
+
+
+def test_job_parks_on_the_wait_with_the_earliest_deadline(driver):
+    async def job(ctx):
+        wait = step(ctx.wait_signal)
+        await asyncio.gather(wait("never"), wait("late", 60), wait("soon", 5))
+
+    assert driver.deploy(job).run().await_name == "soon"

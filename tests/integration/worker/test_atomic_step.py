@@ -9,7 +9,7 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db import transaction
 
-from django_belay import db
+from django_belay import current_step, db, step
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contract.job import Lease
 from django_belay.contract.money import Cost
@@ -40,7 +40,7 @@ def create(name: str) -> str:
 def test_writes_and_step_commit_together(bench: Workbench) -> None:
     row = bench.run_once(lambda ctx: ctx.step("a", create, "x", atomic=True, cost=Cost(tokens=3)))
     assert (row.state, row.spent_tokens, groups()) == ("succeeded", 3, ["x"])
-    assert [step.name for step in bench.storage.get_steps(row.id)] == ["a"]
+    assert [record.name for record in bench.storage.get_steps(row.id)] == ["a"]
 
 
 def test_exception_rolls_back_writes_and_step(bench: Workbench) -> None:
@@ -55,8 +55,8 @@ def test_exception_rolls_back_writes_and_step(bench: Workbench) -> None:
 def test_writes_roll_back_if_another_attempt_recorded_the_step(bench: Workbench) -> None:
     def body(ctx: JobContext) -> str:
         create("ours")
-        step = NewStep(name="a", value=b'"theirs"')
-        bench.storage.put_step(ctx.id, step, now=bench.clock.now())
+        theirs = NewStep(name="a", value=b'"theirs"')
+        bench.storage.put_step(ctx.id, theirs, now=bench.clock.now())
         return "ours"
 
     row = bench.run_once(lambda ctx: ctx.step("a", body, ctx, atomic=True))
@@ -120,3 +120,18 @@ def test_non_atomic_step_inside_a_transaction_warns_once(
     assert bench.run_once(job).state == "succeeded"
     [warning] = [record.getMessage() for record in caplog.records if "atomic() block" in record.getMessage()]
     assert "step 'a' inside an atomic() block on database 'default'" in warning
+
+
+def test_step_function_rolls_back_each_failed_attempt(bench: Workbench) -> None:
+    @step(atomic=True, max_attempts=2, backoff=[0])
+    def insert() -> float:
+        create(str(current_step().attempt))
+        return 1 / (current_step().attempt - 1)
+
+    bench.run_once(lambda: insert())
+    assert (bench.run().state, groups()) == ("succeeded", ["2"])
+
+
+def test_cost_of_an_unserializable_value_is_not_rolled_back(bench: Workbench) -> None:
+    row = bench.run_once(lambda ctx: ctx.step("a", object, atomic=True, cost=Cost(tokens=3)))
+    assert (row.state, row.spent_tokens) == ("failed", 3)
