@@ -8,12 +8,13 @@ from django_belay import conf
 from django_belay._api import control, enqueue
 from django_belay.contract import envelope
 from django_belay.contract.erasure import check_input_not_erased, check_result_not_erased
-from django_belay.contract.fork import CHILD, ORIGIN_KEY, cut_history
+from django_belay.contract.fork import ORIGIN_KEY, cut_history
 from django_belay.contract.job import Job, NewJob, Step
 from django_belay.contract.money import Budget
 from django_belay.contract.names import spawn_step
 from django_belay.contract.shared_budget import SHARED_KEY, get_ancestors, shares_budget, without_budget_keys
 from django_belay.contract.state import is_terminal
+from django_belay.contract.step_history import CHILD
 from django_belay.db import Insertion, storage_for_client
 from django_belay.engine.context.child_jobs import encode_outcome
 from django_belay.engine.context.steps import find_foreign_step

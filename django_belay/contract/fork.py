@@ -10,6 +10,7 @@ from django_belay.contract.approval_record import ANSWER, REQUEST
 from django_belay.contract.job import Job, Step
 from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved
 from django_belay.contract.step_history import (
+    CHILD,
     COST,
     FAILED,
     PATCH,
@@ -22,8 +23,6 @@ from django_belay.exceptions import InvalidInput
 
 #: The ``meta`` key with the ``job`` and the ``step`` that a job was forked from.
 ORIGIN_KEY: Final = "$forked_from"
-#: The prefix of a fork's records with the outcomes of the original's child jobs.
-CHILD: Final = "$child:"
 
 _MAX_CHOICES: Final = 30
 

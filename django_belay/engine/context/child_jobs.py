@@ -14,12 +14,11 @@ from typing import Any, TypeVar
 
 from django_belay.contract import envelope, names
 from django_belay.contract.erasure import check_result_not_erased
-from django_belay.contract.fork import CHILD
 from django_belay.contract.job import JSON, NewJob, Step
 from django_belay.contract.job_error import job_error
 from django_belay.contract.shared_budget import get_child_meta
 from django_belay.contract.state import is_terminal
-from django_belay.contract.step_history import join_path
+from django_belay.contract.step_history import CHILD, join_path
 from django_belay.contract.wait_record import wait_record
 from django_belay.engine.context.calls import Calls
 from django_belay.engine.context.history import CHILDREN_WAIT

@@ -12,10 +12,21 @@ from asgiref.sync import async_to_sync
 from django.core.management import CommandError, call_command
 from django.db import transaction
 
-from django_belay import Budget, Cost, client, conf, current_context, current_step, job, patched, step
+from django_belay import (
+    Budget,
+    Cost,
+    approvals,
+    client,
+    conf,
+    current_context,
+    current_step,
+    job,
+    patched,
+    step,
+)
 from django_belay.contract.job import NewJob
 from django_belay.db import storage_for_client
-from django_belay.exceptions import InvalidInput, JobNotFound, PayloadErased, StorageError
+from django_belay.exceptions import Fail, InvalidInput, JobNotFound, PayloadErased, StorageError
 from django_belay.storage.base import NewStep
 from django_belay.testing import drain, override_belay, simulated_time
 
@@ -161,6 +172,54 @@ def test_fork_from_a_sleep(name, hours, clock):
     began = clock.now()
     assert result(original.fork(name)) == "f"
     assert (clock.now() - began) // timedelta(hours=1) == hours
+
+
+@pytest.mark.parametrize("stage", ["pending", "answered", "finished"])
+def test_approval_is_requested_again(stage, clock):
+    original = start(lambda: [draft(), approvals.request("Send?", timeout=60).by, send()])
+    if stage != "pending":
+        approvals.reject(original.id, by="first")
+    if stage == "finished":
+        assert result(run(original).fork("send")) == ["o", "first", "f"]
+        with pytest.raises(InvalidInput, match="Choices: 'draft#1', 'approval#2', 'send#3'"):
+            original.fork("unknown")
+    clock.advance(timedelta(seconds=90))
+    fork = run(original.fork("approval" if stage == "finished" else None))
+    approvals.approve(fork.id, by="second")
+    assert result(fork) == ["o", "second", "f"]
+
+
+def test_failed_step_without_a_record():
+    assert result(start(lambda: draft() + charge("declined")).fork("charge")) == "of1"
+    original = start(lambda: charge() + charge("declined"))
+    with pytest.raises(InvalidInput, match="Choices: 'charge#1', 'charge#2'"):
+        original.fork("charge")
+    assert result(original.fork("charge#2")) == "o1f1"
+
+
+def test_failed_step_is_the_default_after_a_compensation():
+    def pay():
+        try:
+            return draft() + charge("declined")
+        except ValueError:
+            send()
+            raise Fail("declined") from None
+
+    assert result(start(pay).fork()) == "of1"
+
+
+def test_failed_step_in_a_task_group():
+    @step
+    async def check() -> str:
+        assert is_fork()
+        return who()
+
+    async def checks():
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(check())
+        return task.result()
+
+    assert result(start(checks).fork("check")) == "f"
 
 
 def test_fork_follows_changed_code():
