@@ -13,7 +13,6 @@ from django_belay.contract.step_history import (
     CHILD,
     COST,
     FAILED,
-    PATCH,
     RETRY,
     STARTED,
     described_steps,
@@ -58,10 +57,7 @@ def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str 
     for step in steps if unfinished else ():
         if (header := read_header(step)) and unfinished.intersection(header.parents):
             recorded.difference_update(described_steps(step))
-    kept = [step for step in steps if step.name in recorded and _is_kept(step, recorded)]
-    while kept and kept[-1].name.startswith(PATCH):  # No kept record depends on the old code.
-        kept.pop()
-    return name, kept
+    return name, [step for step in steps if step.name in recorded and _is_kept(step, recorded)]
 
 
 def _is_kept(step: Step, recorded: Collection[str]) -> bool:

@@ -108,6 +108,8 @@ def test_fork_reruns_from_the_step_and_leaves_the_original(name, expected, clock
     fork = original.fork(name)
     clock.advance(timedelta(seconds=1))  # A job that is claimed later can look like a first run.
     assert result(fork) == expected
+    # A kept step that ran again would return its recorded value too, but would be charged.
+    assert fork.job.spent_tokens == sum(record.tokens for record in fork.steps())
     assert (original.refresh().job, original.steps()) == before
 
 
