@@ -1,0 +1,97 @@
+"""The agent wrapper, which gives each agent run its own place in the step history."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal
+
+from pydantic_ai.agent import AbstractAgent, WrapperAgent
+from pydantic_ai.capabilities import UseThreadExecutor
+from pydantic_ai.output import OutputDataT
+from pydantic_ai.tools import AgentDepsT
+
+from django_belay.contrib.pydantic_ai._models import ModelSteps, Price
+from django_belay.contrib.pydantic_ai._threads import JobThreadExecutor, run_blocking
+from django_belay.contrib.pydantic_ai._tools import ToolSteps
+from django_belay.engine.context.current import current_job
+from django_belay.engine.context.frames import Frame
+from django_belay.exceptions import ConfigurationError
+from django_belay.steps import current_context, current_step, step
+
+
+class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
+    """An agent whose model requests and tool calls are steps of the running job.
+
+    Outside a job, it behaves like the wrapped agent.
+
+    Args:
+        wrapped: The agent. Its ``name``, or ``agent`` if it has none, is used in step names.
+        price: A function that returns a model response's cost in US dollars, or ``None`` to use the cost
+            that the provider reported or that ``genai-prices`` calculates.
+        approval_timeout: How long to wait for each approval before denying the tool call. The default is to
+            wait indefinitely.
+        ignore_args: The arguments of a run that may differ when the job resumes. Otherwise, a different
+            ``user_prompt`` or ``deps`` raises ``StepMismatch``.
+    """
+
+    def __init__(
+        self,
+        wrapped: AbstractAgent[AgentDepsT, OutputDataT],
+        *,
+        price: Price | None = None,
+        approval_timeout: float | timedelta | None = None,
+        ignore_args: Collection[Literal["user_prompt", "deps"]] = (),
+    ) -> None:
+        super().__init__(wrapped)
+        self._price = price
+        self._approval_timeout = approval_timeout
+        # Read the name now, because Pydantic AI infers a missing one from whichever code runs the agent first.
+        as_step = step(name=wrapped.name or "agent", ignore_args=ignore_args)
+        self._start, self._astart = as_step(_start), as_step(_astart)
+
+    @asynccontextmanager
+    async def _iter(self, user_prompt: Any = None, **options: Any) -> AsyncIterator[Any]:
+        if current_job.get() is not None:
+            self._add_capabilities(options, await self._astart(user_prompt, options.get("deps")))
+        async with self.wrapped.iter(user_prompt, **options) as run:
+            yield run
+
+    def _run_sync(self, user_prompt: Any = None, **options: Any) -> Any:
+        if current_job.get() is None:
+            return self.wrapped.run_sync(user_prompt, **options)
+        self._add_capabilities(options, self._start(user_prompt, options.get("deps")))
+        return run_blocking(partial(self.wrapped.run, user_prompt, **options))
+
+    def _run_stream_sync(self, *args: Any, **options: Any) -> Any:
+        if current_job.get() is not None:
+            raise ConfigurationError(
+                "run_stream_sync() is not supported in a job. Use run_sync(), or run_stream() in an async job."
+            )
+        return self.wrapped.run_stream_sync(*args, **options)
+
+    if not TYPE_CHECKING:  # Type checkers keep the inherited overloads. The other run methods call iter().
+        iter = _iter
+        run_sync = _run_sync
+        run_stream_sync = _run_stream_sync
+
+    def _add_capabilities(self, options: dict[str, Any], name: str) -> None:
+        outer = current_context()._calls.frame
+        frame = Frame(outer=outer, path=name, parents=outer.parents, step=outer.step)
+        options["capabilities"] = [
+            *(options.get("capabilities") or ()),
+            ModelSteps(frame, self._price),
+            ToolSteps(frame, self._approval_timeout),
+            UseThreadExecutor(JobThreadExecutor()),
+        ]
+
+
+def _start(user_prompt: object, deps: object) -> str:
+    """Return the name of an agent run. As a step, this numbers the run and checks its arguments."""
+    return current_step().name
+
+
+async def _astart(user_prompt: object, deps: object) -> str:
+    return current_step().name
