@@ -6,15 +6,23 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any
 
+from django.conf import settings
 from django.db import transaction
 from django.db.models import Sum
 from django.utils import timezone
+
+from django_belay import step
+from django_belay.approvals import Decision
 
 from . import source
 from .models import Content, IndexedFile, IndexVersion, Posting
 from .search import published_version
 
 State = IndexVersion.State
+
+#: On PostgreSQL, an atomic step is recorded in the same transaction as its model changes. The journal can't
+#: join that transaction, so a crash may repeat a step. The steps below are idempotent for that reason.
+ATOMIC = "STORAGE" not in settings.BELAY
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +59,7 @@ def find_changes(*, full: bool = False) -> Changes:
     return Changes(changed=changed, kept=kept, removed=len(indexed))
 
 
+@step(atomic=ATOMIC)
 @transaction.atomic
 def plan(job_id: int, *, full: bool) -> dict[str, Any]:
     """Create a version that contains the unchanged files, and list the files to index by package."""
@@ -70,6 +79,7 @@ def plan(job_id: int, *, full: bool) -> dict[str, Any]:
     return {"version": version.pk, "packages": dict(packages), "kept": kept}
 
 
+@step(atomic=ATOMIC)
 @transaction.atomic
 def index_file(version: int, path: str) -> int:
     """Store a file's term counts and return their sum."""
@@ -87,6 +97,7 @@ def index_file(version: int, path: str) -> int:
     return content.terms
 
 
+@step(atomic=ATOMIC)
 def store_totals(version: int, kept: dict[str, int], counts: list[dict[str, Any]]) -> dict[str, int]:
     """Save the totals of the new and unchanged files, and mark the version as waiting for approval."""
     totals = {key: kept[key] + sum(count[key] for count in counts) for key in ("files", "terms")}
@@ -94,18 +105,14 @@ def store_totals(version: int, kept: dict[str, int], counts: list[dict[str, Any]
     return totals
 
 
-def decide(version: int, decision: Any) -> str:
-    """Publish or discard the version and return its new state. If ``decision`` is ``None``, it expires."""
-    if decision is None:
-        changes: dict[str, Any] = {"state": State.EXPIRED}
-    elif isinstance(decision, dict) and decision.get("approved") is True:
-        changes = {"state": State.PUBLISHED, "published_at": timezone.now()}
-    else:
-        changes = {"state": State.DISCARDED}
-    if isinstance(decision, dict):
-        changes["decided_by"] = str(decision.get("by", ""))[:150]
-    IndexVersion.objects.filter(pk=version).update(**changes)
-    return str(changes["state"])
+@step(atomic=ATOMIC)
+def decide(version: int, decision: Decision) -> State:
+    """Publish, discard or expire the version and return its new state."""
+    state = State.PUBLISHED if decision else State.EXPIRED if decision.timed_out else State.DISCARDED
+    IndexVersion.objects.filter(pk=version).update(
+        state=state, decided_by=decision.by[:150], published_at=timezone.now() if decision else None
+    )
+    return state
 
 
 def count_rows(version: IndexVersion) -> dict[str, int]:

@@ -15,11 +15,12 @@ from django.contrib.auth.models import Permission, User
 from django.test import Client, TestCase
 from django.urls import reverse
 
-from django_belay import client, schedules
+from django_belay import approvals, client, schedules
+from django_belay.exceptions import ApprovalNotPending
 from django_belay.testing import BelayTestMixin
 
 from . import building, source
-from .jobs import APPROVAL, APPROVAL_TIMEOUT, build_index, describe_package, index_package, refresh_index
+from .jobs import APPROVAL_TIMEOUT, build_index, describe_package, index_package, refresh_index
 from .models import IndexVersion, Posting
 from .search import find, published_version, recent_versions
 
@@ -52,8 +53,8 @@ class IndexTestCase(BelayTestMixin, TestCase):
         self.drain(raise_failures=True)
         return IndexVersion.objects.get(job_id=handle.id)
 
-    def send_decision(self, version: IndexVersion, **payload: object) -> None:
-        client.signal(version.job_id, APPROVAL, payload)
+    def send_decision(self, version: IndexVersion, *, approved: bool, by: str) -> None:
+        (approvals.approve if approved else approvals.reject)(version.job_id, by=by)
         self.drain(raise_failures=True)
         version.refresh_from_db()
 
@@ -92,10 +93,11 @@ class BuildTests(IndexTestCase):
         for payload in (True, {"approved": "yes"}, None):
             with self.subTest(payload=payload):
                 version = self.build()
-                client.signal(version.job_id, APPROVAL, payload)
-                self.drain(raise_failures=True)
+                client.signal(version.job_id, approvals.pending(version.job_id)[0].id, payload)
+                with self.assertLogs("django_belay.worker", "WARNING"):
+                    self.drain(raise_failures=True)
                 version.refresh_from_db()
-                self.assertNotEqual(version.state, "published")
+                self.assertEqual(version.state, "waiting")
 
     def test_unreviewed_version_expires(self) -> None:
         clock = self.stop_clock()
@@ -106,9 +108,8 @@ class BuildTests(IndexTestCase):
         self.drain(raise_failures=True)
         version.refresh_from_db()
         self.assertEqual(version.state, "expired")
-        # A late approval has no effect.
-        self.send_decision(version, approved=True, by="ann")
-        self.assertEqual(version.state, "expired")
+        with self.assertRaises(ApprovalNotPending):  # noqa: PT027
+            approvals.approve(version.job_id, by="ann")
 
     def test_retry_skips_files_that_are_already_indexed(self) -> None:
         read = mock.Mock(side_effect=source.read)
@@ -252,14 +253,14 @@ class PageTests(IndexTestCase):
 
 class DescribeTests(IndexTestCase):
     def test_cost_is_recorded(self) -> None:
-        self.write("apps.py", '"""Holds apps."""\n' + "x" * 4000)
+        self.write("apps.py", '"""Holds apps."""\n' + "x " * 1000)
         handle = describe_package.enqueue(package="django", files=["apps.py"])
         self.drain(raise_failures=True)
         self.assertEqual(handle.result()["described"], 1)
         self.assertGreater(handle.job.spent_usd_micros, 2000)
 
     def test_job_fails_when_over_budget(self) -> None:
-        self.write("apps.py", "x" * 120_000)
+        self.write("apps.py", "x " * 20_000)
         handle = describe_package.enqueue(package="django", files=["apps.py", "db/models/query.py"])
         self.drain()
-        self.assertEqual((handle.refresh().state, len(handle.steps())), ("failed", 1))
+        self.assertEqual((handle.refresh().state, handle.steps()[-1].name), ("failed", "summarize#1/model#2"))

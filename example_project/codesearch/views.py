@@ -6,13 +6,13 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBadRequest
 from django.shortcuts import get_object_or_404, redirect, render
 from django.views.decorators.http import require_GET, require_POST
 
-from django_belay import client
+from django_belay import approvals
+from django_belay.exceptions import ApprovalNotPending, JobNotFound
 
-from .jobs import APPROVAL
 from .models import IndexVersion
 from .search import find, get_statuses, published_version, recent_versions
 
-DECISIONS = {"approve": True, "discard": False}
+DECISIONS = {"approve": approvals.approve, "discard": approvals.reject}
 
 
 @require_GET
@@ -33,17 +33,16 @@ def search(request: HttpRequest) -> HttpResponse:
 @login_required
 @permission_required("codesearch.approve_index", raise_exception=True)
 def decide(request: HttpRequest, version_id: int) -> HttpResponse:
-    """Signal the waiting build job to publish or discard its version."""
+    """Answer the build job's request to publish its version."""
     version = get_object_or_404(IndexVersion, pk=version_id)
     decision = request.POST.get("decision", "")
     if decision not in DECISIONS:
         return HttpResponseBadRequest("decision must be 'approve' or 'discard'.", content_type="text/plain")
-    [build] = get_statuses([version])
-    if not build.awaits_approval:
+    try:
+        DECISIONS[decision](version.job_id, by=request.user)
+    except (ApprovalNotPending, JobNotFound):
+        [build] = get_statuses([version])
         messages.error(request, f"Index {version.pk} is not waiting for approval ({build.status}).")
-        return redirect("search")
-    client.signal(
-        version.job_id, APPROVAL, {"approved": DECISIONS[decision], "by": request.user.get_username()}
-    )
-    messages.success(request, f"Decision sent. A worker will {decision} index {version.pk}.")
+    else:
+        messages.success(request, f"Decision sent. A worker will {decision} index {version.pk}.")
     return redirect("search")

@@ -122,7 +122,8 @@ def test_demo_succeeds_with_short_output(example: dict[str, str]) -> None:
     assert process.returncode == 0, output
     story = (
         r"1\. Index.*kill -9.*Recovered [1-9].*A recount confirms.*2\. Wait.*published index 1.*top search result"
-        r".*3\. Edit.*only the 4 changed files.*4\. Summarize.*All checks passed.*approve index 3"
+        r".*3\. Edit.*only the 4 changed files.*4\. Summarize.*jobs succeeded and [1-9]\d* stopped"
+        r".*All checks passed.*approve index 3"
     )
     assert re.match(story, output, re.S), output
     assert len(output.splitlines()) <= 20, output

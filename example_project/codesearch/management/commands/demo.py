@@ -23,13 +23,12 @@ from django.template.defaultfilters import pluralize
 from django.utils import timezone
 from tqdm import tqdm
 
-from django_belay import JobHandle, get_job, schedules
+from django_belay import JobHandle, approvals, get_job, schedules
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job, Step
 from example_project.codesearch import source
 from example_project.codesearch.building import count_rows
 from example_project.codesearch.jobs import (
-    APPROVAL,
     build_index,
     describe_package,
     index_package,
@@ -140,7 +139,7 @@ class Command(BaseCommand):
         if not reclaimed:
             raise CommandError("The killed worker was idle, so no job was recovered. Run the demo again.")
         reused = Step.objects.filter(
-            job_id__in=reclaimed, name__startswith="file:", inserted_at__lte=killed_at
+            job_id__in=reclaimed, name__startswith="index_file#", inserted_at__lte=killed_at
         )
         self.write(
             f"   Recovered {format_count(len(reclaimed), 'interrupted job')}, "
@@ -150,7 +149,7 @@ class Command(BaseCommand):
     def show_approval(self, version: IndexVersion, term: str) -> None:
         self.write_heading("\n2. Wait for approval without occupying a worker")
         self.approve(version)
-        self.write(f"   Sent the approval signal. The job resumed and published {version}.")
+        self.write(f"   Approved the request. The job resumed and published {version}.")
         if hits := find(term, limit=1):
             self.write(f"   The top search result for {term!r} is django/{hits[0].path}.")
         else:
@@ -174,7 +173,7 @@ class Command(BaseCommand):
             if (package := source.get_package(path)).startswith(DESCRIBED_PACKAGES):
                 packages[package].append(path)
         self.write_heading(
-            f"\n4. Summarize {len(packages)} packages with a simulated LLM and a budget of $0.05 each"
+            f"\n4. Summarize {len(packages)} packages with an agent (offline model) and a budget of $0.05 each"
         )
         enqueued = describe_package.enqueue_many(
             [{"package": package, "files": files} for package, files in packages.items()]
@@ -233,7 +232,7 @@ class Command(BaseCommand):
 
     def approve(self, version: IndexVersion) -> None:
         handle = get_job(version.job_id)
-        handle.signal(APPROVAL, {"approved": True, "by": "demo"})
+        approvals.approve(handle.id, by="demo")
         self.wait_for(f"{version} to be published", lambda: handle.refresh().is_finished, handle)
         version.refresh_from_db()
         if version.state != IndexVersion.State.PUBLISHED:
@@ -281,7 +280,7 @@ def verify(version: IndexVersion, *, expected_steps: int) -> None:
     if not reported == stored == recounted:
         raise CommandError(f"The totals differ. Jobs: {reported}. Database: {stored}. Recount: {recounted}.")
     steps = Step.objects.filter(
-        job__parent_id=version.job_id, job__kind=index_package.kind, name__startswith="file:"
+        job__parent_id=version.job_id, job__kind=index_package.kind, name__startswith="index_file#"
     ).count()
     if not steps == version.files_indexed == expected_steps:
         raise CommandError(
