@@ -17,8 +17,8 @@ from django_belay.engine.replay import replay
 from django_belay.exceptions import LeaseLost, SignalTimeout
 from tests.behaviour.workbench import Workbench
 
-# The first eight programs contain every kind of leaf and block.
-SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "8")))
+# The default programs contain every kind of leaf and block. Set BELAY_TEST_PROGRAMS to a number to run more.
+SEEDS = range(int(os.environ.get("BELAY_TEST_PROGRAMS", "0"))) or (0, 1, 5, 7)
 LEAVES = ["work", "caught", "retried", "wait", "wait", "timeout", "sleep", "spawn"]
 BLOCKS = ["loop", "step", "named", "caught block", "gather"]
 

@@ -119,6 +119,7 @@ def test_clear_keeps_a_signal_sent_after_the_one_that_was_read(driver):
 def test_clear_without_a_new_wait_deletes_an_unread_signal(driver):
     def job(ctx):
         ask(ctx)
+        driver.clock.advance(1)
         driver.signal("approval", "too early")
         return ctx.clear_signal("approval")
 

@@ -298,3 +298,10 @@ def test_fork_of_a_waiting_job_has_a_new_deadline(from_step, belay_clock):
     drain()
     [asked] = approvals.pending(fork.id)
     assert asked.deadline == belay_clock.now() + timedelta(seconds=60)
+
+
+def test_concurrent_requests_time_out_separately(belay_clock):
+    start(concurrent)
+    belay_clock.advance(60)
+    drain()
+    assert [d.timed_out for d in decisions] == [True]
