@@ -31,9 +31,8 @@ class JobThreadExecutor(Executor):
         def call() -> T:
             if frame.owner is not task:
                 return fn(*args, **kwargs)
-            frame.owner = (
-                get_caller()
-            )  # The task is waiting, so the function continues its sequence of steps.
+            # The task is waiting, so the function continues its sequence of steps.
+            frame.owner = get_caller()
             try:
                 return fn(*args, **kwargs)
             finally:

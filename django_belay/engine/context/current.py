@@ -9,6 +9,7 @@ from typing import Any
 
 from django_belay.engine.context.async_context import AsyncJobContext, call_sync
 from django_belay.engine.context.sync_context import JobContext
+from django_belay.exceptions import BudgetStop
 
 
 class CurrentJob:
@@ -47,7 +48,7 @@ class CurrentJob:
         try:
             with calls.job():
                 value = await function()
-        except Exception:
+        except (Exception, BudgetStop):
             self.has_returned, calls.root.owner = True, None
             if calls.uses_step_functions:  # Record the work in progress, so that a retry does not repeat it.
                 await self.async_context._suspension.wait_for_steps()

@@ -9,8 +9,9 @@ from uuid import UUID, uuid4
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
-from django_belay import apatched, current_async_context, step
+from django_belay import Cost, apatched, current_async_context, step
 from django_belay.engine.execution import step_call
+from tests.behaviour.workbench import Workbench
 
 calls = Counter()
 
@@ -153,3 +154,17 @@ def test_job_parks_on_the_wait_with_the_earliest_deadline(driver):
         await asyncio.gather(wait("never"), wait("late", 60), wait("soon", 5))
 
     assert driver.deploy(job).run().await_name == "soon"
+
+
+def test_running_steps_are_charged_after_the_budget_is_exceeded(store, one_owner, clock):
+    @step(cost=Cost(tokens=10))
+    async def paid(delay) -> None:
+        await both_started.wait()
+        await asyncio.sleep(delay)
+
+    async def job():
+        await asyncio.gather(paid(0), paid(0.1))
+
+    both_started = asyncio.Barrier(2)
+    row = Workbench(store, clock).run_once(job, budget_tokens=5)
+    assert (row.state, row.spent_tokens) == ("failed", 20)
