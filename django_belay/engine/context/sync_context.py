@@ -214,8 +214,8 @@ class JobContext:
         """Enqueue a child job for each input, and return their ids in the same order.
 
         Child jobs can start immediately. They use their own options, such as queue, priority and budget,
-        rather than the parent's. Later runs return the recorded ids and ignore ``inputs``, so compute inputs
-        that can change in a step.
+        rather than the parent's, but count toward a budget that has ``include_children``. Later runs return
+        the recorded ids and ignore ``inputs``, so compute inputs that can change in a step.
 
         Args:
             name: A name that is unique among the job's spawns.
