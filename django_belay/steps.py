@@ -15,7 +15,7 @@ from django_belay.contract.inputs.signatures import read_signature
 from django_belay.contract.money import Cost
 from django_belay.engine.context.async_context import AsyncJobContext
 from django_belay.engine.context.current import CurrentJob, current_job
-from django_belay.engine.context.fingerprints import fingerprint
+from django_belay.engine.context.fingerprints import fingerprint_argument
 from django_belay.engine.context.frames import Frame, StepInfo, current_frame
 from django_belay.engine.context.steps import CostOption, check_step_name
 from django_belay.engine.context.sync_context import JobContext
@@ -113,7 +113,7 @@ def _decorate(
         body = functools.partial(function, *args, **kwargs)
         if (job := current_job.get()) is None:
             frame = Frame(step=StepInfo(name=name, attempt=1, idempotency_key=f"belay-{uuid.uuid4().hex}"))
-            return _await_in(frame, body) if is_async else frame.entered()(body)()
+            return _await_in(frame, body) if is_async else frame.call(body)
         try:
             arguments = signature.bind(*args, **kwargs).arguments
         except TypeError:  # Another decorator may supply or consume arguments.
@@ -121,7 +121,7 @@ def _decorate(
         call = StepCall(
             job,
             definition,
-            {key: fingerprint(value) for key, value in arguments.items() if key not in ignored},
+            {key: fingerprint_argument(key, value) for key, value in arguments.items() if key not in ignored},
         )
         return call.run_async(body) if is_async else call.run(body)
 
@@ -158,7 +158,7 @@ def _require_job() -> CurrentJob:
 
 
 def patched(name: str) -> bool:
-    """Return whether the job should run the new side of a code change.
+    """Return whether the job should run the new branch of a code change.
 
     The result is false for a job that got past this point before the call was added, and true for other
     jobs and outside a job. It is recorded once per job, or once per call of the enclosing step.

@@ -8,7 +8,7 @@ from typing import Final
 
 from django_belay.contract.approval_record import ANSWER, REQUEST
 from django_belay.contract.job import Job, Step
-from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved
+from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, without_until
 from django_belay.contract.step_history import (
     CHILD,
     COST,
@@ -43,10 +43,13 @@ def list_points(job: Job, steps: Sequence[Step]) -> dict[str, int]:
 def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str | None, list[Step]]:
     """Return the full name of the fork point and the records to keep, or raise ``InvalidInput``."""
     if name is None:
-        # Keeping the recorded failure that ended the job would end the fork too.
         recorded = {step.name for step in steps}
-        name = next((call for call in _failed_steps(job) if FAILED + call in recorded), None)
-    if name is not None:
+        if failed := next((call for call in _failed_steps(job) if FAILED + call in recorded), None):
+            raise InvalidInput(
+                f"Job {job.id} continued after step {failed!r} failed, so it may have undone earlier steps. "
+                f"Fork from {failed!r} or from the first step that was undone."
+            )
+    else:
         points = list_points(job, steps)
         name = _resolve(job, points, name)
         # An enclosing step is recorded after its contents, so this drops it too.
@@ -88,7 +91,7 @@ def _call_name(record: str) -> str:
         return record.partition(":")[2]
     if record.startswith((RETRY, COST)):
         return record.partition(":")[2].rpartition(":")[0]
-    return record.removesuffix(":until") if record.startswith("$await:") else record
+    return without_until(record)
 
 
 def _resolve(job: Job, points: Collection[str], name: str) -> str:

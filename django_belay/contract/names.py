@@ -126,6 +126,11 @@ def await_until_step(name: str, occurrence: int) -> str:
     return f"$await:{name}:{occurrence}:until"
 
 
+def without_until(step: str) -> str:
+    """Return the name that both records of a wait share. Other names are unchanged."""
+    return step.removesuffix(":until") if step.startswith("$await:") else step
+
+
 def is_reserved(name: str) -> bool:
     """Return whether a step or signal name is reserved for internal use."""
     return name.startswith("$")

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Step
+from django_belay.contract.masking import mask_secrets
 
 #: A ``@step`` call or a concurrent task that has started to make durable calls of its own.
 STARTED: Final = "$started:"
@@ -28,8 +29,10 @@ COST: Final = "$cost:"
 PATCH: Final = "$patch:"
 #: A fork's copy of the outcome of one of the original job's children.
 CHILD: Final = "$child:"
-#: The prefixes of the records that tell a user nothing.
-HIDDEN: Final = (STARTED, NESTED, CHILD)
+#: A signal whose waits can resume before their deadline, to serve a concurrent sleep.
+EARLY_WAKE: Final = "$wake:"
+#: The prefixes of the records that ``handle.steps()`` and the admin omit.
+HIDDEN: Final = (STARTED, NESTED, CHILD, EARLY_WAKE)
 
 _MAX_PATH_LENGTH: Final = 255
 
@@ -62,6 +65,14 @@ class Header:
 def unwrap(data: JSON) -> JSON:
     """Return a decoded step value without its header, if it has one."""
     return data["value"] if isinstance(data, dict) and data.keys() == {"$call", "value"} else data
+
+
+def plain_value(name: str, data: JSON) -> JSON:
+    """Return a decoded value without its header. Reduce a stored exception to its type and masked message."""
+    match value := unwrap(data):
+        case {"error": {"type": kind, "message": str(message)}} if name.startswith((FAILED, RETRY)):
+            return {**value, "type": kind, "error": mask_secrets(message)}
+    return value
 
 
 def read_value(step: Step) -> JSON:

@@ -238,7 +238,7 @@ class ReplaySteps(Steps):
         sleeping: The name of the sleep, if the last reserved step that was read is a sleep.
     """
 
-    blocks = False
+    is_read_only = True
 
     def __init__(self, run: Run, services: Services, stopper: _Stopper) -> None:
         super().__init__(run, services)

@@ -23,7 +23,8 @@ SYNC_ONLY = {
     "Batch.add", "Batch.add_many", "JobFunction.using", "Workflow.add", "Workflow.check",
     "JobHandle.of_inserted", "JobHandle.of_insertion", "JobHandle.of_job",
     "django_belay.job", "queues.check", "bulk.where", "schedules.make_scheduler",
-    "workflows.call", "workflows.call_kind",
+    "django_belay.step", "django_belay.current_step", "django_belay.current_context",
+    "django_belay.current_async_context", "workflows.call", "workflows.call_kind",
 }  # fmt: skip
 IRREGULAR_NAMES = {"WorkflowHandle.wait": "await_end", "BatchHandle.wait": "await_end"}
 #: Properties that read from storage, and their async variants.

@@ -13,7 +13,7 @@ from django.utils.translation import gettext as _
 from django_belay.admin.payload import format_full_value
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
-from django_belay.contract.step_values import plain_value
+from django_belay.contract.step_history import plain_value
 from django_belay.models import Event, Job, Signal, Step
 
 #: Larger values are not sent to the browser.

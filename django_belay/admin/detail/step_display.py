@@ -14,7 +14,7 @@ from django_belay.admin.formatting import format_number, format_time, format_tim
 from django_belay.admin.payload import decode, format_name, sanitize
 from django_belay.contract import envelope
 from django_belay.contract.names import CHILDREN_SIGNAL
-from django_belay.contract.step_values import plain_value
+from django_belay.contract.step_history import plain_value
 
 NO_VALUE: Final = object()
 

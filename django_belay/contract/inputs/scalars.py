@@ -40,7 +40,7 @@ class TypeCodec:
         decode: Converts JSON to a value, or raises ``JsonError`` if it is invalid.
         kinds: The JSON types that ``encode`` can return.
         rank: The decoding order within a union. More specific types have a lower rank and are tried first.
-        fields: The field names of a type that ignores other keys. A union tries it last if it would do so.
+        fields: A model's field names. A union prefers the model that ignores the fewest keys.
     """
 
     name: str

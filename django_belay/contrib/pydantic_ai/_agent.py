@@ -94,4 +94,4 @@ def _start(user_prompt: object, deps: object) -> str:
 
 
 async def _astart(user_prompt: object, deps: object) -> str:
-    return current_step().name
+    return _start(user_prompt, deps)

@@ -79,7 +79,7 @@ class _RecordedToolset(WrapperToolset[Any]):
 
         # Parallel calls start in any order, but their IDs are part of the recorded model response.
         path = join_path(self.frame.path, str(ctx.tool_call_id))
-        frame = replace(self.frame, outer=self.frame, path=path, steps=0, counts={})
+        frame = replace(self.frame, outer=self.frame, path=path, steps=0, counts={}, tasks=set())
         async with self._finishing_others():
             with self.call_frames.setdefault(path, frame).entered():
                 if tool.tool_def.durable is False:

@@ -6,8 +6,7 @@ import asyncio
 import functools
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, NoReturn, Protocol, TypeVar
 
@@ -15,6 +14,7 @@ from asgiref.sync import sync_to_async
 
 from django_belay.contract.job import JSON, Job
 from django_belay.engine.context.blocking import call_for_future
+from django_belay.engine.context.blocks import block
 from django_belay.engine.context.calls import called_from_task
 from django_belay.engine.context.steps import CostOption, StepSpec
 from django_belay.engine.context.suspension import Suspension
@@ -72,7 +72,9 @@ class AsyncJobContext:
         self._open_steps: dict[asyncio.Future[None], asyncio.Task[Any] | None] = {}
         self._has_ended = False
         self._order = asyncio.Lock()
-        self._suspension = Suspension(context._calls)
+        self._suspension = Suspension(
+            context._calls, lambda name: call(lambda: context._lazy_waits.allow_early_wake(name))
+        )
 
     @property
     def meta(self) -> JSON:
@@ -113,12 +115,12 @@ class AsyncJobContext:
         body = functools.partial(function, *args, **kwargs)
         with self._open_step(frame.path):
             look_up = functools.partial(calls.look_up, frame)
-            if recorded := await self._call_durable(look_up) if steps.blocks else look_up():
+            if recorded := look_up() if steps.is_read_only else await self._call_durable(look_up):
                 return recorded.value  # type: ignore[no-any-return]
             with self._context._in_step(frame):
                 if atomic:
-                    return await call_sync(frame.entered()(lambda: steps.perform(spec, body)))
-                value = body() if _is_async(function) else await call_sync(frame.entered()(body))
+                    return await call_sync(lambda: frame.call(steps.perform, spec, body))
+                value = body() if _is_async(function) else await call_sync(lambda: frame.call(body))
                 with frame.entered():
                     while inspect.isawaitable(value):  # A synchronous function may also return an awaitable.
                         value = await value
@@ -210,7 +212,7 @@ class AsyncJobContext:
 
     async def _call_durable(self, function: Callable[[], T], call: Caller | None = None) -> T:
         self._context._calls.check_stop()
-        self._context._calls.move_on()
+        self._context._calls.mark_caught()
         token = called_from_task.set(True)
         try:
             return await (call or self._call)(function)
@@ -226,8 +228,8 @@ class AsyncJobContext:
         while self._open_steps:
             await asyncio.wait(list(self._open_steps))
 
-    @contextmanager
-    def _open_step(self, name: str) -> Iterator[None]:
+    @block
+    def _open_step(self, name: str) -> Generator[None, None, None]:
         if self._has_ended:
             raise LeaseLost
         finished = asyncio.get_running_loop().create_future()

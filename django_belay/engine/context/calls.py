@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Generator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -21,8 +20,10 @@ from django_belay.contract.step_history import (
     read_value,
     unwrap,
 )
+from django_belay.engine.context.blocks import block
 from django_belay.engine.context.frames import Frame, current_frame, get_caller
 from django_belay.engine.context.steps import RecordedValue, Steps, check_step_name
+from django_belay.engine.context.tasks import find_frame, is_caller
 from django_belay.engine.run import Run
 from django_belay.exceptions import Park, Snooze
 
@@ -32,7 +33,7 @@ called_from_task: ContextVar[bool] = ContextVar("belay_called_from_task", defaul
 #: The note on a recorded failure that ends a job. Such a job is not retried.
 RECORDED_FAILURE = (
     "The job made further durable calls after this step failed, so every retry would replay the failure. "
-    "Fork the job to run the step again."
+    "Fork the job from this step, or from the first step whose work those calls undid."
 )
 
 
@@ -45,6 +46,17 @@ class Failure:
     value: Any
     frame: Frame
     other_tasks: Collection[object]
+
+    def precedes(self, frame: Frame) -> bool:
+        """Return whether the caller, in ``frame``, continues from the failure instead of running beside it."""
+        if not is_caller(frame) and get_caller() in self.other_tasks:
+            return False
+        for outer in frame.chain():
+            if outer in self.frame.chain():
+                return True
+            if not outer.is_task or outer.owner in self.other_tasks:
+                break
+        return False
 
 
 class Calls:
@@ -64,6 +76,7 @@ class Calls:
         self._failures: dict[Failure, None] = {}
         self._named_frames: dict[str, Frame] = {}
         self._highest: dict[str, int] = {}
+        self.numbering_lock = threading.Lock()
         self.root = Frame()
         self.uses_step_functions = False
         self.stop: BaseException | None = None
@@ -82,8 +95,8 @@ class Calls:
                 break
         return inherited
 
-    @contextmanager
-    def job(self) -> Iterator[None]:
+    @block
+    def job(self) -> Generator[None, None, None]:
         """Run the job's function."""
         try:
             with self.root.entered():
@@ -92,25 +105,39 @@ class Calls:
             if error is not self.stop and not self._run.is_interrupted:
                 self.check_stop()
             if self.is_recorded(error):
-                error.add_note(RECORDED_FAILURE)
+                vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.
             raise
         self.check_stop()
         self.caught.extend(self._failures)
 
-    @contextmanager
-    def durable(self) -> Iterator[None]:
+    @block
+    def durable(self) -> Generator[None, None, None]:
         """Make a durable call from synchronous code."""
         is_direct = not called_from_task.get()
         if is_direct:
             self.check_stop()
-            self.move_on()
+            self.mark_caught()
         self.record_caught()
         try:
             yield
         except (Park, Snooze) as suspension:
             if is_direct:
                 self.stop = self.stop or suspension
+                frame, task = find_frame(self.frame), self.root.owner
+                if (
+                    self.uses_step_functions
+                    and frame.is_task
+                    and not frame.parents
+                    and isinstance(task, asyncio.Task)
+                ):
+                    task.get_loop().call_soon_threadsafe(self.cancel_job_task)
             raise
+
+    def cancel_job_task(self) -> None:
+        """Stop an async job from another task. ``gather(return_exceptions=True)`` would return an interrupt."""
+        task = self.root.owner
+        if isinstance(task, asyncio.Task) and task is not asyncio.current_task():
+            task.cancel()
 
     def check_stop(self) -> None:
         """Keep ``finally`` blocks and exception handlers from running steps while the job is stopping."""
@@ -119,8 +146,8 @@ class Calls:
 
     def add_failure(self, error: BaseException, header: Header, value: Any, frame: Frame) -> None:
         """Hold a failure until the job moves past it. If the job does not, a retry runs the step again."""
-        caller = get_caller()
-        tasks = asyncio.all_tasks() - {caller} if isinstance(caller, asyncio.Task) else ()
+        task = frame.owner
+        tasks = asyncio.all_tasks(task.get_loop()) - {get_caller()} if isinstance(task, asyncio.Task) else ()
         self._failures[Failure(error=error, header=header, value=value, frame=frame, other_tasks=tasks)] = (
             None
         )
@@ -131,14 +158,13 @@ class Calls:
             if parent in failure.frame.parents:
                 self._failures.pop(failure, None)
 
-    def move_on(self) -> None:
-        """Mark as caught the failures that would otherwise have kept the caller from getting here."""
+    def mark_caught(self) -> None:
+        """Mark the pending failures that the caller has handled."""
         if not self._failures:
             return
-        frame, caller = self.frame, get_caller()
+        frame = find_frame(self.frame)
         for failure in list(self._failures):
-            is_sibling = caller is not frame.owner and caller in failure.other_tasks
-            if failure.error is sys.exception() or (not is_sibling and frame in failure.frame.chain()):
+            if failure.error is sys.exception() or failure.precedes(frame):
                 self.caught.append(failure)
                 self._failures.pop(failure, None)
 
@@ -151,7 +177,10 @@ class Calls:
                     self.recorded_errors.append(self.caught.pop(0).error)
 
     def is_recorded(self, error: BaseException) -> bool:
-        return any(error is recorded for recorded in self.recorded_errors)
+        """Return whether an exception is, contains or was directly caused by a recorded failure."""
+        if isinstance(error, BaseExceptionGroup) and any(map(self.is_recorded, error.exceptions)):
+            return True
+        return any(error is recorded or error.__cause__ is recorded for recorded in self.recorded_errors)
 
     def record_started(self, frame: Frame) -> None:
         """Record the unfinished calls around a frame, so that a different call cannot reuse their records."""
@@ -175,6 +204,8 @@ class Calls:
         """Return the recorded value of a ``ctx.step()`` call, if any."""
         with self.durable(), self._run.engine():
             self.link(frame.path)
+            if not (caller := find_frame(self.frame)).is_task and is_caller(caller):
+                self._steps.history.infer_nesting(frame.path)
             return self._steps.look_up(frame.path)
 
     def link(self, step: str) -> None:
@@ -220,7 +251,7 @@ class Calls:
         return int(unwrap(self._steps.record(link, value))["number"])
 
     def patched(self, name: str) -> bool:
-        """Return and record whether the job, or the enclosing step, had not been past this point before."""
+        """Record and return whether to run the new code."""
         parents = self.frame.parents
         parent = parents[-1] if parents else None
         step = PATCH + join_path(parent or "", name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -9,6 +10,7 @@ from typing import Any
 
 from django_belay.engine.context.async_context import AsyncJobContext, call_sync
 from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.context.tasks import track_tasks
 from django_belay.exceptions import BudgetStop
 
 
@@ -44,6 +46,7 @@ class CurrentJob:
         return value
 
     async def call_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        track_tasks(asyncio.get_running_loop())
         calls, token = self.context._calls, current_job.set(self)
         try:
             with calls.job():

@@ -25,6 +25,20 @@ def fingerprint(value: object) -> str:
     return sha256(_describe(value, ()).encode(errors="surrogatepass")).hexdigest()[:16]
 
 
+def fingerprint_argument(name: str, value: object) -> str:
+    """Like ``fingerprint()``, but identify a ``self`` that is not data by the IDs and models that it holds."""
+    if name == "self" and _describe(value, ()) == _NOT_DATA:
+        attributes = getattr(value, "__dict__", {}).items()
+        value = {
+            key: item for key, item in attributes if key.rpartition("_")[2] in ("id", "pk") or _is_model(item)
+        }
+    return fingerprint(value)
+
+
+def _is_model(value: object) -> bool:
+    return hasattr(getattr(type(value), "_meta", None), "concrete_model")
+
+
 def _describe(value: object, parents: tuple[int, ...]) -> str:
     """Return a value's canonical text. An argument that is cyclic, too deep or unreadable is not data."""
     try:
@@ -66,7 +80,7 @@ def _describe_by_type(value: Any, parents: tuple[int, ...]) -> str:
         return f"p{value // timedelta.resolution}"
     if issubclass(cls, UUID | PurePath):
         return _describe(str(value), parents)
-    if hasattr(getattr(cls, "_meta", None), "concrete_model"):
+    if _is_model(value):
         return "m" + _describe([value._meta.label_lower, value.pk], parents)
     if (dataclasses.is_dataclass(cls) or hasattr(cls, "model_fields")) and not issubclass(cls, BaseException):
         return "o" + _describe(dict(_significant_fields(value, parents)), parents)
@@ -82,8 +96,6 @@ def _significant_fields(value: Any, parents: tuple[int, ...]) -> Iterator[tuple[
     for name, field in fields.items():
         if field.default_factory in (list, tuple, dict, set, frozenset):
             default = field.default_factory()
-        elif callable(field.default_factory):
-            continue  # Factories such as uuid4() and now() return a different value in every run.
         else:
             default = field.default
         if not name.startswith("_"):

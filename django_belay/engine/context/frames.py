@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from typing import Any
 
-from django_belay.contract.step_history import Header
+from django_belay.contract.step_history import Header, join_path
+from django_belay.engine.context.blocks import block
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +43,7 @@ class Frame:
         owner: The asyncio task or the thread that runs the frame.
         steps: The number of ``@step`` calls so far.
         counts: The number of other calls so far, by name.
+        tasks: The paths of the tasks that the frame has created.
     """
 
     outer: Frame | None = None
@@ -53,6 +55,12 @@ class Frame:
     owner: object = None
     steps: int = 0
     counts: dict[str, int] = field(default_factory=dict)
+    tasks: set[str] = field(default_factory=set)
+
+    @property
+    def base(self) -> Frame:
+        """The frame of the job's or step's function that this frame is, or is a task of."""
+        return next(frame for frame in self.chain() if not frame.is_task)
 
     @property
     def position(self) -> str:
@@ -71,8 +79,19 @@ class Frame:
             yield frame
             frame = frame.outer
 
-    @contextmanager
-    def entered(self) -> Iterator[None]:
+    def add_task(self, name: str) -> Frame:
+        """Return a frame for the next task with this name."""
+        path = join_path(self.path, f"{name}[{self.count(name)}]")
+        self.tasks.add(path)
+        header = Header(parents=self.parents, call=path, position=self.position)
+        return Frame(outer=self, path=path, parents=self.parents, step=self.step, header=header, is_task=True)
+
+    def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        with self.entered():
+            return function(*args)
+
+    @block
+    def entered(self) -> Generator[None, None, None]:
         self.owner = get_caller()
         token = current_frame.set(self)
         try:

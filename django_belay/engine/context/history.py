@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from django_belay.contract.job import Step
-from django_belay.contract.names import CHILDREN_SIGNAL, is_reserved
+from django_belay.contract.names import ATTEMPT_STEP, CHILDREN_SIGNAL, is_reserved, without_until
 from django_belay.contract.step_history import (
     FAILED,
     NESTED,
@@ -72,40 +72,37 @@ class History:
     def unused(self, parent: str | None = None) -> Iterator[str]:
         """Yield the recorded calls, of the job or of one step, that this run has not reached."""
         for name in self._loaded:
-            call = _call_name(name)
+            call = without_until(name)
             is_call = not is_reserved(name) or (
                 name.startswith(_CALLS) and not name.startswith(CHILDREN_WAIT)
             )
             if is_call and call not in self.used and (parent is None or call in self._nested[parent]):
                 yield name
 
-    def is_replaying(self) -> bool:
+    def has_later_calls(self) -> bool:
         """Return whether this run has recorded nothing and has yet to reach the last recorded call."""
         last = next(
-            (name for name in reversed(self.steps) if not name.startswith(("$attempt:", CHILDREN_WAIT))), ""
+            (name for name in reversed(self.steps) if not name.startswith((ATTEMPT_STEP, CHILDREN_WAIT))), ""
         )
-        return _call_name(last) not in self.used and last in self.unused()
+        return without_until(last) not in self.used and last in self.unused()
 
-    def link_old_waits(self, parent: str) -> None:
-        """Assign to a step the unused waits directly before it, if they were recorded without links.
+    def infer_nesting(self, parent: str) -> None:
+        """Assign to a step the unused waits directly before it.
 
-        Version 1 of the wait record had no links. Without this, a later wait would return their payloads.
+        The first release recorded no links. Without this, a later wait would return their payloads.
         """
+        if self._nested.get(parent):
+            return
         names = []
         for index in range(min(self.order(parent), len(self._loaded)) - 1, -1, -1):
-            if _call_name(name := self._loaded[index]) in self.used:
+            if without_until(name := self._loaded[index]) in self.used:
                 break
             names.append(name)
         # A step that directly follows the start of a wait ran when the job resumed, not around the wait.
-        if names and _call_name(names[0]) == names[0] and any(map(self._is_old_outcome, names)):
+        if names and without_until(names[0]) == names[0] and any(map(self._is_old_outcome, names)):
             self.linked.update(names)
             self._nested[parent].update(dict.fromkeys(reversed(names)))
 
     def _is_old_outcome(self, name: str) -> bool:
-        is_outcome = name.startswith("$await:") and _call_name(name) == name
+        is_outcome = name.startswith("$await:") and without_until(name) == name
         return is_outcome and "version" not in read_value(self.steps[name])
-
-
-def _call_name(name: str) -> str:
-    """Return the name that both records of a wait share. Other names are unchanged."""
-    return name.removesuffix(":until") if name.startswith("$await:") else name

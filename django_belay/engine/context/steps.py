@@ -52,18 +52,12 @@ class RecordedValue:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepSpec:
-    """How to record a step's result.
-
-    Attributes:
-        convert: Returns the data to store for a result.
-        is_typed: Whether the caller converts the stored data back to the result's type.
-    """
+    """How to record a step's result. ``convert`` returns the data to store for it."""
 
     name: str
     cost: CostOption
     atomic: bool = False
     convert: Callable[[Any], Any] = lambda value: value
-    is_typed: bool = False
 
 
 class Steps:
@@ -73,10 +67,10 @@ class Steps:
     ``perform()`` and ``record_result()`` must be called inside ``run.engine()``.
 
     Attributes:
-        blocks: Whether a lookup can block on storage, and therefore must not run in an event loop.
+        is_read_only: Whether this is a replay, whose lookups never block on storage.
     """
 
-    blocks = True
+    is_read_only = False
 
     def __init__(self, run: Run, services: Services) -> None:
         self._run = run
@@ -104,8 +98,6 @@ class Steps:
     def skip(self, name: str) -> None:
         """Treat the calls inside a finished step as made, since its function does not run again."""
         history = self.history
-        if not history.nested_in(name) and not self._run.definition.is_async:
-            history.link_old_waits(name)
         for nested in history.nested_in(name):
             history.used.add(nested)
             if nested in history.linked and nested in history.steps:
@@ -237,9 +229,9 @@ class Steps:
             raise Cancel(CANCEL_REQUESTED)
 
     def _encode(self, spec: StepSpec, value: Any, price: Cost) -> NewStep:
-        data = envelope.encode(spec.convert(value), limit=self._services.options.max_step_bytes)
-        if not spec.is_typed:
-            self._warn_of_type_change(spec.name, value, data)
+        value = spec.convert(value)
+        data = envelope.encode(value, limit=self._services.options.max_step_bytes)
+        self._warn_of_type_change(spec.name, unwrap(value), data)
         return NewStep(name=spec.name, value=data, usd_micros=price.usd_micros, tokens=price.tokens)
 
     def _record_cost(self, name: str, price: Cost) -> None:
@@ -259,8 +251,8 @@ class Steps:
             return
         _warned_of_type.add(key)
         worker_log.warning(
-            "Step %r of job %s returned a value of type %s, but the job receives its JSON form. To keep "
-            "Python types, decorate the function with @step and annotate its return type.",
+            "Step %r of job %s returned a value (%s) that changes when stored as JSON. To keep its Python "
+            "types, use @step with a precise return annotation, such as a dataclass or a TypedDict.",
             name,
             job.id,
             type(value).__name__,

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from typing import NoReturn
 
+from django_belay.contract.names import CHILDREN_SIGNAL
 from django_belay.engine.context.calls import Calls
 from django_belay.exceptions import Park, Snooze
 
@@ -21,16 +23,18 @@ class Suspension:
         running: The names of the steps that can still make progress.
     """
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: Calls, allow_early_wake: Callable[[str], Awaitable[None]]) -> None:
         self._calls = calls
         self._requests: list[Park | Snooze] = []
+        self._allow_early_wake = allow_early_wake
+        self._has_stopped = False
         self._lock = asyncio.Lock()
         self.running: set[str] = set()
 
     async def suspend(self, request: Park | Snooze) -> NoReturn:
         """Hold the calling task until no step is running, then stop the whole job."""
         calls = self._calls
-        if calls.stop is None and calls.uses_step_functions:
+        if not self._has_stopped and calls.uses_step_functions:
             self.running.difference_update(calls.frame.parents)
             self._requests.append(request)
             try:
@@ -44,14 +48,22 @@ class Suspension:
 
     async def _stop_job(self) -> None:
         calls = self._calls
-        if calls.stop is not None:
+        if self._has_stopped:
             return
         await self.wait_for_steps()
-        calls.stop = calls.stop or min(self._requests, key=_wake_time)
-        # Raising is not enough, because gather(return_exceptions=True) would return the interrupt.
-        job_task = calls.root.owner
-        if isinstance(job_task, asyncio.Task) and job_task is not asyncio.current_task():
-            job_task.cancel()
+        calls.stop = calls.stop or await self._combine_requests()
+        self._has_stopped = True
+        calls.cancel_job_task()
+
+    async def _combine_requests(self) -> Park | Snooze:
+        """Return the request that is due first. If it is a sleep, listen for an awaited signal meanwhile."""
+        first, *later = sorted(self._requests, key=_wake_time)
+        for request in later:
+            if isinstance(first, Snooze) and isinstance(request, Park) and request.name != CHILDREN_SIGNAL:
+                await self._allow_early_wake(request.name)
+                request.deadline = first.until
+                return request
+        return first
 
     async def wait_for_steps(self) -> None:
         await asyncio.sleep(0)  # Let tasks start that were created together with the caller.

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterable, Mapping, MutableMapping
 from datetime import timedelta
 from typing import Any, NoReturn, TypeVar
 
@@ -14,6 +13,7 @@ from django_belay.contract.error_entry import note_step
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.json_value import dump_jsonb
 from django_belay.contract.names import STEER_SIGNAL
+from django_belay.engine.context.blocks import block
 from django_belay.engine.context.calls import Calls
 from django_belay.engine.context.child_jobs import ChildJobs
 from django_belay.engine.context.debits import Debits
@@ -114,8 +114,8 @@ class JobContext:
         with self._in_step(frame):
             return self._steps.perform(spec, lambda: function(*args, **kwargs))  # type: ignore[no-any-return]
 
-    @contextmanager
-    def _in_step(self, frame: Frame) -> Iterator[None]:
+    @block
+    def _in_step(self, frame: Frame) -> Generator[None, None, None]:
         try:
             with frame.entered():
                 yield

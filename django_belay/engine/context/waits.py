@@ -17,6 +17,7 @@ from django_belay.contract import envelope, names
 from django_belay.contract.job import JSON, Signal, Step
 from django_belay.contract.names import check_signal_key
 from django_belay.contract.outcome import iso
+from django_belay.contract.step_history import EARLY_WAKE
 from django_belay.contract.wait_record import parse_utc_timestamp, wait_record
 from django_belay.engine.context.calls import Calls
 from django_belay.engine.context.outage import retry_during_outage
@@ -94,7 +95,7 @@ class Waits:
         return outcome.payload
 
     def clear(self, name: str, scope: str | None) -> bool:
-        """Delete a signal unless an earlier run already did, and return whether it existed."""
+        """Delete a signal unless an earlier run already did, and return whether it was deleted."""
         target_scope = names.job_scope(self._run.job.id) if scope is None else scope
         with self._calls.durable(), self._run.engine():
             step = names.clear_step(name, self._calls.number(partial(names.clear_step, name)))
@@ -102,6 +103,11 @@ class Waits:
             if recorded is None:
                 recorded = self._clear_once(step, target_scope, name)
             return envelope.decode(recorded.value) is True
+
+    def allow_early_wake(self, name: str) -> None:
+        """Record that resuming without this signal does not mean that an operator forced a timeout."""
+        with self._run.engine():
+            self._steps.record(EARLY_WAKE + name, True)
 
     def latest(self, name: str) -> JSON:
         """Return a signal's current payload, or ``None``, without recording a step."""
@@ -154,6 +160,7 @@ class Waits:
     def _record_outcome(self, wait: Wait, outcome: WaitOutcome) -> WaitOutcome:
         """Record and return a wait's outcome. An outcome that another run recorded first takes precedence."""
         step = names.await_step(wait.name, wait.occurrence)
+        # The version shows that a wait without a link is not nested. See History.infer_nesting().
         self._steps.record(step, {**_encode_outcome(outcome), "version": 2})
         recorded = self._find_outcome(wait)
         assert recorded is not None
@@ -178,7 +185,9 @@ class Waits:
         """
         job = self._run.job
         scope = names.job_scope(job.id) if wait.scope is None else wait.scope
-        if (job.await_scope, job.await_name) != (scope, wait.name):
+        if (job.await_scope, job.await_name) != (scope, wait.name) or self._steps.find(
+            EARLY_WAKE + wait.name
+        ):
             return False
         return record.attempt == job.attempt or not self._has_timed_out_before(wait)
 
@@ -198,7 +207,7 @@ class Waits:
                 if (
                     occurrence > 1
                     and not self._run.definition.is_async
-                    and self._steps.history.is_replaying()
+                    and self._steps.history.has_later_calls()
                 ):
                     return  # The job got past this call under a version that did not repeat sleeps.
                 until = now + duration

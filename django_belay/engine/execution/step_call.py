@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
@@ -14,18 +13,20 @@ from typing import Any, NoReturn
 
 from django_belay.contract import envelope
 from django_belay.contract.inputs.returns import return_codec
-from django_belay.contract.inputs.scalars import ANY, TypeCodec
+from django_belay.contract.inputs.scalars import TypeCodec
 from django_belay.contract.json_value import JsonError
 from django_belay.contract.outcome import iso
 from django_belay.contract.step_history import FAILED, RETRY, STARTED, Header, join_path, read_value, unwrap
+from django_belay.engine.context.blocks import block
 from django_belay.engine.context.current import CurrentJob
 from django_belay.engine.context.fingerprints import fingerprint
 from django_belay.engine.context.frames import Frame, StepInfo, current_frame, get_caller
 from django_belay.engine.context.steps import CostOption, StepSpec
 from django_belay.engine.context.stored_exceptions import decode_exception, encode_exception
+from django_belay.engine.context.tasks import find_frame, is_caller
 from django_belay.engine.execution.outcomes import backoff_delay, is_final
 from django_belay.engine.telemetry import job_log_fields, worker_log
-from django_belay.exceptions import LeaseLost, Park, Snooze, StepMismatch
+from django_belay.exceptions import BelayError, LeaseLost, Park, Snooze, StepMismatch
 from django_belay.registry import JobOptions
 
 #: How much later than in an earlier run a concurrent task may start or be cancelled.
@@ -55,28 +56,25 @@ class StepCall:
         self._job, self._definition = job, definition
         context = self._context = job.context
         self._calls, self._steps, self._run = context._calls, context._steps, context._run
-        is_typed = definition.codec is not ANY  # This rejects an invalid annotation before any work is done.
+        self._codec = definition.codec  # This rejects an invalid annotation before any work is done.
         self._calls.uses_step_functions = True
         self._calls.check_stop()
-        self._calls.move_on()
+        self._calls.mark_caught()
         with self._run.engine():
             self._history = self._steps.history
-        outer = self._calls.frame
-        # The position at which the history must have no other unreached call before this one may run.
-        self._position = outer.position
-        if outer.owner is not get_caller():
-            outer = self._start_task(outer, arguments)
-        self._outer = outer
-        name = self._name = join_path(outer.path, f"{definition.name}#{outer.steps + 1}")
-        self._header = Header(parents=outer.parents, call=name, position=outer.position, arguments=arguments)
+        with self._calls.numbering_lock:
+            outer = self._outer = self._find_outer(arguments)
+            name = self._name = join_path(outer.path, f"{definition.name}#{outer.steps + 1}")
+            self._header = Header(
+                parents=outer.parents, call=name, position=outer.position, arguments=arguments
+            )
+            outer.steps += 1
         self._inner_header = replace(self._header, parents=(*outer.parents, name))
-        self._spec = StepSpec(
-            name=name, cost=definition.cost, atomic=definition.atomic, convert=self._encode, is_typed=is_typed
-        )
+        self._spec = StepSpec(name=name, cost=definition.cost, atomic=definition.atomic, convert=self._encode)
         self._attempt = next(n for n in count(1) if not self._steps.find(f"{RETRY}{name}:{n}"))
         self._has_returned = False
-        outer.steps += 1
-        self._reach(self._header)
+        self._history.used.update([STARTED + name], (STARTED + frame.path for frame in outer.chain()))
+        self._history.unreached.get(self._header.position, set()).discard(name)
         self._check_history()
 
     def run(self, function: Callable[[], Any]) -> Any:
@@ -127,25 +125,14 @@ class StepCall:
             await call(partial(self._retry, error))
             raise
 
-    def _start_task(self, outer: Frame, arguments: dict[str, str]) -> Frame:
-        """Return a frame for a concurrent task. Tasks start in any order, so its first call identifies it."""
-        first_call = f"{self._definition.name}({fingerprint(arguments)})"
-        path = join_path(outer.path, f"task-{fingerprint([first_call, outer.count(first_call)])[:12]}")
-        header = Header(parents=outer.parents, call=path, position=outer.position)
-        frame = Frame(
-            outer=outer,
-            path=path,
-            parents=outer.parents,
-            step=outer.step,
-            header=header,
-            is_task=True,
-            owner=get_caller(),
-        )
-        if isinstance(frame.owner, asyncio.Task):  # A pool thread has a different caller for each call.
+    def _find_outer(self, arguments: dict[str, str]) -> Frame:
+        frame = find_frame(self._calls.frame)
+        if not is_caller(frame):
+            # A pool thread, or a task in a loop that the job started, is identified by its first call.
+            frame = frame.add_task(f"task-{fingerprint([self._definition.name, arguments])[:12]}")
+            frame.owner = get_caller()
+        if frame.is_task and isinstance(get_caller(), asyncio.Task):
             current_frame.set(frame)
-        self._reach(header)
-        if STARTED + path in self._history.steps:
-            self._position = frame.position
         return frame
 
     def _new_frame(self) -> Frame:
@@ -156,14 +143,13 @@ class StepCall:
         header = self._inner_header
         return Frame(outer=self._outer, path=self._name, parents=header.parents, step=step, header=header)
 
-    def _reach(self, header: Header) -> None:
-        self._history.used.add(STARTED + header.call)
-        self._history.unreached.get(header.position, set()).discard(header.call)
-
     def _check_history(self) -> None:
         recorded = self._history.calls.get(self._header.position, self._header)
         if recorded.call != self._name:
-            self._raise_mismatch(f"an earlier run called {recorded.call!r} at this point")
+            self._raise_mismatch(
+                f"an earlier run called {recorded.call!r} at this point",
+                "That run may have taken another branch, such as an exception handler. ",
+            )
         before, now = recorded.arguments or {}, self._header.arguments or {}
         for parameter in sorted({*before, *now} - self._definition.ignored):
             if before.get(parameter) != now.get(parameter):
@@ -174,20 +160,25 @@ class StepCall:
                 )
 
     def _delays_for_tasks(self) -> Iterator[float]:
-        """Yield delays until the recorded tasks have started, which shows that this call replaces none."""
+        """Yield delays until everything recorded at the position of this call, or its new task, has started."""
+        frame, position = self._outer, self._header.position
+        while frame.is_task and frame.outer and frame.header and not self._steps.find(STARTED + frame.path):
+            position, frame = frame.header.position, frame.outer
         deadline = time.monotonic() + TASK_DELAY_S
-        while unreached := list(self._history.unreached.get(self._position, ())):
+        while unreached := self._history.unreached.get(position, set()) - frame.tasks:
             if time.monotonic() > deadline:
                 self._raise_mismatch(
                     f"an earlier run started {min(unreached)!r} at this point",
-                    "Each concurrent task must start with the same step and arguments in every run. ",
+                    "The job must create the same tasks in every run. ",
                 )
             yield 0.05
 
     def _raise_mismatch(self, problem: str, advice: str = "") -> NoReturn:
+        recorded = self._history.calls.get(self._header.position)
+        origin = repr(recorded.call) if recorded else "an earlier step"
         self._calls.stop = self._calls.stop or StepMismatch(
             f"Job {self._run.job.id} called step {self._name!r}, but {problem}. {advice}"
-            "If the code has changed, guard the change with patched() or fork the job."
+            f"If the code has changed, guard the change with patched(), or fork the job from {origin}."
         )
         raise self._calls.stop
 
@@ -225,16 +216,19 @@ class StepCall:
         with self._run.engine():
             if retry := self._steps.find(f"{RETRY}{self._name}:{self._attempt - 1}"):
                 until = datetime.fromisoformat(read_value(retry)["until"])
-                if until > self._context._services.clock.now() and self._steps.blocks:
+                if until > self._context._services.clock.now() and not self._steps.is_read_only:
                     raise Snooze(until)
             self._steps.look_up(self._name)
             self._calls.record_started(self._outer)
 
-    @contextmanager
-    def _noting_failure(self) -> Iterator[None]:
+    @block
+    def _noting_failure(self) -> Generator[None, None, None]:
         try:
             yield
         except Exception as error:
+            # The work is done, unless a commit failed, so the job must not catch this and run a fallback.
+            if self._has_returned and (isinstance(error, BelayError) or not self._definition.atomic):
+                self._calls.stop = self._calls.stop or error
             self._calls.add_failure(
                 error, self._inner_header, {"error": encode_exception(error)}, self._outer
             )
@@ -274,7 +268,7 @@ class StepCall:
 
     def _encode(self, value: Any) -> Any:
         try:
-            return self._header.wrap(self._definition.codec.encode(value))
+            return self._header.wrap(self._codec.encode(value))
         except JsonError as error:
             raise envelope.EnvelopeError(
                 f"The result of step {self._name!r} does not match its return annotation: "
@@ -283,7 +277,7 @@ class StepCall:
 
     def _decode(self, data: Any) -> Any:
         try:
-            return self._definition.codec.decode(unwrap(data))
+            return self._codec.decode(unwrap(data))
         except JsonError as error:
             self._raise_mismatch(
                 f"its recorded value does not match its return annotation (value{error.short_path}: {error.message})"

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from uuid import UUID, uuid4
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
-from django_belay import Cost, apatched, current_async_context, step
+from django_belay import Cost, apatched, current_async_context, current_context, step
 from django_belay.engine.execution import step_call
 from tests.behaviour.workbench import Workbench
 
@@ -42,15 +44,17 @@ async def pipeline(item, **options):
 def test_tasks_get_their_own_values_in_any_order(driver):
     seen = []
 
+    async def process(number):
+        await asyncio.sleep(0.01 * (number == len(seen)))
+        return await new_id()
+
     async def job(ctx):
-        tasks = [pipeline("a", delay=0.02), pipeline("b")]
-        seen.append(dict(await asyncio.gather(*(tasks[::-1] if len(seen) == 1 else tasks))))
-        await ctx.sleep("pause", 1)
+        seen.append(await asyncio.gather(process(0), process(1)))
         await ctx.sleep("pause", 1)
 
     driver.deploy(job).finish()
-    assert seen[0] == seen[1] == seen[2]
-    assert calls == {"a": 1, "b": 1}
+    assert seen[0] == seen[1]
+    assert {"process[1]/new_id#1", "process[2]/new_id#1"} <= set(driver.names)
 
 
 def test_uncaught_failure_is_retried_although_other_tasks_continued(driver):
@@ -129,7 +133,7 @@ def test_changed_tasks_are_a_mismatch(driver, monkeypatch, before, after):
         await ctx.sleep("pause", 1)
 
     driver.deploy(job).run()
-    assert "an earlier run started" in driver.run().errors[0]["error"]
+    assert "but an earlier run" in driver.run().errors[0]["error"]
     assert calls == {"a": 1}
 
 
@@ -168,3 +172,66 @@ def test_running_steps_are_charged_after_the_budget_is_exceeded(store, one_owner
     both_started = asyncio.Barrier(2)
     row = Workbench(store, clock).run_once(job, budget_tokens=5)
     assert (row.state, row.spent_tokens) == ("failed", 20)
+
+
+@pytest.mark.parametrize(("is_caught", "count"), [(False, 2), (True, 1)])
+def test_concurrent_synchronous_step_is_retried_unless_its_failure_was_caught(driver, is_caught, count):
+    @sync_to_async
+    @step
+    def save(item) -> None:
+        calls[item] += 1
+        if item != "b" and calls[item] == 1:
+            raise ConnectionError
+
+    async def job():
+        await asyncio.gather(save("a"), save("b"), return_exceptions=is_caught)
+        await save("c")
+
+    driver.deploy(job).finish()
+    assert (calls["a"], calls["c"]) == (count, 2)
+
+
+def test_job_awaits_a_signal_during_a_concurrent_sleep(driver):
+    async def job(ctx):
+        async def remind():
+            await ctx.sleep("pause", 60)
+            return await work("reminder")
+
+        return await asyncio.gather(step(ctx.wait_signal)("reply"), remind())
+
+    driver.deploy(job)
+    assert (driver.run().state, calls["reminder"]) == ("awaiting", 0)
+    assert (driver.run().state, calls["reminder"]) == ("awaiting", 1)
+    driver.signal("reply", "yes")
+    assert driver.finish() == ["yes", "reminder"]
+
+
+def test_synchronous_job_runs_steps_in_threads_and_its_own_loop(driver):
+    @step
+    def save(item) -> str:
+        calls[item] += 1
+        return item
+
+    async def both():
+        return await asyncio.gather(pipeline("c"), pipeline("d"))
+
+    def job(ctx):
+        with ThreadPoolExecutor() as pool:
+            futures = [pool.submit(copy_context().run, save, item) for item in "ab"]
+        values = [future.result() for future in futures] + list(dict(asyncio.run(both())))
+        ctx.sleep("pause", 1)
+        return values
+
+    assert driver.deploy(job).finish() == list("abcd")
+    assert calls == Counter("abcd")
+
+
+def test_suspension_of_a_synchronous_step_is_not_returned_by_gather(driver):
+    seen = []
+
+    async def job():
+        nap = sync_to_async(step(current_context().sleep))
+        seen.append(await asyncio.gather(nap("pause", 60), nap("pause", 60), return_exceptions=True))
+
+    driver.deploy(job).finish()
+    assert (seen, driver.row.errors) == ([[None, None]], [])

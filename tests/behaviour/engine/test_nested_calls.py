@@ -25,11 +25,15 @@ def nested_then_direct(ctx):
     return [ctx.step("manager", ask, ctx), ask(ctx)]
 
 
+async def async_approvals(ctx):
+    return [await ctx.step(name, ctx.wait_signal, "approval", newer=True) for name in ("manager", "finance")]
+
+
 def newer_approvals(ctx):
     return [ctx.step(name, ctx.wait_signal, "approval", newer=True) for name in ("manager", "finance")]
 
 
-@pytest.mark.parametrize("job", [two_approvals, nested_then_direct, newer_approvals])
+@pytest.mark.parametrize("job", [two_approvals, async_approvals, nested_then_direct, newer_approvals])
 def test_nested_wait_does_not_answer_a_later_wait(driver, job):
     driver.deploy(job).signal("approval", "yes")
     assert driver.run().state == "awaiting"
@@ -39,7 +43,7 @@ def test_nested_wait_does_not_answer_a_later_wait(driver, job):
     assert driver.replay().agrees
 
 
-@pytest.mark.parametrize("job", [two_approvals, nested_then_direct])
+@pytest.mark.parametrize("job", [two_approvals, async_approvals, nested_then_direct])
 def test_nested_wait_recorded_without_links_does_not_answer_a_later_wait(driver, job):
     driver.record(
         {

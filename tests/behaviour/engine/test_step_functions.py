@@ -118,14 +118,17 @@ def test_caught_failure_is_replayed(driver, sleeps):
     assert driver.replay().agrees
 
 
-def test_failure_raised_again_after_compensation_is_not_retried(driver):
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_failure_raised_again_after_compensation_is_not_retried(driver, is_wrapped):
     charge, _ = flaky(1)
 
     def job():
         try:
             charge()
-        except ConnectionError:
+        except ConnectionError as error:
             first("release the stock")
+            if is_wrapped:
+                raise ValueError from error
             raise
 
     row = driver.deploy(job).run()
@@ -271,3 +274,61 @@ def test_patch_marker_can_be_removed(driver):
     driver.deploy(lambda ctx: patched("extra") and original(ctx)).run()
     assert driver.deploy(original).finish() == ["a", "b"]
     assert driver.replay().agrees
+
+
+def test_unstorable_result_does_not_start_a_fallback(driver):
+    def job():
+        with suppress(Exception):
+            return step(wrong_type)()
+        return first("invoice")
+
+    assert (driver.deploy(job).run().state, driver.names) == ("failed", [])
+
+
+def test_imprecise_annotation_warns_if_a_value_changes_type(driver, caplog, monkeypatch):
+    @step
+    def precise() -> tuple[Quote, set[int]]:
+        return Quote(Decimal(1), (date.min,)), {1}
+
+    @step
+    def imprecise() -> dict:
+        return {"price": Decimal(1)}
+
+    monkeypatch.setattr(steps, "_warned_of_type", set())
+    driver.deploy(lambda: [precise(), imprecise()]).finish()
+    [warning] = [message for message in caplog.messages if "@step" in message]
+    assert "imprecise#2" in warning
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    code: int = 1
+
+
+@pytest.mark.parametrize("kind", [FrozenError, StopIteration])
+def test_unusual_exception_reaches_the_caller(driver, kind):
+    def fail():
+        raise kind
+
+    def job(ctx):
+        with pytest.raises(kind):
+            ctx.step("named", fail)
+        with pytest.raises(kind):
+            step(fail)()
+        ctx.sleep("pause", 1)
+
+    driver.deploy(job).finish()
+    assert driver.row.errors == []
+
+
+def test_method_does_not_return_the_result_of_another_object(driver):
+    class Biller:
+        def __init__(self, order_id):
+            self.order_id = order_id
+
+        @step
+        def charge(self) -> int:
+            return self.order_id
+
+    driver.deploy(lambda ctx: [Biller(1).charge(), ctx.sleep("pause", 1)]).run()
+    assert "'self'" in driver.deploy(lambda: Biller(2).charge()).run().errors[0]["error"]

@@ -199,7 +199,7 @@ def test_failed_step_without_a_record():
     assert result(original.fork("charge#2")) == "o1f1"
 
 
-def test_failed_step_is_the_default_after_a_compensation():
+def test_step_must_be_named_after_a_compensation():
     def pay():
         try:
             return draft() + charge("declined")
@@ -207,7 +207,10 @@ def test_failed_step_is_the_default_after_a_compensation():
             send()
             raise Fail("declined") from None
 
-    assert result(start(pay).fork()) == "of1"
+    original = start(pay)
+    with pytest.raises(InvalidInput, match="may have undone"):
+        original.fork()
+    assert result(original.fork("charge")) == "of1"
 
 
 def test_failed_step_in_a_task_group():
@@ -240,7 +243,7 @@ def test_fork_follows_changed_code():
     assert result(fork) == "offf?"
 
 
-def test_concurrent_tasks_may_start_in_another_order_or_change():
+def test_concurrent_tasks_after_the_fork_point_may_change():
     @step
     async def fetch(page: int) -> str:
         return f"{page}{who()}"
@@ -252,11 +255,11 @@ def test_concurrent_tasks_may_start_in_another_order_or_change():
             async with limit:
                 return await fetch(page)
 
-        return await asyncio.gather(*map(branch, [3, 1] if is_fork() else [1, 2]))
+        return await asyncio.gather(*map(branch, [1, 3] if is_fork() else [1, 2]))
 
     original = start(crawl)
     fork = async_to_sync(original.afork)(original.steps()[-1].name)
-    assert result(fork) == ["3f", "1o"]
+    assert result(fork) == ["1o", "3f"]
 
 
 def test_kept_children_outlive_the_original(clock):

@@ -63,7 +63,6 @@ def test_new_dataclass_fields_with_defaults():
             "id",
             ("note", str, ""),
             ("tags", list, field(default_factory=list)),
-            ("key", UUID, field(default_factory=uuid4)),
         ],
     )
     assert fingerprint(new(1)) == fingerprint(Order(1))
@@ -76,10 +75,14 @@ def test_new_pydantic_fields_with_defaults():
     class New(pydantic.BaseModel, extra="allow"):
         id: int
         note: str = ""
-        key: UUID = pydantic.Field(default_factory=uuid4)
 
     assert fingerprint(New(id=1)) == fingerprint(New(id=1, note="")) == fingerprint(Order(1))
     assert len({fingerprint(value) for value in (New(id=1), New(id=1, note="a"), New(id=1, extra=1))}) == 3
+
+
+def test_generated_defaults_are_compared():
+    item = make_dataclass("Item", [("key", UUID, field(default_factory=uuid4))])
+    assert fingerprint(item()) != fingerprint(item())
 
 
 def test_other_objects_are_not_evaluated():
