@@ -95,20 +95,19 @@ class Calls:
                 break
         return inherited
 
-    @block
-    def job(self) -> Generator[None, None, None]:
-        """Run the job's function."""
-        try:
-            with self.root.entered():
-                yield
-        except BaseException as error:
-            if error is not self.stop and not self._run.is_interrupted:
-                self.check_stop()
-            if self.is_recorded(error):
-                vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.
-            raise
-        self.check_stop()
-        self.caught.extend(self._failures)
+    def __enter__(self) -> None:
+        """Enter the job's function."""
+        self.root.owner = get_caller()
+        self._token = current_frame.set(self.root)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        current_frame.reset(self._token)
+        if error is not self.stop and (error is None or not self._run.is_interrupted):
+            self.check_stop()
+        if error is None:
+            self.caught.extend(self._failures)
+        elif self.is_recorded(error):
+            vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.
 
     @block
     def durable(self) -> Generator[None, None, None]:

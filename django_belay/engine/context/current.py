@@ -37,7 +37,7 @@ class CurrentJob:
     def call(self, function: Callable[[], Any]) -> Any:
         calls, token = self.context._calls, current_job.set(self)
         try:
-            with calls.job():
+            with calls:
                 value = function()
         finally:
             self.has_returned = True
@@ -49,7 +49,7 @@ class CurrentJob:
         track_tasks(asyncio.get_running_loop())
         calls, token = self.context._calls, current_job.set(self)
         try:
-            with calls.job():
+            with calls:
                 value = await function()
         except (Exception, BudgetStop):
             self.has_returned, calls.root.owner = True, None

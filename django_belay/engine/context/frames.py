@@ -105,7 +105,5 @@ current_frame: ContextVar[Frame | None] = ContextVar("belay_frame", default=None
 
 def get_caller() -> object:
     """Return the running asyncio task or, outside an event loop, the thread."""
-    try:
-        return asyncio.current_task()
-    except RuntimeError:
-        return threading.current_thread()
+    loop = asyncio._get_running_loop()  # Unlike get_running_loop(), this avoids the cost of an exception.
+    return threading.current_thread() if loop is None else asyncio.current_task(loop)
