@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 from django.utils.html import format_html
@@ -99,7 +99,8 @@ class StatusSummary:
         when = format_timestamp(due, self.now)
         for row in self.history.steps:
             name = row["name"]
-            if name.startswith(RETRY) and describe_internal_step(name, row["content"], self.now).until == due:
+            until = name.startswith(RETRY) and describe_internal_step(name, row["content"], self.now).until
+            if until and abs(until - due) < timedelta(milliseconds=1):  # The journal stores milliseconds.
                 step = format_name(name.removeprefix(RETRY).rpartition(":")[0])
                 return format_html(_("Waiting until {when} to retry step {name}."), name=step, when=when)
         last = self._last_error()
