@@ -122,15 +122,19 @@ class Calls:
         except (Park, Snooze) as suspension:
             if is_direct:
                 self.stop = self.stop or suspension
-                frame, task = find_frame(self.frame), self.root.owner
-                if (
-                    self.uses_step_functions
-                    and frame.is_task
-                    and not frame.parents
-                    and isinstance(task, asyncio.Task)
-                ):
-                    task.get_loop().call_soon_threadsafe(self.cancel_job_task)
+                self._cancel_job_after(find_frame(self.frame))
             raise
+
+    def _cancel_job_after(self, frame: Frame) -> None:
+        """Stop the job when a concurrent task ends, because its ``sync_to_async()`` call has suspended."""
+        task = frame.owner
+        if (
+            self.uses_step_functions
+            and frame.is_task
+            and not frame.parents
+            and isinstance(task, asyncio.Task)
+        ):
+            task.get_loop().call_soon_threadsafe(task.add_done_callback, lambda _: self.cancel_job_task())
 
     def cancel_job_task(self) -> None:
         """Stop an async job from another task. ``gather(return_exceptions=True)`` would return an interrupt."""
