@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import dataclass, field
 from decimal import Decimal
 
+import pydantic
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
@@ -63,7 +64,7 @@ def test_typed_result_errors():
 
 
 def test_pydantic_argument_step_value_and_result():
-    class Price(pytest.importorskip("pydantic").BaseModel):
+    class Price(pydantic.BaseModel):
         net: Decimal
 
     @step
@@ -104,7 +105,6 @@ def test_another_task_can_run_the_job_during_an_async_wait():
 
 @pytest.mark.parametrize("is_dataclass", [False, True])
 def test_pydantic_chunk_items(is_dataclass):
-    pydantic = pytest.importorskip("pydantic")
 
     class Item(object if is_dataclass else pydantic.BaseModel):
         net: Decimal = pydantic.Field(alias="netPrice", gt=0)

@@ -8,11 +8,8 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Any, Generic, TypeVar
 
-import pytest
-
-pytest.importorskip("pydantic")
-
 import pydantic
+import pytest
 from pydantic import BaseModel, Field, HttpUrl, RootModel, SecretStr, computed_field, create_model
 from pydantic.alias_generators import to_camel
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from unittest.mock import MagicMock
 from uuid import UUID, uuid4
 
+import pydantic
 import pytest
 from django.contrib.auth.models import Group, User
 from django.utils.functional import SimpleLazyObject
@@ -70,7 +71,6 @@ def test_new_dataclass_fields_with_defaults():
 
 
 def test_new_pydantic_fields_with_defaults():
-    pydantic = pytest.importorskip("pydantic")
 
     class New(pydantic.BaseModel, extra="allow"):
         id: int

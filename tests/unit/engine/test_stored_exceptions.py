@@ -16,6 +16,7 @@ from urllib.error import HTTPError
 from uuid import UUID, SafeUUID
 
 import psycopg
+import pydantic
 import pytest
 from django.contrib.auth.models import Group, User
 from django.core.exceptions import ValidationError
@@ -106,7 +107,6 @@ def test_validation_error_with_lazy_message_and_model_parameter():
 
 
 def test_pydantic_validation_error():
-    pydantic = pytest.importorskip("pydantic")
     from pydantic_core import PydanticCustomError
 
     class Order(pydantic.BaseModel):

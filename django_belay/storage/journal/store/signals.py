@@ -10,6 +10,7 @@ from django_belay.contract.job import Lease, Signal
 from django_belay.contract.names import CHILDREN_SIGNAL, parse_job_scope, parse_workflow_scope
 from django_belay.contract.transition import wake
 from django_belay.exceptions import JobNotFound
+from django_belay.storage.base import NewStep
 
 from . import steps, transitions
 from .timestamps import floor_ms, to_datetime
@@ -71,7 +72,7 @@ def clear_in_run(
     is_newer = sent_at is not None and find_signal(txn, [scope], name, newer_than=sent_at) is not None
     existed = not is_newer and clear(txn, scope, name)
     if step is not None:
-        steps.record_free_step(txn, lease.job_id, step, b"true" if existed else b"false")
+        steps.add_steps(txn, lease.job_id, [NewStep(name=step, value=b"true" if existed else b"false")])
     return existed
 
 

@@ -74,11 +74,6 @@ def put_step(txn: Transaction, job_id: int, step: NewStep, ancestor_ids: Sequenc
     return StepWritten(value=step.value, inserted=True, status=to_run_status(row))
 
 
-def record_free_step(txn: Transaction, job_id: int, name: str, value: bytes) -> None:
-    """Record a step that has no cost. The caller must check that it isn't already recorded."""
-    add_steps(txn, job_id, [NewStep(name=name, value=value)])
-
-
 def add_steps(txn: Transaction, job_id: int, steps: Sequence[NewStep]) -> None:
     """Append steps to a job's history. Call this at most once per job and transaction."""
     # A job's steps are only pruned together, so their count equals the highest sequence number.
