@@ -53,8 +53,7 @@ class AsyncJobContext:
         "_context",
         "_has_ended",
         "_open_steps",
-        "_order",
-        "_suspension",
+        "_suspensions",
         "attempt",
         "id",
         "job",
@@ -71,10 +70,15 @@ class AsyncJobContext:
         # The task of each running step, keyed by a future that completes with the step.
         self._open_steps: dict[asyncio.Future[None], asyncio.Task[Any] | None] = {}
         self._has_ended = False
-        self._order = asyncio.Lock()
-        self._suspension = Suspension(
-            context._calls, lambda name: call(lambda: context._lazy_waits.allow_early_wake(name))
-        )
+        self._suspensions: list[Suspension] = []
+
+    @property
+    def _suspension(self) -> Suspension:
+        if not self._suspensions:  # If threads race to create it, they all use the first.
+            context, call = self._context, self._call
+            allow = context._lazy_waits.allow_early_wake
+            self._suspensions.append(Suspension(context._calls, lambda name: call(lambda: allow(name))))
+        return self._suspensions[0]
 
     @property
     def meta(self) -> JSON:
@@ -205,7 +209,7 @@ class AsyncJobContext:
     async def _call_in_order(self, function: Callable[[], T], call: Caller | None = None) -> T:
         """Make a call that may suspend the job. Concurrent calls are numbered in the order they started."""
         try:
-            async with self._order:
+            async with self._suspension.order:
                 return await self._call_durable(function, call)
         except (Park, Snooze) as request:
             await self._suspension.suspend(request)

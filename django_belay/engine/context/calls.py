@@ -69,7 +69,7 @@ class Calls:
         recorded_errors: The exceptions that later runs will raise again.
     """
 
-    def __init__(self, run: Run, steps: Steps) -> None:
+    def __init__(self, run: Run, steps: Steps, root: Frame) -> None:
         self._run = run
         self._steps = steps
         self._lock = threading.RLock()
@@ -77,7 +77,7 @@ class Calls:
         self._named_frames: dict[str, Frame] = {}
         self._highest: dict[str, int] = {}
         self.numbering_lock = threading.Lock()
-        self.root = Frame()
+        self.root = root
         self.uses_step_functions = False
         self.stop: BaseException | None = None
         self.caught: list[Failure] = []
@@ -95,13 +95,8 @@ class Calls:
                 break
         return inherited
 
-    def __enter__(self) -> None:
-        """Enter the job's function."""
-        self.root.owner = get_caller()
-        self._token = current_frame.set(self.root)
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        current_frame.reset(self._token)
+    def finish(self, error: BaseException | None) -> None:
+        """Handle the end of the job's function, which raised ``error`` or returned."""
         if error is not self.stop and (error is None or not self._run.is_interrupted):
             self.check_stop()
         if error is None:

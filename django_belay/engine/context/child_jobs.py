@@ -243,8 +243,6 @@ class ChildJobs:
 
     def park_again(self) -> Park | None:
         """Return a ``Park`` if the job was woken while some awaited child jobs are still unfinished."""
-        if self._run.is_first:
-            return None
         spawns = self._awaited_spawns()
         if not spawns or not self._has_unfinished(sorted(spawns)):
             return None

@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from django_belay.engine.context.async_context import AsyncJobContext, call_sync
+from django_belay.engine.context.frames import current_frame, get_caller
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.context.tasks import track_tasks
 from django_belay.exceptions import BudgetStop
@@ -34,33 +35,40 @@ class CurrentJob:
             self._async_context = AsyncJobContext(self.context, call_sync)
         return self._async_context
 
+    def __enter__(self) -> None:
+        root = self.context._root
+        root.owner = get_caller()
+        self._job_token, self._frame_token = current_job.set(self), current_frame.set(root)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self.has_returned = True
+        current_frame.reset(self._frame_token)
+        current_job.reset(self._job_token)
+        if self.context._created_calls:
+            self.context._calls.finish(error)
+
     def call(self, function: Callable[[], Any]) -> Any:
-        calls, token = self.context._calls, current_job.set(self)
-        try:
-            with calls:
-                value = function()
-        finally:
-            self.has_returned = True
-            current_job.reset(token)
-        calls.record_caught()
+        with self:
+            value = function()
+        if self.context._created_calls:
+            self.context._calls.record_caught()
         return value
 
     async def call_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
         track_tasks(asyncio.get_running_loop())
-        calls, token = self.context._calls, current_job.set(self)
+        context = self.context
         try:
-            with calls:
+            with self:
                 value = await function()
         except (Exception, BudgetStop):
-            self.has_returned, calls.root.owner = True, None
-            if calls.uses_step_functions:  # Record the work in progress, so that a retry does not repeat it.
+            context._root.owner = None
+            if context._calls.uses_step_functions:  # Record the work in progress, so that a retry skips it.
                 await self.async_context._suspension.wait_for_steps()
             raise
         finally:
-            self.has_returned, calls.root.owner = True, None
-            current_job.reset(token)
-        if calls.caught:
-            await self.async_context._call(calls.record_caught)
+            context._root.owner = None
+        if context._created_calls and context._calls.caught:
+            await self.async_context._call(context._calls.record_caught)
         return value
 
 

@@ -21,6 +21,7 @@ class Suspension:
 
     Attributes:
         running: The names of the steps that can still make progress.
+        order: The lock that serializes the calls that may suspend the job.
     """
 
     def __init__(self, calls: Calls, allow_early_wake: Callable[[str], Awaitable[None]]) -> None:
@@ -29,6 +30,7 @@ class Suspension:
         self._allow_early_wake = allow_early_wake
         self._has_stopped = False
         self._lock = asyncio.Lock()
+        self.order = asyncio.Lock()
         self.running: set[str] = set()
 
     async def suspend(self, request: Park | Snooze) -> NoReturn:

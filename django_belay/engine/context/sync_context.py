@@ -41,8 +41,7 @@ class JobContext:
     """
 
     __slots__ = (
-        "_calls", "_children", "_debits", "_log", "_run", "_services", "_steps", "_waits",
-        "attempt", "id", "job", "kind",
+        "_created_calls", "_debits", "_log", "_root", "_run", "_services", "attempt", "id", "job", "kind",
     )  # fmt: skip
 
     def __init__(self, run: Run, services: Services, *, steps: Steps | None = None) -> None:
@@ -52,10 +51,8 @@ class JobContext:
         self.attempt = run.job.attempt
         self._run = run
         self._services = services
-        self._steps = Steps(run, services) if steps is None else steps
-        self._calls = Calls(run, self._steps)
-        self._waits: Waits | None = None
-        self._children: ChildJobs | None = None
+        self._root = Frame()
+        self._created_calls = [] if steps is None else [Calls(run, steps, self._root)]
         self._debits: Debits | None = None
         self._log: logging.LoggerAdapter[logging.Logger] | None = None
 
@@ -268,23 +265,30 @@ class JobContext:
 
     def park_again(self) -> Park | None:
         """Return a ``Park`` if the job was woken before all awaited child jobs finished. Internal."""
-        return self._lazy_children.park_again()
+        return None if self._run.is_first else self._lazy_children.park_again()
 
     def check_budget(self) -> None:
-        """Raise ``BudgetStop`` again if the job's code caught it. Internal."""
-        self._steps.check_budget()
+        """Raise ``BudgetStop`` again if the job's code caught it. This does no I/O. Internal."""
+        if self._created_calls:
+            self._steps.check_budget()
+
+    @property
+    def _calls(self) -> Calls:
+        if not self._created_calls:  # If threads race to create it, they all use the first.
+            self._created_calls.append(Calls(self._run, Steps(self._run, self._services), self._root))
+        return self._created_calls[0]
+
+    @property
+    def _steps(self) -> Steps:
+        return self._calls._steps
 
     @property
     def _lazy_waits(self) -> Waits:
-        if self._waits is None:
-            self._waits = Waits(self._run, self._services, self._steps, self._calls)
-        return self._waits
+        return Waits(self._run, self._services, self._steps, self._calls)
 
     @property
     def _lazy_children(self) -> ChildJobs:
-        if self._children is None:
-            self._children = ChildJobs(self._run, self._services, self._steps, self._calls)
-        return self._children
+        return ChildJobs(self._run, self._services, self._steps, self._calls)
 
     def emit(self, payload: JSON) -> int:
         """Append an event to the job's stream and return its sequence number.
