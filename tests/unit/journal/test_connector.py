@@ -51,6 +51,7 @@ def serve(journal_dir: JournalDirectory) -> Iterator[Callable[[], None]]:
     with contextlib.ExitStack() as opened:
 
         def start() -> None:
+            journal_dir.store.mkdir(parents=True, exist_ok=True)  # An owner opens the store first.
             opened.enter_context(journal_dir.listen())
 
         yield start
