@@ -44,8 +44,9 @@ class RecoveringStore:
         def call(*args: Any, **kwargs: Any) -> Any:
             self._replace_owner()
             result = getattr(self._owner, name)(*args, **kwargs)
-            if name in ("claim", "claim_limited"):
-                jobs: list[Job] = result.jobs if isinstance(result, Claimed) else result
+            if name in ("claim", "claim_limited", "ack_and_claim"):
+                claimed = result[1] if name == "ack_and_claim" else result
+                jobs: list[Job] = claimed.jobs if isinstance(claimed, Claimed) else claimed
                 self._leases.update({job.id: (Lease.from_job(job), job.lease_until) for job in jobs})
             if name == "renew_leases":
                 self._record_renewal(result, kwargs["until"])

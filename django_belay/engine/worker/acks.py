@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
+from itertools import zip_longest
 from queue import Empty, SimpleQueue
 
 from django_belay.contract.backoff import ExponentialBackoff
@@ -21,6 +22,8 @@ MAX_GROUP_SIZE = 200
 IDLE_WAIT_S = 0.5
 #: Under load, wait this long for more acks, because each group costs a commit.
 GATHER_S = 0.002
+#: The longest that an ack waits to be written together with the next claim.
+DEFER_S = 0.02
 #: The minimum retry period while storage is available. A lease renewal can briefly lock a job's row.
 MIN_RETRY_S = 5.0
 
@@ -40,6 +43,8 @@ class AckWriter:
     Acks that arrive during a write form the next group, so groups grow with the load. During an outage, acks
     are retried for ``retry_s``. A rejected ack is replaced by a failure ack, and dropped if that is rejected
     too. It does not delay other acks.
+
+    While there is a backlog, the claim loop calls ``defer()`` and writes simple acks with its next claim.
     """
 
     def __init__(
@@ -69,11 +74,43 @@ class AckWriter:
         self._retry_at = 0.0
         self._is_down = False
         self._is_busy = False
+        self._deferred: list[Ack] = []
+        self._defer_until: float | None = None
 
     def put(self, ack: Ack) -> None:
         """Queue an ack without waiting for it to be written."""
-        self._track(ack)
+        key = ack.lease.key
+        # A job that waits for its ack keeps its slot, so no claim would follow.
+        can_wait = ack.is_simple and key not in self._awaited
+        with self._unwritten_lock:
+            self._unwritten[key] = ack
+            if can_wait and self._defer_until is not None and len(self._deferred) < MAX_GROUP_SIZE:
+                self._deferred.append(ack)
+                return
         self._inbox.put(ack)
+
+    def defer(self) -> None:
+        """Keep simple acks for ``take_deferred()`` during the next ``DEFER_S``, then write any that remain."""
+        with self._unwritten_lock:
+            if self._defer_until is None:
+                self.wake()
+            self._defer_until = time.monotonic() + DEFER_S
+
+    def take_deferred(self) -> list[Ack]:
+        """Remove and return the deferred acks. The caller must pass them to ``complete()``."""
+        with self._unwritten_lock:
+            acks, self._deferred = self._deferred, []
+        return acks
+
+    def complete(self, acks: Sequence[Ack], results: Sequence[AckResult | None]) -> None:
+        """Record the results of deferred acks, and queue those without a result for the writer thread."""
+        written = []
+        for ack, result in zip_longest(acks, results):
+            if result is None:
+                self._inbox.put(ack)
+            else:
+                written.append(ack.lease)
+        self._finish(written)
 
     def submit(self, acks: Sequence[Ack], wait: bool) -> list[StoredOutcome | None]:
         """Queue acks. With ``wait``, block until they are written and return what each one stored."""
@@ -124,8 +161,17 @@ class AckWriter:
             pause.wait(0.01)
         return not self.pending
 
+    def _queue_overdue(self) -> float:
+        """Queue the deferred acks if no claim took them in time. Return the seconds until the next check."""
+        with self._unwritten_lock:
+            if self._defer_until is not None and (wait_s := self._defer_until - time.monotonic()) > 0:
+                return wait_s
+            self._defer_until = None
+        self.complete(self.take_deferred(), ())
+        return IDLE_WAIT_S
+
     def _collect(self) -> list[Ack]:
-        wait_s = IDLE_WAIT_S
+        wait_s = self._queue_overdue()
         if self._delayed:
             wait_s = min(wait_s, max(self._retry_at - time.monotonic(), 0.001))
         group: list[Ack] = []
@@ -226,10 +272,6 @@ class AckWriter:
                         dropped.set_result(None)
             self._on_done(leases)
 
-    def _track(self, ack: Ack) -> None:
-        with self._unwritten_lock:
-            self._unwritten[ack.lease.key] = ack
-
     def _handle_rejection(self, entry: _Delayed, error: Exception) -> None:
         """Replace a rejected ack with a simpler failure ack, or drop it if none is left to try."""
         job_id = entry.ack.lease.job_id
@@ -259,7 +301,8 @@ class AckWriter:
         self._replace(entry, fallback)
 
     def _replace(self, entry: _Delayed, fallback: Ack) -> None:
-        self._track(fallback)
+        with self._unwritten_lock:
+            self._unwritten[fallback.lease.key] = fallback
         self._delay([_Delayed(fallback, self._give_up_at(MIN_RETRY_S), is_simplified=True)])
 
     def _delay(self, entries: Sequence[_Delayed], *, min_retry_s: float = 0.0) -> None:

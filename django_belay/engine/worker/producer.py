@@ -28,7 +28,7 @@ from django_belay.engine.worker.leases import LeaseTracker
 from django_belay.engine.worker.slots import Slots
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import Contended, StorageError, Unavailable
-from django_belay.storage.base import Ack, AckGroupError, ClaimRound, Demand
+from django_belay.storage.base import Ack, AckGroupError, AckResult, Claimed, ClaimRound, Demand
 
 # The pause for a queue whose shared limits admitted no jobs. It is skipped while this process has
 # pending acks, because writing them may free capacity.
@@ -162,19 +162,32 @@ class Producer:
         )
         self._unconfirmed.append(round_)
         # Queues that got no slot are only checked for claimable jobs.
-        result = self._services.storage.claim(
-            round_, demands=demands, limited=[*limited, *self._skipped], now=now
-        )
-        claimed = self._start_claimed(result.jobs, now)
+        result = self._claim(round_, demands, [*limited, *self._skipped], now)
+        counts = Counter(job.queue for job in result.jobs)
+        if any(counts[demand.queue] == demand.take for demand in demands):
+            self._acks.defer()  # The queue has a backlog, so another claim follows when these jobs finish.
+        self._start_claimed(result.jobs, now)
         for queue in limited:
             if queue not in result.claimable:
                 continue
             jobs = self._claim_limited(round_, Demand(queue=queue, take=requested[queue]), now)
-            claimed += self._start_claimed(jobs, now)
+            counts.update(job.queue for job in jobs)
+            self._start_claimed(jobs, now)
         self._unconfirmed.pop()
-        counts = Counter(job.queue for job in claimed)
         self._record_round(shares, counts, claimable=result.claimable)
         return counts, requested
+
+    def _claim(self, round_: ClaimRound, demands: list[Demand], limited: list[str], now: datetime) -> Claimed:
+        """Claim from the queues without shared limits, and write the deferred acks in the same commit."""
+        storage, acks = self._services.storage, self._acks.take_deferred()
+        if not acks:
+            return storage.claim(round_, demands=demands, limited=limited, now=now)
+        results: Sequence[AckResult | None] = ()
+        try:
+            results, claimed = storage.ack_and_claim(acks, round_, demands=demands, limited=limited, now=now)
+        finally:
+            self._acks.complete(acks, results)
+        return claimed
 
     def _release_unconfirmed(self) -> None:
         """Release jobs whose claim response was lost, so that lease expiry does not cost them an attempt."""
@@ -263,10 +276,10 @@ class Producer:
             self._empty_rounds[queue] = 0 if queue in claimable else self._empty_rounds.get(queue, 0) + 1
         self._skipped_have_jobs = any(queue in claimable for queue in self._skipped)
 
-    def _start_claimed(self, jobs: list[Job], now: datetime) -> list[Job]:
+    def _start_claimed(self, jobs: list[Job], now: datetime) -> None:
         """Publish the leases of claimed jobs and start them. An invalid row fails only its own job."""
         if not jobs:
-            return jobs
+            return
         self.claimed += len(jobs)
         self._acks.forget({job.id for job in jobs})
         prepared = [self._prepare(job, now) for job in jobs]
@@ -283,7 +296,6 @@ class Producer:
         for run in resumed:
             self._start(run)
         self.start_due_chunks()
-        return jobs
 
     def _prefetch_steps(self, runs: Sequence[Run]) -> None:
         """Load the step histories of several resumed jobs in one query."""

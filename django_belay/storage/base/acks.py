@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Protocol, TypeAlias
 
 from django_belay.contract.job import Lease, NewJob
-from django_belay.contract.outcome import Outcome
+from django_belay.contract.outcome import Cancelled, Failed, Outcome, Succeeded
 from django_belay.contract.state import State
 
 
@@ -19,6 +19,16 @@ class Ack:
     lease: Lease
     outcome: Outcome
     enqueue: tuple[NewJob, ...] = ()
+
+    @property
+    def is_simple(self) -> bool:
+        """Whether the ack finishes a job that has no workflow, parent or follow-ups."""
+        return (
+            self.lease.workflow_id is None
+            and self.lease.parent_id is None
+            and not self.enqueue
+            and isinstance(self.outcome, (Succeeded, Failed, Cancelled))
+        )
 
 
 @dataclass(slots=True, frozen=True)

@@ -12,6 +12,7 @@ from django_belay.contract.fork import ORIGIN_KEY
 from django_belay.contract.job import JSON, Job, Lease, LeaseKey, NewJob
 from django_belay.contract.shared_budget import without_budget_keys
 from django_belay.contract.state import State
+from django_belay.storage.base.acks import Ack, AckResult
 
 Backoff: TypeAlias = Callable[[int], timedelta]
 #: A function that takes a failed job's ID and kind, and returns the jobs to enqueue along with the failure.
@@ -86,6 +87,21 @@ class ClaimStorage(Protocol):
         """Claim jobs from queues without limits, in the order of ``demands`` (§6).
 
         Also report which of the ``limited`` queues have due jobs.
+        """
+
+    def ack_and_claim(
+        self,
+        acks: Sequence[Ack],
+        round_: ClaimRound,
+        *,
+        demands: Sequence[Demand],
+        limited: Sequence[str] = (),
+        now: datetime,
+    ) -> tuple[list[AckResult | None], Claimed]:
+        """Write acks and claim jobs with one round trip and one commit.
+
+        An ack's result is ``None`` if it was not written and must be sent through ``ack_group()``. That may
+        happen if it is stale, its job is locked or it is not ``Ack.is_simple``.
         """
 
     def claim_limited(

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
+from typing import Any
 
 from django_belay.contract.fence import is_held
 from django_belay.contract.job import Lease
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import (
     Awaiting,
-    Cancelled,
     Changes,
-    Failed,
     Snoozed,
-    Succeeded,
     apply_outcome,
 )
 from django_belay.contract.state import State
@@ -80,7 +78,7 @@ def _group_acks(acks: Sequence[Ack]) -> list[list[int]]:
     open_groups: dict[object, tuple[list[int], set[int]]] = {}
     groups: list[list[int]] = []
     for index, ack in enumerate(acks):
-        key = "simple" if _is_simple(ack) else (ack.lease.workflow_id, ack.lease.parent_id)
+        key = "simple" if ack.is_simple else (ack.lease.workflow_id, ack.lease.parent_id)
         group = open_groups.get(key)
         if group is None or len(group[0]) >= MAX_GROUP or ack.lease.job_id in group[1]:
             group = open_groups[key] = ([], set())
@@ -90,21 +88,10 @@ def _group_acks(acks: Sequence[Ack]) -> list[list[int]]:
     return groups
 
 
-def _is_simple(ack: Ack) -> bool:
-    """Return whether the ack finishes a job that has no workflow, parent or follow-ups."""
-    lease = ack.lease
-    return (
-        lease.workflow_id is None
-        and lease.parent_id is None
-        and not ack.enqueue
-        and isinstance(ack.outcome, Succeeded | Failed | Cancelled)
-    )
-
-
 def _send(
     session: Session, acks: Sequence[Ack], *, wait_ms: int | None, poke: PokePolicy, now: datetime
 ) -> Sequence[AckResult | Contended]:
-    if all(_is_simple(ack) for ack in acks):
+    if all(ack.is_simple for ack in acks):
         return _send_simple(session, acks, now=now)
     return atomically(
         session,
@@ -119,28 +106,31 @@ def _send_simple(session: Session, acks: Sequence[Ack], *, now: datetime) -> lis
     An unwritten ack is either stale or blocked by a row lock, held for example by a lease renewal or an
     operator's transaction. Return ``Contended`` for blocked acks so that the caller retries them.
     """
+    params = simple_ack_params(acks, now=now)
+    written = {row[0] for row in session.run("ack_simple", params)}
+    locked = (
+        {job_id for (job_id,) in session.run("find_current_leases", params)}
+        if len(written) < len(acks)
+        else set()
+    )
+    return [
+        _get_simple_result(job_id, state, written=written, locked=locked)
+        for job_id, state in zip(params["ids"], params["states"], strict=True)
+    ]
+
+
+def simple_ack_params(acks: Sequence[Ack], *, now: datetime) -> dict[str, Any]:
+    """Return the parameters of ``sql/_ack.sql``."""
     changes = [apply_outcome(ack.outcome, now=now, cancel_requested=False) for ack in acks]
-    fences = {
+    return {
         "ids": [ack.lease.job_id for ack in acks],
         "attempts": [ack.lease.attempt for ack in acks],
         "leases": [ack.lease.leased_by for ack in acks],
-    }
-    outcomes = {
         "states": [change.state for change in changes],
         "results": [change.result for change in changes],
         "errors": [serialize_error(change.error) for change in changes],
         "now": now,
     }
-    written = {row[0] for row in session.run("ack_simple", {**fences, **outcomes})}
-    locked = (
-        {job_id for (job_id,) in session.run("find_current_leases", fences)}
-        if len(written) < len(acks)
-        else set()
-    )
-    return [
-        _get_simple_result(ack.lease.job_id, change.state, written=written, locked=locked)
-        for ack, change in zip(acks, changes, strict=True)
-    ]
 
 
 def _get_simple_result(

@@ -8,7 +8,8 @@ from typing import Any
 
 from django_belay.contract.admission import Limits, Partition, pick_partitioned
 from django_belay.contract.job import Job
-from django_belay.storage.base import Claimed, ClaimRound, Demand
+from django_belay.storage.base import Ack, AckResult, Applied, Claimed, ClaimRound, Demand
+from django_belay.storage.postgres.acks import simple_ack_params
 from django_belay.storage.postgres.limits import count_admitted, debit_claimed, lock_queue
 from django_belay.storage.postgres.partition import index_name
 from django_belay.storage.postgres.rows import job_from_row
@@ -37,6 +38,27 @@ class ClaimMixin(StoreMixin):
             jobs=[job_from_row(row[:-1]) for row in rows if row[0] is not None],
             claimable=tuple(rows[0][-1]) if rows else (),
         )
+
+    def ack_and_claim(
+        self,
+        acks: Sequence[Ack],
+        round_: ClaimRound,
+        *,
+        demands: Sequence[Demand],
+        limited: Sequence[str] = (),
+        now: datetime,
+    ) -> tuple[list[AckResult | None], Claimed]:
+        # The statement reports only job IDs, so it gets at most one ack per job.
+        positions = {ack.lease.job_id: index for index, ack in enumerate(acks) if ack.is_simple}
+        params = simple_ack_params([acks[index] for index in positions.values()], now=now)
+        rows = self.session.run("ack_and_claim", params | _claim_params(round_, demands, limited, now))
+        claimable, written = rows[0][-2:]
+        states = dict(zip(params["ids"], params["states"], strict=True))
+        results: list[AckResult | None] = [None] * len(acks)
+        for job_id in written:
+            results[positions[job_id]] = Applied(job_id, states[job_id])
+        jobs = [job_from_row(row[:-2]) for row in rows if row[0] is not None]
+        return results, Claimed(jobs=jobs, claimable=tuple(claimable))
 
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime

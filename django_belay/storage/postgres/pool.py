@@ -22,7 +22,7 @@ from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.rows import register_loaders
 from django_belay.storage.postgres.session import Params, Rows, atomically, run_with_retries, translate_errors
-from django_belay.storage.postgres.statements import is_unprepared, statement
+from django_belay.storage.postgres.statements import is_unprepared, numbered_statement
 
 # psycopg-pool warns at every failed reconnection; the storage reports it once as Unavailable.
 logging.getLogger("psycopg.pool").setLevel(logging.ERROR)
@@ -96,29 +96,21 @@ class PoolSession:
     @contextmanager
     def _connection(self) -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
         try:
-            with self._borrow() as connection:
-                try:
-                    yield connection
-                except pg.ReadOnlySqlTransaction:
-                    # The server is no longer the primary, or is writable again only for new sessions.
-                    connection.close()
-                    raise
-                finally:
-                    if connection.closed:
-                        self._lost_at = time.monotonic()
+            connection = self._acquire()
         except PoolTimeout as error:
             raise Unavailable(
                 f"Could not get a PostgreSQL connection within {self._options.connect_timeout_s:g} s: "
                 f"{self._describe_failure()}"
             ) from error
-
-    @contextmanager
-    def _borrow(self) -> Iterator[BoundedConnection]:
-        connection = self._acquire()
         try:
-            with connection:
-                yield connection
+            yield connection
+        except pg.ReadOnlySqlTransaction:
+            # The server is no longer the primary, or is writable again only for new sessions.
+            connection.close()
+            raise
         finally:
+            if connection.closed:
+                self._lost_at = time.monotonic()
             self._pool.putconn(connection)
 
     def _acquire(self) -> BoundedConnection:
@@ -221,6 +213,9 @@ class _PoolTransaction:
 
 
 def _execute(connection: psycopg.Connection[tuple[Any, ...]], name: str, params: Params | None) -> Rows:
-    prepare = False if is_unprepared(name) else None
-    cursor = connection.execute(statement(name), params, prepare=prepare)
-    return cursor.fetchall() if cursor.description else []
+    text, names = numbered_statement(name)
+    values = [params[key] for key in names] if params else None
+    cursor = psycopg.RawCursor(connection).execute(
+        text, values, prepare=False if is_unprepared(name) else None
+    )
+    return [] if cursor.rownumber is None else cursor.fetchall()

@@ -9,6 +9,7 @@ Files that start with an underscore are shared fragments. Two idioms control the
 
 from __future__ import annotations
 
+import re
 from dataclasses import fields
 from functools import cache
 from importlib.resources import files
@@ -22,30 +23,31 @@ JOB_COLUMNS = tuple(field.name for field in fields(Job))
 _JOB = "{job}"
 _JOB_COLUMNS_SQL = ", ".join(f"j.{name}" for name in JOB_COLUMNS)
 # ``{errors}`` expands to the fragment in ``sql/_errors.sql``, and so on.
-_INCLUDES = (
-    "errors",
-    "channel",
-    "waiters",
-    "signal_timestamp",
-    "wake",
-    "dep_keys",
-    "set_timeouts",
-    "next_seq",
-)
+_INCLUDE = re.compile(r"\{([a-z_]+)\}")
+_PARAMETER = re.compile(r"%\((\w+)\)s")
 
 
 @cache
 def statement(name: str) -> str:
     """Return the text of ``sql/<name>.sql`` with its placeholders expanded."""
     text = _read(name).replace(_JOB, _JOB_COLUMNS_SQL)
-    for include in _INCLUDES:
-        text = text.replace(f"{{{include}}}", _read_fragment(f"_{include}"))
-    return text
+    return _INCLUDE.sub(lambda match: _read_fragment(f"_{match[1]}"), text)
+
+
+@cache
+def numbered_statement(name: str) -> tuple[str, tuple[str, ...]]:
+    """Return a statement with PostgreSQL's ``$1`` placeholders, and the names of its parameters in order.
+
+    psycopg would repeat this conversion for every execution of a long statement.
+    """
+    text = statement(name)
+    names = tuple(dict.fromkeys(_PARAMETER.findall(text)))
+    return _PARAMETER.sub(lambda match: f"${names.index(match[1]) + 1}", text).replace("%%", "%"), names
 
 
 def _read_fragment(name: str) -> str:
     """Return a shared fragment without its comments."""
-    lines = _read(name).splitlines()
+    lines = statement(name).splitlines()
     return "\n".join(line for line in lines if not line.startswith("--"))
 
 

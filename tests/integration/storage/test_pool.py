@@ -28,7 +28,7 @@ pytestmark = pytest.mark.postgres
 def statements(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the named SQL statements with a slow one and a quick one."""
     texts = {"slow": "SELECT pg_sleep(20)", "quick": "SELECT pg_backend_pid()"}
-    monkeypatch.setattr(pool, "statement", texts.__getitem__)
+    monkeypatch.setattr(pool, "numbered_statement", lambda name: (texts[name], ()))
     monkeypatch.setattr(pool, "is_unprepared", lambda name: False)
 
 

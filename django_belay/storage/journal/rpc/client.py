@@ -194,6 +194,17 @@ class RemoteStore:
         self._held_leases.add(claimed.jobs)
         return claimed
 
+    def ack_and_claim(
+        self,
+        acks: Sequence[Ack],
+        round_: ClaimRound,
+        *,
+        demands: Sequence[Demand],
+        limited: Sequence[str] = (),
+        now: datetime,
+    ) -> tuple[list[AckResult | None], Claimed]:
+        return [*self.ack_group(acks, now=now)], self.claim(round_, demands=demands, limited=limited, now=now)
+
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
     ) -> list[Job]:

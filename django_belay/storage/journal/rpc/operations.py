@@ -14,7 +14,16 @@ from .codec import Codec, DecodeError, build_codec
 
 #: Storage members that the client implements locally or in terms of other operations.
 LOCAL: Final = frozenset(
-    {"atomic_step", "capabilities", "close", "insert_jobs", "list_jobs", "listener", "reclaim_expired"}
+    {
+        "ack_and_claim",
+        "atomic_step",
+        "capabilities",
+        "close",
+        "insert_jobs",
+        "list_jobs",
+        "listener",
+        "reclaim_expired",
+    }
 )
 #: Operations that aren't part of the Storage protocol.
 JOURNAL_ONLY: Final[tuple[Callable[..., Any], ...]] = (

@@ -1,32 +1,4 @@
 -- ack_simple · contract §7 · belay_jobs primary key
--- Finish jobs that have no workflow or parent, checking each job's lease. These outcomes do not depend on
--- cancel_requested. Locked rows are skipped so that they do not block the rest. The caller uses
--- find_current_leases to distinguish them from stale acks.
--- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan.
--- The || avoids the index of running jobs, which fills up with dead entries.
-WITH c AS (
-  SELECT j.id, a.state, a.result, a.error
-    FROM unnest((SELECT %(ids)s::bigint[]), (SELECT %(attempts)s::int[]), (SELECT %(leases)s::text[]),
-                (SELECT %(states)s::text[]), (SELECT %(results)s::bytea[]), (SELECT %(errors)s::text[]))
-           AS a(id, attempt, leased_by, state, result, error)
-    JOIN belay_jobs AS j
-      ON j.id = a.id AND j.attempt = a.attempt AND j.leased_by = a.leased_by
-   WHERE j.state || '' = 'running'
-   ORDER BY j.id FOR NO KEY UPDATE OF j SKIP LOCKED
-), written AS (
-  UPDATE belay_jobs AS j
-     SET state = c.state,
-         lease_until = NULL,
-         leased_by = NULL,
-         result = CASE WHEN c.state = 'succeeded' THEN c.result ELSE j.result END,
-         errors = {errors},
-         finished_at = %(now)s::timestamptz,
-         await_scope = CASE WHEN c.state = 'succeeded' THEN NULL ELSE j.await_scope END,
-         await_name = CASE WHEN c.state = 'succeeded' THEN NULL ELSE j.await_name END
-    FROM c WHERE j.id = c.id
-  RETURNING j.id
-)
-SELECT written.id,
-       (SELECT pg_notify({channel}, '{"t":"r","id":' || w.job_id || '}')::text
-          FROM belay_x_waiters AS w WHERE w.job_id = written.id)
-  FROM written
+-- The caller uses find_current_leases to distinguish locked rows from stale acks.
+WITH {ack}
+SELECT written.id FROM written
