@@ -44,11 +44,13 @@ class JobConnections:
     def before_job(self) -> None:
         """Mark the calling thread as a job thread, and close its obsolete connections."""
         self._thread.runs_jobs = True
-        self.after_job()
+        if getattr(self._thread, "is_connected", True):
+            self.after_job()
 
     def after_job(self) -> None:
         """Release the calling thread's connections, as Django does at the end of a request."""
         connection: Any
+        self._thread.is_connected, is_connected = True, False  # If closing fails, the next job tries again.
         for connection in connections.all(initialized_only=True):
             connection.queries_log.clear()
             if connection.in_atomic_block:
@@ -59,6 +61,8 @@ class JobConnections:
                 binding.release()
             else:
                 connection.close_if_unusable_or_obsolete()
+            is_connected = is_connected or connection.connection is not None
+        self._thread.is_connected = is_connected
 
     def measure_budget(self) -> None:
         """Connect to the default database, which logs its budget. If that fails, the first job does it."""

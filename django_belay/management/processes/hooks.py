@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from typing import Any, cast
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db import connections
@@ -29,30 +29,39 @@ def worker_hooks(job_connections: JobConnections) -> Hooks:
         supervisor_hooks(),
         before_job=job_connections.before_job,
         after_job=job_connections.after_job,
-        around_async=partial(own_sync_thread, job_connections),
+        around_async=partial(OwnSyncThread, job_connections),
         around_process=job_connections.reserve_for_process,
     )
 
 
-@asynccontextmanager
-async def own_sync_thread(job_connections: JobConnections) -> AsyncIterator[None]:
-    """Run the ``sync_to_async`` calls of an async job in a thread of its own, started on demand.
+class OwnSyncThread(ThreadSensitiveContext):
+    """Runs the ``sync_to_async`` calls of an async job in a thread of its own, started on demand.
 
     In asgiref's shared thread, the ORM calls of all jobs would wait for each other. Leaving the block waits
     for a call that is still running, so that the job is not acked before its code has stopped.
     """
 
-    def release() -> None:
-        job_connections.after_job()
-        connections.close_all()
+    def __init__(self, job_connections: JobConnections) -> None:
+        super().__init__()
+        self._connections = job_connections
+        self._thread: ThreadPoolExecutor | None = None
 
-    executor = ThreadPoolExecutor(max_workers=1, initializer=job_connections.before_job)
-    async with ThreadSensitiveContext() as context:
-        SyncToAsync.context_to_thread_executor[context] = executor
-        try:
-            yield
-        finally:
-            del SyncToAsync.context_to_thread_executor[context]
-            if executor._threads:
-                await asyncio.wrap_future(executor.submit(release))
-            executor.shutdown(wait=False)
+    async def __aenter__(self) -> None:
+        self._token = SyncToAsync.thread_sensitive_context.set(self)
+        SyncToAsync.context_to_thread_executor[self] = cast(ThreadPoolExecutor, self)
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        del SyncToAsync.context_to_thread_executor[self]
+        SyncToAsync.thread_sensitive_context.reset(self._token)
+        if self._thread:
+            released = self._thread.submit(self._release)
+            self._thread.shutdown(wait=False)
+            await asyncio.wrap_future(released)
+
+    def submit(self, function: Callable[..., Any], /, *args: Any) -> Future[Any]:
+        self._thread = self._thread or ThreadPoolExecutor(1, initializer=self._connections.before_job)
+        return self._thread.submit(function, *args)
+
+    def _release(self) -> None:
+        self._connections.after_job()
+        connections.close_all()
