@@ -63,7 +63,8 @@ class Available:
     availability_order: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+# Every attempt creates a Started and a Finished, which frozen=True and keyword arguments would slow down.
+@dataclass(slots=True)
 class Started:
     """The event recorded when an attempt starts. The job's new revision becomes its execution token."""
 
@@ -75,7 +76,7 @@ class Started:
     cycle_token: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True)
 class Finished:
     """The event recorded when an attempt finishes. ``diagnostic`` is a failure code from 1 to 7, or None."""
 

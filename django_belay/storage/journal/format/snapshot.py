@@ -72,7 +72,7 @@ _FIELDS_BY_STATE: Final[dict[str, tuple[bool, bool, bool, bool, bool]]] = {
 
 # Treat instances as immutable. The class is not frozen because every job event creates an instance,
 # and freezing raises that cost from 0.7 to 2.6 microseconds.
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True)
 class Job:
     """A core job (a job that needs no extension records). Timestamps are Unix time in milliseconds."""
 
@@ -91,6 +91,13 @@ class Job:
     completed_at: int | None
     terminal_at: int | None
     availability_order: int | None
+
+    def next_revision(self, state: JobState) -> Job:
+        """Return a copy in a new state, without the fields that only apply to the previous state."""
+        return Job(
+            self.job_id, self.revision + 1, self.cycle, None, state, self.attempt, self.next_attempt,
+            self.definition, self.diagnostic, None, self.inserted_at, self.attempted_at, None, None, None,
+        )  # fmt: skip
 
 
 def decode_snapshot(payload: bytes, limits: ValueLimits = READ_LIMITS) -> Job:

@@ -23,18 +23,12 @@ def _to_json(value: Any) -> str:
         return json_text({"$unreadable": error.message})
 
 
+@lru_cache(maxsize=4096)  # Jobs that are inserted, claimed or acked together share timestamps.
 def format_sqlite_timestamp(ms: int | None) -> str | None:
     """Format Unix milliseconds as Django stores datetimes in SQLite: UTC, with microseconds if nonzero."""
     if ms is None:
         return None
-    seconds, millis = divmod(min(max(ms, EARLIEST_MS), LATEST_MS), 1000)
-    text = _format_seconds(seconds)
-    return f"{text}.{millis:03d}000" if millis else text
-
-
-@lru_cache(maxsize=4096)
-def _format_seconds(seconds: int) -> str:
-    return to_datetime(seconds * 1000).replace(tzinfo=None).isoformat(" ")
+    return to_datetime(min(max(ms, EARLIEST_MS), LATEST_MS)).isoformat(" ").removesuffix("+00:00")
 
 
 def job_columns(row: Row) -> tuple[Any, ...]:

@@ -76,23 +76,10 @@ def transition(job: Job, event: JobEvent) -> Job:
 def _become_due(job: Job, event: Available) -> Job:
     if job.state not in ("scheduled", "retryable") or event.due_at != job.eligible_at:
         _reject_transition(job, event)
-    return Job(
-        job_id=job.job_id,
-        revision=job.revision + 1,
-        cycle=job.cycle,
-        execution=None,
-        state="available",
-        attempt=job.attempt,
-        next_attempt=job.next_attempt,
-        definition=job.definition,
-        diagnostic=job.diagnostic,
-        eligible_at=job.eligible_at,
-        inserted_at=job.inserted_at,
-        attempted_at=job.attempted_at,
-        completed_at=None,
-        terminal_at=None,
-        availability_order=event.availability_order,
-    )
+    job = job.next_revision("available")
+    job.eligible_at = event.due_at
+    job.availability_order = event.availability_order
+    return job
 
 
 def _start(job: Job, event: Started) -> Job:
@@ -100,24 +87,11 @@ def _start(job: Job, event: Started) -> Job:
         _reject_transition(job, event)
     if event.attempt > job.definition.max_attempts or job.eligible_at is None or event.at < job.eligible_at:
         _reject_transition(job, event)
-    revision = job.revision + 1
-    return Job(
-        job_id=job.job_id,
-        revision=revision,
-        cycle=job.cycle,
-        execution=revision,
-        state="executing",
-        attempt=event.attempt,
-        next_attempt=event.attempt,
-        definition=job.definition,
-        diagnostic=job.diagnostic,
-        eligible_at=None,
-        inserted_at=job.inserted_at,
-        attempted_at=event.at,
-        completed_at=None,
-        terminal_at=None,
-        availability_order=None,
-    )
+    job = job.next_revision("executing")
+    job.execution = job.revision
+    job.attempt = event.attempt
+    job.attempted_at = event.at
+    return job
 
 
 def _finish(job: Job, event: Finished) -> Job:
@@ -131,23 +105,13 @@ def _finish(job: Job, event: Finished) -> Job:
             _reject_transition(job, event)
     completed = event.disposition == COMPLETED
     will_retry = event.disposition == RETRYABLE
-    return Job(
-        job_id=job.job_id,
-        revision=job.revision + 1,
-        cycle=job.cycle,
-        execution=None,
-        state="completed" if completed else "retryable" if will_retry else "discarded",
-        attempt=job.attempt,
-        next_attempt=event.next_attempt,
-        definition=job.definition,
-        diagnostic=job.diagnostic if event.diagnostic is None else event.diagnostic,
-        eligible_at=event.next_due_at,
-        inserted_at=job.inserted_at,
-        attempted_at=job.attempted_at,
-        completed_at=event.at if completed else None,
-        terminal_at=None if will_retry else event.at,
-        availability_order=None,
-    )
+    job = job.next_revision("completed" if completed else "retryable" if will_retry else "discarded")
+    job.next_attempt = event.next_attempt
+    job.diagnostic = job.diagnostic if event.diagnostic is None else event.diagnostic
+    job.eligible_at = event.next_due_at
+    job.completed_at = event.at if completed else None
+    job.terminal_at = None if will_retry else event.at
+    return job
 
 
 def _expected_disposition(job: Job, outcome: int) -> tuple[int, int | None]:
@@ -165,47 +129,21 @@ def _cancel(job: Job, event: Cancelled) -> Job:
         _reject_transition(job, event)
     if event.execution_token != job.execution:
         _reject_transition(job, event)
-    return Job(
-        job_id=job.job_id,
-        revision=job.revision + 1,
-        cycle=job.cycle,
-        execution=None,
-        state="cancelled",
-        attempt=job.attempt,
-        next_attempt=None,
-        definition=job.definition,
-        diagnostic=job.diagnostic,
-        eligible_at=None,
-        inserted_at=job.inserted_at,
-        attempted_at=job.attempted_at,
-        completed_at=None,
-        terminal_at=event.at,
-        availability_order=None,
-    )
+    job = job.next_revision("cancelled")
+    job.next_attempt = None
+    job.terminal_at = event.at
+    return job
 
 
 def _retry(job: Job, event: Retried) -> Job:
     if job.state != ("retryable" if event.mode == 0 else "discarded"):
         _reject_transition(job, event)
-    revision = job.revision + 1
-    reopened = event.mode == 1
-    return Job(
-        job_id=job.job_id,
-        revision=revision,
-        cycle=revision if reopened else job.cycle,
-        execution=None,
-        state="available",
-        attempt=0 if reopened else job.attempt,
-        next_attempt=1 if reopened else job.next_attempt,
-        definition=job.definition,
-        diagnostic=job.diagnostic,
-        eligible_at=event.at,
-        inserted_at=job.inserted_at,
-        attempted_at=None if reopened else job.attempted_at,
-        completed_at=None,
-        terminal_at=None,
-        availability_order=event.availability_order,
-    )
+    job = job.next_revision("available")
+    job.eligible_at = event.at
+    job.availability_order = event.availability_order
+    if event.mode == 1:
+        job.cycle, job.attempt, job.next_attempt, job.attempted_at = job.revision, 0, 1, None
+    return job
 
 
 def _reject_transition(job: Job, event: JobEvent) -> NoReturn:

@@ -16,7 +16,15 @@ from django_belay.contract.json_value import JsonError, loads
 from django_belay.contract.state import State
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.definition import JobDefinition, define_job
-from django_belay.storage.journal.format.event_v1 import Available, Cancelled, Finished, Inserted, Started
+from django_belay.storage.journal.format.event_v1 import (
+    COMPLETED,
+    SUCCESS,
+    Available,
+    Cancelled,
+    Finished,
+    Inserted,
+    Started,
+)
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.limits import MAX_TIMEOUT_MS, ValueLimits
 from django_belay.storage.journal.format.payloads import Payload
@@ -202,32 +210,14 @@ def _build_start_events(job: CoreJob, after: Row, at: int, orders: OrderCounter)
             )
         )
         revision += 1
-    events.append(
-        Started(
-            job_id=job.job_id,
-            expected_revision=revision,
-            at=at,
-            attempt=job.next_attempt,
-            cycle_token=job.cycle,
-        )
-    )
+    events.append(Started(job.job_id, revision, at, job.next_attempt, job.cycle))
     return events
 
 
 def _build_success_events(job: CoreJob, after: Row, at: int) -> list[Payload] | None:
     assert job.execution is not None
     events: list[Payload] = [
-        Finished(
-            job_id=job.job_id,
-            expected_revision=job.revision,
-            at=at,
-            diagnostic=None,
-            disposition=0,
-            execution_token=job.execution,
-            next_attempt=None,
-            next_due_at=None,
-            outcome=0,
-        )
+        Finished(job.job_id, job.revision, at, None, COMPLETED, job.execution, None, None, SUCCESS)
     ]
     if after["result"] is not None:
         value = result_value(unpack(after["result"]))

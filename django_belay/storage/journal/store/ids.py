@@ -144,7 +144,7 @@ class IdMap:
         index = bisect_left(self._ids, number) if 0 < number <= MAX_JOB_ID else len(self._ids)
         if index == len(self._ids) or self._ids[index] != number:
             return None
-        return number.to_bytes(_HALF) + bytes(self._suffixes[_HALF * index : _HALF * (index + 1)])
+        return number.to_bytes(_HALF) + self._suffixes[_HALF * index : _HALF * (index + 1)]
 
     def get_id(self, key: bytes) -> int:
         """Return the job ID for a registered key."""
