@@ -12,7 +12,8 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import datetime
-from functools import wraps
+from functools import partial, wraps
+from itertools import compress
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
 from django_belay.contract.admission import Limits
@@ -40,6 +41,7 @@ from django_belay.storage.base import (
     no_follow_ups,
 )
 from django_belay.storage.journal.store import read
+from django_belay.storage.journal.store.acks import ack_and_claim
 from django_belay.storage.journal.store.ids import MAX_JOB_ID
 from django_belay.storage.journal.store.served import MAX_RESERVED_IDS
 from django_belay.storage.journal.store.store import ATOMIC_STEP_ERROR, CAPABILITIES, JournalStore
@@ -91,6 +93,7 @@ class RemoteStore:
         write_settings: WriteSettings = DEFAULT_WRITE_SETTINGS,
     ) -> None:
         self._held_leases = HeldLeases()
+        self._can_ack_and_claim = True
         self._pool = SessionPool(
             connect, max_size=connections, timeout_s=timeout_s, write_settings=write_settings
         )
@@ -98,6 +101,7 @@ class RemoteStore:
 
     def _send_held_leases(self, session: ClientSession) -> None:
         """Send this process's leases to a new owner, because lease holders of core jobs aren't persisted."""
+        self._can_ack_and_claim = True  # The new owner may run a newer version.
         leases = self._held_leases.all()
         if leases:
             operation = get_operation(JournalStore.adopt_leases)
@@ -203,7 +207,20 @@ class RemoteStore:
         limited: Sequence[str] = (),
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
-        return [*self.ack_group(acks, now=now)], self.claim(round_, demands=demands, limited=limited, now=now)
+        if self._can_ack_and_claim:
+            try:
+                results, claimed = ack_and_claim(
+                    partial(self.succeed_and_claim, round_, demands, limited, now), acks
+                )
+            except UnknownOperation:
+                self._can_ack_and_claim = False
+            except TooMuch:
+                pass  # The results are too large for one request, so nothing was sent.
+            else:
+                self._held_leases.drop(ack.lease for ack in compress(acks, results))
+                self._held_leases.add(claimed.jobs)
+                return results, claimed
+        return [None] * len(acks), self.claim(round_, demands=demands, limited=limited, now=now)
 
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
@@ -266,6 +283,7 @@ class RemoteStore:
     has_open_member = _remote(JournalStore.has_open_member)
     queue_stats = _remote(JournalStore.queue_stats)
     register_waiter = _remote(JournalStore.register_waiter)
+    succeed_and_claim = _remote(JournalStore.succeed_and_claim)
     find_claimed = _remote(JournalStore.find_claimed)
     adopt_leases = _remote(JournalStore.adopt_leases)
     find_expired = _remote(JournalStore.find_expired)

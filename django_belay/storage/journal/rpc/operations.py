@@ -37,6 +37,7 @@ JOURNAL_ONLY: Final[tuple[Callable[..., Any], ...]] = (
     JournalStore.scan_jobs,
     JournalStore.reclaim,
     JournalStore.reserve_ids,
+    JournalStore.succeed_and_claim,
 )
 #: Methods whose wire name differs from their Python name. Released versions depend on the wire names.
 WIRE_NAMES: Final = {

@@ -2,19 +2,73 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias
 
 from django_belay.contract.envelope import MAX_JOURNAL_RESULT_BYTES
-from django_belay.contract.fence import is_held
-from django_belay.contract.job import Lease
+from django_belay.contract.fence import Fence, is_held
 from django_belay.contract.outcome import Awaiting, Succeeded, apply_outcome
 from django_belay.exceptions import PayloadTooLarge
-from django_belay.storage.base import Ack, AckResult, Applied, Stale
+from django_belay.storage.base import Ack, AckResult, Applied, Claimed, Stale
 
 from . import transitions
 from .insert import Inserter
-from .row import Row
+from .row import Row, row_to_job
 from .transaction import Transaction
+
+#: The IDs of the acked jobs, the rows of the claimed jobs, and the limited queues that have due jobs.
+#: Rows must not be nested more deeply in a response than ``check_payloads()`` allows for.
+RoundResult: TypeAlias = tuple[list[int], list[Any], tuple[str, ...]]
+
+
+@dataclass(slots=True)
+class Success:
+    """The ack of an independent success, in a form that is faster to send and decode than an ``Ack``."""
+
+    job_id: int
+    attempt: int
+    leased_by: str
+    result: bytes | None
+
+
+def ack_and_claim(
+    succeed_and_claim: Callable[[list[Success]], RoundResult], acks: Sequence[Ack]
+) -> tuple[list[AckResult | None], Claimed]:
+    """Write the independent successes with a claim. Other acks need the stored responses of ``ack_group()``."""
+    successes, indexes = [], {}
+    for index in find_independent_successes(acks):
+        lease, outcome = acks[index].lease, acks[index].outcome
+        assert isinstance(outcome, Succeeded)
+        successes.append(Success(lease.job_id, lease.attempt, lease.leased_by, outcome.result))
+        indexes[lease.job_id] = index
+    acked, rows, claimable = succeed_and_claim(successes)
+    results: list[AckResult | None] = [None] * len(acks)
+    for job_id in acked:
+        results[indexes[job_id]] = Applied(job_id, "succeeded")
+    return results, Claimed(jobs=[row_to_job(row) for row in rows], claimable=claimable)
+
+
+def apply_successes(txn: Transaction, successes: Sequence[Success], *, is_resent: bool) -> list[int]:
+    """Apply the successes whose leases are still held, and return their job IDs.
+
+    If the request was resent, include the successes that a previous owner applied.
+    """
+    acked = []
+    changes = apply_outcome(Succeeded(), now=txn.now, cancel_requested=False)  # A success ignores the flag.
+    for success in successes:
+        job_id = success.job_id
+        row = txn.indexes.open.get(job_id)
+        if row is None:
+            row = txn.find(job_id) if is_resent else None
+            if row is not None and row["state"] == changes.state and row["attempt"] == success.attempt:
+                acked.append(job_id)
+        elif is_lease_held(row, success) and row["workflow_id"] is None and row["parent_id"] is None:
+            _check_result(job_id, success.result or b"")
+            changes.result = success.result
+            transitions.change(txn, row, changes)
+            acked.append(job_id)
+    return acked
 
 
 def find_independent_successes(acks: Sequence[Ack]) -> list[int]:
@@ -80,6 +134,6 @@ def find_applied(txn: Transaction, ack: Ack) -> Applied | None:
     return Applied(row["id"], row["state"]) if is_applied else None
 
 
-def is_lease_held(row: Row, lease: Lease) -> bool:
+def is_lease_held(row: Row, lease: Fence) -> bool:
     """Return whether the job is still running under this lease (§7)."""
     return is_held(lease, state=row["state"], attempt=row["attempt"], leased_by=row["leased_by"])

@@ -19,7 +19,7 @@ from django_belay.contract.admission import (
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import apply_outcome, reclaim_outcome
 from django_belay.logs import get_logger
-from django_belay.storage.base import Claimed, ClaimRound, Demand, Reclaimed, Renewal, inherit_meta
+from django_belay.storage.base import ClaimRound, Demand, Reclaimed, Renewal, inherit_meta
 
 from . import transitions
 from .insert import Inserter
@@ -34,19 +34,20 @@ logger = get_logger("django_belay.journal")
 LAST_ATTEMPT = 2**31 - 1
 
 
-def claim(txn: Transaction, round_: ClaimRound, demands: Sequence[Demand], limited: Sequence[str]) -> Claimed:
-    """Claim due jobs from queues without limits, and report which ``limited`` queues have due jobs."""
-    jobs: list[Job] = []
+def claim(txn: Transaction, round_: ClaimRound, demands: Sequence[Demand]) -> list[Row]:
+    """Claim due jobs from queues without limits."""
+    claimed: list[Row] = []
     for demand in demands:
         if demand.take > 0:
             rows = txn.indexes.get_ready_queue(demand.queue).take(demand.take, txn.now_ms)
-            jobs += _start_all(txn, rows, round_)
-    claimable = [
-        queue
-        for queue in limited
-        if queue in txn.indexes.ready_queues and txn.indexes.ready_queues[queue].has_due(txn.now_ms)
-    ]
-    return Claimed(jobs=jobs, claimable=tuple(claimable))
+            claimed += _start_all(txn, rows, round_)
+    return claimed
+
+
+def find_claimable(txn: Transaction, queues: Sequence[str]) -> tuple[str, ...]:
+    """Return the queues that have due jobs."""
+    ready = txn.indexes.ready_queues
+    return tuple(queue for queue in queues if queue in ready and ready[queue].has_due(txn.now_ms))
 
 
 def claim_limited(
@@ -65,17 +66,27 @@ def claim_limited(
         rows = ready_queue.take_partitioned(
             limits.partition, take, txn.now_ms, per_key=per_key, running=running
         )
-    jobs = _start_all(txn, rows, round_)
+    jobs = [row_to_job(row) for row in _start_all(txn, rows, round_)]
     if limits.rate is not None and jobs:
         rate = limits.rate
         debit_rate(txn, rate.bucket(demand.queue), amount=len(jobs) * rate.estimate, period_s=rate.period_s)
     return jobs
 
 
-def _start_all(txn: Transaction, rows: Sequence[Row], round_: ClaimRound) -> list[Job]:
-    claimable = [row for row in rows if not _skip_unsupported(txn, row)]
-    txn.taken += claimable
-    return [row_to_job(_start(txn, row, round_)) for row in claimable]
+def _start_all(txn: Transaction, rows: Sequence[Row], round_: ClaimRound) -> list[Row]:
+    if txn.memory.profile == "strict":
+        rows = [row for row in rows if not _skip_unsupported(txn, row)]
+    txn.taken += rows
+    lease_until = ceil_ms(round_.lease_until)
+    started = [txn.edit(row) for row in rows]
+    for row in started:
+        row["state"] = "running"
+        row["attempt"] = min(row["attempt"] + 1, LAST_ATTEMPT)
+        row["lease_until"] = lease_until
+        row["leased_by"] = round_.leased_by
+        if row["started_at"] is None:
+            row["started_at"] = txn.now_ms
+    return started
 
 
 def _skip_unsupported(txn: Transaction, row: Row) -> bool:
@@ -83,7 +94,7 @@ def _skip_unsupported(txn: Transaction, row: Row) -> bool:
 
     Such a job is skipped, so that it doesn't block the rest of its queue.
     """
-    if txn.memory.profile != "strict" or txn.memory.is_core(row["id"]):
+    if txn.memory.is_core(row["id"]):
         return False
     logger.warning(
         "Skipping job %s (%s). It can only run when the journal uses the 'belay' profile.",
@@ -92,17 +103,6 @@ def _skip_unsupported(txn: Transaction, row: Row) -> bool:
         extra={"belay_job_id": row["id"], "belay_kind": row["kind"]},
     )
     return True
-
-
-def _start(txn: Transaction, row: Row, round_: ClaimRound) -> Row:
-    updated = txn.edit(row)
-    updated["state"] = "running"
-    updated["attempt"] = min(row["attempt"], LAST_ATTEMPT - 1) + 1
-    updated["lease_until"] = ceil_ms(round_.lease_until)
-    updated["leased_by"] = round_.leased_by
-    if row["started_at"] is None:
-        updated["started_at"] = txn.now_ms
-    return updated
 
 
 def _count_admitted(txn: Transaction, demand: Demand, limits: Limits) -> int:

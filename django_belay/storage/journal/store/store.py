@@ -48,7 +48,7 @@ from django_belay.storage.base import (
 from django_belay.storage.journal.files.journal import Journal
 
 from . import claims, control, read, runtime, signals, steps, transitions
-from .acks import apply_ack, find_independent_successes
+from .acks import RoundResult, Success, ack_and_claim, apply_ack, apply_successes, find_independent_successes
 from .capacity import JOB_BYTES, Capacity
 from .claims import Expired
 from .insert import Inserter
@@ -305,7 +305,7 @@ class JournalStore:
         limited: Sequence[str] = (),
         now: datetime,
     ) -> Claimed:
-        return self._write("claim", now, lambda txn: claims.claim(txn, round_, demands, limited))
+        return self.ack_and_claim((), round_, demands=demands, limited=limited, now=now)[1]
 
     def ack_and_claim(
         self,
@@ -316,7 +316,31 @@ class JournalStore:
         limited: Sequence[str] = (),
         now: datetime,
     ) -> tuple[list[AckResult | None], Claimed]:
-        return [*self.ack_group(acks, now=now)], self.claim(round_, demands=demands, limited=limited, now=now)
+        return ack_and_claim(partial(self.succeed_and_claim, round_, demands, limited, now), acks)
+
+    def succeed_and_claim(
+        self,
+        round_: ClaimRound,
+        demands: Sequence[Demand],
+        limited: Sequence[str],
+        now: datetime,
+        successes: Sequence[Success],
+    ) -> RoundResult:
+        """Ack and claim in one transaction. This is the RPC form of :meth:`ack_and_claim`."""
+
+        def run(txn: Transaction) -> RoundResult:
+            acked = apply_successes(txn, successes, is_resent=self._is_resent)
+            return acked, claims.claim(txn, round_, demands), claims.find_claimable(txn, limited)
+
+        try:
+            result = self._transact("claim", now, run)
+        except Exception:
+            if not successes:
+                raise
+            # An invalid ack must not block the claim. ack_group() will report the error for that job alone.
+            return self.succeed_and_claim(round_, demands, limited, now, ())
+        self._wait()
+        return result
 
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
