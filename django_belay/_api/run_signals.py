@@ -26,6 +26,7 @@ def signal_hooks() -> Hooks:
     return Hooks(
         job_started=_started,
         job_finished=_finished,
+        wants_start=lambda: bool(signals.job_started.receivers),
         wants_outcome=lambda kind: kind in task_listeners or bool(signals.job_finished.receivers),
         lease_lost=_lease_lost,
         jobs_enqueued=send_job_enqueued,

@@ -59,6 +59,7 @@ class Hooks:
         thread_ended: Closes the calling thread's connections.
         job_finished: Called after the ack, with the stored outcome (``None`` if nothing was stored) and the
             duration. ``sys.exception()`` is the exception that ended the attempt.
+        wants_start: Whether ``job_started`` has any effect. If not, an async job starts without a thread.
         wants_outcome: Whether to call ``job_finished`` for a kind. If so, the job's thread waits for the ack.
         attempt_failed: Called with the outcome and the exception before a failed attempt is logged.
         jobs_enqueued: Called with the child jobs of a spawn and their insert results.
@@ -73,6 +74,7 @@ class Hooks:
     thread_ended: Callable[[], None] | None = None
     job_started: Callable[[JobContext], None] | None = None
     job_finished: Callable[[Job, StoredOutcome | None, float], None] | None = None
+    wants_start: Callable[[], bool] = lambda: True
     wants_outcome: Callable[[str], bool] = lambda kind: False
     attempt_failed: Callable[[Job, Retried | Failed, BaseException], None] | None = None
     around_attempt: Callable[[Job], AbstractContextManager[object]] = nullcontext

@@ -62,6 +62,7 @@ SQL = {
     "storage/journal/index/file.py:create_indexes": "packaged SQL files",
     "storage/journal/index/file.py:recreate_tables": "quoted table names read from the index itself",
     "storage/postgres/listen.py:_listen": "a channel name of letters, digits and underscores",
+    "storage/postgres/pool.py:_execute": "packaged SQL files, with numbered placeholders",
     "storage/postgres/schema.py:_apply": "packaged SQL files",
     "storage/postgres/schema.py:_build": "index and table names from packaged SQL files",
     "storage/postgres/schema.py:_fetch_one": "constant strings",

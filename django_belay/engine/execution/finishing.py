@@ -73,6 +73,22 @@ class Finisher:
             call_hook(self._hooks.after_job)
         return acks
 
+    def try_finish_without_blocking(self, result: AttemptResult) -> list[Ack]:
+        """Submit and return the ack of a success that needs no cleanup, log record or signal.
+
+        This is safe in an event loop. If it returns no ack, call ``finish()`` in a thread.
+        """
+        run = result.run
+        is_observed = self._hooks.wants_outcome(run.job.kind) or worker_log.isEnabledFor(self._log_level)
+        if result.error is not None or run.is_interrupted or is_observed:
+            return []
+        try:
+            acks = [Ack(lease=run.lease, outcome=_success(result.value))]
+        except BaseException:  # finish() encodes the value again and reports the error.
+            return []
+        self.submit(acks, False)
+        return acks
+
     def _build_ack(self, result: AttemptResult, duration_s: float) -> Ack | None:
         job, outcome = result.run.job, self._outcome(result)
         if isinstance(outcome, Retried | Failed):
@@ -90,7 +106,7 @@ class Finisher:
     def _outcome(self, result: AttemptResult) -> Outcome | None:
         if result.error is None:
             try:
-                return Succeeded(None if result.value is None else envelope.encode(result.value))
+                return _success(result.value)
             except BaseException as error:
                 result.error = error
         job, now = result.run.job, self._services.clock.now()
@@ -114,6 +130,10 @@ class Finisher:
         except BaseException:  # Receivers read the job's exception from sys.exception().
             result.error.__traceback__ = traceback
             call_hook(self._hooks.job_finished, result.run.job, stored, duration_s)
+
+
+def _success(value: Any) -> Succeeded:
+    return Succeeded(None if value is None else envelope.encode(value))
 
 
 def _log_outcome(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from contextvars import Context
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -96,9 +95,7 @@ class Runner:
             if isinstance(run, ChunkRun):
                 return self._chunks.execute(run)
             context = JobContext(run, self._services)
-            return self.start_or_park(run, context) or self.finish_attempt(
-                run, context, lambda: self._run_user_code(run, context), started=time.perf_counter()
-            )
+            return self.start_or_park(run, context) or self._run_and_finish(run, context)
 
     def perform(self, run: Run, context: JobContext) -> Any:
         """Call the job's code with empty context variables and return its result, without acking."""
@@ -114,13 +111,10 @@ class Runner:
         self.finisher.submit(acks, False)
         return acks
 
-    def finish_attempt(
-        self, run: Run, context: JobContext, perform: Callable[[], Any], *, started: float
-    ) -> list[Ack]:
-        """Finish the attempt with what ``perform`` returns or raises."""
+    def _run_and_finish(self, run: Run, context: JobContext) -> list[Ack]:
+        started = time.perf_counter()
         try:
-            value = perform()
-            run.end()
+            value = self._run_user_code(run, context)
             context.check_budget()
         except BaseException as error:
             return self.finisher.finish(run, [AttemptResult(run, error=error)], started=started)

@@ -9,7 +9,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import nullcontext, suppress
 from contextvars import Context
 from typing import Any
 
@@ -17,6 +17,7 @@ from django_belay.engine.async_run import AsyncRun
 from django_belay.engine.context.async_context import AsyncJobContext
 from django_belay.engine.context.blocking import BlockingCalls
 from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.execution.finishing import AttemptResult
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.run import current_run
 from django_belay.engine.services import Services
@@ -54,11 +55,11 @@ class AsyncExecutor:
         self._pinged_at: float | None = None
         self._is_stopped = False
 
-    def start(self, run: AsyncRun) -> None:
-        """Queue a run, which starts at the next call of ``ensure_threads()``."""
+    def add(self, run: AsyncRun) -> None:
+        """Queue a run, which starts at the next call of ``start_queued()``."""
         self._queued.append(run)
 
-    def ensure_threads(self) -> None:
+    def start_queued(self) -> None:
         """Start the queued runs and the threads that they need.
 
         Raise ``RuntimeError`` or ``OSError`` if no thread or file descriptor is available.
@@ -70,8 +71,8 @@ class AsyncExecutor:
             thread = threading.Thread(target=self._serve, name="belay-event-loop", daemon=True)
             thread.start()
             self._thread = thread
-        while self._queued and self._loop is not None:
-            self._loop.call_soon_threadsafe(self._spawn, self._queued.popleft())
+        if self._queued and self._loop is not None:
+            self._loop.call_soon_threadsafe(self._create_tasks)
         self._blocking.ensure_threads()
 
     def stop(self) -> None:
@@ -115,12 +116,14 @@ class AsyncExecutor:
             with suppress(SystemExit, KeyboardInterrupt):
                 self._loop.run_forever()
 
-    def _spawn(self, run: AsyncRun) -> None:
+    def _create_tasks(self) -> None:
         assert self._loop is not None
-        task = self._loop.create_task(self._run(run), context=Context())
-        run.attach(self._loop, task)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        while self._queued:
+            run = self._queued.popleft()
+            task = self._loop.create_task(self._run(run), context=Context())
+            run.attach(self._loop, task)
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
 
     async def _run(self, run: AsyncRun) -> None:
         acks: Sequence[Ack]
@@ -135,29 +138,23 @@ class AsyncExecutor:
 
     async def _execute(self, run: AsyncRun) -> list[Ack]:
         context = JobContext(run, self._services)
-        park_acks = await self._blocking.call(lambda: self._runner.start_or_park(run, context))
-        if park_acks:
-            return park_acks
+        if not run.is_first or self._services.hooks.wants_start():
+            park_acks = await self._blocking.call(lambda: self._runner.start_or_park(run, context))
+            if park_acks:
+                return park_acks
         started = time.perf_counter()
-        result: Any = None
-        failure: BaseException | None = None
+        result = AttemptResult(run)
         try:
-            result = await self._perform(run, context)
+            async with (self._services.hooks.around_async or nullcontext)():
+                result.value = await self._in_user_code(run, context)
+            context.check_budget()
         except BaseException as error:
-            failure = error
+            result.error = error
         run.end()
-        return await self._blocking.call(
-            lambda: self._runner.finish_attempt(
-                run, context, lambda: _return_or_raise(result, failure), started=started
-            )
+        finisher = self._runner.finisher
+        return finisher.try_finish_without_blocking(result) or await self._blocking.call(
+            lambda: finisher.finish(run, [result], started=started)
         )
-
-    async def _perform(self, run: AsyncRun, context: JobContext) -> Any:
-        """Run the job inside the ``around_async`` hook, which exits before the job is acked."""
-        async with AsyncExitStack() as stack:
-            if self._services.hooks.around_async is not None:
-                await stack.enter_async_context(self._services.hooks.around_async())
-            return await self._in_user_code(run, context)
 
     async def _in_user_code(self, run: AsyncRun, context: JobContext) -> Any:
         async_context = AsyncJobContext(context, self._blocking.call)
@@ -180,9 +177,3 @@ def _forget_cancellations() -> None:
     task = asyncio.current_task()
     while task is not None and task.cancelling():
         task.uncancel()
-
-
-def _return_or_raise(result: Any, failure: BaseException | None) -> Any:
-    if failure is not None:
-        raise failure
-    return result

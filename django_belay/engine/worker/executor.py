@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Sequence
 from queue import SimpleQueue
 
@@ -33,8 +34,8 @@ BLOCKED_S = 1.0
 class Executor:
     """Runs jobs in lazily started threads and passes their outcomes to the ack writer.
 
-    The threads share one queue. In a burst, another thread wakes only if jobs remain, which saves thread
-    switches for short jobs.
+    Only one idle thread is woken at a time. It wakes the next before it starts a job, so no job waits for
+    another, but one thread runs a burst of short jobs without thread switches.
     """
 
     def __init__(
@@ -53,7 +54,9 @@ class Executor:
         self._leases = leases
         self._slots = slots
         self._watchdog = watchdog
-        self._queue: SimpleQueue[Run | None] = SimpleQueue()
+        self._queued: deque[Run] = deque()
+        self._wakeups: SimpleQueue[bool] = SimpleQueue()  # False makes a thread exit.
+        self._is_waking = False
         self._threads: list[threading.Thread] = []
         self._threads_lock = threading.Lock()
         self._lacks_threads = False
@@ -64,8 +67,8 @@ class Executor:
         self._abandoned: set[Run] = set()  # Each still occupies a thread.
         watchdog.on_abandoned = self._finish_abandoned
 
-    def start(self, run: Run) -> None:
-        """Start a run for which the claim loop has reserved a slot."""
+    def add(self, run: Run) -> None:
+        """Queue a run that has a slot. Call ``start_queued()`` after adding a batch of runs."""
         self._active[run.lease.key] = run
         timeout_s = run.definition.options.timeout
         is_isolated = self.isolation is not None and isinstance(run, IsolatedRun)
@@ -73,16 +76,16 @@ class Executor:
             self._watchdog.add(run, timeout_s)
         if isinstance(run, AsyncRun):
             self._async_runs[run.lease.key] = run
-            self._async.start(run)
+            self._async.add(run)
         else:
-            self._queue.put(run)
-        self.ensure_threads()
+            self._queued.append(run)
 
-    def ensure_threads(self) -> None:
-        """Start the threads that the active runs need. If that fails, the next call tries again."""
+    def start_queued(self) -> None:
+        """Start the queued runs and the threads that they need. If that fails, the next call tries again."""
+        self._wake_thread()
         with self._threads_lock:
             try:
-                self._async.ensure_threads()  # First, so that a shortage of threads does not hold up async jobs.
+                self._async.start_queued()  # First, so that a shortage of threads does not hold up async jobs.
                 while len(self._threads) < self._threads_needed():
                     self._add_thread()
             except (RuntimeError, OSError) as error:  # A system limit was reached.
@@ -106,7 +109,8 @@ class Executor:
             error = Timeout(
                 f"The job exceeded its timeout of {timeout_s:g} s and did not stop when interrupted."
             )
-        self.start(DecidedRun(run, error, duration_s=timeout_s + self._services.options.shutdown_grace_s))
+        self.add(DecidedRun(run, error, duration_s=timeout_s + self._services.options.shutdown_grace_s))
+        self.start_queued()
 
     def is_stalled(self) -> bool:
         """Return whether all remaining runs wait for an event loop that an abandoned job blocks."""
@@ -153,7 +157,7 @@ class Executor:
     def stop_threads(self) -> None:
         """Make each thread exit as soon as it is idle."""
         for _ in self._threads:
-            self._queue.put(None)
+            self._wakeups.put(False)
         self._async.stop()
 
     def join(self, timeout_s: float) -> bool:
@@ -171,15 +175,27 @@ class Executor:
         thread.start()
         self._threads.append(thread)
 
+    def _wake_thread(self) -> None:
+        if self._queued and not self._is_waking:
+            self._is_waking = True
+            self._wakeups.put(True)
+
     def _work(self) -> None:
         try:
-            while (run := self._queue.get()) is not None:
-                self._run(run)
-                del run  # Free the job's data while the thread is idle.
+            while self._wakeups.get():
+                self._is_waking = False
+                while self._run_next():
+                    pass
         finally:
             call_hook(self._services.hooks.thread_ended)
 
-    def _run(self, run: Run) -> None:
+    def _run_next(self) -> bool:
+        """Run the first queued job, and return whether there was one."""
+        try:
+            run = self._queued.popleft()
+        except IndexError:
+            return False
+        self._wake_thread()
         try:
             if isinstance(run, IsolatedRun) and self.isolation is not None:
                 acks = self.isolation.execute(run)
@@ -189,6 +205,7 @@ class Executor:
             worker_log.critical("Internal error while running job %s.", run.job.id, exc_info=True)
             acks = self._on_error(run, error)
         self._on_finished(run, acks)
+        return True
 
     def _on_error(self, run: Run, error: BaseException) -> list[Ack]:
         acks = [self._engine_failure(lease, run, error) for lease in run.leases]

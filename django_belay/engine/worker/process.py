@@ -193,7 +193,7 @@ class WorkerProcess:
         except Unavailable as error:
             worker_log.warning("Storage is unavailable; no jobs were claimed: %s", error)
             is_down = True
-        self.producer.start_due_chunks(all_=True)
+        self.producer.start_due(all_=True)
         self._link.send({"t": "leaving", "down": is_down})
         self.stop(None)
 
@@ -319,9 +319,9 @@ class WorkerProcess:
                 return False
             if self.executor.is_stalled() and not self.acks.pending and not self._claim_loop.is_alive:
                 return False
-            self.executor.ensure_threads()
+            self.executor.start_queued()
             if not self._claim_loop.is_alive:
-                self.producer.start_due_chunks(all_=True)
+                self.producer.start_due(all_=True)
             time.sleep(0.02)
         return True
 

@@ -36,6 +36,8 @@ THROTTLE_PAUSE_S = 0.25
 # The maximum backoff for a queue whose claim lock is contended. Each try delays the other queues, but
 # the backoff starts small because concurrent claims also hold the lock briefly.
 MAX_LOCK_BACKOFF_S = 10.0
+# The longest wait for short jobs to finish before the next claim from a backlog.
+MAX_GATHER_S = 0.01
 QUIET_AFTER = 2
 # Report liveness this often during a long wait, so that the process is not considered stuck.
 ALIVE_INTERVAL_S = 10.0
@@ -116,12 +118,12 @@ class Producer:
         for queue in self._slots.apply_releases():
             if self._throttled_until.pop(queue, None) is not None:
                 self._idle_backoff.reset()  # The queue has capacity again as soon as the ack is written.
-        self._executor.ensure_threads()
-        self.start_due_chunks()
+        self.start_due()
         free = self._free_slots()
         if self._is_blocked() or (free <= 0 and not self.chunks.is_open):
             self._pause(add_jitter(self._services.options.idle_poll_s), completions=1)
             return
+        started = time.monotonic()
         try:
             if self.is_down:
                 self._leave_time_to_renew()
@@ -131,7 +133,7 @@ class Producer:
             self._pause(self._outage_backoff.next_s(), completions=0)
             return
         self._end_outage()
-        self._wait(counts, requested)
+        self._wait(counts, requested, round_s=time.monotonic() - started)
 
     def _is_blocked(self) -> bool:
         """Return whether claiming is paused, either on request or because too many acks are pending."""
@@ -295,12 +297,13 @@ class Producer:
         self._prefetch_steps(resumed)
         for run in resumed:
             self._start(run)
-        self.start_due_chunks()
+        self.start_due()
 
     def _prefetch_steps(self, runs: Sequence[Run]) -> None:
         """Load the step histories of several resumed jobs in one query."""
         if len(runs) < MIN_PREFETCH:
             return
+        self._executor.start_queued()  # Other jobs do not wait for this query.
         try:
             histories = self._services.storage.get_short_histories([run.job.id for run in runs])
         except StorageError:
@@ -315,7 +318,7 @@ class Producer:
                 self._acks.put(Ack(lease=run.lease, outcome=Snoozed(until=until)))
                 return
             self._slots.take(run.job.queue)
-            self._executor.start(run)
+            self._executor.add(run)
         elif self.chunks.add(run):
             self._slots.take(run.job.queue)
 
@@ -329,10 +332,11 @@ class Producer:
         has_room = self._slots.running.get(queue, 0) < self._limits.get(queue, 1)
         return has_room and self._slots.total < self._services.options.concurrency
 
-    def start_due_chunks(self, *, all_: bool = False) -> None:
-        """Start the chunks that are full or whose gather time has passed."""
+    def start_due(self, *, all_: bool = False) -> None:
+        """Start the queued runs, and the chunks that are full or whose gather time has passed."""
         for chunk in self.chunks.pop_due(all_=all_):
-            self._executor.start(chunk)
+            self._executor.add(chunk)
+        self._executor.start_queued()
 
     def _prepare(self, job: Job, now: datetime) -> Run | Ack:
         try:
@@ -355,7 +359,7 @@ class Producer:
             renew_for_s += START_S
         return item.lease, renew_for_s
 
-    def _wait(self, counts: Counter[str], requested: dict[str, int]) -> None:
+    def _wait(self, counts: Counter[str], requested: dict[str, int], *, round_s: float) -> None:
         options = self._services.options
         is_empty = not counts and not self._skipped_have_jobs
         self.is_idle = is_empty and not self._slots.total and not self._acks.pending
@@ -369,13 +373,18 @@ class Producer:
             self._pause(self._idle_backoff.next_s(), completions=1 if is_full else 0)
             return
         self._idle_backoff.reset()
-        if counts == requested and self._free_slots() > 0:
-            return  # The queues probably have more jobs.
-        # Wait for several free slots, to avoid one claim statement per job. If every queue returned fewer
-        # jobs than requested, free slots do not help, so wait for a notification or the next poll.
-        has_more = self._skipped_have_jobs or any(counts[queue] >= rows for queue, rows in requested.items())
-        completions = max(self._slots.total // 2, 1) if has_more else 0
-        self._pause(add_jitter(options.busy_poll_s), completions=completions)
+        backlogged = [queue for queue, take in requested.items() if counts[queue] >= take]
+        if not backlogged and not self._skipped_have_jobs:
+            # Free slots would not help, so wait for a notification or the next poll.
+            self._pause(add_jitter(options.busy_poll_s), completions=0)
+            return
+        # A claim costs about as much for one job as for ten. Let short jobs finish first, but do not keep
+        # free slots waiting for longer than a round takes.
+        if self._slots.wait(min(round_s, MAX_GATHER_S), completions=self._slots.total):
+            return
+        if counts != requested or self._free_slots() <= 0:
+            running = sum(self._slots.running.get(queue, 0) for queue in backlogged)
+            self._pause(add_jitter(options.busy_poll_s), completions=max(running // 10, 1))
 
     def _pause(self, seconds: float, *, completions: int) -> None:
         """Wait up to ``seconds``, or until enough jobs finish, a notification arrives or a chunk is due."""

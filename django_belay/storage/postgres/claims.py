@@ -12,8 +12,9 @@ from django_belay.storage.base import Ack, AckResult, Applied, Claimed, ClaimRou
 from django_belay.storage.postgres.acks import simple_ack_params
 from django_belay.storage.postgres.limits import count_admitted, debit_claimed, lock_queue
 from django_belay.storage.postgres.partition import index_name
-from django_belay.storage.postgres.rows import job_from_row
+from django_belay.storage.postgres.rows import EARLIEST, job_from_row
 from django_belay.storage.postgres.session import Rows, StoreMixin, Transaction, atomically
+from django_belay.storage.postgres.statements import JOB_COLUMNS
 
 # A partitioned claim first ranks PREFIX_FACTOR times as many jobs as it wants, at least MIN_PREFIX. If too
 # few of them can run, it multiplies that number by PREFIX_GROWTH and tries again.
@@ -34,10 +35,8 @@ class ClaimMixin(StoreMixin):
         now: datetime,
     ) -> Claimed:
         rows = self.session.run("claim", _claim_params(round_, demands, limited, now))
-        return Claimed(
-            jobs=[job_from_row(row[:-1]) for row in rows if row[0] is not None],
-            claimable=tuple(rows[0][-1]) if rows else (),
-        )
+        jobs, (claimable,) = _read_claim(rows, demands)
+        return Claimed(jobs=jobs, claimable=tuple(claimable))
 
     def ack_and_claim(
         self,
@@ -52,12 +51,11 @@ class ClaimMixin(StoreMixin):
         positions = {ack.lease.job_id: index for index, ack in enumerate(acks) if ack.is_simple}
         params = simple_ack_params([acks[index] for index in positions.values()], now=now)
         rows = self.session.run("ack_and_claim", params | _claim_params(round_, demands, limited, now))
-        claimable, written = rows[0][-2:]
+        jobs, (claimable, written) = _read_claim(rows, demands)
         states = dict(zip(params["ids"], params["states"], strict=True))
         results: list[AckResult | None] = [None] * len(acks)
         for job_id in written:
             results[positions[job_id]] = Applied(job_id, states[job_id])
-        jobs = [job_from_row(row[:-2]) for row in rows if row[0] is not None]
         return results, Claimed(jobs=jobs, claimable=tuple(claimable))
 
     def claim_limited(
@@ -101,7 +99,17 @@ def _claim_params(
 
 def _claim_plain(transaction: Transaction, round_: ClaimRound, demand: Demand, now: datetime) -> list[Job]:
     rows = transaction.run("claim", _claim_params(round_, [demand], (), now))
-    return [job_from_row(row[:-1]) for row in rows if row[0] is not None]
+    return _read_claim(rows, [demand])[0]
+
+
+def _read_claim(rows: Rows, demands: Sequence[Demand]) -> tuple[list[Job], tuple[Any, ...]]:
+    """Return the claimed jobs in the order to start them, and the other columns of the row without a job."""
+    width = len(JOB_COLUMNS)
+    positions = {demand.queue: index for index, demand in enumerate(demands)}
+    jobs = [job_from_row(row[:width]) for row in rows if row[0] is not None]
+    jobs.sort(key=lambda job: (positions[job.queue], job.priority, job.ready_at or EARLIEST, job.id))
+    [summary] = [row[width:] for row in rows if row[0] is None]
+    return jobs, summary
 
 
 def _pick_ids(

@@ -20,7 +20,7 @@ from django_belay.logs import get_logger
 from django_belay.storage.postgres.bounded import BoundedConnection
 from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pooler import is_pooled
-from django_belay.storage.postgres.rows import register_loaders
+from django_belay.storage.postgres.rows import array_parameter, register_loaders
 from django_belay.storage.postgres.session import Params, Rows, atomically, run_with_retries, translate_errors
 from django_belay.storage.postgres.statements import is_unprepared, numbered_statement
 
@@ -214,7 +214,8 @@ class _PoolTransaction:
 
 def _execute(connection: psycopg.Connection[tuple[Any, ...]], name: str, params: Params | None) -> Rows:
     text, names = numbered_statement(name)
-    values = [params[key] for key in names] if params else None
+    values = [params[key] for key in names] if params else []
+    values = [array_parameter(value) if type(value) is list else value for value in values]
     cursor = psycopg.RawCursor(connection).execute(
         text, values, prepare=False if is_unprepared(name) else None
     )

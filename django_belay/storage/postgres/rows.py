@@ -27,6 +27,10 @@ _TEXT_ARRAY_OID = adapters.types["text"].array_oid
 
 class _JsonLoader(adapt.Loader):
     def load(self, data: Buffer) -> Any:
+        if data == b"{}":
+            return {}
+        if data == b"[]":
+            return []
         try:
             return loads(bytes(data))
         except (ValueError, RecursionError) as error:
@@ -35,6 +39,10 @@ class _JsonLoader(adapt.Loader):
 
 class _TimestampLoader(TimestamptzLoader):
     def load(self, data: Buffer) -> datetime:
+        try:
+            return datetime.fromisoformat(str(data, "ascii")).astimezone(UTC)  # The fast path.
+        except (ValueError, OverflowError):
+            pass
         try:
             return super().load(data).astimezone(UTC)
         except (DataError, OverflowError):
@@ -73,3 +81,15 @@ def job_from_row(row: tuple[Any, ...]) -> Job:
 def json_text(value: Any) -> str:
     """Serialize a value for a ``::jsonb`` parameter."""
     return orjson.dumps(value).decode()
+
+
+def array_parameter(values: list[Any]) -> str | list[Any]:
+    """Return a list as an array literal, or unchanged if psycopg's slower conversion is needed.
+
+    JSON and PostgreSQL write numbers, nulls, timestamps and strings without escapes in the same way.
+    """
+    try:
+        items = orjson.dumps(values).decode()[1:-1]
+    except TypeError:
+        return values
+    return values if "\\" in items or "[" in items else f"{{{items}}}"

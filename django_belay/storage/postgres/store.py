@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from datetime import timedelta
+from functools import cached_property
 
 from django_belay.contract.notification import PokePolicy
 from django_belay.exceptions import ConfigurationError
@@ -80,7 +81,7 @@ class PostgresStore(
         self._prune_cursors = Cursors()
         self._workflow_cursor = None
 
-    @property
+    @cached_property
     def capabilities(self) -> Capabilities:
         return Capabilities(
             transactional_enqueue=True,

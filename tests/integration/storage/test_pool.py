@@ -160,7 +160,7 @@ def test_exceeded_server_limit_is_not_an_outage(
 ) -> None:
     """Acks are retried during an outage, but this statement can never succeed."""
     text = "SELECT " + ", ".join(["1"] * 1665)  # PostgreSQL allows 1,664 columns (error class 54).
-    monkeypatch.setattr(pool, "statement", lambda name: text)
+    monkeypatch.setattr(pool, "numbered_statement", lambda name: (text, ()))
     with pytest.raises(StorageError) as caught:
         session.run("wide")
     assert not isinstance(caught.value, Unavailable)
@@ -227,7 +227,9 @@ def test_reconnects_back_off_if_the_server_disconnects_after_login() -> None:
 def test_read_only_connection_is_replaced(session: PoolSession, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a failover, the former primary may keep its connections open."""
     monkeypatch.setattr(
-        pool, "statement", {"write": "CREATE TABLE t ()", "quick": "SELECT pg_backend_pid()"}.get
+        pool,
+        "numbered_statement",
+        {"write": ("CREATE TABLE t ()", ()), "quick": ("SELECT pg_backend_pid()", ())}.get,
     )
     before = session.run("quick")
     with session.transaction() as transaction:

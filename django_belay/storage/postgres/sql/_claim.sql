@@ -6,13 +6,9 @@
 -- The attempt counter is capped, because an overflow would fail the whole claim.
 -- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan. Planning takes longer than the claim.
 -- The inner LIMITs are columns. Given a constant larger than the queue, the planner would sort the queue.
-wanted AS MATERIALIZED (
-  SELECT w.queue, w.take, w.n
-    FROM unnest((SELECT %(queues)s::text[]), (SELECT %(takes)s::int[])) WITH ORDINALITY AS w (queue, take, n)
-),
 picked AS MATERIALIZED (
-  SELECT w.n, c.id, c.priority, c.ready_at
-    FROM wanted AS w
+  SELECT c.id
+    FROM unnest((SELECT %(queues)s::text[]), (SELECT %(takes)s::int[])) AS w (queue, take)
    CROSS JOIN LATERAL (
       SELECT b.id, b.priority, b.ready_at
         FROM (

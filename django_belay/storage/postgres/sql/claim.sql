@@ -1,6 +1,4 @@
 -- claim · contract §6 · belay_x_jobs_ready_idx, belay_x_jobs_awaiting_idx
+-- One additional row, without a job, lists the claimable queues.
 WITH {claim}
-SELECT {job}, l.queues
-  FROM claimable AS l
-  LEFT JOIN (claimed AS j JOIN picked AS p ON p.id = j.id) ON true
- ORDER BY p.n, p.priority, p.ready_at NULLS FIRST, p.id
+SELECT j.*, s.queues FROM claimable AS s FULL JOIN claimed AS j ON false
