@@ -44,13 +44,14 @@ class JobConnections:
     def before_job(self) -> None:
         """Mark the calling thread as a job thread, and close its obsolete connections."""
         self._thread.runs_jobs = True
-        if getattr(self._thread, "is_connected", True):
+        if getattr(self._thread, "may_be_connected", True):
             self.after_job()
+        self._thread.may_be_connected = True
 
     def after_job(self) -> None:
         """Release the calling thread's connections, as Django does at the end of a request."""
         connection: Any
-        self._thread.is_connected, is_connected = True, False  # If closing fails, the next job tries again.
+        self._thread.may_be_connected, is_connected = True, False  # Closing may raise.
         for connection in connections.all(initialized_only=True):
             connection.queries_log.clear()
             if connection.in_atomic_block:
@@ -62,7 +63,7 @@ class JobConnections:
             else:
                 connection.close_if_unusable_or_obsolete()
             is_connected = is_connected or connection.connection is not None
-        self._thread.is_connected = is_connected
+        self._thread.may_be_connected = is_connected
 
     def measure_budget(self) -> None:
         """Connect to the default database, which logs its budget. If that fails, the first job does it."""
