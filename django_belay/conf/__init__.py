@@ -6,7 +6,7 @@ problems instead of raising, so that the system checks can report them all at on
 
 from __future__ import annotations
 
-import platform
+import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -314,7 +314,7 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         autodiscover=root.text("AUTODISCOVER", DEFAULTS.autodiscover),
         autodiscover_tasks="AUTODISCOVER" not in root.values,
         clock=root.optional_text("CLOCK"),
-        node_name=root.text("NODE_NAME", platform.node() or "node"),
+        node_name=root.text("NODE_NAME", socket.gethostname() or "node"),
         admin_replay=root.flag("ADMIN_REPLAY", DEFAULTS.admin_replay),
     )
     _check_intervals(root, config)

@@ -9,8 +9,6 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-import psutil
-
 from django_belay.engine.ipc import Channel
 from django_belay.engine.programs import MARKER_VARIABLE, new_marker
 
@@ -105,6 +103,8 @@ def describe_exit(code: int) -> str:
 
 def rss_bytes(pid: int) -> int | None:
     """Return the resident memory of a process, or ``None`` if it cannot be read."""
+    import psutil  # Worker processes import this module but do not need psutil.
+
     try:
         return int(psutil.Process(pid).memory_info().rss)
     except psutil.Error:

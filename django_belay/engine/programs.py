@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterable
@@ -16,11 +17,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial, wraps
 from multiprocessing.process import BaseProcess
-from typing import Any, cast
-
-import psutil
+from typing import TYPE_CHECKING, Any, cast
 
 from django_belay.engine.run import Resource, Run, active_run, current_run
+
+if TYPE_CHECKING:  # Imported on first use to save memory, because most jobs start no programs.
+    import psutil
 
 MARKER_VARIABLE = "BELAY_STARTED_BY"
 #: The time between SIGTERM and SIGKILL.
@@ -48,6 +50,8 @@ class Programs(Resource):
         self._to_stop: set[psutil.Process] = set()
 
     def add(self, pid: int | None, *, in_executor: bool = False) -> None:
+        import psutil
+
         if len(self._started) % _PRUNE_EVERY == 0:
             self._started = list(filter(_is_running, self._started))
         with suppress(psutil.Error):
@@ -58,9 +62,7 @@ class Programs(Resource):
 
     def stop(self) -> None:
         processes = self._to_stop
-        for process in processes:
-            with suppress(psutil.Error):
-                process.terminate()
+        _kill(processes, signal.SIGTERM)
         deadline = time.monotonic() + TERMINATE_S
         # Poll rather than wait, because the job's own code collects the exit statuses.
         while any(map(_is_running, processes)) and time.monotonic() < deadline:
@@ -131,6 +133,8 @@ def _current_programs() -> Programs | None:
 
 def _find(marker: str, known: Iterable[psutil.Process] = ()) -> set[psutil.Process]:
     """Return the marked and the known processes of this session, with their descendants."""
+    import psutil
+
     processes = set(filter(_is_running, known))
     for pid in filter(_may_stop, psutil.pids()):
         with suppress(psutil.Error, OSError):
@@ -151,13 +155,17 @@ def _may_stop(pid: int) -> bool:
 
 
 def _is_running(process: psutil.Process) -> bool:
+    import psutil
+
     try:
         return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
     except psutil.Error:
         return False
 
 
-def _kill(processes: Iterable[psutil.Process]) -> None:
+def _kill(processes: Iterable[psutil.Process], number: int | None = None) -> None:
+    import psutil
+
     for process in processes:
         with suppress(psutil.Error):
-            process.kill()
+            process.send_signal(number or signal.SIGKILL)
