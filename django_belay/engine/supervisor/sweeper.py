@@ -24,8 +24,10 @@ from django_belay.exceptions import Unavailable
 from django_belay.storage.base import Applied, Reclaimed, Storage
 
 RECLAIM_BATCH = 200
+MAX_RECLAIM_BATCHES = 20
 PRUNE_BATCH = 500
-MAX_BATCHES = 20
+#: How long one sweep may prune a table. A limit on rows would fall behind fast workers.
+MAX_PRUNE_S = 2.5
 PRUNE_INTERVAL_S = 60.0
 CLOCK_INTERVAL_S = 60.0
 RATE_TTL = timedelta(days=1)
@@ -143,7 +145,7 @@ class Sweeper:
 
     def _reclaim(self) -> int:
         changed = 0
-        for _ in range(MAX_BATCHES):
+        for _ in range(MAX_RECLAIM_BATCHES):
             started = time.monotonic()
             if started < self._reclaim_at:
                 break
@@ -238,12 +240,11 @@ class Sweeper:
         )
 
     def _in_batches(self, prune: Callable[[int], int]) -> int:
-        """Prune up to ``MAX_BATCHES`` batches and return the row count. The next sweep prunes the rest."""
+        """Prune for up to ``MAX_PRUNE_S`` and return the row count. The next sweep prunes the rest."""
+        deadline = time.monotonic() + MAX_PRUNE_S
         pruned = 0
-        for _ in range(MAX_BATCHES):
-            batch = prune(PRUNE_BATCH)
+        while (batch := prune(PRUNE_BATCH)) >= PRUNE_BATCH and time.monotonic() < deadline:
             pruned += batch
-            if batch < PRUNE_BATCH:
-                return pruned
-        self._prune_at = 0.0
-        return pruned
+        if batch >= PRUNE_BATCH:
+            self._prune_at = 0.0
+        return pruned + batch

@@ -164,7 +164,7 @@ def test_failing_task_does_not_stop_other_tasks(
 def test_pruning_backlog_continues_in_next_sweep(bench: Workbench, monkeypatch: pytest.MonkeyPatch) -> None:
     """Waiting for the next pruning interval would let the tables of a busy site grow without limit."""
     monkeypatch.setattr(sweeper, "PRUNE_BATCH", 2)
-    monkeypatch.setattr(sweeper, "MAX_BATCHES", 2)
+    monkeypatch.setattr(sweeper, "MAX_PRUNE_S", 0)
     bench.define(lambda: None)
     for number in range(7):
         bench.add()
@@ -172,7 +172,9 @@ def test_pruning_backlog_continues_in_next_sweep(bench: Workbench, monkeypatch: 
         bench.storage.put_signal("shop", f"s{number}", 1, now=bench.clock.now())
     bench.clock.advance(timedelta(days=30))
     instance = Sweeper(bench.services)
-    assert [instance.run_once() for _ in range(3)] == [8, 6, 0]
+    assert instance.run_once() == 4
+    monkeypatch.setattr(sweeper, "MAX_PRUNE_S", 600)
+    assert [instance.run_once() for _ in range(2)] == [10, 0]
 
 
 class FakeTime:
