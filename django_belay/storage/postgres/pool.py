@@ -181,21 +181,19 @@ class PoolSession:
         connection.connected_at = time.monotonic()
         connection.statement_timeout_s = self._options.statement_timeout_s
         register_loaders(connection)
-        connection.prepare_threshold = 5 if self._should_prepare(connection) else None
-
-    def _should_prepare(self, connection: BoundedConnection) -> bool:
-        if self._options.prepare is not True:
-            return self._options.prepare == "always"
-        if not is_pooled(connection):
-            return True
-        if not self._logged_pooler:
+        is_direct = bool(self._options.prepare) and not is_pooled(connection)
+        connection.prepare_threshold = 5 if is_direct or self._options.prepare == "always" else None
+        if is_direct:
+            # A plan that is prepared while a table is small would keep scanning it as it grows. The high
+            # estimate for an unavoidable scan must not start the JIT compiler.
+            connection.execute("SET enable_seqscan = off; SET jit = off")
+        elif self._options.prepare is True and not self._logged_pooler:
             self._logged_pooler = True
             logger.info(
                 "Prepared statements are disabled because a connection pooler was detected. If it supports "
                 'them (PgBouncer 1.21 or later), set the storage option "prepare" to "always" to reduce '
                 "query planning time."
             )
-        return False
 
 
 def _check_socket(connection: BoundedConnection) -> None:

@@ -204,6 +204,28 @@ def test_prepared_claim_uses_generic_plan(session: PoolSession) -> None:
     assert generic > 0
 
 
+def test_plan_prepared_for_empty_table_does_not_scan_later_backlog(
+    session: PoolSession, connection: psycopg.Connection[Any]
+) -> None:
+    connection.execute("VACUUM ANALYZE belay_jobs")
+    params = {**make_params("ack_simple"), **claim_params(takes=[1]), "ids": [2**40]}
+    rows_read = (
+        "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'belay_jobs'"
+    )
+    with session.transaction() as transaction:
+        for _ in range(12):
+            transaction.run("ack_and_claim", params)
+        transaction.connection.execute(
+            "INSERT INTO belay_jobs (kind, queue, state, inserted_at, ready_at) "
+            "SELECT 'k', 'q', 'ready', %(now)s, %(now)s FROM generate_series(1, 1000)",
+            {"now": NOW},
+        )
+        [(before,)] = transaction.connection.execute(rows_read)
+        transaction.run("ack_and_claim", params)
+        [(after,)] = transaction.connection.execute(rows_read)
+    assert 0 < after - before < 50
+
+
 FREQUENT_STATEMENTS = (
     "ack_simple",
     "affected_members",
