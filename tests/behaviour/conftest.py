@@ -125,11 +125,13 @@ def make_child(store: Storage) -> Iterator[MakeChild]:
         definition: dict[str, Any] | None = None,
         *,
         once: bool = False,
+        hooks: dict[str, Any] | None = None,
         **options: Any,
     ) -> Supervised:
         clock: Any = SystemClock()
         bench = Workbench(store, clock, **{"busy_poll_s": 0.01, "idle_poll_s": 0.05, **options})
         bench.define(function, **definition or {})
+        bench.hook(**{"wants_start": lambda: False, **(hooks or {})})
         workers.append(Supervised(bench, once=once))
         return workers[-1]
 

@@ -445,3 +445,32 @@ def test_stop_iteration_in_step_fails_job(make_child: MakeChild, where: str) -> 
     job_id = worker.add(max_attempts=1)
     worker.start()
     eventually(lambda: worker.state(job_id) == "failed")
+
+
+def test_unobserved_job_needs_no_blocking_thread(make_child: MakeChild) -> None:
+    async def job() -> int:
+        return 7
+
+    after_job = mock.Mock()  # Called after every use of a blocking thread.
+    worker = make_child(job, hooks={"after_job": after_job})
+    job_id = worker.add()
+    worker.start()
+    eventually(lambda: worker.state(job_id) == "succeeded")
+    assert (result(worker, job_id), after_job.call_count) == (7, 0)
+
+
+def test_signal_receivers_run_outside_the_event_loop(make_child: MakeChild) -> None:
+    threads = []
+
+    def record(*_: Any) -> None:
+        threads.append(threading.current_thread().name)
+
+    async def job() -> None:
+        record()
+
+    wanted = {"wants_start": lambda: True, "wants_outcome": lambda kind: True}
+    worker = make_child(job, hooks={"job_started": record, "job_finished": record, **wanted})
+    worker.add()
+    worker.start()
+    eventually(lambda: len(threads) == 3)
+    assert [name == "belay-event-loop" for name in threads] == [False, True, False]
