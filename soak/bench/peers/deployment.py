@@ -1,0 +1,183 @@
+"""A new database and working directory for each measurement, copied from a template."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import psutil
+import psycopg
+from psycopg import sql
+
+from django_belay.storage.journal.rpc.directory import JournalDirectory
+from soak.bench.peers import servers
+from soak.bench.peers.drivers import probe
+from soak.bench.peers.servers import HOST, MeasurementError
+from soak.bench.peers.systems import BELAY, CELERY, DRIVERS, JOURNAL, RAW_SQL, System
+from soak.bench.site import ROOT
+
+
+@dataclass(frozen=True)
+class Case:
+    """A system and its workload."""
+
+    system: System
+    job: str = "noop"
+    concurrency: int = 10
+    processes: int = 1
+    backlog: int = 30_000
+
+
+@dataclass
+class Deployment:
+    """A case's storage and running processes."""
+
+    case: Case
+    python: Path
+    directory: Path
+    environment: dict[str, str]
+    connection: psycopg.Connection[Any]
+    cleanup: ExitStack
+    processes: list[psutil.Popen] = field(default_factory=list)
+
+    def call(self, function: str, *arguments: object, timeout: float = 180) -> Any:
+        """Call a function of the system's driver in a new process and return its result."""
+        command = [
+            str(self.python),
+            "-m",
+            DRIVERS,
+            self.case.system.driver,
+            function,
+            *map(json.dumps, arguments),
+        ]
+        with (self.directory / "log").open("a") as log:
+            output = subprocess.check_output(
+                command, cwd=self.directory, env=self.environment, stderr=log, timeout=timeout
+            )
+        return json.loads(output.splitlines()[-1])
+
+    def start(self, arguments: str) -> None:
+        command = [str(self.python), "-m", *arguments.split()]
+        self.processes.append(
+            self.cleanup.enter_context(servers.background(command, self.directory, self.environment))
+        )
+
+    def start_workers(self) -> None:
+        """Start the workers. If there is a backlog, block them until every process has its first job."""
+        case, command = self.case, self.case.system.worker
+        with (self.directory / probe.GATE).open("w") as gate:
+            fcntl.flock(gate, fcntl.LOCK_EX)
+            for _ in range(1 if "{processes}" in command else case.processes):
+                self.start(command.format(concurrency=case.concurrency, processes=case.processes))
+            if case.backlog:
+                servers.wait_until(lambda: len(self.counters()) == case.processes, "the workers to start")
+
+    def counters(self) -> dict[int, int]:
+        counters = probe.read_counters(self.directory)
+        if len(counters) > self.case.processes or any(
+            process.poll() is not None for process in self.processes
+        ):
+            raise MeasurementError("A process exited during the measurement.")
+        return counters
+
+    def count(self, query: str) -> int:
+        return int(self.connection.execute(query).fetchall()[0][0])
+
+
+@dataclass
+class Testbed:
+    """The PostgreSQL server, interpreters and templates that all measurements share."""
+
+    port: int
+    directory: Path
+    interpreters: Mapping[str, Path]
+    templates: dict[tuple[str, str, int], str] = field(default_factory=dict)
+
+    def dsn(self, database: str = "postgres") -> str:
+        return f"postgresql://postgres@{HOST}:{self.port}/{database}"
+
+    @contextmanager
+    def deploy(self, case: Case) -> Iterator[Deployment]:
+        template = self._template(replace(case, system=BELAY) if case.system is RAW_SQL else case)
+        name = uuid4().hex[:8]
+        skip = shutil.ignore_patterns("log", "run")
+        shutil.copytree(self.directory / template, self.directory / name, ignore=skip)
+        # FILE_COPY ends with a checkpoint, so no writes are left over for the measurement.
+        self._execute("CREATE DATABASE {} TEMPLATE {} STRATEGY FILE_COPY", name, template)
+        try:
+            with self._open(case, name) as deployment:
+                yield deployment
+        finally:
+            self._execute("DROP DATABASE {} WITH (FORCE)", name)
+            shutil.rmtree(self.directory / name, ignore_errors=True)
+
+    def _template(self, case: Case) -> str:
+        key = (case.system.name, case.job, case.backlog)
+        if key not in self.templates:
+            name = uuid4().hex[:8]
+            (self.directory / name).mkdir()
+            self._execute("CREATE DATABASE {}", name)
+            with self._open(case, name, is_template=True) as deployment:
+                deployment.call("fill", case.job, case.backlog)
+                # Like autovacuum, skip empty tables: their statistics would mislead the planner.
+                used = "SELECT schemaname, relname FROM pg_stat_user_tables WHERE pg_relation_size(relid) > 0"
+                for table in deployment.connection.execute(used).fetchall():
+                    deployment.connection.execute(sql.SQL("VACUUM ANALYZE {}").format(sql.Identifier(*table)))
+            self.templates[key] = name
+        return self.templates[key]
+
+    @contextmanager
+    def _open(self, case: Case, name: str, *, is_template: bool = False) -> Iterator[Deployment]:
+        system, directory = case.system, self.directory / name
+        (directory / "log").touch()
+        # Inherit no variables that could configure a system or point it at another server.
+        environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "BENCH_DSN": self.dsn(name)}
+        if system.apps is not None:
+            environment["DJANGO_SETTINGS_MODULE"] = f"{DRIVERS}.settings"
+            environment["BENCH_SETTINGS"] = json.dumps(self._settings(system, name))
+        with ExitStack() as cleanup:
+            if system is CELERY:
+                environment["BENCH_REDIS"] = cleanup.enter_context(servers.redis(directory, save=is_template))
+            if system is JOURNAL:
+                cleanup.callback(_stop_owner, JournalDirectory(directory / "journal"))
+            connection = cleanup.enter_context(psycopg.connect(self.dsn(name), autocommit=True))
+            try:
+                yield Deployment(
+                    case, self.interpreters[system.name], directory, environment, connection, cleanup
+                )
+            except Exception as error:
+                error.add_note((directory / "log").read_text(errors="replace")[-3000:])
+                raise
+
+    def _settings(self, system: System, name: str) -> dict[str, Any]:
+        address = {"HOST": HOST, "PORT": self.port, "USER": "postgres", "NAME": name}
+        settings: dict[str, Any] = {
+            "DATABASES": {"default": {"ENGINE": "django.db.backends.postgresql", **address}},
+            "INSTALLED_APPS": [*(system.apps or ()), DRIVERS],
+            **system.settings,
+        }
+        if system is JOURNAL:
+            options = {"directory": str(self.directory / name / "journal"), "validated_filesystem": True}
+            settings["BELAY"] = {"STORAGE": {"BACKEND": "django_belay.storage.journal", "OPTIONS": options}}
+        return settings
+
+    def _execute(self, statement: str, *names: str) -> None:
+        with psycopg.connect(self.dsn(), autocommit=True) as connection:
+            connection.execute(sql.SQL(statement).format(*map(sql.Identifier, names)))
+
+
+def _stop_owner(journal: JournalDirectory) -> None:
+    """Stop the background owner that a client started, if any."""
+    if (pid := journal.find_owner()) is not None:
+        with suppress(psutil.NoSuchProcess):
+            psutil.Process(pid).terminate()
+        servers.wait_until(lambda: not journal.has_owner(), "the journal owner to exit")

@@ -1,0 +1,87 @@
+"""Counters and timers that every system shares. Their files are in the working directory."""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import mmap
+import os
+import random
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+BATCH = 500
+STEPS = 10
+ORM_ROWS = 10_000
+IO_WAIT_S = 0.05
+WARM_UP_CALLS = 10
+GATE = "gate"
+LATENCIES = "latencies"
+
+_numbers = itertools.count(1)
+_counter: memoryview | None = None
+_opening = threading.Lock()
+
+
+def tick() -> None:
+    """Count a job or step in shared memory, without a system call."""
+    (_counter or _open_counter())[0] = next(_numbers)
+
+
+def _open_counter() -> memoryview:
+    """Create this process's counter, then wait until all worker processes have started."""
+    global _counter
+    with _opening:
+        if _counter is None:
+            with open(f"{os.getpid()}.count", "w+b") as file, open(GATE) as gate:
+                file.truncate(8)
+                fcntl.flock(gate, fcntl.LOCK_SH)
+                _counter = memoryview(mmap.mmap(file.fileno(), 8)).cast("Q")
+        return _counter
+
+
+def read_counters(directory: Path) -> dict[int, int]:
+    """Return each worker process's count by PID."""
+    return {
+        int(path.stem): int.from_bytes(path.read_bytes(), sys.byteorder) for path in directory.glob("*.count")
+    }
+
+
+def batches(count: int) -> Iterator[range]:
+    return (range(start, min(count, start + BATCH)) for start in range(0, count, BATCH))
+
+
+def timed_batches(seconds: float, result: dict[str, float]) -> Iterator[int]:
+    """Yield the sizes of single enqueues, then of bulk enqueues, and store their rates in ``result``."""
+    result["enqueued"] = 0
+    for metric, size in (("single", 1), ("bulk", BATCH)):
+        yield from [size] * WARM_UP_CALLS
+        jobs, start = 0, time.perf_counter()
+        while (elapsed := time.perf_counter() - start) < seconds:
+            yield size
+            jobs += size
+        result[metric] = jobs / elapsed
+        result["enqueued"] += jobs + size * WARM_UP_CALLS
+
+
+def send_times(count: int) -> Iterator[float]:
+    """Yield the current time whenever the previous job has run and the worker has been left idle."""
+    for number in range(WARM_UP_CALLS + count):
+        yield time.monotonic()
+        # A random pause avoids a fixed phase relative to the worker's polling.
+        time.sleep(random.uniform(0.03, 0.07))
+        while len(read_latencies(Path())) <= number:
+            time.sleep(0.05)
+
+
+def record_latency(sent: float) -> None:
+    milliseconds = 1000 * (time.monotonic() - sent)
+    with open(LATENCIES, "a") as file:
+        file.write(f"{milliseconds:.3f}\n")
+
+
+def read_latencies(directory: Path) -> list[float]:
+    return [float(line) for line in (directory / LATENCIES).read_text().split()]

@@ -1,0 +1,75 @@
+"""Derive the sizing guide from the results. Advice is left out if its measurements are missing."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterator
+
+from soak.bench.peers.drivers.probe import IO_WAIT_S
+from soak.bench.peers.results import Results
+from soak.bench.peers.scenarios import PROCESSES, SCENARIOS
+from soak.bench.peers.systems import BELAY
+from soak.bench.peers.targets import ratio
+
+
+def advice(results: Results) -> Iterator[str]:
+    yield from _processes(results)
+    yield from _database(results)
+
+
+def _by_processes(results: Results, scenario: str, metric: str) -> dict[int, float]:
+    summaries = {count: results.summary(scenario, str(count), metric) for count in PROCESSES}
+    return {count: summary.value for count, summary in summaries.items() if summary}
+
+
+def _processes(results: Results) -> Iterator[str]:
+    if rates := _by_processes(results, "scaling-io", "rate"):
+        ideal = SCENARIOS["scaling-io"].cases["1"].concurrency / IO_WAIT_S
+        lowest = min(rate / (count * ideal) for count, rate in rates.items())
+        yield (
+            "**Concurrency.** For jobs that wait on I/O, multiply the jobs per second by a job's duration to get "
+            f"the total concurrency, then add at least {max(0, 1 / lowest - 1):.0%}. Up to {max(rates)} processes "
+            f"reached {lowest:.0%} or more of the rate that this formula predicts."
+        )
+    if rates := _by_processes(results, "scaling", "rate"):
+        best = max(rates.values())
+        enough = min(count for count, rate in rates.items() if rate >= 0.9 * best)
+        yield (
+            f"**Processes.** No-op jobs peaked at {best:,.0f} jobs/s on this machine, and `--processes {enough}` "
+            "was enough for 90% of that. Add processes for CPU-bound work only while there are idle cores."
+        )
+    if len(memory := _by_processes(results, "scaling", "total_pss")) > 1:
+        slope, intercept = statistics.linear_regression(list(memory), list(memory.values()))
+        yield (
+            f"**Memory.** Allow {intercept:.0f} MiB per worker plus {slope:.0f} MiB per worker process, "
+            "and add your project's own memory use to each."
+        )
+    if connections := _by_processes(results, "scaling", "connections"):
+        count = max(connections)
+        yield (
+            f"**Connections.** A busy worker with `--processes {count}` held {connections[count]:.0f} connections, "
+            f"or {connections[count] / count:.1f} per process. Steps and ORM queries use more, so set "
+            "`max_connections` from the [upper limits](../how-to/postgresql.md#connections)."
+        )
+
+
+def _database(results: Results) -> Iterator[str]:
+    if relative := ratio(results.summary("backlog", BELAY.name), results.summary("drain-100", BELAY.name)):
+        yield f"**Backlog.** With ten times the backlog, a worker ran at {relative:.0%} of its usual rate."
+    minutes, ran, pruned, rows, sizes = (
+        results.values("sustained", BELAY.name, metric)
+        for metric in ("minute", "ran", "pruned", "rows", "table_mib")
+    )
+    if len(minutes) > 1:
+        middle = len(minutes) // 2 - 1
+        seconds = 60 * (minutes[-1] - minutes[middle])
+        yield (
+            f"**Continuous load.** In the second half of the run, one worker ran {(ran[-1] - ran[middle]) / seconds:,.0f} "
+            f"jobs/s and pruned {(pruned[-1] - pruned[middle]) / seconds:,.0f} jobs/s. The table went from "
+            f"{sizes[middle]:,.0f} to {sizes[-1]:,.0f} MiB. It keeps growing if jobs finish faster than they are pruned."
+        )
+        per_job = max(sizes) * 2**20 / max(rows)
+        yield (
+            f"**Disk.** A stored job took about {per_job:,.0f} bytes, including indexes and free space. At 100 jobs/s, "
+            f"the default retention of one day needs {per_job * 100 * 86_400 / 2**30:.1f} GiB, plus inputs, results and steps."
+        )
