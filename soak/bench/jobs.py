@@ -2,16 +2,9 @@
 
 from __future__ import annotations
 
-import threading
 import time
 
-from asgiref.sync import sync_to_async
-from django.db import connections
-
 from django_belay import Cost, job, step
-from soak.bench.models import Counter
-
-_thread = threading.local()
 
 
 @job(queue="bench")
@@ -65,28 +58,3 @@ def paid_parent(ctx, count: int) -> None:
 @job(queue="bench")
 def awaits(ctx) -> int:
     return ctx.wait_signal("go")
-
-
-def _increment(pk: int) -> None:
-    counter = Counter.objects.get(pk=pk)
-    counter.value += 1
-    counter.save()
-
-
-@job(queue="bench")
-def increment(pk: int) -> None:
-    _increment(pk)
-
-
-@job(queue="bench")
-async def increment_async(pk: int) -> None:
-    await sync_to_async(_increment)(pk)
-
-
-@job(queue="bench")
-def increment_unmanaged(pk: int, max_age: int | None) -> None:
-    """Use a copy of the thread's connection, which the worker neither pools nor resets."""
-    if not hasattr(_thread, "connection"):
-        connections["default"] = _thread.connection = connections["default"].copy()
-        _thread.connection.settings_dict["CONN_MAX_AGE"] = max_age
-    _increment(pk)

@@ -1,4 +1,4 @@
-"""Measure the latency and throughput of a journal that is accessed through its owner.
+"""Measure the latency of a journal that is accessed through its owner.
 
 Each result has a baseline from the same run: a Unix socket echo, a raw write or an empty store.
 The "million" benchmark takes several minutes and runs only on request.
@@ -142,26 +142,6 @@ def latency(directory: Path, durability: str, jobs: int) -> None:
     )
 
 
-def drain(directory: Path, durability: str, jobs: int, concurrency: int) -> None:
-    from django_belay.db import storage_for_client
-    from django_belay.storage.base import JobFilter
-    from soak.bench.jobs import noop
-
-    ids = {result.job_id for result in noop.enqueue_many([{}] * jobs).inserted}
-    worker = start_worker(
-        "--until-empty", "--queue", f"{QUEUE}={concurrency}", "--concurrency", str(concurrency)
-    )
-    assert worker.wait(timeout=600) == 0
-    listed = storage_for_client().storage.list_jobs(JobFilter(kind=noop.kind), limit=2 * jobs)
-    rows = [row for row in listed if row.id in ids and row.state == "succeeded"]
-    assert len(rows) == jobs, (len(rows), jobs)
-    begin = min(row.started_at for row in rows if row.started_at)
-    end = max(row.finished_at for row in rows if row.finished_at)
-    rate = jobs / (end - begin).total_seconds()
-    raw = 1000 / statistics.median(raw_writes(directory, durability))
-    print(f"drain of {jobs:,}, {durability}: {rate:,.0f} jobs/s; raw writes {raw:,.0f}/s")
-
-
 class OwnerProcess:
     """A journal owner process and a client connected to it."""
 
@@ -283,28 +263,24 @@ def compare(when: str, full: OwnerProcess, empty: OwnerProcess, rounds: int = 60
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("benchmarks", nargs="+", choices=["roundtrip", "latency", "drain", "million"])
+    parser.add_argument("benchmarks", nargs="+", choices=["roundtrip", "latency", "million"])
     parser.add_argument("--durability", choices=["write", "sync"], default="sync")
     parser.add_argument(
         "--dir", type=Path, default=Path("/var/tmp"), help="a directory on the disk to measure"
     )
-    parser.add_argument("--jobs", type=int, default=20_000, help="the number of jobs for 'drain'")
     parser.add_argument("--history", type=int, default=1_000_000, help="the number of jobs for 'million'")
     parser.add_argument("--sent", type=int, default=200, help="the number of jobs for 'latency'")
-    parser.add_argument("--concurrency", type=int, default=100)
     args = parser.parse_args()
     selected = args.benchmarks
     with (
         tempfile.TemporaryDirectory(prefix="belay-bench-", dir=args.dir) as name,
-        journal_site(Path(name), args.durability, args.concurrency),
+        journal_site(Path(name), args.durability, concurrency=100),
     ):
         print(f"journal in {args.dir}, {os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}")
         if "roundtrip" in selected:
             roundtrip(2_000)
         if "latency" in selected:
             latency(Path(name), args.durability, args.sent)
-        if "drain" in selected:
-            drain(Path(name), args.durability, args.jobs, args.concurrency)
         if "million" in selected:
             million(Path(name), args.history)
 
