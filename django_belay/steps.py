@@ -16,7 +16,7 @@ from django_belay.contract.money import Cost
 from django_belay.engine.context.async_context import AsyncJobContext
 from django_belay.engine.context.current import CurrentJob, current_job
 from django_belay.engine.context.fingerprints import fingerprint_argument
-from django_belay.engine.context.frames import Frame, StepInfo, current_frame
+from django_belay.engine.context.frames import Frame, RunningStep, StepInfo, current_frame
 from django_belay.engine.context.steps import CostOption, check_step_name
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.step_call import StepCall, StepDefinition
@@ -107,15 +107,21 @@ def _decorate(
     definition = StepDefinition(
         function=function, name=name, cost=cost, atomic=atomic, ignored=ignored, retries=retries
     )
+    parameters = signature.parameters
+    is_plain = all(parameter.kind is parameter.POSITIONAL_OR_KEYWORD for parameter in parameters.values())
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         body = functools.partial(function, *args, **kwargs)
         if (job := current_job.get()) is None:
-            frame = Frame(step=StepInfo(name=name, attempt=1, idempotency_key=f"belay-{uuid.uuid4().hex}"))
+            random_key = f"belay-{uuid.uuid4().hex}"
+            frame = Frame(step=RunningStep(name, 1, lambda: random_key))
             return _await_in(frame, body) if is_async else frame.call(body)
         try:
-            arguments = signature.bind(*args, **kwargs).arguments
+            if is_plain and not kwargs and len(args) == len(parameters):  # bind() is slow.
+                arguments = dict(zip(parameters, args, strict=True))
+            else:
+                arguments = signature.bind(*args, **kwargs).arguments
         except TypeError:  # Another decorator may supply or consume arguments.
             arguments = {"*": args, **kwargs}
         call = StepCall(
@@ -138,7 +144,7 @@ def current_step() -> StepInfo:
     frame = current_frame.get()
     if frame is None or frame.step is None:
         raise ConfigurationError("current_step() must be called from a @step function.")
-    return frame.step
+    return StepInfo(name=frame.step.name, attempt=frame.step.attempt, idempotency_key=frame.step.get_key())
 
 
 def current_context() -> JobContext:

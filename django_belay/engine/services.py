@@ -15,7 +15,12 @@ from django_belay.storage.base import Storage
 
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Services:
-    """The storage backend, clock, registry, options, hooks, write gate and queues of one process."""
+    """The storage backend, clock, registry, options, hooks, write gate and queues of one process.
+
+    Attributes:
+        reuses_status: Whether a step may use the run status from a write or claim directly before it. That
+            depends on timing, so the testing tools leave it off.
+    """
 
     storage: Storage
     clock: Clock
@@ -23,6 +28,7 @@ class Services:
     options: WorkerOptions = field(default_factory=WorkerOptions)
     hooks: Hooks = field(default_factory=Hooks)
     gate: WriteGate = field(default_factory=WriteGate)
+    reuses_status: bool = False
     queues: QueueTable = field(default=None)  # type: ignore[assignment]  # Defaults to the options' queues.
 
     def __post_init__(self) -> None:

@@ -87,6 +87,8 @@ class Calls:
     def frame(self) -> Frame:
         """The frame of the calling code, or the one that it inherited from the code that started it."""
         inherited, caller = current_frame.get() or self.root, get_caller()
+        if inherited.owner is caller:
+            return inherited
         # async_to_sync() copies the frame of its finished task back to the caller.
         for frame in inherited.chain():
             if frame.owner is caller:
@@ -202,7 +204,8 @@ class Calls:
         """Return the recorded value of a ``ctx.step()`` call, if any."""
         with self.durable(), self._run.engine():
             self.link(frame.path)
-            if not (caller := find_frame(self.frame)).is_task and is_caller(caller):
+            is_recorded = frame.path in self._steps.history.steps
+            if is_recorded and not (caller := find_frame(self.frame)).is_task and is_caller(caller):
                 self._steps.history.infer_nesting(frame.path)
             return self._steps.look_up(frame.path)
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
+from time import monotonic
 from typing import Any
 
 from django_belay.engine.context.async_context import AsyncJobContext, call_sync
@@ -24,7 +24,7 @@ class CurrentJob:
 
     def __init__(self, context: JobContext, async_context: AsyncJobContext | None = None) -> None:
         self.context = context
-        self.started = time.monotonic()
+        self.started = context._started = monotonic()
         self.has_returned = False
         self._async_context = async_context
 

@@ -29,6 +29,15 @@ class StepInfo:
     idempotency_key: str
 
 
+@dataclass(slots=True)
+class RunningStep:
+    """The source of a ``StepInfo``. Most steps never need their key, so it is computed on request."""
+
+    name: str
+    attempt: int
+    get_key: Callable[[], str]
+
+
 @dataclass(slots=True, kw_only=True, eq=False)
 class Frame:
     """A sequence of durable calls: the job's function, a step's function or a concurrent task in either.
@@ -49,7 +58,7 @@ class Frame:
     outer: Frame | None = None
     path: str = ""
     parents: tuple[str, ...] = ()
-    step: StepInfo | None = None
+    step: RunningStep | None = None
     header: Header | None = None
     is_task: bool = False
     owner: object = None

@@ -43,23 +43,22 @@ class History:
         self._nested: defaultdict[str, dict[str, None]] = defaultdict(dict)
         self._order: dict[str, int] = {}
         for step in steps:
-            if (header := self.add(step)) and header.call:
+            self.add(step, header := read_header(step))
+            if header and header.call:
                 self.unreached[header.position].add(header.call)
                 if header.arguments is not None:
                     self.calls[header.position] = header
         self._loaded = list(self.steps)
 
-    def add(self, step: Step) -> Header | None:
-        """Add a step and return its header."""
+    def add(self, step: Step, header: Header | None) -> None:
         self._order.setdefault(step.name, len(self._order))
         self.steps[step.name] = step
-        if header := read_header(step):
+        if header and (header.parents or step.name.startswith(NESTED)):
             names = dict.fromkeys(described_steps(step))
             if step.name.startswith(NESTED):
                 self.linked.update(names)
             for parent in header.parents:
                 self._nested[parent].update(names)
-        return header
 
     def order(self, name: str) -> int:
         """Return the index of a step in the history, or -1 if it is not recorded."""

@@ -29,21 +29,24 @@ def retry_during_outage(run: Run, operation: Callable[[], T], *, timeout_s: floa
         Interrupt: The run was interrupted while waiting.
     """
     started = time.monotonic()
+    try:
+        return operation()
+    except Unavailable as first_error:
+        error = first_error
     backoff = ExponentialBackoff(0.05, 2.0)
     with ExitStack() as stack:
         is_logged = False
-        while True:
-            try:
-                return operation()
-            except Unavailable as error:
-                waited_s = time.monotonic() - started
-                if waited_s >= timeout_s:
-                    raise
-                if not is_logged and waited_s >= LOG_AFTER_S:
-                    is_logged = True
-                    stack.enter_context(_outage_log.waiting(error))
+        while (waited_s := time.monotonic() - started) < timeout_s:
+            if not is_logged and waited_s >= LOG_AFTER_S:
+                is_logged = True
+                stack.enter_context(_outage_log.waiting(error))
             time.sleep(backoff.next_s())
             run.check()
+            try:
+                return operation()
+            except Unavailable as next_error:
+                error = next_error
+    raise error
 
 
 class _OutageLog:

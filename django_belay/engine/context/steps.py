@@ -6,8 +6,10 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from enum import Enum
 from itertools import count
+from time import monotonic
 from typing import Any, TypeAlias
 
 from django_belay.contract import envelope
@@ -16,7 +18,7 @@ from django_belay.contract.job import RunStatus, Step
 from django_belay.contract.money import Cost
 from django_belay.contract.names import is_reserved
 from django_belay.contract.outcome import CANCEL_REQUESTED
-from django_belay.contract.step_history import COST, Header, unwrap
+from django_belay.contract.step_history import COST, Header, read_header, unwrap
 from django_belay.engine.context import budgets
 from django_belay.engine.context.history import History
 from django_belay.engine.context.outage import retry_during_outage
@@ -37,26 +39,32 @@ CostOption: TypeAlias = Cost | Callable[[Any], Cost] | None
 
 MAX_NAME_LENGTH = 255
 
+#: A step uses the status from the preceding write or claim only if the job's code has run for less than
+#: ``STATUS_GAP_S`` since, and that statement started less than ``STATUS_MAX_AGE`` ago.
+STATUS_GAP_S = 0.00025
+STATUS_MAX_AGE = timedelta(milliseconds=20)
+
 # Marks a step name whose reuse has already been logged.
 _WARNED = object()
 # The job kinds and value types for which this process has logged a change of type.
 _warned_of_type: set[tuple[str, type]] = set()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RecordedValue:
     """A step's recorded value, wrapped to distinguish a recorded ``None`` from a missing step."""
 
     value: Any
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class StepSpec:
-    """How to record a step's result. ``convert`` returns the data to store for it."""
+    """How to record a step's result. ``convert`` returns the data to store, including any ``header``."""
 
     name: str
     cost: CostOption
     atomic: bool = False
+    header: Header | None = None
     convert: Callable[[Any], Any] = lambda value: value
 
 
@@ -72,7 +80,7 @@ class Steps:
 
     is_read_only = False
 
-    def __init__(self, run: Run, services: Services) -> None:
+    def __init__(self, run: Run, services: Services, started: float | None = None) -> None:
         self._run = run
         self._services = services
         self._history: History | None = None
@@ -80,6 +88,8 @@ class Steps:
         self._used: dict[str, object] = {}
         self._budget_stop: BudgetStop | None = None
         self._warned_of_transaction = False
+        # When the last unused status was requested, and the monotonic time at which the job then continued.
+        self._checked: tuple[datetime, float] | None = None if started is None else (run.claimed_at, started)
 
     def perform(self, spec: StepSpec, body: Callable[[], Any]) -> Any:
         """Call ``body``, record its result and return the value as later runs will read it."""
@@ -90,10 +100,23 @@ class Steps:
         self.track_name(name)
         recorded = self.find(name)
         if recorded is None:
-            self.check_status()
+            if not self._take_fresh_status():
+                self.check_status()
             return None
         self.skip(name)
         return RecordedValue(envelope.decode(recorded.value))
+
+    def _take_fresh_status(self) -> bool:
+        """Return whether this step boundary is already checked. A budget always requires a read (§8.2)."""
+        checked, self._checked = self._checked, None
+        if checked is None or not self._services.reuses_status:
+            return False
+        requested_at, continued = checked
+        return (
+            monotonic() - continued < STATUS_GAP_S
+            and abs(self._services.clock.now() - requested_at) < STATUS_MAX_AGE
+            and not budgets.has_budget(self._run.job)
+        )
 
     def skip(self, name: str) -> None:
         """Treat the calls inside a finished step as made, since its function does not run again."""
@@ -109,11 +132,14 @@ class Steps:
         with self._run.engine():
             self._warn_of_transaction(spec.name)
             try:
-                step = self._encode(spec, value, price)
+                step, decoded = self._encode(spec, value, price)
             except Exception:
                 self._record_cost(spec.name, price)
                 raise
-            return self._after_write(step, self._write(step))
+            requested_at = self._services.clock.now()
+            stored = self._after_write(step, self._write(step), decoded, spec.header)
+            self._checked = (requested_at, monotonic())
+            return stored
 
     def find(self, name: str) -> Step | None:
         """Return the recorded step with this name, if any, and mark it as used."""
@@ -220,6 +246,7 @@ class Steps:
             raise LeaseLost from None
 
     def _raise_if_stopped(self, status: RunStatus) -> None:
+        self._checked = None
         if not status.is_held_by(self._run.lease):
             raise LeaseLost
         if stop := budgets.find_stop(self._run, self._services, status):
@@ -228,11 +255,14 @@ class Steps:
         if status.cancel_requested:
             raise Cancel(CANCEL_REQUESTED)
 
-    def _encode(self, spec: StepSpec, value: Any, price: Cost) -> NewStep:
+    def _encode(self, spec: StepSpec, value: Any, price: Cost) -> tuple[NewStep, Any]:
+        """Return the step to write and its value as later runs will read it."""
         value = spec.convert(value)
         data = envelope.encode(value, limit=self._services.options.max_step_bytes)
-        self._warn_of_type_change(spec.name, unwrap(value), data)
-        return NewStep(name=spec.name, value=data, usd_micros=price.usd_micros, tokens=price.tokens)
+        decoded = envelope.decode(data)
+        self._warn_of_type_change(spec.name, unwrap(value), unwrap(decoded))
+        usd_micros = price.usd_micros if price.usd else 0
+        return NewStep(name=spec.name, value=data, usd_micros=usd_micros, tokens=price.tokens), decoded
 
     def _record_cost(self, name: str, price: Cost) -> None:
         """Charge for a step whose value cannot be stored. The step itself stays unrecorded."""
@@ -244,10 +274,10 @@ class Steps:
             )
             self._after_write(step, self._write(step))
 
-    def _warn_of_type_change(self, name: str, value: Any, data: bytes) -> None:
+    def _warn_of_type_change(self, name: str, value: Any, decoded: Any) -> None:
         job = self._run.job
         key = (job.kind, type(value))
-        if key in _warned_of_type or (not isinstance(value, Enum) and unwrap(envelope.decode(data)) == value):
+        if key in _warned_of_type or (not isinstance(value, Enum) and decoded == value):
             return
         _warned_of_type.add(key)
         worker_log.warning(
@@ -305,13 +335,15 @@ class Steps:
             return None
         return StepWritten(value=recorded.value, inserted=True, status=self._read_status())
 
-    def _after_write(self, step: NewStep, written: StepWritten) -> Any:
+    def _after_write(
+        self, step: NewStep, written: StepWritten, decoded: Any = None, header: Header | None = None
+    ) -> Any:
         """Cache a written step, check that the run may continue, and return the stored value."""
-        self._remember(step, written.value)
+        self._remember(step, written.value, header if written.inserted else None)
         self._raise_if_stopped(written.status)
-        return envelope.decode(written.value)
+        return decoded if written.inserted else envelope.decode(written.value)
 
-    def _remember(self, step: NewStep, value: bytes | None) -> None:
+    def _remember(self, step: NewStep, value: bytes | None, header: Header | None = None) -> None:
         recorded = Step(
             job_id=self._run.job.id,
             seq=0,
@@ -322,7 +354,7 @@ class Steps:
             inserted_at=None,
         )
         self.history.used.add(step.name)
-        self.history.add(recorded)
+        self.history.add(recorded, header or read_header(recorded))
 
     def _perform_atomically(self, spec: StepSpec, body: Callable[[], Any]) -> Any:
         """Commit the step function's database writes and the step's record in one transaction."""
@@ -336,7 +368,7 @@ class Steps:
                 run.check()
                 # Hold the gate through the commit, so that nothing is committed after the gate closes.
                 after_commit.enter_context(services.gate)
-                step = self._encode(spec, value, unrecorded_cost)
+                step, decoded = self._encode(spec, value, unrecorded_cost)
                 unrecorded_cost = _FREE
                 written = self._put(storage, step)
                 if not written.inserted:
@@ -348,7 +380,7 @@ class Steps:
                 self._record_cost(spec.name, unrecorded_cost)
             raise
         with run.engine():
-            return self._after_write(step, written)
+            return self._after_write(step, written, decoded, spec.header)
 
 
 class _AlreadyRecorded(Exception):

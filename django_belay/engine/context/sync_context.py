@@ -41,7 +41,8 @@ class JobContext:
     """
 
     __slots__ = (
-        "_created_calls", "_debits", "_log", "_root", "_run", "_services", "attempt", "id", "job", "kind",
+        "_created_calls", "_debits", "_log", "_root", "_run", "_services", "_started",
+        "attempt", "id", "job", "kind",
     )  # fmt: skip
 
     def __init__(self, run: Run, services: Services, *, steps: Steps | None = None) -> None:
@@ -52,6 +53,7 @@ class JobContext:
         self._run = run
         self._services = services
         self._root = Frame()
+        self._started: float | None = None  # The monotonic time at which the job's function was called.
         self._created_calls = [] if steps is None else [Calls(run, steps, self._root)]
         self._debits: Debits | None = None
         self._log: logging.LoggerAdapter[logging.Logger] | None = None
@@ -275,7 +277,8 @@ class JobContext:
     @property
     def _calls(self) -> Calls:
         if not self._created_calls:  # If threads race to create it, they all use the first.
-            self._created_calls.append(Calls(self._run, Steps(self._run, self._services), self._root))
+            steps = Steps(self._run, self._services, self._started)
+            self._created_calls.append(Calls(self._run, steps, self._root))
         return self._created_calls[0]
 
     @property

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Generator, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
-from itertools import count
 from typing import Any, NoReturn
 
 from django_belay.contract import envelope
@@ -20,7 +19,7 @@ from django_belay.contract.step_history import FAILED, RETRY, STARTED, Header, j
 from django_belay.engine.context.blocks import block
 from django_belay.engine.context.current import CurrentJob
 from django_belay.engine.context.fingerprints import fingerprint
-from django_belay.engine.context.frames import Frame, StepInfo, current_frame, get_caller
+from django_belay.engine.context.frames import Frame, RunningStep, current_frame, get_caller
 from django_belay.engine.context.steps import CostOption, StepSpec
 from django_belay.engine.context.stored_exceptions import decode_exception, encode_exception
 from django_belay.engine.context.tasks import find_frame, is_caller
@@ -69,13 +68,21 @@ class StepCall:
                 parents=outer.parents, call=name, position=outer.position, arguments=arguments
             )
             outer.steps += 1
-        self._inner_header = replace(self._header, parents=(*outer.parents, name))
-        self._spec = StepSpec(name=name, cost=definition.cost, atomic=definition.atomic, convert=self._encode)
-        self._attempt = next(n for n in count(1) if not self._steps.find(f"{RETRY}{name}:{n}"))
+        self._inner_header = Header(
+            parents=(*outer.parents, name), call=name, position=self._header.position, arguments=arguments
+        )
+        self._attempt = 1
+        while self._steps.find(f"{RETRY}{name}:{self._attempt}"):
+            self._attempt += 1
         self._has_returned = False
         self._history.used.update([STARTED + name], (STARTED + frame.path for frame in outer.chain()))
         self._history.unreached.get(self._header.position, set()).discard(name)
         self._check_history()
+
+    @property
+    def _spec(self) -> StepSpec:  # Storing this would create a reference cycle.
+        cost, atomic = self._definition.cost, self._definition.atomic
+        return StepSpec(name=self._name, cost=cost, atomic=atomic, header=self._header, convert=self._encode)
 
     def run(self, function: Callable[[], Any]) -> Any:
         def body() -> Any:
@@ -136,15 +143,18 @@ class StepCall:
         return frame
 
     def _new_frame(self) -> Frame:
-        job = self._run.job
-        # The insertion time distinguishes databases that share an account with a service.
-        key = f"belay-{job.id}-{fingerprint([int(job.inserted_at.timestamp()), job.kind, self._name])}"
-        step = StepInfo(name=self._name, attempt=self._attempt, idempotency_key=key)
+        step = RunningStep(self._name, self._attempt, self._make_idempotency_key)
         header = self._inner_header
         return Frame(outer=self._outer, path=self._name, parents=header.parents, step=step, header=header)
 
+    def _make_idempotency_key(self) -> str:
+        job = self._run.job
+        # The insertion time distinguishes databases that share an account with a service.
+        return f"belay-{job.id}-{fingerprint([int(job.inserted_at.timestamp()), job.kind, self._name])}"
+
     def _check_history(self) -> None:
-        recorded = self._history.calls.get(self._header.position, self._header)
+        if (recorded := self._history.calls.get(self._header.position)) is None:
+            return
         if recorded.call != self._name:
             self._raise_mismatch(
                 f"an earlier run called {recorded.call!r} at this point",

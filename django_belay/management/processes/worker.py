@@ -115,6 +115,7 @@ def _run(channel: Channel, overrides: Overrides) -> int:
         registry=registry,
         options=options,
         hooks=worker_hooks(job_connections),
+        reuses_status=True,
     )
     isolated = ("-m", "django_belay.management.processes.isolated", overrides.dumps())
     process = WorkerProcess(

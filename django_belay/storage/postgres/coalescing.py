@@ -7,7 +7,6 @@ and a thread switch per request with one per batch.
 from __future__ import annotations
 
 import threading
-from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from typing import Generic, TypeVar
@@ -34,6 +33,9 @@ class Coalescer(Generic[Q, R]):
     A request runs immediately if no statement is running. Otherwise it waits until a statement finishes or
     becomes slow. The first waiting thread then becomes the leader and runs the batch.
 
+    The threads of a batch wake each other in turn, and the last one wakes the next leader. They therefore do
+    not compete for the GIL, and a thread that makes another request immediately is part of the next batch.
+
     Args:
         run_one: Runs a single request and may block. Used when ``run_batch`` raises an exception or returns
             ``RunSeparately`` for the request.
@@ -53,43 +55,45 @@ class Coalescer(Generic[Q, R]):
         self._key = key
         self._lock = threading.Lock()
         self._in_flight = 0
-        self._waiting: deque[_Request[Q, R]] = deque()
+        self._waiting: list[_Request[Q, R]] = []
 
     def submit(self, query: Q) -> R:
         """Run a request and return its result, or raise its exception."""
-        request = self._enqueue(query)
+        request: _Request[Q, R] = _Request(query)
         try:
+            with self._lock:
+                self._waiting.append(request)
+                if not self._in_flight:
+                    self._wake_leader()
             while not request.gate.acquire(timeout=SLOW_S):
-                self._send_next()
-        except BaseException:  # If this thread is interrupted, others must not wait for it as their leader.
-            self._withdraw(request)
-            raise
-        if request.batch is not None:
-            self._lead(request.batch)
+                with self._lock:
+                    self._wake_leader()
+            if request.is_leader:
+                # If the batch fails, each thread runs its own request and gets its own exception.
+                with suppress(Exception):
+                    self._resolve(self._fill_batch(request))
+        finally:
+            self._leave(request)
         return request.get_result() if request.has_result else self._run_one(query)
 
-    def _enqueue(self, query: Q) -> _Request[Q, R]:
-        """Queue a request, or make it a leader immediately if nothing is running or waiting."""
-        request: _Request[Q, R] = _Request(query)
-        with self._lock:
-            if self._in_flight or self._waiting:
-                self._waiting.append(request)
-            else:
-                self._in_flight += 1
-                request.batch = [request]
-                request.gate.release()
-        return request
+    def _wake_leader(self) -> None:
+        """Let the first waiting thread start a batch, unless too many are running. Requires the lock."""
+        if self._waiting and not self._waiting[0].is_leader and self._in_flight < MAX_IN_FLIGHT:
+            self._in_flight += 1
+            leader = self._waiting[0]
+            leader.is_leader, leader.batch = True, [leader]
+            leader.gate.release()
 
-    def _lead(self, batch: Sequence[_Request[Q, R]]) -> None:
-        """Run a batch in this thread, then wake the other threads in the batch."""
-        try:
-            # If the batch fails, each thread runs its own request and gets its own exception.
-            with suppress(Exception):
-                self._resolve(batch)
-        finally:
-            for other in batch[1:]:
-                other.gate.release()
-            self._finish_batch()
+    def _fill_batch(self, leader: _Request[Q, R]) -> list[_Request[Q, R]]:
+        batch, keys = leader.batch, {self._key(leader.query)}
+        with self._lock:
+            for request in self._waiting:
+                if len(batch) < MAX_BATCH_SIZE and (key := self._key(request.query)) not in keys:
+                    keys.add(key)
+                    batch.append(request)
+                    request.batch = batch
+            self._waiting = [request for request in self._waiting if not request.batch]
+            return batch.copy()
 
     def _resolve(self, batch: Sequence[_Request[Q, R]]) -> None:
         results = self._run_batch([request.query for request in batch])
@@ -97,56 +101,33 @@ class Coalescer(Generic[Q, R]):
             request.result = result
             request.has_result = not isinstance(result, RunSeparately)
 
-    def _withdraw(self, request: _Request[Q, R]) -> None:
-        """Withdraw a request. If it was leading a batch, the other requests run separately."""
+    def _leave(self, request: _Request[Q, R]) -> None:
+        """Remove a finished or interrupted request. If it was first in its batch, wake the next thread."""
         with self._lock:
-            if request in self._waiting:
+            if not request.has_result and request in self._waiting:
                 self._waiting.remove(request)
+            if not (batch := request.batch):
                 return
-            batch = request.batch
-        if batch is not None:
-            for other in batch[1:]:
-                other.gate.release()
-            self._finish_batch()
-
-    def _finish_batch(self) -> None:
-        with self._lock:
-            self._in_flight -= 1
-        self._send_next()
-
-    def _send_next(self) -> None:
-        """Assign a batch to the first waiting thread, unless too many statements are running."""
-        with self._lock:
-            if not self._waiting or self._in_flight >= MAX_IN_FLIGHT:
-                return
-            self._in_flight += 1
-            leader = self._waiting[0]
-            leader.batch = self._take_batch()
-        leader.gate.release()
-
-    def _take_batch(self) -> list[_Request[Q, R]]:
-        batch: dict[Hashable, _Request[Q, R]] = {}
-        remaining: deque[_Request[Q, R]] = deque()
-        for request in self._waiting:
-            key = self._key(request.query)
-            if len(batch) < MAX_BATCH_SIZE and key not in batch:
-                batch[key] = request
-            else:
-                remaining.append(request)
-        self._waiting = remaining
-        return list(batch.values())
+            was_first = batch[0] is request
+            batch.remove(request)
+            if not batch:
+                self._in_flight -= 1
+                self._wake_leader()
+            elif was_first:
+                batch[0].gate.release()
 
 
 class _Request(Generic[Q, R]):
     """A request whose thread blocks on ``gate`` until its batch has run or it becomes the leader."""
 
-    __slots__ = ("batch", "gate", "has_result", "query", "result")
+    __slots__ = ("batch", "gate", "has_result", "is_leader", "query", "result")
 
     def __init__(self, query: Q) -> None:
         self.query = query
         self.gate = threading.Lock()
         self.gate.acquire()
-        self.batch: list[_Request[Q, R]] | None = None
+        self.batch: list[_Request[Q, R]] = []
+        self.is_leader = False
         self.result: R | Exception | None = None
         self.has_result = False
 

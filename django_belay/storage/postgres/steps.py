@@ -12,10 +12,11 @@ from django_belay.contract.job import RunStatus, Step
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.postgres.coalescing import Coalescer, RunSeparately
+from django_belay.storage.postgres.rows import json_text
 from django_belay.storage.postgres.session import Session, StoreMixin
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StepWrite:
     """The arguments of one ``put_step()`` call."""
 
@@ -104,11 +105,7 @@ def _put_step(session: Session, write: StepWrite, ancestor_ids: Sequence[int] = 
         rows = session.run("put_step", params)
     if not rows:
         raise JobNotFound(write.job_id)
-    return _get_write_result(session, write, rows[0])
-
-
-def _get_write_result(session: Session, write: StepWrite, row: Sequence[Any]) -> StepWritten:
-    inserted, value, is_visible, *status = row
+    inserted, value, is_visible, *status = rows[0]
     if inserted:
         value = write.step.value
     elif not is_visible:
@@ -148,20 +145,28 @@ def create_step_writer(session: Session) -> Coalescer[StepWrite, StepWritten]:
 
 
 def _put_steps(session: Session, writes: Sequence[StepWrite]) -> list[StepWritten | Exception]:
-    rows = session.run(
-        "put_steps",
-        {
-            "job_ids": [write.job_id for write in writes],
-            "names": [write.step.name for write in writes],
-            "values": [write.step.value for write in writes],
-            "nows": [write.now for write in writes],
-        },
-    )
-    # A job without a row is locked or deleted. _put_step() then waits for the lock or raises JobNotFound.
-    results: list[StepWritten | Exception] = [RunSeparately() for _ in writes]
-    for n, *row in rows:
-        results[n - 1] = _get_write_result(session, writes[n - 1], row)
-    return results
+    steps, data = [], bytearray()
+    for write in sorted(writes, key=lambda write: write.job_id):  # A fixed order prevents deadlocks.
+        name, value = write.step.name, write.step.value
+        steps.append(
+            {
+                "id": write.job_id,
+                "name": name,
+                "start": len(data) + 1,
+                "size": len(value),
+                "now": write.now.isoformat(),
+            }
+        )
+        data += value
+    rows = session.run("put_steps", {"steps": json_text(steps), "data": data})
+    statuses = {row[0]: _parse_status(row[1:]) for row in rows}
+    # Without a row, the job is locked or deleted, or the step exists. _put_step() handles each case.
+    return [
+        StepWritten(value=write.step.value, inserted=True, status=statuses[write.job_id])
+        if write.job_id in statuses
+        else RunSeparately()
+        for write in writes
+    ]
 
 
 def _parse_status(row: Sequence[Any]) -> RunStatus:

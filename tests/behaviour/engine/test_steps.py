@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from django_belay.contract import envelope
 from django_belay.contract.money import Cost
+from django_belay.contract.shared_budget import ANCESTORS_KEY
+from django_belay.engine.context import current, steps
 from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.execution.runner import Runner
 from django_belay.exceptions import StepTooLarge, Unavailable
 from django_belay.storage.base import NewStep, Storage
 from django_belay.testing.clock import SimClock
@@ -92,7 +96,6 @@ def test_failed_step_is_not_recorded(bench: Workbench) -> None:
 
 
 def test_step_history_is_loaded_once_and_only_when_resuming(store: Storage, clock: SimClock) -> None:
-    """Each new step takes two round trips."""
     spy: Any = StorageSpy(store)
     bench = Workbench(spy, clock)
 
@@ -115,6 +118,65 @@ def test_step_history_is_loaded_once_and_only_when_resuming(store: Storage, cloc
     spy.calls.clear()
     bench.runner.execute(run)  # type: ignore[arg-type]
     assert spy.calls == ["get_steps"]
+
+
+@pytest.fixture
+def reusing(store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """A workbench that reuses the run status as a worker does, with simulated time and a storage spy."""
+    spy: Any = StorageSpy(store)
+    bench = Workbench(spy, clock)
+    bench.runner = Runner(replace(bench.services, reuses_status=True))
+    for module in (current, steps):
+        monkeypatch.setattr(module, "monotonic", lambda: clock.now().timestamp())
+    return bench
+
+
+@pytest.mark.parametrize(
+    ("fields", "reads"),
+    [
+        ({}, 0),
+        ({"budget_tokens": 0}, 3),
+        ({"budget_usd_micros": 0}, 3),
+        ({"parent_id": 4711, "meta": {ANCESTORS_KEY: [4711]}}, 3),
+    ],
+)
+def test_consecutive_steps_reread_status_only_with_a_budget(reusing: Any, fields: Any, reads: int) -> None:
+    reusing.define(lambda ctx: [ctx.step(name, int) for name in "abc"])
+    reusing.add(**fields)
+    reusing.clock.advance(1)
+    row = reusing.run()
+    assert (row.state, reusing.storage.calls.count("get_run_status")) == ("succeeded", reads)
+
+
+@pytest.mark.parametrize("when", ["before steps", "in step", "between steps", "slow claim", "slow write"])
+def test_status_reuse_does_not_miss_cancellation(reusing: Any, clock: SimClock, when: str) -> None:
+    ran: list[str] = []
+
+    def reach(point: str) -> None:
+        if point == when:
+            reusing.storage.request_cancel(job_id, reason="operator", now=clock.now())
+            clock.advance(0.021 if when.startswith("slow") else 0.001)
+
+    def put_step(*args: Any, **kwargs: Any) -> Any:
+        written = reusing.storage.storage.put_step(*args, **kwargs)
+        reach("slow write")
+        return written
+
+    def job(ctx: JobContext) -> None:
+        reach("before steps")
+        if when not in ("before steps", "slow claim"):
+            ctx.step("before", reach, "in step")
+        reach("between steps")
+        ctx.step("after", ran.append, "after")
+
+    reusing.storage.put_step = put_step
+    reusing.define(job)
+    job_id = reusing.add()
+    clock.advance(1)
+    run = reusing.prepare()
+    reach("slow claim")
+    reusing.write(reusing.runner.execute(run))
+    assert (reusing.storage.get_job(job_id).state, ran) == ("cancelled", [])
 
 
 def test_snoozed_job_replays_its_steps(bench: Workbench, clock: SimClock) -> None:
