@@ -35,7 +35,7 @@ def make_row_builder(kind: str, options: JobOptions, *, now: datetime, decode: D
 
 
 def check_mapping(value: object, path: str = "input") -> Mapping[str, Any]:
-    if not isinstance(value, Mapping):
+    if type(value) is not dict and not isinstance(value, Mapping):
         raise InvalidInput(f"must be a dictionary of job arguments, got {type(value).__name__}.", path=path)
     return value
 
@@ -110,7 +110,9 @@ def insert_many(
         else:
             then(inserted)
 
-    with wrap_insert(jobs, conf.meta_sources()) as outgoing:
+    if not (sources := conf.meta_sources()):
+        return insert(jobs, now=now, then=after_insert)
+    with wrap_insert(jobs, sources) as outgoing:
         insertion = insert(outgoing.jobs, now=now, then=after_insert)
         outgoing.inserted = insertion.results
     return insertion

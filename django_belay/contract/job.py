@@ -16,7 +16,8 @@ UniqueMode = Literal["incomplete", "window", "always"]
 MICROS_PER_DOLLAR = 1_000_000
 
 
-@dataclass(slots=True, kw_only=True, frozen=True)
+# Not frozen, which would double the time to build the rows of a bulk insert.
+@dataclass(slots=True, kw_only=True)
 class NewJob:
     """A job to insert (§5.1). The storage backend assigns its ID and timestamps.
 

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Literal, TypeAlias
 
+import orjson
+
 NotifyMode = Literal["auto", "always", "off"]
 
 
@@ -31,7 +33,7 @@ Notification: TypeAlias = Poke | Ended
 def encode_notification(notification: Notification) -> str:
     """Encode a notification as a NOTIFY payload."""
     if isinstance(notification, Poke):
-        return json.dumps({"t": "p", "q": notification.queue}, separators=(",", ":"), ensure_ascii=False)
+        return orjson.dumps({"t": "p", "q": notification.queue}).decode()
     return json.dumps({"t": "r", "id": notification.job_id}, separators=(",", ":"))
 
 

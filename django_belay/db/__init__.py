@@ -6,6 +6,7 @@ Each backend's module is imported on first use, so the journal backend works wit
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
+from functools import cache
 from importlib import import_module
 from types import ModuleType
 
@@ -32,13 +33,15 @@ def storage_for_client() -> ClientStorage:
         SchemaError: The database schema is missing or incompatible.
         Unavailable: The journal has no owner, and none could be started.
     """
-    storage: ClientStorage = _backend().storage_for_client()
+    storage: ClientStorage = _backend(conf.get().backend).storage_for_client()
     return storage
 
 
 def storage_for_worker(*, pool_size: int = 4, application_name: str = "belay") -> Storage:
     """Open a storage with up to ``pool_size`` dedicated connections. The caller must close it."""
-    storage: Storage = _backend().storage_for_worker(pool_size=pool_size, application_name=application_name)
+    storage: Storage = _backend(conf.get().backend).storage_for_worker(
+        pool_size=pool_size, application_name=application_name
+    )
     return storage
 
 
@@ -46,7 +49,7 @@ def storage_for_supervisor(
     *, pool_size: int = 6, application_name: str = "belay-supervisor"
 ) -> AbstractContextManager[Storage]:
     """Open a supervisor's storage. On the journal backend, become the journal owner if there is none."""
-    storage: AbstractContextManager[Storage] = _backend().storage_for_supervisor(
+    storage: AbstractContextManager[Storage] = _backend(conf.get().backend).storage_for_supervisor(
         pool_size=pool_size, application_name=application_name
     )
     return storage
@@ -55,5 +58,6 @@ def storage_for_supervisor(
 _MODULES = {conf.POSTGRES: "django_belay.db.postgres", conf.JOURNAL: "django_belay.db.journal"}
 
 
-def _backend() -> ModuleType:
-    return import_module(_MODULES[conf.get().backend])
+@cache
+def _backend(name: str) -> ModuleType:
+    return import_module(_MODULES[name])

@@ -9,9 +9,10 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import cache, lru_cache, partial
+from inspect import ismethod
 from threading import Lock
 from typing import Any, Literal
 from weakref import WeakKeyDictionary
@@ -22,6 +23,7 @@ from django.core.signals import setting_changed
 from django.db import Error as DjangoDatabaseError
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.postgresql.base import DatabaseWrapper
 
 from django_belay import conf
 from django_belay.contract.job import NewJob
@@ -78,57 +80,41 @@ class DjangoSession(CallersTransaction):
             return super().is_in_callers_transaction()
 
     def run(self, name: str, params: Params | None = None) -> Rows:
-        return run_with_retries(self, lambda: self._run(name, params))
+        return run_with_retries(self, partial(self._run, name, params))
 
     def _run(self, name: str, params: Params | None) -> Rows:
-        with translate_errors(), _driver_errors(), self._cursor(is_unprepared(name)) as cursor:
-            if (
-                params is not None
-                and self.connection.execute_wrappers
-                and isinstance(cursor.cursor, psycopg.ClientCursor)
-            ):
-                # Wrappers such as django-pgtrigger's expect positional parameters, like the ORM's.
-                text, names = _positional(name)
-                cursor.execute(text, [params[key] for key in names])
-            else:
-                cursor.execute(statement(name), params)
-            return cursor.fetchall() if cursor.description else []
-
-    @contextmanager
-    def _cursor(self, is_unprepared: bool = False) -> Iterator[Any]:
-        """Yield a Django cursor, with server-side binding if statements can be prepared.
-
-        Most statements take longer to plan than to run, and preparing them requires server-side binding.
-        """
         connection = self.connection
-        if not self._can_prepare():
+        try:
+            if self._can_prepare(connection):
+                return _run_prepared(connection, name, params)
             with connection.cursor() as cursor:
                 register_loaders(cursor.cursor)
-                yield cursor
-            return
-        raw = driver_connection(connection)
-        bound = psycopg.Cursor(raw)
-        register_loaders(bound)
-        threshold, raw.prepare_threshold = raw.prepare_threshold, None if is_unprepared else PREPARE_AFTER
-        try:
-            with connection._prepare_cursor(bound) as cursor:  # type: ignore[attr-defined]
-                yield cursor
-        finally:
-            raw.prepare_threshold = threshold
+                if (
+                    params is not None
+                    and connection.execute_wrappers
+                    and isinstance(cursor.cursor, psycopg.ClientCursor)
+                ):
+                    # Wrappers such as django-pgtrigger's expect positional parameters, like the ORM's.
+                    text, names = _positional(name)
+                    cursor.execute(text, [params[key] for key in names])
+                else:
+                    cursor.execute(statement(name), params)
+                return _fetch(cursor)
+        except (psycopg.Error, DjangoDatabaseError):
+            with translate_errors(), _driver_errors():
+                raise
 
-    def _can_prepare(self) -> bool:
-        """Return whether statements can be prepared on this thread's connection, opening it if so.
+    def _can_prepare(self, connection: BaseDatabaseWrapper) -> bool:
+        """Return whether statements can be prepared on the connection, opening it if so.
 
         They cannot if a pooler may switch connections between transactions, if Django logs queries with their
         values, or if an execute wrapper may prepend a statement, which server-side binding rejects.
         """
-        connection = self.connection
         if not self._prepare or connection.queries_logged:
             return False
         if self._prepare != "always" and connection.settings_dict.get("DISABLE_SERVER_SIDE_CURSORS"):
             return False
-        connection.close_if_health_check_failed()
-        connection.ensure_connection()
+        _open(connection)
         if connection.execute_wrappers:  # checked last: a connection_created receiver may install one
             return False
         return self._prepare == "always" or not self._is_pooled(connection.connection)
@@ -147,15 +133,17 @@ class DjangoSession(CallersTransaction):
 
     def _can_pipeline(self) -> bool:
         with translate_errors(), _driver_errors():  # Django may have to connect first.
-            return self._can_prepare() and psycopg.capabilities.has_pipeline()
+            return self._can_prepare(self.connection) and psycopg.capabilities.has_pipeline()
 
     def _run_pipeline(self, names: Sequence[str], params: Params) -> list[Rows]:
         """Run a whole transaction in one round trip. Each statement still gets its own snapshot."""
+        connection = self.connection
+        raw = connection.connection
+        threshold, raw.prepare_threshold = raw.prepare_threshold, _threshold(*names)
         try:
-            with translate_errors(), _driver_errors(), ExitStack() as stack:
-                skip_prepare = any(map(is_unprepared, names))
-                begin, *cursors = [stack.enter_context(self._cursor(skip_prepare)) for _ in ("BEGIN", *names)]
-                with self.connection.connection.pipeline():
+            with translate_errors(), _driver_errors():
+                begin, *cursors = [_binding_cursor(connection) for _ in ("BEGIN", *names)]
+                with raw.pipeline():
                     begin.execute(_BEGIN)
                     for cursor, name in zip(cursors, names, strict=True):
                         cursor.execute(statement(name), params)
@@ -163,13 +151,11 @@ class DjangoSession(CallersTransaction):
                 # Within the pipeline this would take a round trip of its own.
                 return [cursor.fetchall() for cursor in cursors]
         except BaseException:
-            self._roll_back()
+            with suppress(psycopg.Error):  # A lost connection rolls back anyway.
+                raw.rollback()
             raise
-
-    def _roll_back(self) -> None:
-        """Roll back a failed pipeline. Errors are ignored, because a lost connection rolls back anyway."""
-        with suppress(psycopg.Error):
-            self.connection.connection.rollback()
+        finally:
+            raw.prepare_threshold = threshold
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
@@ -219,7 +205,49 @@ class _UncountedSession(DjangoSession):
         with translate_errors(), _driver_errors(), driver_connection(connection).cursor() as cursor:
             register_loaders(cursor)
             cursor.execute(statement(name), params)
-            return cursor.fetchall() if cursor.description else []
+            return _fetch(cursor)
+
+
+def _open(connection: BaseDatabaseWrapper) -> None:
+    """Get ready for a query. Other backends and ``SimpleTestCase`` hook into the creation of a cursor."""
+    if type(connection) is DatabaseWrapper and ismethod(connection.cursor):
+        connection.close_if_health_check_failed()
+        connection.ensure_connection()
+    else:
+        driver_connection(connection)
+
+
+def _run_prepared(connection: BaseDatabaseWrapper, name: str, params: Params | None) -> Rows:
+    """Run a statement on the connection's previous cursor, which has already looked up its type adapters."""
+    raw = connection.connection
+    cursor = vars(connection).pop("_belay_cursor", None)
+    if cursor is None or cursor.cursor.connection is not raw:
+        cursor = _binding_cursor(connection)
+    threshold, raw.prepare_threshold = raw.prepare_threshold, _threshold(name)
+    try:
+        cursor.execute(statement(name), params)
+    finally:
+        raw.prepare_threshold = threshold
+    rows = _fetch(cursor.cursor)
+    if len(rows) == 1:  # A cursor keeps its last parameters and result in memory.
+        vars(connection)["_belay_cursor"] = cursor
+    return rows
+
+
+def _binding_cursor(connection: BaseDatabaseWrapper) -> Any:
+    """Return a Django cursor with server-side binding, which prepared statements require."""
+    cursor: Any = psycopg.Cursor(connection.connection)
+    register_loaders(cursor)
+    return connection.make_cursor(cursor)
+
+
+@cache
+def _threshold(*names: str) -> int | None:
+    return None if any(map(is_unprepared, names)) else PREPARE_AFTER
+
+
+def _fetch(cursor: Any) -> Rows:
+    return [] if cursor.rownumber is None else cursor.fetchall()
 
 
 @cache
@@ -271,23 +299,21 @@ class PostgresClient:
         Rows are sorted by unique key, so that concurrent callers with the same keys do not deadlock. If this
         method opened the transaction, a retry repeats all chunks.
         """
-        order = _key_order(jobs)
-        results = (
-            self._insert_chunks(jobs, order, now)
-            if len(jobs) <= CHUNK
-            else atomically(self.session, lambda _: self._insert_chunks(jobs, order, now))
-        )
-        inserted = dict(zip(order, results, strict=True))
-        by_index = [inserted[index] for index in range(len(jobs))]
-        then(by_index)
-        return Insertion(by_index)
+        if len(jobs) <= CHUNK:  # The statement sorts its own rows.
+            inserted = self.storage.insert_jobs(jobs, now=now)
+        else:
+            inserted = atomically(self.session, lambda _: self._insert_chunks(jobs, now))
+        then(inserted)
+        return Insertion(inserted)
 
-    def _insert_chunks(self, jobs: Sequence[NewJob], order: Sequence[int], now: datetime) -> list[Inserted]:
-        results: list[Inserted] = []
+    def _insert_chunks(self, jobs: Sequence[NewJob], now: datetime) -> list[Inserted]:
+        order = sorted(range(len(jobs)), key=lambda index: jobs[index].unique_key or "")
+        results: dict[int, Inserted] = {}
         for start in range(0, len(order), CHUNK):
-            chunk = [jobs[index] for index in order[start : start + CHUNK]]
-            results.extend(self.storage.insert_jobs(chunk, now=now))
-        return results
+            chunk = order[start : start + CHUNK]
+            inserted = self.storage.insert_jobs([jobs[index] for index in chunk], now=now)
+            results.update(zip(chunk, inserted, strict=True))
+        return [results[index] for index in range(len(jobs))]
 
     def insert_workflow(
         self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: InsertCallback
@@ -339,13 +365,6 @@ class PostgresClient:
     def is_test_only(self, job_id: int) -> bool:
         """Return whether the job's row was written in a ``TestCase`` transaction, which never commits."""
         return self.session.is_in_tests_transaction() and self.is_uncommitted(job_id)
-
-
-def _key_order(jobs: Sequence[NewJob]) -> Sequence[int]:
-    indexes = range(len(jobs))
-    if all(job.unique_key is None for job in jobs):
-        return indexes
-    return sorted(indexes, key=lambda index: jobs[index].unique_key or "")
 
 
 _checked_databases: set[tuple[str, str, str]] = set()
@@ -441,7 +460,7 @@ setting_changed.connect(_clear_caches, dispatch_uid="django_belay.db.postgres")
 
 
 def _check_schema_once(alias: str) -> None:
-    settings: Mapping[str, Any] = connections[alias].settings_dict
+    settings: Mapping[str, Any] = connections.settings[alias]
     database = (alias, str(settings.get("HOST")), str(settings.get("NAME")))
     if database in _checked_databases:
         return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from datetime import datetime
+from operator import attrgetter
 from typing import Any
 
 from django_belay.contract.job import NewJob
@@ -23,17 +24,32 @@ _OPTIONAL = (
     "cron_slot", "unique_key", "unique_mode", "parent_id", "budget_usd_micros", "budget_tokens",
 )  # fmt: skip
 
+# The insert_plain statement takes one value for each of these columns, and leaves the rest at their defaults.
+_SHARED = (
+    "kind", "queue", "priority", "max_attempts", "partition_key", "ready_at", "budget_usd_micros",
+    "budget_tokens",
+)  # fmt: skip
+_get_shared = attrgetter(*_SHARED)
+_get_rest = attrgetter("state", *(name for name in _OPTIONAL if name not in _SHARED))
+_DEFAULTS = _get_rest(NewJob(kind=""))
+
+_ID_CONFLICT = (
+    "Could not insert a job because its ID is already in use. Nothing was inserted. The sequence of "
+    "belay_jobs.id is behind the table, which can happen after a restore. "
+    "Reset it with setval(pg_get_serial_sequence('belay_jobs', 'id'), <highest ID>)."
+)
+
 
 class InsertMixin(StoreMixin):
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
         if not jobs:
             return []
         pokes = get_queues_to_poke(jobs, poke=self.poke, now=now)
-        if len(jobs) == 1:  # One statement needs no explicit transaction, which saves round trips.
-            return _insert(self.session.run, jobs, pokes=pokes, now=now)
-        return atomically(
-            self.session, lambda transaction: insert_in_transaction(transaction, jobs, pokes=pokes, now=now)
-        )
+        insert = _insert_plain if _are_plain(jobs) else _insert
+        # One statement needs no transaction of its own, which saves round trips.
+        if len(jobs) == 1 or (insert is _insert_plain and not self.session.is_joined()):
+            return insert(self.session.run, jobs, pokes=pokes, now=now)
+        return atomically(self.session, lambda opened: insert(opened.run, jobs, pokes=pokes, now=now))
 
 
 def insert_in_transaction(
@@ -51,6 +67,28 @@ def get_queues_to_poke(jobs: Iterable[NewJob], *, poke: PokePolicy, now: datetim
     return poke.due(queues, now=now)
 
 
+def _are_plain(jobs: Sequence[NewJob]) -> bool:
+    """Return whether the jobs differ only in their input and have no key, workflow or parent."""
+    shared, meta = _get_shared(jobs[0]), jobs[0].meta  # Equal metadata may differ as JSON: 1 == True.
+    return all(
+        job.meta is meta and _get_shared(job) == shared and _get_rest(job) == _DEFAULTS for job in jobs
+    )
+
+
+def _insert_plain(run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime) -> list[Inserted]:
+    params = dict(
+        zip(_SHARED, _get_shared(jobs[0]), strict=True),
+        meta=json_text(jobs[0].meta),
+        inputs=json_text([job.input for job in jobs]),
+        poke=notify.build_payloads(pokes).get(jobs[0].queue) if pokes else None,
+        now=now,
+    )
+    try:
+        return [Inserted(job_id=job_id, state="ready") for job_id, _ in sorted(run("insert_plain", params))]
+    except Conflict as error:
+        raise Conflict(_ID_CONFLICT) from error
+
+
 def _insert(run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime) -> list[Inserted]:
     results: dict[int, Inserted] = {}
     pending = list(range(len(jobs)))
@@ -62,7 +100,7 @@ def _insert(run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: date
             elif holder_id is not None:
                 results[n] = Inserted(job_id=holder_id, state=holder_state, duplicate=True)
             elif not _is_keyed(jobs[n]):
-                raise Conflict(_describe_id_conflict(jobs[n], job_id))
+                raise Conflict(_ID_CONFLICT)
         pending = [n for n in pending if n not in results]
         if not pending:
             return [results[n] for n in range(len(jobs))]
@@ -106,11 +144,3 @@ def _is_keyed(job: NewJob) -> bool:
 
 def _get_key(job: NewJob) -> str | None:
     return job.unique_key if job.unique_key is not None else job.cron_name
-
-
-def _describe_id_conflict(job: NewJob, job_id: int) -> str:
-    return (
-        f"Could not insert a job of kind {job.kind!r} because ID {job_id} is already in use. Nothing was "
-        "inserted. The sequence of belay_jobs.id is behind the table, which can happen after a restore. "
-        "Reset it with setval(pg_get_serial_sequence('belay_jobs', 'id'), <highest ID>)."
-    )

@@ -184,15 +184,17 @@ def test_find_by_unique_key_returns_newest_job(
     assert stored.id == second.job_id
 
 
+@pytest.mark.parametrize("second_kind", ["k", "other"])
 def test_outdated_id_sequence_raises_conflict(
-    store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
+    store: Storage, clock: SimClock, connection: psycopg.Connection[Any], second_kind: str
 ) -> None:
+    job = NewJob(kind="k")
     store.insert_jobs([NewJob(kind="k") for _ in range(3)], now=clock.now())
     connection.execute(
         "SELECT setval(pg_get_serial_sequence('belay_jobs', 'id'), (SELECT max(id) - 1 FROM belay_jobs))"
     )
     with pytest.raises(Conflict, match="is behind the table"):
-        store.insert_jobs([NewJob(kind="k"), NewJob(kind="k")], now=clock.now())
+        store.insert_jobs([job, replace(job, kind=second_kind)], now=clock.now())
     assert count_jobs(store) == 3
 
 
@@ -397,4 +399,32 @@ def test_insert_uses_one_round_trip(
     monkeypatch.setattr(store.session, "transaction", lambda: pytest.fail("Unexpected transaction."))
     store.insert_jobs([unique_job("a")], now=clock.now())
     store.insert_jobs([unique_job("a")], now=clock.now())
-    assert statements == ["insert_jobs", "insert_jobs"]
+    store.insert_jobs([NewJob(kind="k")] * 2, now=clock.now())
+    assert statements == ["insert_jobs", "insert_jobs", "insert_plain"]
+
+
+def test_plain_insert_stores_the_same_rows_as_a_mixed_batch(store: Storage, clock: SimClock) -> None:
+    shared = NewJob(
+        kind="k",
+        queue="it's 100%",
+        meta={"a": [1]},
+        priority=-(2**31),
+        max_attempts=3,
+        partition_key="p",
+        ready_at=clock.now() + timedelta(hours=1),
+        budget_usd_micros=2**40,
+        budget_tokens=7,
+    )
+    jobs = [replace(shared, input={"n": n, "text": "\\'é"}) for n in (2, 2**64 - 1, 0.5)]
+
+    def insert(batch: list[NewJob]) -> list[Any]:
+        return [replace(store.get_job(row.job_id), id=0) for row in store.insert_jobs(batch, now=clock.now())]
+
+    assert insert(jobs) == insert([*jobs, unique_job("a")])[:-1]
+
+
+@pytest.mark.parametrize(("name", "value"), [("meta", {"a": True}), ("priority", 1), ("parent_id", 1)])
+def test_batch_keeps_a_column_that_differs(store: Storage, clock: SimClock, name: str, value: Any) -> None:
+    job = NewJob(kind="k", meta={"a": 1})
+    _, second = store.insert_jobs([job, replace(job, **{name: value})], now=clock.now())
+    assert repr(getattr(store.get_job(second.job_id), name)) == repr(value)

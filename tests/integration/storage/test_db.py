@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 from django.db import connection
-from django.test import override_settings
+from django.db.models import TextChoices
+from django.test import SimpleTestCase, override_settings
 
 from django_belay import client
 from django_belay.contract.outcome import Failed
@@ -42,6 +43,37 @@ def test_client_works_with_server_side_binding() -> None:
     assert len(jobs.echo.enqueue_many([{"value": n} for n in range(3)]).ids) == 3
     assert [handle.state for handle in client.list_jobs(kind=job.job.kind)] == ["cancelled"]
     assert client.stats()[0].ready == 3
+
+
+def test_enqueue_is_prepared_again_after_reconnecting() -> None:
+    for _ in range(2):
+        connection.close()
+        for value in range(3):
+            jobs.echo.enqueue(value)
+        prepared = connection.connection.execute("SELECT statement FROM pg_prepared_statements").fetchall()
+        assert ["INSERT INTO belay_jobs" in text for (text,) in prepared] == [True]
+        assert connection.connection.prepare_threshold is None
+
+
+def test_simple_test_case_blocks_enqueue_on_an_open_connection() -> None:
+    class Case(SimpleTestCase):
+        pass
+
+    jobs.echo.enqueue(1)
+    Case.setUpClass()
+    try:
+        with pytest.raises(AssertionError, match="not allowed in SimpleTestCase"):
+            jobs.echo.enqueue(2)
+    finally:
+        Case.doClassCleanups()
+
+
+@pytest.mark.parametrize("prepare", [True, False])
+def test_enqueue_binds_choices_and_negative_numbers(settings, prepare: bool) -> None:
+    settings.BELAY = {"STORAGE": {"OPTIONS": {"prepare": prepare}}}
+    queue = TextChoices("Queue", {"FIRST": "mail"}).FIRST
+    row = jobs.echo.using(queue=queue, priority=-(2**31), partition_key=queue).enqueue(1).job
+    assert (row.queue, row.priority, row.partition_key) == ("mail", -(2**31), "mail")
 
 
 class ReplicaRouter:

@@ -76,7 +76,7 @@ def test_joined_signal_rolls_back_with_the_transaction() -> None:
 
 @committed
 def test_signal_works_without_pipelining(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(storage_for_client().session.__class__, "_can_prepare", lambda self: False)
+    monkeypatch.setattr(storage_for_client().session.__class__, "_can_prepare", lambda *_: False)
     job = jobs.echo.enqueue(1)
     park("go")
     assert job.signal("go", 1) == [job.id]
