@@ -18,7 +18,7 @@ Metrics = dict[str, Any]
 WARM_UP_S = 0.3
 DRAIN_S = 2.0
 ENQUEUE_S = 1.0
-LATENCY_JOBS = 100
+LATENCY_JOBS = 80
 SUSTAINED_MINUTES = 10
 MIB = 2**20
 
@@ -38,7 +38,8 @@ def drain(deployment: Deployment, scale: float) -> Iterator[Metrics]:
     ticks_per_job = probe.STEPS if case.job == "steps" else 1
     total = case.backlog * ticks_per_job
     deployment.start_workers()
-    start, first = _observe(deployment, WARM_UP_S, 0.1 * total)
+    # Each process starts threads and opens connections during its first jobs.
+    start, first = _observe(deployment, WARM_UP_S * max(1, case.processes / 2), 0.25 * total)
     end, last = _observe(deployment, DRAIN_S * scale, 0.9 * total)
     if case.system is JOURNAL:
         usage = _usage(deployment)

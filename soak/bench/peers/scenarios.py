@@ -60,10 +60,11 @@ SCENARIOS = {
     "orm": Scenario(
         drain,
         _cases(BELAY, job="orm", backlog=probe.ORM_ROWS)
-        | _cases(CELERY, TASKS_DB, job="orm", concurrency=1, processes=CORES, backlog=1_500)
+        | _cases(CELERY, job="orm", concurrency=1, processes=10, backlog=1_500)
+        | _cases(TASKS_DB, job="orm", concurrency=1, processes=min(10, 2 * CORES), backlog=1_500)
         | _cases(PROCRASTINATE, job="orm", processes=CORES, backlog=1_500),
     ),
-    "scaling": _scaling(concurrency=100),
+    "scaling": _scaling(concurrency=100, backlog=2 * Case.backlog),
     "scaling-io": _scaling(job="wait"),
     "sustained": Scenario(sustained, _cases(_pruning, concurrency=100), max_runs=1),
 }

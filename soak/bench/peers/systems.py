@@ -78,7 +78,7 @@ TASKS_DB = System(
     apps=("django_tasks_db",),
     settings={"TASKS": {"default": {"BACKEND": "django_tasks_db.DatabaseBackend"}}},
 )
-DBOS_POLL_S = 0.05
+DBOS_POLL_S = 0.02
 DBOS = System(
     name="DBOS",
     requirements=("dbos==3.9.0", "psycopg[binary]"),
