@@ -68,13 +68,13 @@ def timed_batches(seconds: float, result: dict[str, float]) -> Iterator[int]:
 
 
 def send_times(count: int) -> Iterator[float]:
-    """Yield the current time whenever the previous job has run and the worker has been left idle."""
-    for number in range(WARM_UP_CALLS + count):
-        yield time.monotonic()
+    """Yield the current time at intervals, until the warm-up and ``count`` more jobs have run."""
+    yield time.monotonic()
+    while (recorded := len(read_latencies(Path()))) < WARM_UP_CALLS + count:
+        if recorded:  # The worker has started.
+            yield time.monotonic()
         # A random pause avoids a fixed phase relative to the worker's polling.
         time.sleep(random.uniform(0.03, 0.07))
-        while len(read_latencies(Path())) <= number:
-            time.sleep(0.05)
 
 
 def record_latency(sent: float) -> None:
