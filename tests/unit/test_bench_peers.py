@@ -71,11 +71,11 @@ def test_sizing_guide_is_computed() -> None:
             str(count): [{"rate": rate, "total_pss": 30 + 40 * count, "connections": 3 * count}]
             for count, rate in ((1, 500), (2, 950), (4, 1000))
         },
-        "scaling-io": {"1": rates(190), "2": rates(320)},
+        "scaling-io": {"1": rates(180), "2": rates(320), "4": rates(400)},
         "sustained": {OURS: [{"minute": n, "ran": 6000 * n, "pruned": 3000 * n, **constant} for n in (1, 2)]},
     }
     text = page.render(make_results(scenarios))
-    assert "add at least 25%" in text
+    assert "add at least 25% for overhead. This held up to 320 jobs/s" in text
     assert "peaked at 1,000 jobs/s on this machine, and `--processes 2`" in text
     assert "30 MiB per worker plus 40 MiB per worker process" in text
     assert "held 12 connections, or 3.0 per process" in text

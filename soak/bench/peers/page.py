@@ -115,10 +115,10 @@ def _backends(results: Results) -> Iterator[list[Cell]]:
 
 
 def _backlogs(results: Results) -> Iterator[list[Cell]]:
-    yield ["Ready jobs", BELAY.name, ASYNCPG.name]
+    yield ["Ready jobs", "Jobs/s"]
     for name in ("drain-100", "backlog"):
         backlog = SCENARIOS[name].cases[BELAY.name].backlog
-        yield [backlog, results.summary(name, BELAY.name), results.summary(name, ASYNCPG.name)]
+        yield [backlog, results.summary(name, BELAY.name)]
 
 
 def _sustained(results: Results) -> Iterator[Sequence[Cell]]:

@@ -50,7 +50,7 @@ SCENARIOS = {
     "drain-10": Scenario(drain, _cases(BELAY, ASYNCPG, PSYCOPG, JOURNAL, RAW_SQL)),
     "drain-100": Scenario(drain, _cases(BELAY, ASYNCPG, PSYCOPG, JOURNAL, RAW_SQL, concurrency=100)),
     "async": Scenario(drain, _cases(BELAY, job="async", concurrency=100)),
-    "backlog": Scenario(drain, _cases(BELAY, ASYNCPG, concurrency=100, backlog=10 * Case.backlog)),
+    "backlog": Scenario(drain, _cases(BELAY, concurrency=100, backlog=10 * Case.backlog)),
     "drain-2x100": Scenario(drain, _cases(BELAY, ASYNCPG, PSYCOPG, RAW_SQL, concurrency=100, processes=2)),
     "enqueue": Scenario(enqueue, _cases(BELAY, ASYNCPG, PSYCOPG, RAW_SQL, backlog=0)),
     "latency": Scenario(latency, _cases(BELAY, ASYNCPG, PSYCOPG, backlog=0)),

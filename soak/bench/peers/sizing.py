@@ -25,11 +25,12 @@ def _by_processes(results: Results, scenario: str, metric: str) -> dict[int, flo
 def _processes(results: Results) -> Iterator[str]:
     if rates := _by_processes(results, "scaling-io", "rate"):
         ideal = SCENARIOS["scaling-io"].cases["1"].concurrency / IO_WAIT_S
-        lowest = min(rate / (count * ideal) for count, rate in rates.items())
+        shares = {count: rate / (count * ideal) for count, rate in rates.items()}
+        linear = max(count for count, share in shares.items() if share >= 0.85 * max(shares.values()))
         yield (
             "**Concurrency.** For jobs that wait on I/O, multiply the jobs per second by a job's duration to get "
-            f"the total concurrency, then add at least {max(0, 1 / lowest - 1):.0%}. Up to {max(rates)} processes "
-            f"reached {lowest:.0%} or more of the rate that this formula predicts."
+            f"the total concurrency, then add at least {max(0, 1 / shares[linear] - 1):.0%} for overhead. This held up to "
+            f"{rates[linear]:,.0f} jobs/s with `--processes {linear}`. The highest rate was {max(rates.values()):,.0f} jobs/s."
         )
     if rates := _by_processes(results, "scaling", "rate"):
         best = max(rates.values())
