@@ -90,8 +90,9 @@ def encode_mutation(event: JobEvent) -> bytes:
     expected = event.expected_revision
     if expected >= MAX_U64:
         raise journal_error("invalid_payload", "revision", expected)
-    order = getattr(event, "availability_order", None)
-    _check_order(event.kind, order, event.at, getattr(event, "eligible_at", None))
+    if event.kind in _ORDERED:
+        order = getattr(event, "availability_order", None)
+        _check_order(event.kind, order, event.at, getattr(event, "eligible_at", None))
     prefix = PREFIX.pack(event.job_id, event.kind, expected, expected + 1, event.at)
     payload = prefix + _encode_body(event)
     if len(payload) > MAX_PAYLOAD_BYTES:

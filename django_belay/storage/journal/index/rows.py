@@ -18,7 +18,7 @@ LATEST_MS: Final = 253_402_041_600_000
 def _to_json(value: Any) -> str:
     """Serialize a value as JSON, or as an ``$unreadable`` marker if it is nested too deeply or invalid."""
     try:
-        return json_text(value)
+        return "[]" if value == [] else json_text(value)
     except JsonError as error:
         return json_text({"$unreadable": error.message})
 

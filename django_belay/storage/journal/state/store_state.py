@@ -272,10 +272,9 @@ class StoreState:
             else:
                 self._positions[job.job_id] = position
                 self._unwritten.append(("jobs", job.job_id, position))
-        if self._undo_logs:
-            self._put("jobs", job.job_id, entry)
-        else:
-            self.jobs[job.job_id] = entry
+        for log in self._undo_logs:
+            log.setdefault(("jobs", job.job_id), self.jobs.get(job.job_id, _MISSING))
+        self.jobs[job.job_id] = entry
 
     def _record_result(self, item: ResultRecorded, position: int) -> None:
         entry = self.jobs.get(item.job_id)

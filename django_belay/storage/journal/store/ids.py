@@ -32,6 +32,7 @@ class IdMap:
     def __init__(self) -> None:
         self._ids = array("Q")
         self._suffixes = bytearray()
+        self._next_index = 0  # Tried before a search, because jobs are mostly claimed and acked in ID order.
         self._irregular_keys: dict[int, bytes] = {}
         self._foreign_ids: dict[bytes, int] = {}
         self._last = 0
@@ -141,9 +142,12 @@ class IdMap:
         key = self._irregular_keys.get(number)
         if key is not None:
             return key
-        index = bisect_left(self._ids, number) if 0 < number <= MAX_JOB_ID else len(self._ids)
-        if index == len(self._ids) or self._ids[index] != number:
-            return None
+        ids, index = self._ids, self._next_index
+        if index >= len(ids) or ids[index] != number:
+            index = bisect_left(ids, number)
+            if index == len(ids) or ids[index] != number:
+                return None
+        self._next_index = index + 1
         return number.to_bytes(_HALF) + self._suffixes[_HALF * index : _HALF * (index + 1)]
 
     def get_id(self, key: bytes) -> int:
