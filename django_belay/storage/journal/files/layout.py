@@ -78,12 +78,15 @@ def is_store(path: str) -> bool:
 
 def list_names(directory: Directory, limit: int = MAX_ENTRIES) -> list[str]:
     """Return the sorted names in a directory. Raise JournalError if there are more than ``limit``."""
-    names: list[str] = []
-    with os.scandir(directory.fd) as entries:
-        for entry in entries:
-            names.append(entry.name)
-            if len(names) > limit:
-                raise journal_error("resource_limit", "directory_entries", limit, path=directory.path)
+    # Reopen the directory, because threads that list the same descriptor would share its position.
+    fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=directory.fd)
+    try:
+        with os.scandir(fd) as entries:
+            names = [entry.name for entry in islice(entries, limit + 1)]
+    finally:
+        os.close(fd)
+    if len(names) > limit:
+        raise journal_error("resource_limit", "directory_entries", limit, path=directory.path)
     return sorted(names)
 
 
