@@ -173,7 +173,7 @@ def test_claim_does_not_scan_short_queues(connection: psycopg.Connection[Any]) -
     params = claim_params(queues=[f"q{n}" for n in range(5)], takes=[2] * 5, limited=[])
     for get_plan in (explain, explain_generic):
         plan = get_plan(connection, "claim", params)
-        assert plan[0]["Actual Rows"] == 10
+        assert plan[0]["Actual Rows"] == 11  # Ten jobs, and the row that lists the claimable queues.
         assert_reads_few_rows(plan, get_plan.__name__)
 
 
