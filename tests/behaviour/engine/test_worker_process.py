@@ -219,8 +219,13 @@ async def async_job() -> int:
     return 1
 
 
+async def async_job_with_step(ctx: Any) -> int:
+    return await ctx.step("one", lambda: 1)
+
+
 @pytest.mark.parametrize(
-    ("name", "job"), [("belay-job", lambda: 1), ("belay-event-loop", async_job), ("belay-async", async_job)]
+    ("name", "job"),
+    [("belay-job", lambda: 1), ("belay-event-loop", async_job), ("belay-async", async_job_with_step)],
 )
 def test_claimed_jobs_run_once_threads_can_be_started(
     make_child: MakeChild, monkeypatch: pytest.MonkeyPatch, name: str, job: Callable[..., Any]
