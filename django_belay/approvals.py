@@ -328,8 +328,8 @@ def _answer(
         record = NewStep(name=ANSWER + call, value=value)
         if storage_for_client().storage.put_step(job_id, record, now=conf.clock().now()).value != value:
             raise ApprovalNotPending(f"Request {call!r} of job {job_id} has already been decided.")
-        # A job with concurrent requests is parked on only one of them.
-        for name in dict.fromkeys([call, job.await_name if job.state == "awaiting" else call]):
+        # A job with concurrent requests parks on only one of them, and a running job may choose any.
+        for name in dict.fromkeys([call, job.await_name] if job.state == "awaiting" else requests):
             if name in requests:
                 control.signal(job_id, name, _WAKE_UP)
 

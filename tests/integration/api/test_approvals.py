@@ -212,6 +212,26 @@ def test_concurrent_requests_are_answered_in_any_order():
     assert client.replay(job_id).agrees
 
 
+def test_concurrent_request_answered_during_a_step_is_not_left_waiting():
+    @step
+    async def answer_second_request(job_id: int) -> None:
+        while len(requests := await approvals.apending(job_id)) < 2:
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.1)  # Let both requests look for their answers.
+        await approvals.aapprove(job_id, by="manager", request_id=requests[1].id)
+
+    @job(kind="approvals.during_step", max_attempts=1)
+    async def during_step(ctx) -> None:
+        async def ask(prompt: str) -> None:
+            decisions.append(await approvals.arequest(prompt))
+
+        await asyncio.gather(ask("A"), ask("B"), answer_second_request(ctx.id))
+
+    job_id = start(during_step)
+    assert [d.by for d in decisions] == ["manager"]
+    assert [asked.prompt for asked in approvals.pending(job_id)] == ["A"]
+
+
 def test_cancelled_job_has_no_pending_request():
     client.cancel(job_id := start(refund))
     assert approvals.pending(job_id) == []
