@@ -108,7 +108,7 @@ def _decorate(
         function=function, name=name, cost=cost, atomic=atomic, ignored=ignored, retries=retries
     )
     parameters = signature.parameters
-    is_plain = all(parameter.kind is parameter.POSITIONAL_OR_KEYWORD for parameter in parameters.values())
+    is_simple = all(parameter.kind is parameter.POSITIONAL_OR_KEYWORD for parameter in parameters.values())
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -118,7 +118,7 @@ def _decorate(
             frame = Frame(step=RunningStep(name, 1, lambda: random_key))
             return _await_in(frame, body) if is_async else frame.call(body)
         try:
-            if is_plain and not kwargs and len(args) == len(parameters):  # bind() is slow.
+            if is_simple and not kwargs and len(args) == len(parameters):  # bind() is slow.
                 arguments = dict(zip(parameters, args, strict=True))
             else:
                 arguments = signature.bind(*args, **kwargs).arguments

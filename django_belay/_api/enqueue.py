@@ -35,7 +35,7 @@ def make_row_builder(kind: str, options: JobOptions, *, now: datetime, decode: D
 
 
 def check_mapping(value: object, path: str = "input") -> Mapping[str, Any]:
-    if type(value) is not dict and not isinstance(value, Mapping):
+    if not isinstance(value, (dict, Mapping)):
         raise InvalidInput(f"must be a dictionary of job arguments, got {type(value).__name__}.", path=path)
     return value
 

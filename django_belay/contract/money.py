@@ -61,7 +61,7 @@ class Cost:
     @property
     def usd_micros(self) -> int:
         """The cost in micro-dollars (millionths of a dollar)."""
-        return to_micros(self.usd)
+        return to_micros(self.usd) if self.usd else 0
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

@@ -209,7 +209,7 @@ class _UncountedSession(DjangoSession):
 
 
 def _open(connection: BaseDatabaseWrapper) -> None:
-    """Get ready for a query. Other backends and ``SimpleTestCase`` hook into the creation of a cursor."""
+    """Open the connection. If a backend or ``SimpleTestCase`` overrides ``cursor()``, call it as well."""
     if type(connection) is DatabaseWrapper and ismethod(connection.cursor):
         connection.close_if_health_check_failed()
         connection.ensure_connection()
@@ -229,7 +229,7 @@ def _run_prepared(connection: BaseDatabaseWrapper, name: str, params: Params | N
     finally:
         raw.prepare_threshold = threshold
     rows = _fetch(cursor.cursor)
-    if len(rows) == 1:  # A cursor keeps its last parameters and result in memory.
+    if len(rows) == 1:  # A cursor keeps its last result in memory, so reuse it only after a small one.
         vars(connection)["_belay_cursor"] = cursor
     return rows
 

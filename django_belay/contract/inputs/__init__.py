@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from django_belay.contract.encryption import ENCRYPTED_MARKER, is_encrypted
+from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.inputs.compiler import Compiler, allow_default
 from django_belay.contract.inputs.containers import describe_name_mismatch
 from django_belay.contract.inputs.scalars import ANY, TypeCodec, wrong_type_error
@@ -136,7 +136,7 @@ class InputCodec:
         """Return the result of ``encode()`` and its JSON bytes, which validation produces anyway."""
         arguments = self._bind(args, kwargs, path) if args else kwargs
         members = self._encode(arguments, path)
-        if ENCRYPTED_MARKER in members and is_encrypted(members):
+        if is_encrypted(members):
             raise InvalidInput(
                 "an object whose only key is '$enc' is reserved for encrypted inputs", path=path
             )

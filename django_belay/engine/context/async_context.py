@@ -76,7 +76,7 @@ class AsyncJobContext:
     def _suspension(self) -> Suspension:
         if not self._suspensions:  # If threads race to create it, they all use the first.
             context, call = self._context, self._call
-            allow = context._lazy_waits.allow_early_wake
+            allow = context._waits.allow_early_wake
             self._suspensions.append(Suspension(context._calls, lambda name: call(lambda: allow(name))))
         return self._suspensions[0]
 

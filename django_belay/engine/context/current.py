@@ -44,13 +44,13 @@ class CurrentJob:
         self.has_returned = True
         current_frame.reset(self._frame_token)
         current_job.reset(self._job_token)
-        if self.context._created_calls:
+        if self.context._has_calls:
             self.context._calls.finish(error)
 
     def call(self, function: Callable[[], Any]) -> Any:
         with self:
             value = function()
-        if self.context._created_calls:
+        if self.context._has_calls:
             self.context._calls.record_caught()
         return value
 
@@ -67,7 +67,7 @@ class CurrentJob:
             raise
         finally:
             context._root.owner = None
-        if context._created_calls and context._calls.caught:
+        if context._has_calls and context._calls.caught:
             await self.async_context._call(context._calls.record_caught)
         return value
 

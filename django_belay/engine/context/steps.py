@@ -261,8 +261,7 @@ class Steps:
         data = envelope.encode(value, limit=self._services.options.max_step_bytes)
         decoded = envelope.decode(data)
         self._warn_of_type_change(spec.name, unwrap(value), unwrap(decoded))
-        usd_micros = price.usd_micros if price.usd else 0
-        return NewStep(name=spec.name, value=data, usd_micros=usd_micros, tokens=price.tokens), decoded
+        return NewStep(name=spec.name, value=data, usd_micros=price.usd_micros, tokens=price.tokens), decoded
 
     def _record_cost(self, name: str, price: Cost) -> None:
         """Charge for a step whose value cannot be stored. The step itself stays unrecorded."""

@@ -153,7 +153,7 @@ class JobContext:
             ValueError: The name, scope or timeout is invalid.
         """
         check_signal_name(name)
-        return self._lazy_waits.signal(
+        return self._waits.signal(
             name, timeout=as_timeout(timeout), scope=check_scope(scope), newer=bool(newer)
         )
 
@@ -172,7 +172,7 @@ class JobContext:
             ValueError: The name or scope is invalid.
         """
         check_signal_name(name)
-        return self._lazy_waits.clear(name, check_scope(scope))
+        return self._waits.clear(name, check_scope(scope))
 
     def steering(self) -> JSON:
         """Return the latest payload sent to the job with ``steer()``, or ``None`` if there is none.
@@ -180,7 +180,7 @@ class JobContext:
         Reading neither consumes nor records the payload. If later runs must get the same value, use a step:
         ``ctx.step("guidance-3", ctx.steering)``.
         """
-        return self._lazy_waits.latest(STEER_SIGNAL)
+        return self._waits.latest(STEER_SIGNAL)
 
     def sleep(self, name: str, seconds: float | timedelta) -> None:
         """Suspend the job without holding a thread or consuming an attempt.
@@ -198,7 +198,7 @@ class JobContext:
         duration = as_timeout(seconds)
         if duration is None:
             raise ValueError("ctx.sleep() requires a number of seconds or a timedelta, got None.")
-        self._lazy_waits.sleep(name, duration)
+        self._waits.sleep(name, duration)
 
     def spawn(self, name: str, job: ChildJob, input: Mapping[str, Any] | None = None) -> int:
         """Enqueue a child job and return its id.
@@ -230,7 +230,7 @@ class JobContext:
             SpawnChanged: An interrupted attempt started this spawn with more inputs.
         """
         check_step_name(name)
-        return self._lazy_children.spawn(name, job, inputs)
+        return self._children.spawn(name, job, inputs)
 
     def wait_children(self, name: str | None = None, *, return_exceptions: bool = False) -> list[JSON]:
         """Wait for child jobs to finish, and return their results in the order they were spawned.
@@ -248,7 +248,7 @@ class JobContext:
             ChildrenGone: A child job was deleted.
             ValueError: There is no spawn with this name.
         """
-        return self._lazy_children.wait(name, return_exceptions=return_exceptions)
+        return self._children.wait(name, return_exceptions=return_exceptions)
 
     def map_children(
         self,
@@ -267,12 +267,17 @@ class JobContext:
 
     def park_again(self) -> Park | None:
         """Return a ``Park`` if the job was woken before all awaited child jobs finished. Internal."""
-        return None if self._run.is_first else self._lazy_children.park_again()
+        return None if self._run.is_first else self._children.park_again()
 
     def check_budget(self) -> None:
         """Raise ``BudgetStop`` again if the job's code caught it. This does no I/O. Internal."""
-        if self._created_calls:
+        if self._has_calls:
             self._steps.check_budget()
+
+    @property
+    def _has_calls(self) -> bool:
+        """Whether ``_calls`` has been created. Most jobs make no durable calls and never need it."""
+        return bool(self._created_calls)
 
     @property
     def _calls(self) -> Calls:
@@ -286,11 +291,11 @@ class JobContext:
         return self._calls._steps
 
     @property
-    def _lazy_waits(self) -> Waits:
+    def _waits(self) -> Waits:
         return Waits(self._run, self._services, self._steps, self._calls)
 
     @property
-    def _lazy_children(self) -> ChildJobs:
+    def _children(self) -> ChildJobs:
         return ChildJobs(self._run, self._services, self._steps, self._calls)
 
     def emit(self, payload: JSON) -> int:

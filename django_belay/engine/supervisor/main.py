@@ -43,7 +43,7 @@ from django_belay.storage.base import Listener, NodeRow
 
 TICK_S = 0.25
 # Read the messages of worker processes in batches, instead of waking up for each claim and ack.
-GATHER_S = 0.01
+READ_INTERVAL_S = 0.01
 HEARTBEAT_S = 5.0
 CHECK_S = 1.0
 # The time that a worker process gets after the grace period to clean up, release its jobs and exit.
@@ -202,7 +202,7 @@ class Supervisor:
                     self._enforce_stop()
                     continue
                 self._maintain_pool()
-                time.sleep(GATHER_S)
+                time.sleep(READ_INTERVAL_S)
             except CannotStart as error:
                 worker_log.critical("Stopping the worker. %s", error)
                 self._exit_code = 1

@@ -37,7 +37,7 @@ THROTTLE_PAUSE_S = 0.25
 # the backoff starts small because concurrent claims also hold the lock briefly.
 MAX_LOCK_BACKOFF_S = 10.0
 # The longest wait for short jobs to finish before the next claim from a backlog.
-MAX_GATHER_S = 0.01
+MAX_CLAIM_DELAY_S = 0.01
 QUIET_AFTER = 2
 # Report liveness this often during a long wait, so that the process is not considered stuck.
 ALIVE_INTERVAL_S = 10.0
@@ -380,7 +380,7 @@ class Producer:
             return
         # A claim costs about as much for one job as for ten. Let short jobs finish first, but do not keep
         # free slots waiting for longer than a round takes.
-        if self._slots.wait(min(round_s, MAX_GATHER_S), completions=self._slots.total):
+        if self._slots.wait(min(round_s, MAX_CLAIM_DELAY_S), completions=self._slots.total):
             return
         if counts != requested or self._free_slots() <= 0:
             running = sum(self._slots.running.get(queue, 0) for queue in backlogged)

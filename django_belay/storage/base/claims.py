@@ -100,8 +100,8 @@ class ClaimStorage(Protocol):
     ) -> tuple[list[AckResult | None], Claimed]:
         """Write acks and claim jobs with one round trip and one commit.
 
-        An ack's result is ``None`` if it was not written and must be sent through ``ack_group()``. That may
-        happen if it is stale, its job is locked or it is not ``Ack.is_simple``.
+        A backend may leave any ack unwritten, for example because it is stale or its job is locked. Its
+        result is then ``None``. Send those acks, or all of them if this call raises, through ``ack_group()``.
         """
 
     def claim_limited(

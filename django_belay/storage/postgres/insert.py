@@ -24,7 +24,7 @@ _OPTIONAL = (
     "cron_slot", "unique_key", "unique_mode", "parent_id", "budget_usd_micros", "budget_tokens",
 )  # fmt: skip
 
-# The insert_plain statement takes one value for each of these columns, and leaves the rest at their defaults.
+# The insert_uniform statement takes one value for each of these columns, and leaves the rest at their defaults.
 _SHARED = (
     "kind", "queue", "priority", "max_attempts", "partition_key", "ready_at", "budget_usd_micros",
     "budget_tokens",
@@ -45,9 +45,9 @@ class InsertMixin(StoreMixin):
         if not jobs:
             return []
         pokes = get_queues_to_poke(jobs, poke=self.poke, now=now)
-        insert = _insert_plain if _are_plain(jobs) else _insert
+        insert = _insert_uniform if _are_uniform(jobs) else _insert
         # One statement needs no transaction of its own, which saves round trips.
-        if len(jobs) == 1 or (insert is _insert_plain and not self.session.is_joined()):
+        if len(jobs) == 1 or (insert is _insert_uniform and not self.session.is_joined()):
             return insert(self.session.run, jobs, pokes=pokes, now=now)
         return atomically(self.session, lambda opened: insert(opened.run, jobs, pokes=pokes, now=now))
 
@@ -67,7 +67,7 @@ def get_queues_to_poke(jobs: Iterable[NewJob], *, poke: PokePolicy, now: datetim
     return poke.due(queues, now=now)
 
 
-def _are_plain(jobs: Sequence[NewJob]) -> bool:
+def _are_uniform(jobs: Sequence[NewJob]) -> bool:
     """Return whether the jobs differ only in their input and have no key, workflow or parent."""
     shared, meta = _get_shared(jobs[0]), jobs[0].meta  # Equal metadata may differ as JSON: 1 == True.
     return all(
@@ -75,7 +75,9 @@ def _are_plain(jobs: Sequence[NewJob]) -> bool:
     )
 
 
-def _insert_plain(run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime) -> list[Inserted]:
+def _insert_uniform(
+    run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime
+) -> list[Inserted]:
     params = dict(
         zip(_SHARED, _get_shared(jobs[0]), strict=True),
         meta=json_text(jobs[0].meta),
@@ -84,7 +86,7 @@ def _insert_plain(run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now
         now=now,
     )
     try:
-        return [Inserted(job_id=job_id, state="ready") for job_id, _ in sorted(run("insert_plain", params))]
+        return [Inserted(job_id=job_id, state="ready") for job_id, _ in sorted(run("insert_uniform", params))]
     except Conflict as error:
         raise Conflict(_ID_CONFLICT) from error
 

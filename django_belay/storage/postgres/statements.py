@@ -23,7 +23,7 @@ JOB_COLUMNS = tuple(field.name for field in fields(Job))
 _JOB = "{job}"
 _JOB_COLUMNS_SQL = ", ".join(f"j.{name}" for name in JOB_COLUMNS)
 # ``{errors}`` expands to the fragment in ``sql/_errors.sql``, and so on.
-_INCLUDE = re.compile(r"\{([a-z_]+)\}")
+_INCLUDE = re.compile(r"(?<!')\{([a-z_]+)\}")
 _PARAMETER = re.compile(r"%\((\w+)\)s")
 
 

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import os
 import random
 from collections import Counter
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 
 from django_belay import step
 from django_belay.contract import envelope
+from django_belay.engine.context import steps
+from django_belay.engine.execution.runner import Runner
 from django_belay.engine.replay import replay
 from django_belay.exceptions import LeaseLost, SignalTimeout
 from tests.behaviour.workbench import Workbench
@@ -169,6 +173,7 @@ def run_program(store, clock, program, is_async, crash_at):
     """Check one execution of a program, and return whether it reached the crash."""
     storage = CrashingStorage(store, crash_at)
     bench, interpreter = Workbench(storage, clock), Interpreter(is_async, clock, random.Random(crash_at))
+    bench.runner = Runner(replace(bench.services, reuses_status=bool(crash_at % 2)))
 
     async def async_job(ctx):
         return await interpreter.run(ctx, program)
@@ -205,7 +210,10 @@ def run_program(store, clock, program, is_async, crash_at):
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("backend", ["postgres", "journal"])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_interrupted_program_returns_the_uninterrupted_result(request, backend, clock, seed, is_async):
+def test_interrupted_program_returns_the_uninterrupted_result(
+    request, monkeypatch, backend, clock, seed, is_async
+):
+    monkeypatch.setattr(steps, "STATUS_GAP_S", math.inf)  # Make the reuse of a status independent of timing.
     store = request.getfixturevalue(f"{backend}_store")
     program = generate(random.Random(seed))
     for crash_at in itertools.count(1):

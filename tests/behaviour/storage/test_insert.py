@@ -400,7 +400,7 @@ def test_insert_uses_one_round_trip(
     store.insert_jobs([unique_job("a")], now=clock.now())
     store.insert_jobs([unique_job("a")], now=clock.now())
     store.insert_jobs([NewJob(kind="k")] * 2, now=clock.now())
-    assert statements == ["insert_jobs", "insert_jobs", "insert_plain"]
+    assert statements == ["insert_jobs", "insert_jobs", "insert_uniform"]
 
 
 def test_plain_insert_stores_the_same_rows_as_a_mixed_batch(store: Storage, clock: SimClock) -> None:

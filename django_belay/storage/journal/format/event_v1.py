@@ -64,6 +64,7 @@ class Available:
 
 
 # Every attempt creates a Started and a Finished, which frozen=True and keyword arguments would slow down.
+# Callers rely on the order of the fields.
 @dataclass(slots=True)
 class Started:
     """The event recorded when an attempt starts. The job's new revision becomes its execution token."""

@@ -71,7 +71,7 @@ _FIELDS_BY_STATE: Final[dict[str, tuple[bool, bool, bool, bool, bool]]] = {
 
 
 # Treat instances as immutable. The class is not frozen because every job event creates an instance,
-# and freezing raises that cost from 0.7 to 2.6 microseconds.
+# and freezing raises that cost from 0.7 to 2.6 microseconds. Callers rely on the order of the fields.
 @dataclass(slots=True)
 class Job:
     """A core job (a job that needs no extension records). Timestamps are Unix time in milliseconds."""

@@ -14,11 +14,11 @@ class HeldLeases:
     """
 
     def __init__(self) -> None:
-        self._leases: dict[tuple[int, int, str | None], Job] = {}
+        self._leases: dict[tuple[int, int, str], Lease] = {}
 
     def add(self, jobs: Iterable[Job]) -> None:
-        for job in jobs:
-            self._leases[job.id, job.attempt, job.leased_by] = job
+        for lease in map(Lease.from_job, jobs):
+            self._leases[lease.job_id, lease.attempt, lease.leased_by] = lease
 
     def drop(self, leases: Iterable[Lease]) -> None:
         """Remove these leases, keeping any newer lease on the same job."""
@@ -26,4 +26,4 @@ class HeldLeases:
             self._leases.pop((lease.job_id, lease.attempt, lease.leased_by), None)
 
     def all(self) -> list[Lease]:
-        return [Lease.from_job(job) for job in list(self._leases.values())]
+        return list(self._leases.values())

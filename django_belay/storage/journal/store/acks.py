@@ -80,11 +80,9 @@ def find_independent_successes(acks: Sequence[Ack]) -> list[int]:
     seen: set[int] = set()
     indexes = []
     for index, job_ack in enumerate(acks):
-        lease = job_ack.lease
-        is_independent = lease.workflow_id is None and lease.parent_id is None and not job_ack.enqueue
-        if is_independent and type(job_ack.outcome) is Succeeded and lease.job_id not in seen:
+        if job_ack.is_simple and type(job_ack.outcome) is Succeeded and job_ack.lease.job_id not in seen:
             indexes.append(index)
-        seen.add(lease.job_id)
+        seen.add(job_ack.lease.job_id)
     return indexes
 
 

@@ -16,7 +16,7 @@ from django_belay.contract.admission import Limits
 from django_belay.contract.job import JSON, Event, Job, Lease, NewJob, RunStatus, Signal, Step
 from django_belay.contract.outcome import Snoozed
 from django_belay.contract.state import State
-from django_belay.exceptions import ConfigurationError
+from django_belay.exceptions import BelayError, ConfigurationError
 from django_belay.logs import get_logger
 from django_belay.storage.base import (
     Ack,
@@ -334,7 +334,7 @@ class JournalStore:
 
         try:
             result = self._transact("claim", now, run)
-        except Exception:
+        except BelayError:
             if not successes:
                 raise
             # An invalid ack must not block the claim. ack_group() will report the error for that job alone.

@@ -1,4 +1,4 @@
--- insert_plain · contract §5.1, §9.2
+-- insert_uniform · contract §5.1, §9.2
 -- Insert jobs that differ only in their input. They have no unique key or cron slot, so ON CONFLICT would
 -- only slow down each row. IDs are allocated in input order. The subquery in RETURNING runs once.
 INSERT INTO belay_jobs (
