@@ -4,11 +4,35 @@ from dataclasses import asdict
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
+from django.forms import BaseForm, BooleanField, Form, MultiValueField
 from django.http import QueryDict
 
 from django_belay import approvals
 from django_belay.management import output
 from django_belay.management.output import PrintingCommand
+
+_BOOLEANS = {
+    **dict.fromkeys(("true", "yes", "y", "on", "1"), "true"),
+    **dict.fromkeys(("false", "no", "n", "off", "0"), "false"),
+    "": "",
+}
+
+
+def _parse_field(text: str, form: type[BaseForm]) -> tuple[str, str]:
+    """Return a form field's name and value. A form would ignore an unknown name and read "no" as true."""
+    name, separator, value = text.partition("=")
+    if not separator:
+        raise CommandError(f"--field must be NAME=VALUE, got {text!r}.")
+    fields = {bound.html_name: bound.field for bound in form()}
+    # The parts of a MultiValueField are named like "when_0".
+    if name not in fields and not isinstance(fields.get(name.rpartition("_")[0]), MultiValueField):
+        choices = f" Choose from {', '.join(fields)}." if fields else ""
+        raise CommandError(f"The request has no field {name!r}.{choices}")
+    if not isinstance(fields.get(name), BooleanField):
+        return name, value
+    if (boolean := _BOOLEANS.get(value.strip().lower())) is None:
+        raise CommandError(f"The field {name!r} must be true or false, got {value!r}.")
+    return name, boolean
 
 
 class Command(PrintingCommand):
@@ -52,10 +76,12 @@ class Command(PrintingCommand):
 
     def _answer(self, options: dict[str, Any]) -> None:
         data = QueryDict(mutable=True)
-        for field in options["field"] or ():
-            if "=" not in field:
-                raise CommandError(f"--field must be NAME=VALUE, got {field!r}.")
-            data.appendlist(*field.split("=", 1))
+        requests = [
+            item for item in approvals.pending(options["id"]) if options["request"] in (None, item.id)
+        ]
+        if len(requests) == 1:  # Otherwise, approve() and reject() explain what is wrong.
+            for field in options["field"] or ():
+                data.appendlist(*_parse_field(field, requests[0].form or Form))
         is_approval = options["action"] == "approve"
         answer = approvals.approve if is_approval else approvals.reject
         answer(

@@ -44,6 +44,16 @@ class RefundForm(forms.Form):
     extra = forms.JSONField(required=False)
 
 
+class UrgentForm(forms.Form):
+    urgent = forms.BooleanField(required=False)
+    checked = forms.NullBooleanField()
+
+
+@job(kind="approvals.urgent", max_attempts=1)
+def urgent() -> None:
+    decisions.append(approvals.request("Continue?", form=UrgentForm))
+
+
 @job(kind="approvals.refund", max_attempts=1)
 def refund(ctx) -> bool:
     decisions.append(approvals.request("Refund?", timeout=60, form=RefundForm))
@@ -268,6 +278,26 @@ def test_command_lists_and_answers_requests():
     call_command("belay_approvals", "approve", *arguments, "--field=amount=5")
     drain()
     assert [(d.approved, d.by, d.data["amount"]) for d in decisions] == [(True, "manager", 5)]
+
+
+@pytest.mark.parametrize(
+    ("text", "value"), [("0", False), ("no", False), (" Off", False), ("1", True), ("YES", True)]
+)
+def test_command_reads_booleans(text, value):
+    fields = [f"--field={name}={text}" for name in UrgentForm.base_fields]
+    call_command("belay_approvals", "approve", start(urgent), "--by=manager", *fields)
+    drain()
+    assert decisions[0].data == {"urgent": value, "checked": value}
+
+
+@pytest.mark.parametrize(
+    ("field", "message"),
+    [("urgnt=yes", "no field 'urgnt'. Choose from urgent, checked"), ("urgent=maybe", "true or false")],
+)
+def test_command_rejects_fields_that_the_form_would_misread(field, message):
+    with pytest.raises(CommandError, match=message):
+        call_command("belay_approvals", "approve", job_id := start(urgent), "--by=manager", "--field", field)
+    assert approvals.pending(job_id)
 
 
 def test_documented_view(rf, settings):
