@@ -39,6 +39,9 @@ _Errors = type[Exception] | Sequence[type[Exception]]
 
 _RETRY_OPTIONS = ("max_attempts", "backoff", "retry_on", "give_up_on")
 
+#: The steps that are defined at module or class level, for the system checks.
+definitions: list[StepDefinition] = []
+
 
 @overload
 def step(function: F, /) -> F: ...
@@ -107,6 +110,8 @@ def _decorate(
     definition = StepDefinition(
         function=function, name=name, cost=cost, atomic=atomic, ignored=ignored, retries=retries
     )
+    if "<" not in function.__qualname__:  # A local function may be defined again for every job.
+        definitions.append(definition)
     parameters = signature.parameters
     is_simple = all(parameter.kind is parameter.POSITIONAL_OR_KEYWORD for parameter in parameters.values())
 

@@ -17,12 +17,13 @@ from django.core import checks
 from django.db import connections, router
 from django.db.models import ForeignObjectRel
 
-from django_belay import conf
+from django_belay import conf, steps
 from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
 from django_belay.conf import _default_journal
 from django_belay.conf._reader import Problem
 from django_belay.contract.cron import find_zone, parse_schedule
+from django_belay.contract.inputs.returns import return_codec
 from django_belay.contract.masking import mask_secrets
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput, PayloadTooLarge
@@ -47,6 +48,7 @@ def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> lis
     messages += _check_dotted_paths(config)
     for definition in registry:
         messages += _check_job(definition, config)
+    messages += _check_steps()
     messages += _check_job_queues(registry, config)
     messages += _check_chunk_queues(registry)
     messages += _check_rate_resources(config)
@@ -215,6 +217,14 @@ def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
             conf.import_callable(key, path)
         except ConfigurationError as error:
             yield checks.Error(str(error), hint="Correct the dotted path, or remove it.", id="belay.E013")
+
+
+def _check_steps() -> Iterator[checks.CheckMessage]:
+    for definition in steps.definitions:
+        try:
+            return_codec(definition.function)
+        except ConfigurationError as error:
+            yield checks.Error(str(error), hint="Annotate the step with a supported type.", id="belay.E014")
 
 
 def _check_job(definition: JobDefinition, config: conf.Settings) -> Iterator[checks.CheckMessage]:

@@ -14,7 +14,7 @@ from django.db import ConnectionHandler
 from django.test import override_settings
 
 import django_belay
-from django_belay import checks, job, registry
+from django_belay import checks, job, registry, steps
 from django_belay._api import cron_job
 from django_belay.checks import check_belay
 from django_belay.databases import with_belay_index
@@ -65,6 +65,14 @@ def test_invalid_setting_is_reported_with_a_hint(belay: dict[str, Any], id: str)
     messages = check_settings(**belay)
     assert id in messages
     assert all(message.hint for message in messages.values())
+
+
+def test_step_with_unsupported_return_type(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(steps, "definitions", [], raising=False)
+    exec("@step\ndef price() -> int: ...", {"step": steps.step})
+    assert "belay.E014" not in check_settings()
+    exec("@step\ndef load() -> complex: ...", {"step": steps.step})
+    assert "The return type of" in check_settings()["belay.E014"].msg
 
 
 def test_shared_resource_with_different_rate_periods() -> None:

@@ -258,7 +258,14 @@ class Steps:
     def _encode(self, spec: StepSpec, value: Any, price: Cost) -> tuple[NewStep, Any]:
         """Return the step to write and its value as later runs will read it."""
         value = spec.convert(value)
-        data = envelope.encode(value, limit=self._services.options.max_step_bytes)
+        try:
+            data = envelope.encode(value, limit=self._services.options.max_step_bytes)
+        except envelope.EnvelopeError as error:
+            # A @step result is nested in its header, under "value".
+            problem = str(error).removeprefix("" if unwrap(value) is value else "value.")
+            raise envelope.EnvelopeError(
+                f"The result of step {spec.name!r} cannot be stored: {problem}"
+            ) from None
         decoded = envelope.decode(data)
         self._warn_of_type_change(spec.name, unwrap(value), unwrap(decoded))
         return NewStep(name=spec.name, value=data, usd_micros=price.usd_micros, tokens=price.tokens), decoded

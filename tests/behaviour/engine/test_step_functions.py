@@ -62,6 +62,11 @@ def test_value_has_its_annotated_type_in_every_run(driver):
     assert (driver.names[0], driver.row.spent_usd_micros) == ("quote#1", 9_900_000)
 
 
+def test_error_for_an_unstorable_value_names_the_step(driver):
+    error = driver.deploy(lambda: first({"prices": {1: 2}})).run().errors[0]["error"]
+    assert "The result of step 'first#1' cannot be stored: value.prices: dict keys must be strings" in error
+
+
 def test_step_is_an_ordinary_function_outside_a_job():
     charge, calls = flaky(1, max_attempts=3)
     with pytest.raises(ConnectionError):
