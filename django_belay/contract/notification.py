@@ -34,7 +34,7 @@ def encode_notification(notification: Notification) -> str:
     """Encode a notification as a NOTIFY payload."""
     if isinstance(notification, Poke):
         return orjson.dumps({"t": "p", "q": notification.queue}).decode()
-    return orjson.dumps({"t": "r", "id": notification.job_id}).decode()
+    return json.dumps({"t": "r", "id": notification.job_id}, separators=(",", ":"))
 
 
 def decode_notification(payload: str) -> Notification | None:

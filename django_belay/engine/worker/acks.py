@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from itertools import zip_longest
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.job import Lease, LeaseKey
@@ -63,7 +63,8 @@ class AckWriter:
         self._simplify = simplify
         self._on_done = on_done
         self._on_delayed = on_delayed
-        self._inbox: SimpleQueue[Ack | None] = SimpleQueue()
+        # Before Python 3.13, SimpleQueue.get() can block forever if its timeout is very short.
+        self._inbox: Queue[Ack | None] = Queue()
         self._delayed: deque[_Delayed] = deque()
         self._lock = threading.Lock()
         self._unwritten: dict[LeaseKey, Ack] = {}

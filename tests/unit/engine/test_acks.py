@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import Any
@@ -273,3 +274,18 @@ def test_locked_row_does_not_delay_other_acks_after_outage(make_acks: MakeAcks, 
         if acks.pending == 1:
             break
     assert [ack.lease.job_id for ack in storage.written] == [2, 3]
+
+
+def test_writer_returns_from_a_very_short_wait(make_acks: MakeAcks, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A wait is very short when the deferred acks are almost due."""
+
+    monkeypatch.setattr("django_belay.engine.worker.acks.IDLE_WAIT_S", 1e-9)
+
+    def wait_briefly() -> None:
+        for _ in range(20_000):
+            make_acks().run_once()
+
+    thread = threading.Thread(target=wait_briefly, daemon=True)
+    thread.start()
+    thread.join(30)
+    assert not thread.is_alive()
