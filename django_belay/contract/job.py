@@ -97,7 +97,7 @@ class Job:
 LeaseKey: TypeAlias = tuple[int, str]
 
 
-@dataclass(slots=True, kw_only=True, frozen=True)
+@dataclass(slots=True, unsafe_hash=True)  # Read-only, but frozen=True would slow down every claim.
 class Lease:
     """A worker's claim on a job. An ack is accepted only while the job still has this lease (§7).
 
@@ -121,13 +121,7 @@ class Lease:
         """Return the lease of a claimed job."""
         if job.leased_by is None:
             raise ValueError(f"Job {job.id} is not claimed: it is {job.state!r} and has no lease holder.")
-        return cls(
-            job_id=job.id,
-            attempt=job.attempt,
-            leased_by=job.leased_by,
-            workflow_id=job.workflow_id,
-            parent_id=job.parent_id,
-        )
+        return cls(job.id, job.attempt, job.leased_by, job.workflow_id, job.parent_id)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

@@ -32,6 +32,7 @@ from django_belay.storage.base import Ack
 Submit = Callable[[Sequence[Ack], bool], Sequence[StoredOutcome | None]]
 
 _STOPS = (BudgetStop, Cancel, LeaseLost, Shutdown)
+_NO_RESULT = Succeeded()
 
 
 @dataclass(slots=True)
@@ -98,7 +99,7 @@ class Finisher:
             call_hook(self._hooks.lease_lost, job)
             return None
         if type(outcome) is not Failed:
-            return Ack(lease=result.run.lease, outcome=outcome)
+            return Ack(result.run.lease, outcome)
         error = str(outcome.error.get("error", ""))
         follow_up_jobs = build_follow_ups(self._services, job.id, job.kind, job.meta, error=error)
         return Ack(lease=result.run.lease, outcome=outcome, enqueue=follow_up_jobs)
@@ -133,7 +134,7 @@ class Finisher:
 
 
 def _success(value: Any) -> Succeeded:
-    return Succeeded(None if value is None else envelope.encode(value))
+    return _NO_RESULT if value is None else Succeeded(envelope.encode(value))
 
 
 def _log_outcome(

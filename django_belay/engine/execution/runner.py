@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from contextvars import Context
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from asgiref.sync import async_to_sync
@@ -57,7 +57,8 @@ class Runner:
         definition = self._services.registry.find(job.kind)
         if definition is None:
             return self._snooze_unknown_kind(job, now=claimed_at)
-        run = _run_type(definition)(job, definition, claimed_at=self._truncate_timestamp(claimed_at))
+        stored_at = _truncate(claimed_at, self._services.storage.capabilities.resolution)
+        run = _run_type(definition)(job, definition, claimed_at=stored_at)
         if job.cancel_requested:
             return self._cancel(run, CANCEL_REQUESTED)
         if run.is_first and _has_expired(job, definition.options.expires, claimed_at):
@@ -68,10 +69,6 @@ class Runner:
         if self._services.hooks.wants_outcome(run.job.kind):
             return DecidedRun(run, Cancel(reason))  # Signal receivers need a thread.
         return Ack(lease=run.lease, outcome=Cancelled(reason=reason))
-
-    def _truncate_timestamp(self, timestamp: datetime) -> datetime:
-        """Round a timestamp down to the storage's resolution, so that it compares equal to a stored one."""
-        return timestamp - (timestamp - _EPOCH) % self._services.storage.capabilities.resolution
 
     def execute_all(self, run: Run) -> list[Ack]:
         """Run a job or a chunk, and return the acks of the jobs that still hold their leases."""
@@ -209,6 +206,12 @@ def build_start_failure(job: Job, error: BaseException, *, now: datetime) -> Ack
     return Ack(
         lease=Lease.from_job(job), outcome=Failed(error={**entry, **build_error_entry(error, job, now=now)})
     )
+
+
+@lru_cache(maxsize=1)  # The jobs of a claim share their timestamp.
+def _truncate(timestamp: datetime, resolution: timedelta) -> datetime:
+    """Round a timestamp down to the storage's resolution, so that it compares equal to a stored one."""
+    return timestamp - (timestamp - _EPOCH) % resolution
 
 
 def _run_type(definition: JobDefinition) -> type[Run]:

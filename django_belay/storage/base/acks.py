@@ -12,7 +12,8 @@ from django_belay.contract.outcome import Cancelled, Failed, Outcome, Succeeded
 from django_belay.contract.state import State
 
 
-@dataclass(slots=True, kw_only=True, frozen=True)
+# Ack and Applied are read-only, but frozen=True would slow down every job.
+@dataclass(slots=True)
 class Ack:
     """An attempt's outcome to record. If it is applied, ``enqueue`` is inserted in the same transaction."""
 
@@ -31,7 +32,7 @@ class Ack:
         )
 
 
-@dataclass(slots=True, frozen=True)
+@dataclass(slots=True, unsafe_hash=True)
 class Applied:
     """The result of a recorded ack. A pending cancellation can make the new ``state`` ``cancelled``."""
 

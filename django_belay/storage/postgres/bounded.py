@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Generator
+from functools import cached_property
 from typing import Any, Final, Self
 
 import psycopg
@@ -30,6 +31,11 @@ class BoundedConnection(psycopg.Connection[Any]):
         connection = cls(original.pgconn)
         connection._original = original  # psycopg warns if it is garbage collected while the session is open
         return connection
+
+    @cached_property
+    def raw_cursor(self) -> psycopg.RawCursor[Any]:
+        """A reusable cursor, which looks up its type adapters only once for a repeated statement."""
+        return psycopg.RawCursor(self)
 
     def wait(self, gen: Generator[Any, Any, Any], *args: Any, **kwargs: Any) -> Any:
         if self.statement_timeout_s is not None:

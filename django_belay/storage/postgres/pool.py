@@ -94,7 +94,7 @@ class PoolSession:
         self._pool.close(timeout=1.0)
 
     @contextmanager
-    def _connection(self) -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
+    def _connection(self) -> Iterator[BoundedConnection]:
         try:
             connection = self._acquire()
         except PoolTimeout as error:
@@ -204,17 +204,18 @@ def _check_socket(connection: BoundedConnection) -> None:
 
 @dataclass(slots=True)
 class _PoolTransaction:
-    connection: psycopg.Connection[tuple[Any, ...]]
+    connection: BoundedConnection
 
     def run(self, name: str, params: Params | None = None) -> Rows:
         return _execute(self.connection, name, params)
 
 
-def _execute(connection: psycopg.Connection[tuple[Any, ...]], name: str, params: Params | None) -> Rows:
+def _execute(connection: BoundedConnection, name: str, params: Params | None) -> Rows:
     text, names = numbered_statement(name)
     values = [params[key] for key in names] if params else []
     values = [array_parameter(value) if type(value) is list else value for value in values]
-    cursor = psycopg.RawCursor(connection).execute(
-        text, values, prepare=False if is_unprepared(name) else None
-    )
-    return [] if cursor.rownumber is None else cursor.fetchall()
+    cursor = connection.raw_cursor.execute(text, values, prepare=False if is_unprepared(name) else None)
+    rows = [] if cursor.rownumber is None else cursor.fetchall()
+    if cursor.pgresult is not None:
+        cursor.pgresult.clear()  # An idle connection must not keep a large result in memory.
+    return rows
