@@ -10,7 +10,7 @@ from pathlib import Path
 
 from soak.bench.peers import page
 from soak.bench.peers.environments import output
-from soak.bench.peers.results import Results
+from soak.bench.peers.results import RESULTS, Results
 from soak.bench.peers.runner import run
 from soak.bench.peers.scenarios import SCENARIOS
 from soak.bench.site import ROOT
@@ -34,7 +34,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--runs", type=int, default=5, help="the number of runs (default: 5)")
     add("--scale", type=float, default=1, help="multiply durations and backlogs by this, at least 0.1")
     add("--render", action="store_true", help="only generate the page from the saved results")
-    add("--results", type=Path, default=ROOT / "var/peers.json", help="default: var/peers.json")
+    add("--results", type=Path, default=RESULTS, help="the file for the results (default: %(default)s)")
     add("--output", type=Path, default=ROOT / "docs/reference", help="the directory for the page and chart")
     args = parser.parse_args()
     if args.runs < 1 or args.scale < 0.1:

@@ -48,6 +48,7 @@ def render(results: Results) -> str:
         warm_up=measurements.WARM_UP_S,
         drain_seconds=f"{measurements.DRAIN_S:g}",
         enqueue_seconds=f"{measurements.ENQUEUE_S:g}",
+        warm_up_calls=probe.WARM_UP_CALLS,
         latency_jobs=measurements.LATENCY_JOBS,
         retention=RETENTION_S,
         dbos_poll=DBOS_POLL_S,

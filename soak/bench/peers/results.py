@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+RESULTS = Path(__file__).with_name("results.json")
 PERCENTILES = {"p50": 50, "p99": 99}
 
 
@@ -43,7 +44,7 @@ class Results:
     def save(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         temporary = path.with_suffix(".tmp")
-        temporary.write_text(json.dumps(self.scenarios, indent=1))
+        temporary.write_text(json.dumps(self.scenarios, indent=1) + "\n")
         temporary.replace(path)
 
     def begin(self, scenario: str, setup: dict[str, str], planned: int) -> None:
@@ -51,6 +52,7 @@ class Results:
         self.scenarios[scenario] = {"setup": setup, "pending": planned, "cases": {}}
 
     def add(self, scenario: str, case: str, metrics: dict[str, Any]) -> None:
+        metrics = {key: round(value, 2) if type(value) is float else value for key, value in metrics.items()}
         self.scenarios[scenario]["cases"].setdefault(case, []).append(metrics)
 
     def mark_measured(self, scenario: str) -> None:

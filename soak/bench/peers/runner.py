@@ -80,7 +80,7 @@ def _describe_machine(testbed: Testbed) -> dict[str, str]:
     filesystem = output("df", "--output=fstype", testbed.directory).split()[-1]
     with psycopg.connect(testbed.dsn()) as connection:
         major, minor = divmod(connection.info.server_version, 10_000)
-    modified = output("git", "-C", ROOT, "status", "--porcelain", "django_belay", "soak")
+    modified = output("git", "-C", ROOT, "status", "--porcelain", "django_belay", "soak/*.py")
     return {
         "Date": date.today().isoformat(),
         "Commit": output("git", "-C", ROOT, "rev-parse", "--short", "HEAD")

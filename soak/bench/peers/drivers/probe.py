@@ -17,7 +17,7 @@ BATCH = 500
 STEPS = 10
 ORM_ROWS = 10_000
 IO_WAIT_S = 0.05
-WARM_UP_CALLS = 10
+WARM_UP_CALLS = 40  # Enough for new connections to open and for their plans to be cached.
 GATE = "gate"
 LATENCIES = "latencies"
 
