@@ -57,6 +57,7 @@ nav:
       - reference/platforms.md
       - reference/store-v2.md
       - reference/conformance.md
+      - reference/performance.md
       - reference/benchmarks.md
       - reference/soak.md
       - reference/glossary.md

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -11,7 +10,7 @@ import pytest
 
 from soak.bench.peers import chart, page
 from soak.bench.peers.measurements import check_acks
-from soak.bench.peers.results import Results
+from soak.bench.peers.results import RESULTS, Results
 from soak.bench.peers.scenarios import schedule
 from soak.bench.peers.servers import MeasurementError
 from soak.bench.peers.systems import ASYNCPG, BELAY, PSYCOPG
@@ -96,9 +95,11 @@ def test_repeating_a_scenario_replaces_only_its_results(tmp_path: Path) -> None:
     assert "`orm` used 0.5 times" in text
 
 
-def test_page_links_resolve() -> None:
-    links = re.findall(r"\]\(([^)#]+\.md)", page.render(Results()))
-    assert {(ROOT / "docs/reference" / link).exists() for link in links} == {True}
+def test_published_page_matches_the_saved_results() -> None:
+    """If this fails, run ``python -m soak.bench.peers --render``."""
+    results, path = Results.load(RESULTS), ROOT / "docs/reference/performance.md"
+    assert path.read_text(encoding="utf-8") == page.render(results)
+    assert path.with_suffix(".svg").read_text(encoding="utf-8") == chart.render(results)
 
 
 def test_bars_are_proportional_to_the_medians() -> None:
