@@ -162,6 +162,7 @@ class Client(threading.Thread):
                     self._idle.set()
                     self._unpaused.wait()
                     self._idle.clear()
+                    continue  # stop() also ends a pause.
                 self._rng.choice([self._insert, self._work, self._work, self._append_event, self._spend])()
                 self.done += 1
         except BaseException as error:
