@@ -1,4 +1,4 @@
-"""Manage schedules, which enqueue jobs at the times given by a cron expression (§8.5).
+"""Manage schedules, which enqueue jobs at the times given by a cron expression or an interval (§8.5).
 
 A schedule stored with ``put()`` overrides one of the same name in ``BELAY["CRONS"]``. Workers apply changes
 without a restart. Each scheduled time, called a slot, enqueues one job however many workers are running.
@@ -13,7 +13,7 @@ import difflib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any, Literal
 
@@ -31,6 +31,7 @@ from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay._options import check_name
 from django_belay.contract.cron import parse_schedule
 from django_belay.contract.cron.due import CATCH_UP, CatchUp
+from django_belay.contract.cron.interval import to_expression
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
 from django_belay.contract.job import JSON
 from django_belay.contract.json_value import json_text, loads
@@ -131,7 +132,7 @@ def next_runs(name: str, *, count: int = 5, after: datetime | None = None) -> Se
 
 def put(
     name: str,
-    expression: str,
+    expression: str | timedelta,
     kind: str | JobFunction[..., Any],
     input: Mapping[str, Any] | None = None,
     *,
@@ -146,7 +147,8 @@ def put(
 
     Args:
         name: The schedule's unique name.
-        expression: A five-field cron expression, or an alias such as ``@daily``.
+        expression: A five-field cron expression, an alias such as ``@daily``, or an interval, given as a
+            ``timedelta`` or as in ``@every 90s``.
         kind: The job function to enqueue, or its kind.
         input: The job's arguments, as Python values for a job function or as JSON for a kind.
         timezone: The name of the expression's time zone. Defaults to the time zone that ``BELAY["CRONS"]``
@@ -173,7 +175,7 @@ def put(
 
 def check(
     name: str,
-    expression: str,
+    expression: str | timedelta,
     kind: str | JobFunction[..., Any],
     input: Mapping[str, Any] | None = None,
     *,
@@ -320,7 +322,7 @@ def _evaluate(entry: CronRow) -> tuple[str | None, datetime | None]:
 
 def _build_row(
     name: str,
-    expression: str,
+    expression: str | timedelta,
     kind: str | JobFunction[..., Any],
     input: Mapping[str, Any] | None,
     *,
@@ -331,6 +333,7 @@ def _build_row(
 ) -> CronRow:
     """Validate the arguments of ``put()`` and return the row to store."""
     check_name("Schedule name", name, InvalidCron)
+    expression = to_expression(expression)
     parse_schedule(expression, timezone)
     if catch_up is not None and catch_up not in CATCH_UP:
         raise InvalidCron(f"catch_up must be one of {', '.join(map(repr, CATCH_UP))}, got {catch_up!r:.40}.")

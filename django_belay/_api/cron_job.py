@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import datetime
 from typing import Any
@@ -20,10 +20,13 @@ from django_belay.storage.base import CronRow, ForeignCronRow
 #: The options that every SDK accepts in ``belay_crons.opts``. All others come from the job's definition.
 OPTIONS = ("queue", "priority", "max_attempts", "partition_key", "meta", "unique")
 
+#: Functions that return the schedules in an integration's own settings, by the integration's name.
+sources: dict[str, Callable[[], Mapping[str, CronRow]]] = {}
+
 
 def get_settings_schedules() -> dict[str, CronRow]:
-    """Return the schedules in ``BELAY["CRONS"]``, keyed by name."""
-    return {
+    """Return the schedules from ``sources`` and ``BELAY["CRONS"]``, keyed by name. ``CRONS`` takes precedence."""
+    return {name: entry for source in sources.values() for name, entry in source().items()} | {
         cron.name: CronRow(
             name=cron.name,
             expression=cron.expression,

@@ -39,7 +39,8 @@ class CronForm(forms.Form):
         label=_("Expression"),
         help_text=_(
             "Minute, hour, day of month, month and day of week. For example, “0 8 * * 1-5” runs at 08:00 "
-            "from Monday to Friday. You can also use @hourly, @daily, @weekly, @monthly or @yearly."
+            "from Monday to Friday. You can also use @hourly, @daily, @weekly, @monthly or @yearly, or "
+            "an interval such as “@every 90s” or “@every 1h30m”."
         ),
     )
     timezone = forms.CharField(

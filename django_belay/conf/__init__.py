@@ -22,6 +22,7 @@ from django_belay.conf._reader import Problem, Section, as_seconds
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import Limits, Partition
 from django_belay.contract.cron.due import CATCH_UP, CatchUp
+from django_belay.contract.cron.interval import to_expression
 from django_belay.contract.envelope import MAX_STEP_BYTES
 from django_belay.contract.json_value import MAX_DEPTH
 from django_belay.contract.notification import NotifyMode, PokePolicy
@@ -446,9 +447,12 @@ def _read_crons(root: Section) -> dict[str, CronSettings]:
         for key in ("expression", "kind"):
             if key not in entry.values:
                 entry.reject(key, "is missing", "A schedule needs an expression and a kind.", code="E010")
+        every = entry.values.get("expression")
         crons[str(name)] = CronSettings(
             name=str(name),
-            expression=entry.text("expression", "@daily"),
+            expression=(
+                to_expression(every) if isinstance(every, timedelta) else entry.text("expression", "@daily")
+            ),
             kind=entry.text("kind", MISSING_KIND),
             input=entry.section("input").values,
             options=entry.section("options").values,

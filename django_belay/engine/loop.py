@@ -14,6 +14,8 @@ from django_belay.exceptions import Unavailable
 class Loop:
     """Calls ``callback`` repeatedly in its own thread, waiting ``interval_s`` between calls.
 
+    ``interval_s`` can be a function, which is called before each wait.
+
     After an exception, the loop backs off for up to ``max_delay_s``. A storage outage is logged once when it
     starts and once when it ends. Other exceptions are logged every time.
     """
@@ -23,7 +25,7 @@ class Loop:
         name: str,
         callback: Callable[[], object],
         *,
-        interval_s: float = 0.0,
+        interval_s: float | Callable[[], float] = 0.0,
         log: logging.Logger = worker_log,
         wake: Callable[[], None] = lambda: None,
         max_delay_s: float = 10.0,
@@ -71,7 +73,7 @@ class Loop:
             else:
                 self._log_recovery()
                 backoff.reset()
-                delay_s = self._interval_s
+                delay_s = self._interval_s() if callable(self._interval_s) else self._interval_s
 
     def _log_outage(self, error: Unavailable) -> None:
         if not self._is_down:

@@ -59,6 +59,11 @@ def run_action(client: Client, action: str, name: str = "digest") -> str:
     return [str(message) for message in get_messages(response.wsgi_request)][-1]
 
 
+def test_interval_schedule_can_be_saved(admin_client: Client) -> None:
+    save(admin_client, ADD, **{**ENTRY, "expression": "@every 90s"})
+    assert "@every 90s" in page_text(admin_client.get(change_url("digest")))
+
+
 def test_new_schedule_is_previewed_before_saving(admin_client: Client) -> None:
     preview = admin_client.post(ADD, ENTRY)
     assert len(preview.context["runs"]) == 10

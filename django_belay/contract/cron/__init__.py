@@ -3,7 +3,8 @@
 An expression is an alias such as ``@daily``, or five fields: minute, hour, day of the month, month and day of
 the week. Each field is ``*`` or a list of numbers and ranges, and ``*`` and ranges can have a step. Months
 and weekdays can use three-letter English names. Seconds, years, ``L``, ``W``, ``#``, ``?`` and ``@reboot``
-are not supported.
+are not supported. If both day fields are restricted, a date must match either of them, or both if the day of
+the week starts with ``&``. An expression that starts with ``@every`` is an interval: see ``interval``.
 
 When the time zone's UTC offset changes, as for daylight saving time:
 
@@ -23,7 +24,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from django_belay.contract.cron import wall_clock
+from django_belay.contract.cron import interval, wall_clock
 from django_belay.exceptions import InvalidCron
 
 CRON_ALIASES = {
@@ -41,7 +42,8 @@ MAX_EXPRESSION = 500
 
 _SYNTAX_HINT = (
     "Use five fields (minute, hour, day of the month, month, day of the week) containing *, numbers, "
-    f"ranges, lists or steps such as */5 or 8-18/2, or use one of {', '.join(CRON_ALIASES)}."
+    f"ranges, lists or steps such as */5 or 8-18/2, or use one of {', '.join(CRON_ALIASES)}, "
+    "or an interval such as @every 90s."
 )
 
 
@@ -105,15 +107,18 @@ class Schedule:
 
 
 @lru_cache(maxsize=1024)
-def parse_schedule(expression: str, timezone: str | None = None) -> Schedule:
-    """Parse a cron expression in an IANA time zone (default UTC). Raise ``InvalidCron`` if it is invalid."""
+def parse_schedule(expression: str, timezone: str | None = None) -> Schedule | interval.Interval:
+    """Parse an expression in an IANA time zone (default UTC). Raise ``InvalidCron`` if it is invalid."""
+    if isinstance(expression, str) and (text := expression.strip(" \t").lower()).startswith(interval.PREFIX):
+        find_zone(timezone)
+        return interval.parse_interval(text)
     texts = _split(expression)
+    needs_both_days = texts[4].startswith(wall_clock.BOTH_DAYS)
+    texts[4] = texts[4].removeprefix(wall_clock.BOTH_DAYS)
     values = [_parse_field(field, text, expression) for field, text in zip(_FIELDS, texts, strict=True)]
-    normalized = " ".join(
-        _normalize_field(text, numbers) for text, numbers in zip(texts, values, strict=True)
-    )
+    *fields, weekdays = (_normalize_field(text, numbers) for text, numbers in zip(texts, values, strict=True))
     try:
-        CronSim(normalized, datetime(2000, 1, 1))
+        CronSim(" ".join([*fields, "*" if needs_both_days else weekdays]), datetime(2000, 1, 1))
     except CronSimError:
         raise InvalidCron(
             f"Cron expression {_short_repr(expression)} would never run: "
@@ -123,7 +128,7 @@ def parse_schedule(expression: str, timezone: str | None = None) -> Schedule:
         expression=expression,
         zone=find_zone(timezone),
         is_fixed=_is_fixed(texts, values),
-        normalized=normalized,
+        normalized=" ".join([*fields, wall_clock.BOTH_DAYS + weekdays if needs_both_days else weekdays]),
     )
 
 

@@ -11,6 +11,9 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from cronsim import CronSim
 
 MINUTE = timedelta(minutes=1)
+#: Before the day of the week, requires a date to match both day fields. Not "+", which the Elixir SDK would
+#: read as the sign of a number.
+BOTH_DAYS = "&"
 # The search step for offset changes. Assumes that no zone changes its offset twice within this time.
 _STRIDE = timedelta(hours=12)
 
@@ -18,7 +21,7 @@ _STRIDE = timedelta(hours=12)
 def fixed_after(normalized: str, zone: tzinfo, timestamp: datetime) -> Iterator[datetime]:
     """Yield the UTC times of a fixed-time schedule after a timestamp, oldest first."""
     last = timestamp
-    for wall in CronSim(normalized, _to_local(timestamp, zone)):
+    for wall in _iter_local(normalized, _to_local(timestamp, zone)):
         slot = _first_occurrence(wall, zone)
         # Skipped local times collapse into one slot, and a repeated local time has already run.
         if slot > last:
@@ -44,7 +47,7 @@ def matching_after(normalized: str, zone: tzinfo, timestamp: datetime) -> Iterat
     cursor, start = timestamp, _to_local(timestamp, zone)
     while True:
         offset = _offset(cursor, zone)
-        for wall in CronSim(normalized, start):
+        for wall in _iter_local(normalized, start):
             slot = _floor_minute((wall - offset).replace(tzinfo=UTC))
             change = _find_offset_change(zone, cursor, slot)
             if change is not None:
@@ -74,9 +77,17 @@ def matching_until(normalized: str, zone: tzinfo, timestamp: datetime) -> Iterat
         cursor = change
 
 
+def _iter_local(normalized: str, start: datetime, *, reverse: bool = False) -> Iterator[datetime]:
+    """Iterate over the matching local times after ``start``, or before it if ``reverse`` is true."""
+    times = CronSim(normalized.replace(BOTH_DAYS, ""), start, reverse=reverse)
+    if BOTH_DAYS in normalized:
+        times.day_and = True
+    return times
+
+
 def _iter_backward(normalized: str, wall: datetime) -> Iterator[datetime]:
     """Iterate over the matching local times at or before ``wall``, newest first."""
-    return CronSim(normalized, wall.replace(second=0, microsecond=0) + MINUTE, reverse=True)
+    return _iter_local(normalized, wall.replace(second=0, microsecond=0) + MINUTE, reverse=True)
 
 
 def _to_local(timestamp: datetime, zone: tzinfo) -> datetime:

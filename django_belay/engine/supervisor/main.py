@@ -29,6 +29,7 @@ from django_belay.engine.services import Services
 from django_belay.engine.supervisor.autoreload import SourceWatcher
 from django_belay.engine.supervisor.process_pool import CannotStart, PoolMember, ProcessPool, Spawn
 from django_belay.engine.supervisor.renewal import HeldLeases, Renewer
+from django_belay.engine.supervisor.scheduler import Scheduler
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import (
     cron_log,
@@ -78,7 +79,7 @@ class Supervisor:
         spawn: Spawn,
         plan: SupervisorOptions,
         *,
-        cron_tick: Callable[[], None] | None = None,
+        scheduler: Scheduler | None = None,
         echo: Callable[[str], object] = lambda _text: None,
     ) -> None:
         self._services = services
@@ -105,9 +106,9 @@ class Supervisor:
         self._sources = SourceWatcher() if plan.reload else None
         self._listener: Listener | None = None
         self._sweeper = Sweeper(services)
-        self._loops = self._make_loops(cron_tick)
+        self._loops = self._make_loops(scheduler)
 
-    def _make_loops(self, cron_tick: Callable[[], None] | None) -> list[Loop]:
+    def _make_loops(self, scheduler: Scheduler | None) -> list[Loop]:
         options = self._options
         self._renewer = Renewer(
             self._services.storage,
@@ -130,8 +131,8 @@ class Supervisor:
             Loop("sync", self._sync, interval_s=options.sync_interval_s),
             Loop("listen", self._listen, log=notify_log),
         ]
-        if cron_tick is not None:
-            loops.append(Loop("cron", cron_tick, interval_s=options.cron_interval_s, log=cron_log))
+        if scheduler is not None:
+            loops.append(Loop("cron", scheduler.tick, interval_s=scheduler.get_delay_s, log=cron_log))
         return loops
 
     def run(self) -> int:

@@ -12,6 +12,7 @@ from typing import TypeAlias
 
 from django_belay.contract.cron import parse_schedule
 from django_belay.contract.cron.due import CATCH_UP, CatchUp, due_slots
+from django_belay.contract.cron.interval import Interval
 from django_belay.contract.job import NewJob
 from django_belay.engine.clock import Clock
 from django_belay.engine.shared_keys import warn_about_shared_keys
@@ -27,6 +28,8 @@ JobBuilder: TypeAlias = Callable[[CronRow, datetime], NewJob]
 ON_TIME = timedelta(minutes=1)
 # A timestamp this far in the future comes from a wrong clock rather than normal skew.
 MAX_CLOCK_SKEW = timedelta(hours=1)
+# The shortest wait between two ticks.
+MIN_DELAY = timedelta(milliseconds=10)
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -61,7 +64,7 @@ class Scheduler:
         build: Builds a schedule's job.
         is_external: Returns whether a schedule is left to another SDK.
         settings: The schedules defined in the settings, by name.
-        interval_s: The time between calls of ``tick()``. Slots between two ticks count as on time.
+        interval_s: The longest time between calls of ``tick()``. Slots between two ticks count as on time.
     """
 
     def __init__(
@@ -90,9 +93,16 @@ class Scheduler:
         # The last error logged for each schedule, to avoid repeating it.
         self._logged: dict[str, str] = {}
         self._external: set[str] = set()
+        # The next slot of each active interval schedule, as of the previous tick.
+        self._upcoming: list[datetime] = []
 
     def tick(self) -> None:
         self.fire_due()
+
+    def get_delay_s(self) -> float:
+        """Return the time until the next tick, which is early if an interval schedule is due before it."""
+        now = self._clock.now()
+        return min([self._interval, *(max(slot - now, MIN_DELAY) for slot in self._upcoming)]).total_seconds()
 
     def fire_due(self) -> list[FiredSlot]:
         """Fire the slots since the last tick, and missed slots according to each catch-up policy.
@@ -108,6 +118,7 @@ class Scheduler:
         self._edited_at = self._edits.sync((entries[name] for name in self._settings), last_slots, now)
         entries = self._skip_external(entries)
         self._forget_all_but(entries)
+        self._upcoming = []
         fired: list[FiredSlot] = []
         blocked: Unavailable | None = None
         for entry in entries.values():
@@ -150,8 +161,9 @@ class Scheduler:
                 f"will not run until after {last}, because it was last fired by a clock set in the future.",
             )
         since = self._handled_until.setdefault(entry.name, self._initial_time(last, now))
+        schedule = parse_schedule(entry.expression, entry.timezone)
         slots = due_slots(
-            parse_schedule(entry.expression, entry.timezone),
+            schedule,
             since=max(since, self._effective_since(entry, now), self._edited_at.get(entry.name, since)),
             on_time_since=self._on_time_since(now),
             now=now,
@@ -162,6 +174,8 @@ class Scheduler:
             fired = self._fire_slots(entry, slots, last, now)
             self._handled_until[entry.name] = slots[-1]
         self._seen[entry.name] = entry
+        if isinstance(schedule, Interval):
+            self._upcoming.append(next(schedule.after(now)))
         return fired
 
     def _fire_slots(

@@ -174,7 +174,9 @@ def _skip_if_settings_only(schedule: Schedule) -> str | None:
 def _add_put_arguments(parser: CommandParser) -> None:
     parser.add_argument("name", metavar="NAME", help="The name of the schedule.")
     parser.add_argument(
-        "expression", metavar="EXPRESSION", help="A five-field cron expression, or an alias such as @daily."
+        "expression",
+        metavar="EXPRESSION",
+        help='A five-field cron expression, an alias such as @daily, or an interval such as "@every 90s".',
     )
     parser.add_argument("kind", metavar="KIND", help="The kind of the job to enqueue.")
     parser.add_argument("--input", default="{}", metavar="JSON", help="The job's arguments as a JSON object.")

@@ -155,7 +155,7 @@ def supervise(
         )
         arguments = ("-m", "django_belay.management.processes.worker", overrides.dumps())
         scheduler = schedules.make_scheduler(storage, clock=services.clock)
-        return Supervisor(services, lambda: spawn(arguments), plan, cron_tick=scheduler.tick, echo=log).run()
+        return Supervisor(services, lambda: spawn(arguments), plan, scheduler=scheduler, echo=log).run()
 
 
 def create_alive_file(path: Path) -> None:

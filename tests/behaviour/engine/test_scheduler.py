@@ -75,6 +75,37 @@ def test_each_slot_creates_one_job(store: Storage, clock: SimClock) -> None:
     assert stored_slots(store) == ["12:01", "12:02", "12:03"]
 
 
+def test_short_interval_fires_each_slot_once_and_on_time(store: Storage, clock: SimClock) -> None:
+    first, second = (make_scheduler(store, clock, entry(expression="@every 1s500ms")) for _ in range(2))
+    assert first.fire_due() == second.fire_due() == []
+    for seconds in (21, 22.5, 24):
+        clock.advance(first.get_delay_s())
+        [fired] = first.fire_due() + second.fire_due()
+        assert fired.slot == clock.now() == NOON + timedelta(seconds=seconds)
+
+
+@pytest.mark.parametrize(("catch_up", "count"), [("latest", 1), ("none", 1), ("all", 6)])
+def test_late_interval_follows_catch_up(store: Storage, clock: SimClock, catch_up: str, count: int) -> None:
+    scheduler = make_scheduler(store, clock, entry(expression="@every 5s", catch_up=catch_up))
+    scheduler.fire_due()
+    clock.advance(31)
+    fired = scheduler.fire_due()
+    assert (len(fired), fired[-1].slot) == (count, NOON + timedelta(seconds=50))
+
+
+def test_only_a_due_interval_shortens_the_delay(store: Storage, clock: SimClock) -> None:
+    broken = entry("broken", "@every 1s", opts={"queue": 1})
+    scheduler = make_scheduler(store, clock, entry(), entry("slow", "@every 1h"), broken)
+    store.put_cron(entry("fast", "@every 5s"), now=clock.now())
+    scheduler.fire_due()
+    clock.advance(31)
+    scheduler.fire_due()
+    assert scheduler.get_delay_s() == 4
+    store.pause_cron("fast", now=clock.now())
+    scheduler.fire_due()
+    assert scheduler.get_delay_s() == 20
+
+
 def test_first_start_does_not_catch_up(store: Storage, clock: SimClock) -> None:
     scheduler = make_scheduler(store, clock, entry(catch_up="all"), entry("hourly", "@hourly"))
     assert scheduler.fire_due() == []

@@ -609,3 +609,24 @@ def test_deleting_an_override_fires_only_later_slots(clock: SimClock, restart: b
         if restart:
             scheduler = schedules.make_scheduler(storage_for_client().storage)
         assert [job.cron_slot for job in fire_next(scheduler, clock)] == [minute(12, 4)]
+
+
+def test_interval_from_settings_api_and_command(clock: SimClock) -> None:
+    with settings_with(
+        CRONS={"a": {"expression": timedelta(seconds=30), "kind": ECHO, "input": {"value": 1}}}
+    ):
+        assert schedules.check("b", timedelta(seconds=30), ECHO, {"value": 1}).expression == "@every 30s"
+        schedules.put("b", timedelta(seconds=30), ECHO, {"value": 1})
+        call_command(
+            "belay_cron", "put", "c", "@every 30s", ECHO, '--input={"value": 1}', stdout=io.StringIO()
+        )
+        assert [item.next_run for item in schedules.list()] == [START + timedelta(seconds=10)] * 3
+        scheduler = start_scheduler()
+        clock.advance(10)
+        assert sorted(fired.name for fired in scheduler.fire_due()) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("seconds", [0, -5, 0.01])
+def test_too_short_interval_is_rejected(seconds: float) -> None:
+    with pytest.raises(InvalidCron, match="Invalid interval"):
+        schedules.put("a", timedelta(seconds=seconds), ECHO, {"value": 1})

@@ -15,6 +15,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from django_belay.contract.cron import CRON_ALIASES, MAX_EXPRESSION, Schedule, parse_schedule
+from django_belay.contract.cron.interval import Interval, to_expression
 from django_belay.exceptions import InvalidCron
 
 MINUTE = timedelta(minutes=1)
@@ -329,7 +330,9 @@ def test_after_is_exclusive_and_until_is_inclusive(expression: str) -> None:
         ("١ * * * *", "minute"),
         ("1e1 * * * *", "minute"),
         ("@reboot", "unknown alias"),
-        ("@every 5m", "unknown alias"),
+        ("0 0 30 2 &MON", "would never run"),
+        ("0 0 &1 * MON", "day of the month field"),
+        ("0 0 1 * &", "day of the week field"),
         ("@minutely", "unknown alias"),
         ("0 0 30 2 *", "would never run"),
         ("0 0 31 4,6,9,11 *", "would never run"),
@@ -347,6 +350,41 @@ def test_invalid_expression_is_rejected(expression: str, message: str) -> None:
 def test_error_describes_valid_syntax() -> None:
     with pytest.raises(InvalidCron, match=r"Use five fields .*@hourly, @daily"):
         parse_schedule("every day")
+
+
+def test_ampersand_requires_both_day_fields() -> None:
+    assert next_texts("0 9 1-7 * &MON", "2030-01-01", 2) == ["01-07 09:00", "02-04 09:00"]
+    assert next_texts("*/30 9 13 * &5", "2030-01-01", 3) == ["09-13 09:00", "09-13 09:30", "12-13 09:00"]
+
+
+@pytest.mark.parametrize(
+    ("every", "expression"),
+    [
+        (timedelta(seconds=90), "@every 1m30s"),
+        (timedelta(days=2, hours=1), "@every 2d1h"),
+        (timedelta(seconds=2.5), "@every 2s500ms"),
+        (timedelta(milliseconds=100), "@every 100ms"),
+    ],
+)
+def test_interval_round_trip(every: timedelta, expression: str) -> None:
+    assert to_expression(every) == expression
+    assert parse_schedule(expression) == parse_schedule(f" {expression.upper()} ") == Interval(every)
+
+
+def test_interval_slots_are_multiples_since_the_epoch() -> None:
+    assert next_texts("@every 90m", "2030-01-01 01:30", 2, "Asia/Kolkata") == ["01-01 03:00", "01-01 04:30"]
+    assert next_texts("@every 7d", "2030-01-01", 2) == ["01-03 00:00", "01-10 00:00"]
+    assert list(parse_schedule("@every 3650d").after(at("2030-01-01")))[-1].year > 9989
+
+
+@pytest.mark.parametrize(
+    "duration",
+    ["", "5", "0s", "99ms", "3651d", "-5s", "1.5s", "5s1m", "1w", "٥s", "5s\n", "9" * 5000 + "s"],
+    ids=lambda text: text[:8],
+)
+def test_invalid_interval_is_rejected(duration: str) -> None:
+    with pytest.raises(InvalidCron, match=r"Invalid interval .* from 100ms to 3650d"):
+        parse_schedule(f"@every {duration}")
 
 
 def test_impossible_day_is_allowed_with_weekday() -> None:
