@@ -123,7 +123,7 @@ class JobStorage(Protocol):
         """Return the matching jobs, newest first."""
 
     def find_by_unique_key(self, key: str) -> Job | None:
-        """Return the newest job with this unique key, regardless of its state and unique mode."""
+        """Return the job that holds this unique key, or the newest if jobs of both unique modes do."""
 
     def children(self, parent_id: int) -> list[Job]:
         """Return a job's children, ordered by ID."""

@@ -172,12 +172,13 @@ def test_cron_slot_is_inserted_once(store: Storage, clock: SimClock) -> None:
     assert store.insert_jobs([job, job], now=clock.now()) == [as_duplicate(first), as_duplicate(first)]
 
 
-def test_find_by_unique_key_returns_newest_job(
+def test_find_by_unique_key_returns_its_holder(
     store: Storage, clock: SimClock, connection: psycopg.Connection[Any]
 ) -> None:
     assert store.find_by_unique_key("a") is None
     store.insert_jobs([unique_job("a")], now=clock.now())
     connection.execute("UPDATE belay_jobs SET state = 'failed'")
+    assert store.find_by_unique_key("a") is None
     [second] = store.insert_jobs([unique_job("a")], now=clock.now())
     stored = store.find_by_unique_key("a")
     assert stored is not None

@@ -90,24 +90,9 @@ def _matches_filter(row: Row, jobs: JobFilter) -> bool:
 
 
 def find_by_unique_key(txn: Transaction, key: str) -> Job | None:
-    """Return the newest job with this unique key, whether or not the job still holds the key."""
-    holders = [
-        job_id for job_id in (txn.indexes.open_keys.get(key), txn.indexes.retained_keys.get(key)) if job_id
-    ]
-    newest = max(holders, default=0)
-    for job_id in txn.memory.newest_first():
-        if job_id == newest:
-            break
-        row = txn.memory.get_indexed_columns(job_id) if _may_have_key(txn, job_id) else None
-        if row is not None and row["unique_key"] == key:
-            return row_to_job(txn.get(job_id))
-    return row_to_job(txn.get(newest)) if newest else None
-
-
-def _may_have_key(txn: Transaction, job_id: int) -> bool:
-    """Return whether the job is an extended job. Core jobs never have a unique key."""
-    key = txn.memory.ids.get_key(job_id)
-    return key is not None and key in txn.memory.state.extended
+    """Return the newest job that holds this unique key."""
+    job_id = max(txn.indexes.open_keys.get(key, 0), txn.indexes.retained_keys.get(key, 0))
+    return row_to_job(txn.get(job_id)) if job_id else None
 
 
 def children(txn: Transaction, parent_id: int) -> list[Job]:
