@@ -36,6 +36,10 @@ class BelayConfig(AppConfig):
             autodiscover_modules("tasks")
         if config.autodiscover_tasks:
             discovery.import_tasks_modules()
+        if config.celery is not None:
+            from django_belay.contrib.celery import install
+
+            install(config.celery)
 
 
 def _create_tables(**kwargs: Any) -> None:

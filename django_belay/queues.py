@@ -137,7 +137,7 @@ def _check_node(node: str | None) -> str | None:
 
 
 def _describe(name: str, row: QueueRow | None) -> QueueInfo:
-    static = conf.get().queues.get(name)
+    static = conf.served_queues(conf.get()).get(name)
     base = QueueOpts(limit=conf.DEFAULT_LIMIT)
     if static is not None:
         base = QueueOpts(limit=static.limit, limits=static.limits)
@@ -158,7 +158,7 @@ def _describe(name: str, row: QueueRow | None) -> QueueInfo:
 def list() -> Sequence[QueueInfo]:
     """Return all queues that are configured in the settings or at runtime, ordered by name."""
     rows = {row.name: row for row in storage_for_client().storage.list_queues()}
-    return [_describe(name, rows.get(name)) for name in sorted({*rows, *conf.get().queues})]
+    return [_describe(name, rows.get(name)) for name in sorted({*rows, *conf.served_queues(conf.get())})]
 
 
 adelete = make_async(delete)

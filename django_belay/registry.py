@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
-from django_belay.contract.job import JSON
+from django_belay.contract.job import JSON, Job
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, UnknownKind
 
@@ -94,7 +94,10 @@ class JobOptions:
 class JobDefinition:
     """A registered job function with its options and input codec.
 
-    ``item_type`` is the dataclass of a chunk job's items, or ``None`` if the codec builds them.
+    Attributes:
+        item_type: The dataclass of a chunk job's items, or ``None`` if the codec builds them.
+        on_claim: Set only for Celery tasks. Receives a claimed job and the time, and returns the options of
+            that run or raises ``Snooze``.
     """
 
     kind: str
@@ -105,14 +108,27 @@ class JobDefinition:
     takes_context: bool = True
     is_async: bool = False
     item_type: Callable[..., Any] | None = None
+    on_claim: Callable[[Job, datetime], JobOptions] | None = None
+
+    @property
+    def is_celery_task(self) -> bool:
+        return self.on_claim is not None
 
 
 class Registry:
-    """Job definitions by kind and alias. Populated at import time, then read from any thread."""
+    """Job definitions by kind and alias. Populated at import time, then read from any thread.
+
+    Attributes:
+        load: Registers the project's Celery tasks. It is called only when they may be needed, because web
+            processes do not otherwise import them all.
+        celery_queues: The queues that those tasks are routed to.
+    """
 
     def __init__(self) -> None:
         self._by_kind: dict[str, JobDefinition] = {}
         self.on_register: Callable[[JobDefinition], None] | None = None
+        self.load: Callable[[], None] = lambda: None
+        self.celery_queues: set[str] = set()
 
     def register(self, definition: JobDefinition) -> None:
         """Add a definition. Raise ``ConfigurationError`` if another function has its kind or an alias."""
@@ -130,20 +146,23 @@ class Registry:
 
     def find(self, kind: str) -> JobDefinition | None:
         """Return the definition for a kind or alias, or ``None``."""
+        if kind not in self._by_kind:
+            self.load()
         return self._by_kind.get(kind)
 
     def get(self, kind: str) -> JobDefinition:
         """Return the definition for a kind or alias, or raise ``UnknownKind``."""
-        definition = self._by_kind.get(kind)
+        definition = self.find(kind)
         if definition is None:
             raise UnknownKind(self._unknown_kind_message(kind))
         return definition
 
     def __iter__(self) -> Iterator[JobDefinition]:
+        self.load()
         return iter(dict.fromkeys(self._by_kind.values()))
 
     def __contains__(self, kind: object) -> bool:
-        return kind in self._by_kind
+        return isinstance(kind, str) and self.find(kind) is not None
 
     def _unknown_kind_message(self, kind: str) -> str:
         if matches := difflib.get_close_matches(kind, self._by_kind, n=3):

@@ -256,7 +256,8 @@ def _check_job(definition: JobDefinition, config: conf.Settings) -> Iterator[che
 def _check_job_queues(
     definitions: Iterable[JobDefinition], config: conf.Settings
 ) -> Iterator[checks.CheckMessage]:
-    for queue, queue_jobs in sorted(_group_by_queue(definitions).items()):
+    jobs = [definition for definition in definitions if not definition.is_celery_task]
+    for queue, queue_jobs in sorted(_group_by_queue(jobs).items()):
         kinds = sorted(definition.kind for definition in queue_jobs)
         if len(kinds) == 1:
             yield from _check_queue_exists(f"job {kinds[0]!r}", queue, config)
@@ -275,7 +276,7 @@ def _group_by_queue(definitions: Iterable[JobDefinition]) -> dict[str, list[JobD
 
 
 def _check_queue_exists(used_by: str, queue: str, config: conf.Settings) -> Iterator[checks.CheckMessage]:
-    if queue not in config.queues:
+    if queue not in conf.served_queues(config):
         yield checks.Warning(
             f'Queue {queue!r} is used by {used_by}, but is not in BELAY["QUEUES"].',
             hint=f'Add it to BELAY["QUEUES"], or run belay_worker with --queue {queue}.',

@@ -18,6 +18,7 @@ from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
 from django_belay.conf import _default_journal
+from django_belay.conf._celery import CelerySettings, read_celery
 from django_belay.conf._reader import Problem, Section, as_seconds
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import Limits, Partition
@@ -30,7 +31,7 @@ from django_belay.contract.state import State
 from django_belay.engine.clock import Clock, SystemClock
 from django_belay.engine.options import DEFAULT_RETENTION, MetaSource, QueueOptions, WorkerOptions
 from django_belay.exceptions import ConfigurationError
-from django_belay.registry import BackoffOption
+from django_belay.registry import BackoffOption, registry
 
 POSTGRES = "django_belay.storage.postgres"
 JOURNAL = "django_belay.storage.journal"
@@ -140,6 +141,7 @@ class Settings:
     clock: str | None = None
     node_name: str = ""
     admin_replay: bool = False
+    celery: CelerySettings | None = None
 
 
 DEFAULTS = Settings()
@@ -149,7 +151,7 @@ KEYS = (
     "SWEEP_INTERVAL", "CRON_INTERVAL", "SYNC_INTERVAL", "SHUTDOWN_GRACE", "ACK_RETRY", "NOTIFY",
     "RETENTION", "SIGNAL_TTL", "MAX_INPUT_BYTES", "MAX_STEP_BYTES", "MAX_SIGNAL_BYTES", "MAX_DEPTH",
     "STRICT_STEPS", "MAX_ATTEMPTS", "BACKOFF", "ENCRYPTION_KEYS", "MIDDLEWARE", "META", "AUTODISCOVER",
-    "CLOCK", "NODE_NAME", "ADMIN_REPLAY", "JOB_CONNECTIONS",
+    "CLOCK", "NODE_NAME", "ADMIN_REPLAY", "JOB_CONNECTIONS", "CELERY",
 )  # fmt: skip
 
 
@@ -218,7 +220,7 @@ def worker_options() -> WorkerOptions:
     """
     config = get()
     return WorkerOptions(
-        queues={name: _queue_options(queue) for name, queue in config.queues.items()},
+        queues={name: _queue_options(queue) for name, queue in served_queues(config).items()},
         concurrency=config.concurrency,
         processes=config.processes,
         lease_ttl=timedelta(seconds=config.lease_ttl),
@@ -243,6 +245,14 @@ def worker_options() -> WorkerOptions:
         node_name=config.node_name,
         encryption_keys=config.encryption_keys,
     )
+
+
+def served_queues(config: Settings) -> dict[str, QueueSettings]:
+    """Return the queues that workers serve by default: ``QUEUES`` and the queues of Celery tasks."""
+    if config.celery is None:
+        return dict(config.queues)
+    registry.load()
+    return {**{name: QueueSettings(name=name) for name in sorted(registry.celery_queues)}, **config.queues}
 
 
 def partitions() -> dict[str, Partition]:
@@ -317,6 +327,7 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         clock=root.optional_text("CLOCK"),
         node_name=root.text("NODE_NAME", socket.gethostname() or "node"),
         admin_replay=root.flag("ADMIN_REPLAY", DEFAULTS.admin_replay),
+        celery=read_celery(root),
     )
     _check_intervals(root, config)
     return config, root.problems

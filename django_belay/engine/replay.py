@@ -130,7 +130,7 @@ def replay(job: Job, services: Services) -> Replay:
 
     Raises:
         UnknownKind: The job's kind is not registered.
-        NotReplayable: The job is a chunk job.
+        NotReplayable: The job is a chunk job or a Celery task.
         ForeignReservedStep: Another SDK started the job.
     """
     definition = services.registry.get(job.kind)
@@ -138,6 +138,8 @@ def replay(job: Job, services: Services) -> Replay:
         raise NotReplayable(
             f"Cannot replay job {job.id} ({job.kind}) because chunk jobs have no step history."
         )
+    if definition.is_celery_task:
+        raise NotReplayable(f"Cannot replay job {job.id} ({job.kind}) because it is a Celery task.")
     stopper = _Stopper()
     storage = _ReadOnlyStorage(services.storage, stopper)
     read_only = replace(services, storage=cast(Storage, storage))

@@ -50,6 +50,13 @@ PERMANENT_ERRORS = (
 )
 
 MAX_DELAY = timedelta(days=366)
+_RETRY_AT = "_belay_retry_at"
+
+
+def set_retry_time(error: BaseException, retry_at: datetime | None) -> BaseException:
+    """Override the job's retry options for this error, and return it. ``None`` fails the job."""
+    vars(error)[_RETRY_AT] = retry_at
+    return error
 
 
 def classify_exception(
@@ -78,6 +85,9 @@ def classify_exception(
         case BudgetStop(detail=detail):
             return Failed(error=named_entry("budget_exceeded", attempt=job.attempt, at=now, detail=detail))
     entry = build_error_entry(error, job, now=now)
+    if _RETRY_AT in vars(error):
+        retry_at = vars(error).pop(_RETRY_AT)
+        return Failed(error=entry) if retry_at is None else Retried(ready_at=retry_at, error=entry)
     if is_final(error, job, options):
         return Failed(error=entry)
     delay = backoff_delay(options.backoff or default_backoff, job)

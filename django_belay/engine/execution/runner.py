@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from contextvars import Context
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
 from typing import Any
@@ -57,6 +58,11 @@ class Runner:
         definition = self._services.registry.find(job.kind)
         if definition is None:
             return self._snooze_unknown_kind(job, now=claimed_at)
+        if definition.on_claim is not None and not job.cancel_requested:
+            try:
+                definition = replace(definition, options=definition.on_claim(job, claimed_at))
+            except Snooze as snooze:
+                return Ack(lease=Lease.from_job(job), outcome=Snoozed(until=snooze.until))
         stored_at = _truncate(claimed_at, self._services.storage.capabilities.resolution)
         run = _run_type(definition)(job, definition, claimed_at=stored_at)
         if job.cancel_requested:

@@ -21,6 +21,7 @@ from types import FrameType
 from typing import Any
 
 from django_belay.contrib._prometheus_files import reuse_metric_files
+from django_belay.contrib.celery import start_celery_worker
 from django_belay.engine.ipc import Channel
 from django_belay.engine.launcher import ignore_signal, open_standard_files
 from django_belay.engine.options import WorkerOptions
@@ -90,6 +91,7 @@ def load_project(overrides: Overrides) -> None:
     """Prepare this process to run the project's jobs."""
     reuse_metric_files()
     setup_django()
+    start_celery_worker()
     configure_logging(overrides.verbosity)
     track_programs()
 

@@ -1,0 +1,44 @@
+"""Run a project's Celery tasks as jobs. ``BELAY["CELERY"]`` enables the bridge.
+
+Celery still builds each message and runs each task. The bridge replaces the broker, the worker and beat.
+This module can be imported without Celery.
+"""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+from django_belay.exceptions import ConfigurationError
+
+if TYPE_CHECKING:
+    from django_belay.conf._celery import CelerySettings
+    from django_belay.contrib.celery.bridge import Bridge
+
+_bridge: Bridge | None = None
+
+
+def install(settings: CelerySettings) -> None:
+    """Connect the project's Celery app to the job queue.
+
+    Raises:
+        ConfigurationError: Celery is not installed, or the app cannot be imported.
+    """
+    global _bridge
+    if find_spec("celery") is None:
+        raise ConfigurationError('BELAY["CELERY"] needs Celery. Run: pip install "django-belay[celery]"')
+    from django_belay.contrib.celery.bridge import Bridge
+
+    _bridge = Bridge(settings)
+    _bridge.install()
+
+
+def get_bridge() -> Bridge | None:
+    """Return the installed bridge, or ``None`` if it is not enabled."""
+    return _bridge
+
+
+def start_celery_worker() -> None:
+    """Prepare this process to run Celery tasks, if the bridge is enabled."""
+    if _bridge is not None:
+        _bridge.start_worker()

@@ -1,0 +1,73 @@
+"""Every use of a Celery API that is private or undocumented."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from celery import Celery, Task, signals
+from celery.app import trace
+from celery.app.amqp import task_message
+from celery.app.defaults import DEFAULTS
+from celery.fixups.django import DjangoFixup
+from celery.utils.dispatch import Signal
+from celery.utils.imports import symbol_by_name
+
+
+def extend_component(app: Celery, name: str, mixin: type, **attributes: Any) -> None:
+    """Add a mixin to the class of ``app.amqp`` or ``app.control``, without loading the configuration."""
+    base = symbol_by_name(getattr(app, f"{name}_cls"))
+    setattr(app, f"{name}_cls", type(base.__name__, (mixin, base), attributes))
+    vars(app).pop(name, None)
+
+
+def set_backend_alias(app: Celery, alias: str, path: str) -> None:
+    """Use the backend at ``path`` when ``result_backend`` is ``alias``."""
+    app.loader.override_backends = {**app.loader.override_backends, alias: path}
+    vars(app._local).pop("backend", None)
+
+
+def without_sent_event(message: task_message) -> task_message:
+    return message._replace(sent_event=None)
+
+
+def import_task_modules(app: Celery) -> None:
+    """Import tasks as ``celery worker`` does, but without running Django's setup and checks again."""
+    for receiver in get_receivers(signals.import_modules, sender=app):
+        if not isinstance(getattr(receiver, "__self__", None), DjangoFixup):
+            receiver(signal=signals.import_modules, sender=app)
+    for module in app.loader.default_modules:
+        app.loader.import_task_module(module)
+
+
+def get_receivers(signal: Signal, *, sender: object) -> list[Callable[..., Any]]:
+    return list(signal._live_receivers(sender))
+
+
+def has_project_receivers(signal: Signal) -> bool:
+    """Return whether code other than Celery's own is connected to a signal, for any sender."""
+    receivers = [item() if isinstance(item, weakref.ref) else item for _, item in signal.receivers]
+    modules = [getattr(receiver, "__module__", None) or "" for receiver in receivers if receiver is not None]
+    return any(module.partition(".")[0] != "celery" for module in modules)
+
+
+def changed_options(app: Celery) -> Iterator[str]:
+    """Yield the names of the settings that differ from Celery's defaults."""
+    return (name for name, default in DEFAULTS.items() if app.conf.get(name, default) not in (default, None))
+
+
+def set_up_worker(app: Celery, hostname: str) -> None:
+    """Make ``app`` the app of every thread, and adapt tasks that override ``__call__()`` to the tracer."""
+    trace.setup_worker_optimizations(app, hostname)
+
+
+def trace_task(task: Task, request: dict[str, Any]) -> tuple[str, Any]:
+    """Run a task with its hooks, signals and callbacks. Return its state, and its exception if it raised."""
+    tracer = trace.build_tracer(task.name, task, hostname=request["hostname"], app=task.app)
+    info = tracer(request["id"], request["args"], request["kwargs"], request).info
+    return ("SUCCESS", None) if info is None else (info.state, info.retval)
+
+
+def build_result_meta(backend: Any, result: Any, state: str, traceback: str | None, request: Any) -> Any:
+    return backend._get_result_meta(result=result, state=state, traceback=traceback, request=request)

@@ -1,0 +1,117 @@
+"""System checks that name the Celery options which the bridge does not honor."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from celery import Celery, Task, signals
+from django.core import checks
+from kombu.common import Broadcast
+from kombu.serialization import prepare_accept_content
+
+from django_belay.contract.masking import mask_secrets
+from django_belay.contrib.celery import _compat
+from django_belay.contrib.celery.results import ResultBackend
+from django_belay.contrib.celery.routing import find_default_queue, get_settings, is_bridged
+
+#: The prefixes of the settings that Celery's broker connection, worker or beat applies.
+REPLACED = (
+    "beat_", "broker_", "control_", "event_", "worker_", "task_acks_on_", "task_compression", "task_protocol",
+    "task_publish_retry", "task_send_sent_event", "task_default_delivery_mode", "task_default_queue_type",
+    "task_create_missing_queue_type",
+)  # fmt: skip
+#: The exceptions, which the bridge applies or reports elsewhere.
+HONORED = (
+    "beat_schedule", "beat_scheduler", "broker_url", "broker_read_url", "broker_write_url",
+    "worker_deduplicate_successful_tasks", "worker_disable_rate_limits",
+)  # fmt: skip
+EQUIVALENTS = {
+    "worker_concurrency": 'Use BELAY["CONCURRENCY"] or belay_worker --concurrency.',
+    "worker_max_memory_per_child": "Use belay_worker --max-rss.",
+    "worker_max_tasks_per_child": "Use belay_worker --max-jobs.",
+    "worker_pool": 'Use BELAY["CELERY"]["ISOLATION"].',
+    "worker_send_task_events": "Use the admin instead of Flower.",
+    "worker_soft_shutdown_timeout": 'Use BELAY["SHUTDOWN_GRACE"].',
+    "task_send_sent_event": "Use the admin instead of Flower.",
+    "task_protocol": "Remove it. Tasks cannot be sent with protocol 1.",
+    "result_expires": 'Use BELAY["RETENTION"] and BELAY["SIGNAL_TTL"].',
+}
+UNSENT_SIGNALS = (
+    "after_setup_logger", "after_setup_task_logger", "beat_embedded_init", "beat_init", "celeryd_after_setup",
+    "celeryd_init", "heartbeat_sent", "setup_logging", "task_received", "task_rejected", "task_unknown",
+    "worker_before_create_process", "worker_init", "worker_ready", "worker_shutdown", "worker_shutting_down",
+)  # fmt: skip
+#: The task attributes that only Celery's worker reads, with the values that need no support.
+TASK_ATTRIBUTES = {
+    "Request": (Task.Request,),
+    "Strategy": (Task.Strategy,),
+    "acks_on_failure_or_timeout": (None, True),
+    "acks_on_failure": (None, True),
+    "acks_on_timeout": (None, True),
+    "compression": (None,),
+}
+PICKLE = "application/x-python-serialize"
+MAX_TASKS_SHOWN = 3
+
+
+def check_bridge(app: Celery, import_error: Exception | None) -> Iterator[checks.CheckMessage]:
+    if import_error is not None:
+        reason = mask_secrets(f"{type(import_error).__name__}: {import_error}")
+        yield checks.Warning(
+            f"Workers cannot start, because loading the Celery tasks raised {reason}",
+            hint="Run belay_worker to see the traceback.",
+            id="belay.W018",
+        )
+        return
+    for subject, hint in [*_find_options(app), *_find_task_options(app), *_find_extensions(app)]:
+        yield checks.Warning(f"The Celery bridge does not honor {subject}.", hint=hint, id="belay.W019")
+    for name in ("accept_content", "result_accept_content"):
+        if PICKLE in (prepare_accept_content(app.conf[name]) or ()):
+            yield checks.Warning(
+                f"Celery's {name} allows pickle, so anyone who can write jobs or results can run any code.",
+                hint="Use the JSON serializer, and remove pickle once no stored task uses it.",
+                id="belay.W020",
+            )
+
+
+def _find_options(app: Celery) -> Iterator[tuple[str, str]]:
+    prefixes: tuple[str, ...] = REPLACED
+    if isinstance(app.backend, ResultBackend):
+        prefixes += ("result_expires", "result_chord_expires", "result_failure_expires", "result_compression")
+    for name in sorted(_compat.changed_options(app)):
+        is_still_used = get_settings().is_partial and name.startswith(("broker_", "beat_", "control_"))
+        if name.startswith(prefixes) and name not in HONORED and not is_still_used:
+            yield f"the setting {name}", EQUIVALENTS.get(name, "Remove it once no Celery worker needs it.")
+    for name, queue in sorted(app.amqp.queues.items()):
+        if not is_bridged("", name):
+            continue
+        if isinstance(queue, Broadcast) or getattr(queue.exchange, "type", "direct") != "direct":
+            yield f"the exchange of queue {name!r}", "Each task is sent to one queue. Route it by queue name."
+        for argument in sorted(set(queue.queue_arguments or ()) - {"x-max-priority", "x-queue-type"}):
+            yield f"the argument {argument} of queue {name!r}", "Remove it once no Celery worker needs it."
+
+
+def _find_task_options(app: Celery) -> Iterator[tuple[str, str]]:
+    tasks = [
+        task for name, task in sorted(app.tasks.items()) if is_bridged(name, find_default_queue(app, name))
+    ]
+    for attribute, supported in TASK_ATTRIBUTES.items():
+        if names := [task.name for task in tasks if getattr(task, attribute, supported[0]) not in supported]:
+            more = f" and {len(names) - MAX_TASKS_SHOWN} more" if len(names) > MAX_TASKS_SHOWN else ""
+            yield (
+                f"the task option {attribute} of {', '.join(names[:MAX_TASKS_SHOWN])}{more}",
+                'Remove it, or use BELAY["CELERY"]["TASKS"] to leave these tasks on the broker.',
+            )
+
+
+def _find_extensions(app: Celery) -> Iterator[tuple[str, str]]:
+    for name in UNSENT_SIGNALS:
+        if _compat.has_project_receivers(getattr(signals, name)):
+            hint = "Use Django's LOGGING setting." if "logg" in name else None
+            yield (
+                f"receivers of the signal {name}",
+                hint or "Use worker_process_init, worker_process_shutdown, task_prerun or AppConfig.ready().",
+            )
+    for name, steps in sorted(app.steps.items()):
+        if steps:
+            yield f"the {name} bootsteps", "Use the signal worker_process_init."

@@ -1,0 +1,102 @@
+"""A Celery task message, and its stored form."""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from celery import Celery
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from kombu import serialization
+from kombu.utils import json
+
+from django_belay.contract.job import JSON
+
+#: The arguments of ``publish()`` that only concern a broker. The others are properties of the message.
+_BROKER_OPTIONS = ("compression", "confirm_timeout", "declare", "retry", "retry_policy", "timeout")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Message:
+    """A message in version 2 of Celery's protocol. Every attribute is JSON data.
+
+    The body stays serialized, because ``jsonb`` would reorder dictionaries and reject some values.
+    """
+
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+    body: str
+    content_type: str
+    content_encoding: str
+    is_base64: bool
+
+    @classmethod
+    def build(cls, body: object, *, headers: dict[str, Any], serializer: str, **properties: Any) -> Message:
+        """Serialize a message from the arguments of Kombu's ``Producer.publish()``."""
+        content_type, content_encoding, data = serialization.dumps(body, serializer)
+        return cls(
+            headers=json.loads(json.dumps(headers), object_hook=None),
+            properties={
+                name: value
+                for name, value in properties.items()
+                if name not in _BROKER_OPTIONS and isinstance(value, str | int | float)
+            },
+            body=data if isinstance(data, str) else b64encode(data).decode(),
+            content_type=content_type,
+            content_encoding=content_encoding,
+            is_base64=not isinstance(data, str),
+        )
+
+    @property
+    def task_id(self) -> str:
+        return str(self.headers["id"])
+
+    @property
+    def name(self) -> str:
+        return str(self.headers["task"])
+
+    @property
+    def retries(self) -> int:
+        return int(self.headers.get("retries") or 0)
+
+    def get_time(self, header: str, app: Celery) -> datetime | None:
+        """Return the ``eta`` or ``expires`` header. Like Celery's worker, read a naive time as local."""
+        value = maybe_iso8601(self.headers.get(header))
+        return None if value is None else maybe_make_aware(value, app.timezone)
+
+    def to_request(self, app: Celery, *, hostname: str, queue: str, is_redelivered: bool) -> dict[str, Any]:
+        """Return the attributes of ``task.request``.
+
+        Raises:
+            ContentDisallowed: The app's ``accept_content`` does not allow the message's serializer.
+        """
+        args, kwargs, canvas = serialization.loads(
+            b64decode(self.body) if self.is_base64 else self.body,
+            self.content_type,
+            self.content_encoding,
+            accept=serialization.prepare_accept_content(app.conf.accept_content),
+        )
+        return {
+            **json.loads(json.dumps(self.headers)),
+            **(canvas or {}),
+            "args": args,
+            "kwargs": kwargs,
+            "hostname": hostname,
+            "is_eager": False,
+            "properties": self.properties,
+            "correlation_id": self.properties.get("correlation_id"),
+            "reply_to": self.properties.get("reply_to"),
+            "delivery_info": {
+                "exchange": "",
+                "routing_key": queue,
+                "priority": self.properties.get("priority"),
+                "redelivered": is_redelivered,
+            },
+        }
+
+
+def read_input(value: JSON) -> dict[str, Any]:
+    """Restore the dates, decimals and other types that Kombu tags in JSON."""
+    return dict(json.loads(json.dumps(value)))

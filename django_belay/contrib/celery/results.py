@@ -1,0 +1,171 @@
+"""A Celery result backend that keeps results in the job storage.
+
+A successful result is the result of the task's job, so it costs no extra write and is pruned with the job.
+Every other state is a signal, because it can change or can belong to a task that has no job.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from base64 import b64decode, b64encode
+from collections.abc import Callable
+from typing import Any
+
+from celery import states
+from celery.backends.base import BaseBackend
+from celery.exceptions import TaskRevokedError, TimeoutError, WorkerLostError
+from celery.result import result_from_tuple
+
+from django_belay import conf
+from django_belay._api import results
+from django_belay.contract import envelope
+from django_belay.contract.job import JSON, Job
+from django_belay.contrib.celery import _compat
+from django_belay.contrib.celery.current import (
+    call_outside_event_loop,
+    current_task_run,
+    find_job,
+    unique_key,
+    with_storage,
+)
+from django_belay.exceptions import BelayError
+
+STATE, GROUP = "state", "group"
+
+
+class ResultBackend(BaseBackend):  # type: ignore[misc]
+    """Stores task states, results and groups. Chords use Celery's ``chord_unlock`` task."""
+
+    supports_autoexpire = True
+
+    def as_uri(self, include_password: bool = False) -> str:
+        return "belay://"
+
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
+    ) -> None:
+        meta = _compat.build_result_meta(self, result, state, traceback, request)
+        data = self.encode({**meta, "task_id": str(task_id)})
+        run = current_task_run.get()
+        is_own = run is not None and run.task_id == str(task_id)
+        if run is not None and is_own and run.is_findable and (run.result or state == states.SUCCESS):
+            run.result = run.result or self._to_job_result(data)
+            if run.result:
+                return
+        # Ordinarily, the result of a successful job takes precedence over the states that it went through.
+        self._write(
+            task_id, STATE, data, is_newer_than_job=run is not None and is_own and not run.is_findable
+        )
+
+    def _to_job_result(self, data: str | bytes) -> JSON:
+        """Return a result as JSON data, or ``None`` if a job's result cannot hold it."""
+        if self.serializer != "json":
+            return None
+        value = json.loads(data)
+        try:
+            envelope.encode(value, limit=envelope.MAX_STEP_BYTES)
+        except BelayError:
+            return None
+        return value
+
+    def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
+        run = current_task_run.get()
+        if run is not None and run.task_id == str(task_id) and run.result:
+            return dict(self.decode_result(json.dumps(run.result)))
+        job = with_storage(lambda storage: find_job(storage, str(task_id)))
+        stored = self._read(task_id, STATE)
+        if not stored.get("is_newer_than_job") and job is not None and _has_result(job):
+            return dict(self.decode_result(job.result))
+        meta = self.decode_result(_data(stored)) if stored.get("data") else {"status": states.PENDING}
+        if (
+            not stored.get("is_newer_than_job")
+            and job is not None
+            and meta["status"] not in self.READY_STATES
+        ):
+            meta = _describe_stopped_job(job) or meta
+        return {"result": None, **meta}
+
+    def _forget(self, task_id: str) -> None:
+        self._write(task_id, STATE, "", is_newer_than_job=True)
+
+    def _save_group(self, group_id: str, result: Any) -> Any:
+        self._write(group_id, GROUP, self.encode({"result": result.as_tuple()}))
+        return result
+
+    def _restore_group(self, group_id: str) -> dict[str, Any] | None:
+        if not (stored := self._read(group_id, GROUP)):
+            return None
+        return {"result": result_from_tuple(self.decode(_data(stored))["result"], self.app)}
+
+    def _delete_group(self, group_id: str) -> None:
+        with_storage(lambda storage: storage.clear_signal(unique_key(group_id), GROUP))
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        """Store the result of a task that ignores results, because the chord waits for it."""
+        may_be_ignored = request.ignore_result or state != states.SUCCESS
+        if request.id is not None and may_be_ignored and self.get_state(request.id) not in self.READY_STATES:
+            self.store_result(request.id, result, state, request=request)
+
+    def wait_for(
+        self,
+        task_id: str,
+        timeout: float | None = None,
+        interval: float = 0.5,
+        no_ack: bool = True,
+        on_interval: Callable[[], object] | None = None,
+    ) -> dict[str, Any]:
+        last_s = min(interval or results.LAST_POLL_S, results.LAST_POLL_S)
+        limit = None if timeout is None else max(timeout, 0)
+        for index, delay in enumerate(
+            results.poll_delays(limit, first_s=results.FIRST_POLL_S, last_s=last_s)
+        ):
+            meta: dict[str, Any] = self.get_task_meta(task_id)
+            if meta["status"] in self.READY_STATES:
+                return meta
+            if index == 0 and timeout is None:
+                call_outside_event_loop(lambda: _reject_endless_wait(str(task_id)))
+            if on_interval is not None:
+                on_interval()
+            time.sleep(delay)
+        raise TimeoutError("The operation timed out.")
+
+    def _write(self, key: str, name: str, data: str | bytes, *, is_newer_than_job: bool = False) -> None:
+        payload = {
+            "data": data if isinstance(data, str) else b64encode(data).decode(),
+            "is_base64": not isinstance(data, str),
+            "is_newer_than_job": is_newer_than_job,
+        }
+        with_storage(
+            lambda storage: storage.put_signal(unique_key(key), name, payload, now=conf.clock().now())
+        )
+
+    def _read(self, key: str, name: str) -> dict[str, Any]:
+        signal = with_storage(lambda storage: storage.find_signal([unique_key(key)], name))
+        return {} if signal is None else dict(signal.payload)
+
+
+def _data(stored: dict[str, Any]) -> str | bytes:
+    return b64decode(stored["data"]) if stored["is_base64"] else str(stored["data"])
+
+
+def _has_result(job: Job) -> bool:
+    return job.state == "succeeded" and job.result is not None and job.result.startswith(b'{"status"')
+
+
+def _describe_stopped_job(job: Job) -> dict[str, Any] | None:
+    """Return the state of a job that was cancelled or failed without Celery's knowledge."""
+    entry = job.errors[-1] if job.errors else {}
+    if job.state == "cancelled":
+        return {"status": states.REVOKED, "result": TaskRevokedError(entry.get("reason"))}
+    if job.state == "failed":
+        error = WorkerLostError(entry.get("error"))
+        return {"status": states.FAILURE, "result": error, "traceback": entry.get("traceback")}
+    return None
+
+
+def _reject_endless_wait(task_id: str) -> None:
+    """Raise ``ConfigurationError`` if no worker may be able to see the task's job."""
+    results.reject_wait_in_transaction()
+    if (job := with_storage(lambda storage: find_job(storage, task_id))) is not None:
+        results.reject_wait_for_test_job(job.id)

@@ -1,0 +1,263 @@
+"""Run a Celery task in a job, and map its outcome to the job's."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import asdict
+from datetime import datetime, timedelta
+from typing import Any, NoReturn
+
+from billiard.einfo import ExceptionInfo
+from celery import Task, signals, states
+from celery.app.task import Context
+from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
+
+from django_belay import conf
+from django_belay._api.run_signals import task_listeners
+from django_belay.contract.job import JSON, Job
+from django_belay.contrib.celery import _compat
+from django_belay.contrib.celery.control import clear_revocation, find_revocation
+from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id, with_storage
+from django_belay.contrib.celery.limits import Terminated, monitor
+from django_belay.contrib.celery.message import Message, read_input
+from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
+from django_belay.db import storage_for_client
+from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.execution.outcomes import set_retry_time
+from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
+
+CHORD_UNLOCK = "celery.chord_unlock"
+#: The minimum delay of a task that is requeued or moved to another queue.
+REQUEUE_DELAY = timedelta(seconds=1)
+
+#: The queue and priority to give each job once its retry has been stored.
+_moves: dict[int, dict[str, Any]] = {}
+
+
+def get_time_limits(task: Task, message: Message | None, options: JSON) -> tuple[float | None, float | None]:
+    """Return the hard and soft time limits of a message, or of ``apply_async()`` options."""
+    hard, soft = options.get("time_limit"), options.get("soft_time_limit")
+    if message is not None:
+        hard, soft = message.headers.get("timelimit") or (None, None)
+    conf = task.app.conf
+    return (
+        hard or task.time_limit or conf.task_time_limit,
+        soft or task.soft_time_limit or conf.task_soft_time_limit,
+    )
+
+
+class TaskRunner:
+    """Runs one attempt of a task's job.
+
+    The job's events record when the task's code starts, and when it stops without finishing the job. If the
+    last of them is a start, the previous run crashed or was interrupted. A retry's message is stored there
+    too, because a job's input cannot change.
+    """
+
+    def __init__(self, task: Task, context: JobContext, *, hostname: str, is_worker: bool) -> None:
+        self._task = task
+        self._context = context
+        self._hostname = hostname
+        self._is_worker = is_worker
+        self._run = TaskRun(context=context, task_id=derive_task_id(context.job))
+        self._is_terminated = False
+
+    def run(self, message: Message | None, call: dict[str, Any]) -> JSON:
+        """Run the job's message. If it has none, get one by calling ``apply_async()`` with ``call``."""
+        token = current_task_run.set(self._run)
+        try:
+            last_event, stored_message = self._read_events()
+            message = stored_message or message or self._apply_async(**read_input(call))
+            if message is not None:
+                self._run.task_id, self._run.retries = message.task_id, message.retries
+                self._run_message(message, last_event if last_event.get("celery") == "started" else None)
+            return self._run.result
+        finally:
+            current_task_run.reset(token)
+
+    def _apply_async(self, *, args: Any, kwargs: Any, options: dict[str, Any]) -> Message | None:
+        """Send the task as beat does. Return its message, unless that went to the broker or was not sent."""
+        job = self._context.job
+        if isinstance(expires := options.get("expires"), int | float):
+            options["expires"] = (job.cron_slot or job.inserted_at) + timedelta(seconds=expires)
+        try:
+            self._task.apply_async(args, kwargs, **{**options, "task_id": self._run.task_id})
+        except Exception as error:
+            set_retry_time(error, None)
+            raise
+        if self._run.next_message is None:
+            return None
+        (message, _), self._run.next_message = self._run.next_message, None
+        if (eta := message.get_time("eta", self._task.app)) is not None and eta > self._now():
+            self._record("scheduled", message)
+            raise Snooze(eta)
+        return message
+
+    def _run_message(self, message: Message, unfinished: JSON) -> None:
+        task, queue = self._task, self._context.job.queue
+        try:
+            request = message.to_request(
+                task.app, hostname=self._hostname, queue=queue, is_redelivered=unfinished is not None
+            )
+        except Exception as decode_error:
+            task.backend.mark_as_failure(message.task_id, decode_error)
+            set_retry_time(decode_error, None)
+            raise
+        if find_revocation(message.task_id) is not None:
+            self._cancel(request, "revoked")
+        if unfinished is not None:
+            if (lost := self._find_lost_error(message, unfinished)) is not None:
+                self._report_failure(request, lost)
+        elif (expires := message.get_time("expires", task.app)) is not None and expires < self._now():
+            self._cancel(request, "expired")
+        self._record("started")
+        try:
+            with self._monitor(message, request):
+                state, error = _compat.trace_task(task, request)
+        except Reject as reject:
+            state, error = states.REJECTED, reject
+        except Terminated:
+            state, error = states.REVOKED, None
+        except (BudgetStop, Cancel, Fail, Park, Snooze):  # Raised by a step, a wait or an approval.
+            self._record("stopped")
+            raise
+        self._finish(request, state, error)
+
+    def _finish(self, request: dict[str, Any], state: str, error: Any) -> None:
+        """Return if the job has succeeded, and otherwise raise the exception that gives its outcome."""
+        if self._is_terminated and state != states.SUCCESS:
+            self._cancel(request, "terminated", is_announced=True)
+        if self._run.next_message is not None:
+            self._retry(*self._run.next_message, error=error.exc or error if state == states.RETRY else error)
+        if state in (states.SUCCESS, states.IGNORED):
+            return
+        if state == states.REJECTED and not (error.requeue and self._task.acks_late):
+            self._report_failure(request, error)
+        self._record("stopped")
+        if state == states.REJECTED:
+            raise Snooze(self._now() + REQUEUE_DELAY)
+        if state == states.RETRY:
+            raise Cancel("The retry was not sent to this job.")
+        raise set_retry_time(error, None)
+
+    def _retry(self, message: Message, options: dict[str, Any], *, error: Any) -> NoReturn:
+        job, now = self._context.job, self._now()
+        retry_at = message.get_time("eta", self._task.app) or now
+        if job.kind == CHORD_UNLOCK and "'max_retries': None" in message.headers["kwargsrepr"]:
+            raise Snooze(retry_at)  # It is waiting for its chord, which is not an error.
+        if options["queue"] != job.queue or options["priority"] != job.priority:
+            _moves[job.id] = {"queue": options["queue"], "priority": options["priority"]}
+            task_listeners[job.kind] = _move_job
+            retry_at = max(retry_at, now + REQUEUE_DELAY)
+        self._record("retrying", message)
+        if not isinstance(error, Exception) or job.attempt + SPARE_ATTEMPTS >= job.max_attempts:
+            raise Snooze(retry_at)
+        raise set_retry_time(error, retry_at)
+
+    def _find_lost_error(self, message: Message, unfinished: JSON) -> Any:
+        """Return the error that an unfinished run ended with, or ``None`` if the task should run again."""
+        task, job = self._task, self._context.job
+        # A run that a stopping worker released has not consumed an attempt and has no error.
+        entry = job.errors[-1] if job.errors and job.attempt > unfinished["attempt"] else {}
+        if entry.get("type") == "django_belay.exceptions.Timeout":
+            return TimeLimitExceeded(get_time_limits(task, message, {})[0])
+        reruns = get_settings().rerun
+        if reruns is None:
+            has_worker_stopped = "type" not in entry  # Otherwise only the task's own process has exited.
+            reruns = getattr(task, "retry_on_worker_lost", False) or (
+                task.acks_late and (has_worker_stopped or task.reject_on_worker_lost)
+            )
+        if reruns and job.attempt < job.max_attempts:
+            return None
+        reason = entry["error"] if "type" in entry else "The worker stopped while the task was running."
+        return WorkerLostError(reason)
+
+    def _report_failure(self, request: dict[str, Any], error: Exception) -> NoReturn:
+        """Fail a task outside its tracer, as the main process of a Celery worker does."""
+        task, task_id, args, kwargs = self._task, request["id"], request["args"], request["kwargs"]
+        self._record("stopped")
+        try:
+            raise set_retry_time(error, None)
+        except Exception:
+            info = ExceptionInfo()
+            task.backend.mark_as_failure(
+                task_id, error, request=Context(request), store_result=self._stores_errors(request)
+            )
+            if isinstance(error, TimeLimitExceeded):
+                task.on_failure(error, task_id, args, kwargs, info)
+                task.after_return(states.FAILURE, error, task_id, args, kwargs, None)
+            signals.task_failure.send(
+                sender=task, task_id=task_id, exception=error, args=args, kwargs=kwargs,
+                traceback=error.__traceback__, einfo=info,
+            )  # fmt: skip
+            raise
+
+    def _cancel(self, request: dict[str, Any], reason: str, *, is_announced: bool = False) -> NoReturn:
+        if not is_announced:
+            self._announce_revoked(request, reason)
+        if reason != "expired":
+            clear_revocation(request["id"])
+        self._record("stopped")
+        raise Cancel(reason)
+
+    def _announce_revoked(self, request: dict[str, Any], reason: str, signum: int | None = None) -> None:
+        context = Context(request)
+        self._task.backend.mark_as_revoked(
+            context.id, reason, request=context, store_result=self._stores_errors(request)
+        )
+        signals.task_revoked.send(
+            sender=self._task, request=context, terminated=signum is not None, signum=signum,
+            expired=reason == "expired",
+        )  # fmt: skip
+
+    def _stores_errors(self, request: dict[str, Any]) -> bool:
+        is_ignored = (
+            self._task.ignore_result if request.get("ignore_result") is None else request["ignore_result"]
+        )
+        return not is_ignored or bool(self._task.store_errors_even_if_ignored)
+
+    def _monitor(self, message: Message, request: dict[str, Any]) -> AbstractContextManager[None]:
+        """Enforce the soft time limit and termination if the task has a process to itself."""
+        if not self._is_worker or threading.current_thread() is not threading.main_thread():
+            return nullcontext()
+
+        def find_signal() -> int | None:
+            revocation = None if self._is_terminated else find_revocation(message.task_id)
+            if revocation is None or revocation["signal"] is None:
+                return None
+            self._is_terminated = True
+            self._announce_revoked(request, "terminated", revocation["signal"])
+            return int(revocation["signal"])
+
+        _, soft_limit_s = get_time_limits(self._task, message, {})
+        return monitor(self._context._run, soft_limit_s=soft_limit_s, find_signal=find_signal)
+
+    def _read_events(self) -> tuple[JSON, Message | None]:
+        """Return the last event that ``_record()`` wrote, and the last message."""
+        last, message, after = {}, None, 0
+        while not self._context._run.is_first and (
+            events := with_storage(lambda storage: storage.list_events(self._context.id, after=after))  # noqa: B023
+        ):
+            after = events[-1].seq
+            for event in events:
+                if isinstance(event.payload, dict) and "celery" in event.payload:
+                    last, message = event.payload, event.payload.get("message", message)
+        return last, None if message is None else Message(**message)
+
+    def _record(self, name: str, message: Message | None = None) -> None:
+        if self._context.kind == CHORD_UNLOCK and message is None:
+            return  # It is always safe to run again.
+        payload: dict[str, Any] = {"celery": name, "attempt": self._context.attempt}
+        if message is not None:
+            payload["message"] = asdict(message)
+        self._context._run.check()
+        with_storage(lambda storage: storage.append_event(self._context.id, payload, now=self._now()))
+
+    def _now(self) -> datetime:
+        return self._context._services.clock.now()
+
+
+def _move_job(job: Job, *_: object) -> None:
+    if (move := _moves.pop(job.id, None)) is not None:
+        storage_for_client().storage.move(job.id, now=conf.clock().now(), **move)

@@ -1,0 +1,422 @@
+"""The behavior that the bridge adds to Celery's. ``test_scenarios.py`` covers what they share."""
+
+import json
+import os
+import signal
+from textwrap import dedent
+
+import pytest
+
+from tests.projects.project import PRELUDE
+
+both_storages = pytest.mark.parametrize("storage", ["postgres", "journal"])
+
+APP = """
+    from celery import Celery
+    app = Celery("site")
+    app.config_from_object("django.conf:settings", namespace="CELERY")
+    app.autodiscover_tasks()
+"""
+TASKS = """
+from celery import chain, chord, group, signals
+from celery.result import AsyncResult
+from site_celery import app
+
+@app.task
+def add(a, b):
+    return a + b
+"""
+# Leases expire quickly, so that the jobs of a killed worker are reclaimed.
+QUICK_RECLAIM = {"LEASE_TTL": 1.5, "SWEEP_INTERVAL": 0.2}
+
+
+def create(project, tasks="", settings="", celery=None, **belay):
+    """Write a project whose broker is a socket on which nothing listens."""
+    project.write("site_celery.py", APP)
+    project.write("shop/tasks.py", PRELUDE + TASKS + dedent(tasks))
+    broker = f"CELERY_BROKER_URL = 'redis+socket://{project.path}/none.sock'\n"
+    project.create(
+        settings=broker + dedent(settings), CELERY={"APP": "site_celery.app", **(celery or {})}, **belay
+    )
+
+
+def call(project, code):
+    return project.python("from shop.tasks import *\n" + dedent(code))
+
+
+def summary(project):
+    return [(job["kind"].rpartition(".")[2], job["state"], job["attempt"]) for job in project.jobs()]
+
+
+def kill(worker):
+    os.killpg(worker.pid, signal.SIGKILL)
+    worker.wait()
+
+
+def skip_backoff(project):
+    """Make reclaimed jobs due, and return whether every job has finished."""
+    return call(
+        project,
+        """
+        from django.utils.timezone import now
+        from django_belay.db import storage_for_client
+        from django_belay.storage.base import JobFilter
+        storage = storage_for_client().storage
+        deadline = time.monotonic() + 60
+        while jobs := storage.list_jobs(JobFilter(states=["ready", "running"]), limit=100):
+            assert time.monotonic() < deadline, jobs
+            for job in jobs:
+                if job.errors:
+                    storage.reschedule(job.id, ready_at=now(), now=now())
+            time.sleep(0.1)
+        """,
+    )
+
+
+@both_storages
+def test_rollback_enqueues_nothing(project):
+    create(project)
+    output = call(
+        project,
+        """
+        from django_belay.exceptions import ConfigurationError
+        with transaction.atomic():
+            result = add.delay(1, 1)
+            add.delay_on_commit(2, 2)
+            chord([add.s(3, 3), add.s(4, 4)])(add.si(5, 5))
+            try:
+                result.get()
+            except ConfigurationError as error:
+                print(error)
+            transaction.set_rollback(True)
+        with transaction.atomic():
+            add.delay(6, 6)
+        """,
+    )
+    assert "Wait after the atomic() block" in output
+    assert summary(project) == [("add", "ready", 0)]
+
+
+@both_storages
+def test_chord_completes_through_a_killed_worker(project):
+    tasks = """
+        @app.task
+        def part(number):
+            note(f"part {number}")
+            if number:
+                wait_for("resume")
+            return number
+
+        @app.task
+        def total(numbers):
+            note("total")
+            return sum(numbers)
+    """
+    create(project, tasks, celery={"RERUN": True}, **QUICK_RECLAIM)
+    task_id = call(project, "print(chord(part.s(n) for n in range(3))(total.s()).id)")
+    worker = project.start_worker()
+    project.until(lambda: len(project.notes()) == 3 and ("part", "succeeded", 1) in summary(project))
+    kill(worker)
+    project.write("resume")
+    project.start_worker()
+    skip_backoff(project)
+    assert call(project, f"print(AsyncResult({task_id!r}).get(timeout=30))") == "3"
+    assert sorted(project.notes()) == ["part 0", "part 1", "part 1", "part 2", "part 2", "total"]
+
+
+def test_only_acks_late_tasks_rerun_after_a_crash_and_they_keep_their_steps(project):
+    tasks = """
+        from django_belay import step
+
+        @step
+        def charge(amount: int) -> int:
+            note("charged")
+            return amount
+
+        @app.task(acks_late=True)
+        def durable():
+            amount = charge(5)
+            note("durable")
+            wait_for("resume")
+            return amount
+
+        @app.task
+        def ordinary():
+            note("ordinary")
+            wait_for("resume")
+
+        @app.task
+        def on_error(request, error, traceback):
+            note(type(error).__name__)
+    """
+    create(project, tasks, **QUICK_RECLAIM)
+    call(
+        project,
+        "durable.apply_async(task_id='a'); ordinary.apply_async(task_id='b', link_error=on_error.s())",
+    )
+    worker = project.start_worker()
+    project.until(lambda: len(project.notes()) == 3)
+    kill(worker)
+    project.write("resume")
+    project.start_worker()
+    skip_backoff(project)
+    assert sorted(project.notes()) == ["WorkerLostError", "charged", "durable", "durable", "ordinary"]
+    output = call(
+        project,
+        """
+        print(AsyncResult("a").result, AsyncResult("b").state)
+        get_job(2).retry()
+        get_job(2).result(timeout=30)
+        print(AsyncResult("b").state)
+        """,
+    )
+    assert output.split() == ["5", "FAILURE", "SUCCESS"]
+
+
+def test_rerun_does_not_repeat_the_rest_of_a_chain(project):
+    tasks = """
+        @signals.task_success.connect
+        def die_once(sender, **kwargs):
+            if not Path("died").exists():
+                Path("died").touch()
+                os.kill(os.getpid(), signal.SIGKILL)
+    """
+    create(project, tasks, celery={"RERUN": True})
+    call(project, "chain(add.s(1, 1), add.s(2))()")
+    project.work("--concurrency", "1")
+    assert summary(project) == [("add", "succeeded", 2), ("add", "succeeded", 1)]
+
+
+@both_storages
+def test_retry_is_an_attempt_of_the_same_job(project):
+    tasks = """
+        from django_belay import step
+
+        @step
+        def prepare() -> str:
+            note("prepared")
+            return "ready"
+
+        @app.task(bind=True, max_retries=None)
+        def flaky(self, tries):
+            prepare()
+            if self.request.retries < tries:
+                raise self.retry(exc=KeyError("not yet"), countdown=0)
+
+        @app.task
+        def broken():
+            return 1 / 0
+    """
+    create(project, tasks, celery={"ISOLATION": "thread"})
+    call(project, "flaky.delay(2); flaky.delay(25); broken.delay()")
+    log = project.work()
+    assert summary(project) == [
+        ("flaky", "succeeded", 3),
+        ("flaky", "succeeded", 19),
+        ("broken", "failed", 1),
+    ]
+    assert project.jobs()[0]["errors"] == ["KeyError 'not yet'"] * 2
+    assert project.notes() == ["prepared"] * 2
+    assert log.count("return 1 / 0") == 1
+
+
+def test_admin_shows_the_name_arguments_and_traceback(project):
+    settings = """
+        INSTALLED_APPS += ["django.contrib." + name for name in ("admin", "auth", "contenttypes", "sessions", "messages")]
+        MIDDLEWARE = [
+            "django.contrib.sessions.middleware.SessionMiddleware",
+            "django.contrib.auth.middleware.AuthenticationMiddleware",
+            "django.contrib.messages.middleware.MessageMiddleware",
+        ]
+        TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True, "OPTIONS": {
+            "context_processors": [
+                "django.template.context_processors.request",
+                "django.contrib.auth.context_processors.auth",
+                "django.contrib.messages.context_processors.messages",
+            ],
+        }}]
+        ROOT_URLCONF, ALLOWED_HOSTS, STATIC_URL = "urls", ["*"], "/static/"
+    """
+    project.write(
+        "urls.py",
+        """
+        from django.contrib import admin
+        from django.urls import path
+        urlpatterns = [path("admin/", admin.site.urls)]
+        """,
+    )
+    create(project, settings=settings)
+    page = call(
+        project,
+        """
+        import html
+        from django.contrib.auth.models import User
+        from django.test import Client
+        from django_belay.testing import drain
+        add.delay("Zoë", b=2)
+        drain()
+        browser = Client()
+        browser.force_login(User.objects.create_superuser("admin"))
+        print(html.unescape(browser.get("/admin/belay/job/1/", follow=True).text))
+        """,
+    )
+    for text in ("shop.tasks.add", "('Zoë',)", "{'b': 2}", "return a + b", "TypeError"):
+        assert text in page
+
+
+def test_task_can_be_sent_and_awaited_in_an_event_loop(project):
+    create(project)
+    project.start_worker()
+    code = """
+        import asyncio
+        async def view():
+            from shop.tasks import add
+            return add.delay(1, 2).get(timeout=60)
+        print(asyncio.run(view()))
+    """
+    assert call(project, code) == "3"
+
+
+def test_cancelled_job_is_a_revoked_task(project):
+    create(project)
+    assert call(project, "result = add.delay(1, 2); get_job(1).cancel(); print(result.state)") == "REVOKED"
+
+
+@pytest.mark.parametrize("accepted", [["json"], ["json", "pickle"]])
+def test_pickle_is_read_only_if_the_project_accepts_it(project, accepted):
+    tasks = """
+        class Parcel:
+            def __reduce__(self):
+                return note, ("unpickled",)
+
+        @app.task(serializer="pickle")
+        def receive(parcel):
+            pass
+    """
+    create(project, tasks, f"CELERY_ACCEPT_CONTENT = {accepted}")
+    call(project, "receive.delay(Parcel())")
+    log = project.work()
+    [job] = project.jobs()
+    if "pickle" in accepted:
+        assert (job["state"], project.notes()) == ("succeeded", ["unpickled"])
+    else:
+        assert (job["state"], job["attempt"], project.notes()) == ("failed", 1, [])
+        assert "ContentDisallowed" in job["errors"][0]
+    assert ("belay.W020" in log) == ("pickle" in accepted)
+
+
+def test_check_names_each_option_that_is_not_honored(project):
+    settings = """
+        CELERY_TASK_TRACK_STARTED = True
+        CELERY_TASK_TIME_LIMIT = 60
+        CELERY_TASK_ROUTES = {"shop.tasks.add": {"queue": "maths"}}
+    """
+    create(project, settings=settings)
+    assert "no issues" in project.manage("check").stdout
+    tasks = """
+        @app.task(Request="shop.requests:Request")
+        def custom():
+            pass
+
+        @signals.worker_ready.connect
+        def announce(**kwargs):
+            pass
+    """
+    settings += """
+        CELERY_WORKER_CONCURRENCY = 4
+        CELERY_BROKER_TRANSPORT_OPTIONS = {"visibility_timeout": 60}
+        CELERY_RESULT_EXPIRES = 60
+        CELERY_TASK_SEND_SENT_EVENT = True
+    """
+    create(project, tasks, settings, migrate=False)
+    warnings = [line for line in project.manage("check").stderr.splitlines() if "belay.W019" in line]
+    assert sorted(line.partition("does not honor ")[2] for line in warnings) == [
+        "receivers of the signal worker_ready.",
+        "the setting broker_transport_options.",
+        "the setting result_expires.",
+        "the setting task_send_sent_event.",
+        "the setting worker_concurrency.",
+        "the task option Request of shop.tasks.custom.",
+    ]
+    call(project, "add.delay(1, 2)")
+    assert summary(project) == [("add", "ready", 0)]
+
+
+def test_task_module_that_cannot_be_imported_stops_only_the_worker(project):
+    create(project, "import missing_dependency")
+    assert "belay.W018" in project.manage("check").stderr
+    done = project.manage("belay_worker", "--until-empty", check=False)
+    assert done.returncode != 0
+    assert "No module named 'missing_dependency'" in done.stderr
+
+
+def test_unselected_tasks_stay_on_the_broker(project):
+    tasks = """
+        @app.task
+        def moved():
+            pass
+    """
+    selection = {"TASKS": ["shop.tasks.mov*"], "QUEUES": ["mail"]}
+    create(project, tasks, "CELERY_BROKER_URL = 'memory://'", celery=selection)
+    output = call(
+        project,
+        """
+        moved.delay()
+        add.apply_async((1, 1), queue="mail")
+        add.delay(2, 2)
+        with app.connection() as broker:
+            queue = broker.SimpleQueue("celery")
+            print([queue.get_nowait().headers["argsrepr"] for _ in range(queue.qsize())])
+        """,
+    )
+    assert output == "['(2, 2)']"
+    project.work()
+    assert summary(project) == [("moved", "succeeded", 1), ("add", "succeeded", 1)]
+
+
+def test_django_celery_results_keeps_working(project):
+    settings = """
+        INSTALLED_APPS += ["django_celery_results"]
+        CELERY_RESULT_BACKEND = "django-db"
+    """
+    tasks = """
+        @app.task
+        def total(numbers):
+            return sum(numbers)
+    """
+    create(project, tasks, settings)
+    project.start_worker()
+    code = """
+        from django_celery_results.models import TaskResult
+        print(chord([add.s(1, 2), add.s(3, 4)])(total.s()).get(timeout=60))
+        add.delay(1, "").get(timeout=60, propagate=False)
+        print(*sorted(TaskResult.objects.values_list("status", flat=True)))
+    """
+    assert call(project, code).split() == ["10", "FAILURE", "SUCCESS", "SUCCESS", "SUCCESS"]
+
+
+def test_django_celery_email_runs_unchanged(project):
+    """The app retries each message of a batch separately, with ``retry(throw=False)``."""
+    settings = """
+        INSTALLED_APPS += ["djcelery_email"]
+        EMAIL_BACKEND = "djcelery_email.backends.CeleryEmailBackend"
+        CELERY_EMAIL_BACKEND = "shop.tasks.FlakyBackend"
+        CELERY_EMAIL_TASK_CONFIG = {"default_retry_delay": 0, "queue": "mail"}
+    """
+    tasks = """
+        from django.core.mail.backends.base import BaseEmailBackend
+
+        class FlakyBackend(BaseEmailBackend):
+            def send_messages(self, messages):
+                [message] = messages
+                if not Path(message.subject).exists():
+                    Path(message.subject).touch()
+                    raise OSError("The server is busy.")
+                note(message.subject)
+                return 1
+    """
+    create(project, tasks, settings)
+    mails = [[subject, "Hello", "shop@example.com", ["ada@example.com"]] for subject in ("one", "two")]
+    call(project, f"from django.core.mail import send_mass_mail; send_mass_mail({json.dumps(mails)})")
+    project.work()
+    assert sorted(project.notes()) == ["one", "two"]
