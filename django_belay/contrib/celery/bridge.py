@@ -24,7 +24,7 @@ from django_belay import conf
 from django_belay.conf._celery import CelerySettings
 from django_belay.contract.inputs import InputCodec
 from django_belay.contract.job import Job
-from django_belay.contrib.celery import _compat
+from django_belay.contrib.celery import _compat, beat
 from django_belay.contrib.celery.checks import check_bridge
 from django_belay.contrib.celery.control import ControlMixin
 from django_belay.contrib.celery.limits import RateLimiter
@@ -59,6 +59,8 @@ class Bridge:
         if not self.settings.is_partial:
             for alias in ("disabled", "rpc"):
                 _compat.set_backend_alias(self.app, alias, RESULT_BACKEND)
+        if self.settings.beat:
+            beat.install(self.app)
         registry.load = self._load
         checks.register(partial(self._check), "belay")  # A bound method cannot be tagged.
 

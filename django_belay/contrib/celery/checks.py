@@ -10,7 +10,7 @@ from kombu.common import Broadcast
 from kombu.serialization import prepare_accept_content
 
 from django_belay.contract.masking import mask_secrets
-from django_belay.contrib.celery import _compat
+from django_belay.contrib.celery import _compat, beat
 from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import find_default_queue, get_settings, is_bridged
 
@@ -65,6 +65,8 @@ def check_bridge(app: Celery, import_error: Exception | None) -> Iterator[checks
         return
     for subject, hint in [*_find_options(app), *_find_task_options(app), *_find_extensions(app)]:
         yield checks.Warning(f"The Celery bridge does not honor {subject}.", hint=hint, id="belay.W019")
+    for problem in beat.find_problems(app) if get_settings().beat else ():
+        yield checks.Warning(mask_secrets(problem), id="belay.W021")
     for name in ("accept_content", "result_accept_content"):
         if PICKLE in (prepare_accept_content(app.conf[name]) or ()):
             yield checks.Warning(
