@@ -215,8 +215,9 @@ def delete(name: str) -> None:
     """
     entry = _Schedules.read().find(name)
     if not _storage().delete_cron(entry.name):
+        setting = 'BELAY["CRONS"]' if name in conf.get().crons else "the settings"
         raise InvalidCron(
-            f'Schedule {name!r:.80} is defined in BELAY["CRONS"]. Remove it there, or pause it instead.'
+            f"Schedule {name!r:.80} is defined in {setting}. Remove it there, or pause it instead."
         )
     if (restored := get_settings_schedules().get(name)) is not None:
         record_edit(_storage(), restored, _now())

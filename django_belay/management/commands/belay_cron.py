@@ -145,7 +145,7 @@ class _Result:
     def as_text(self, action: str) -> str:
         detail = f": {self.reason}" if self.reason else f": job {self.job_id}" if self.job_id else ""
         if self.reason == _SETTINGS_ONLY:
-            detail = ': defined only in BELAY["CRONS"]. Remove it from the settings, or pause it.'
+            detail = ": defined only in the settings. Remove it there, or pause it."
         return output.printable(f"Schedule {self.name}: {action} {self.status}{detail}")
 
 
