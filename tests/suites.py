@@ -25,6 +25,8 @@ SUITES = {
         tests/integration/worker/test_waits.py
         tests/integration/worker/test_workflows.py""",
     "projects": "tests/projects -n 3",
+    # Each group is one target of the scenarios, with its own worker.
+    "celery": "tests/celery -n 3 --dist loadgroup",
     "browser": "tests/browser",
     "platforms": "tests/platforms -n 3",
 }
