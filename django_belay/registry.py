@@ -121,14 +121,14 @@ class Registry:
     Attributes:
         load: Registers the project's Celery tasks. It is called only when they may be needed, because web
             processes do not otherwise import them all.
-        celery_queues: The queues that those tasks are routed to.
+        celery_queues: The queues that those tasks are routed to, with their default concurrency.
     """
 
     def __init__(self) -> None:
         self._by_kind: dict[str, JobDefinition] = {}
         self.on_register: Callable[[JobDefinition], None] | None = None
         self.load: Callable[[], None] = lambda: None
-        self.celery_queues: set[str] = set()
+        self.celery_queues: dict[str, int] = {}
 
     def register(self, definition: JobDefinition) -> None:
         """Add a definition. Raise ``ConfigurationError`` if another function has its kind or an alias."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any, Literal
@@ -220,7 +220,10 @@ def worker_options() -> WorkerOptions:
     """
     config = get()
     return WorkerOptions(
-        queues={name: _queue_options(queue) for name, queue in served_queues(config).items()},
+        queues={
+            name: replace(_queue_options(queue), follows_concurrency=name not in config.queues)
+            for name, queue in served_queues(config).items()
+        },
         concurrency=config.concurrency,
         processes=config.processes,
         lease_ttl=timedelta(seconds=config.lease_ttl),
@@ -252,7 +255,10 @@ def served_queues(config: Settings) -> dict[str, QueueSettings]:
     if config.celery is None:
         return dict(config.queues)
     registry.load()
-    return {**{name: QueueSettings(name=name) for name in sorted(registry.celery_queues)}, **config.queues}
+    added = {
+        name: QueueSettings(name=name, limit=(size, size)) for name, size in registry.celery_queues.items()
+    }
+    return {**added, **config.queues}
 
 
 def partitions() -> dict[str, Partition]:

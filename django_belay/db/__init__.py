@@ -19,6 +19,7 @@ __all__ = [
     "CallersTransaction",
     "ClientStorage",
     "Insertion",
+    "import_backend",
     "storage_for_client",
     "storage_for_supervisor",
     "storage_for_worker",
@@ -53,6 +54,11 @@ def storage_for_supervisor(
         pool_size=pool_size, application_name=application_name
     )
     return storage
+
+
+def import_backend() -> None:
+    """Import the configured backend without opening it."""
+    _backend(conf.get().backend)
 
 
 _MODULES = {conf.POSTGRES: "django_belay.db.postgres", conf.JOURNAL: "django_belay.db.journal"}

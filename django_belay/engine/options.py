@@ -36,6 +36,7 @@ class QueueOptions:
         min_limit: If set, concurrency adapts to the load between this value and ``limit``.
         limits: The limits that all workers share (§6).
         is_fixed: Whether ``limit`` comes from the command line, so that ``belay_queues`` cannot override it.
+        follows_concurrency: Whether ``--concurrency`` also sets ``limit``, as it does for ``celery worker``.
     """
 
     limit: int = 10
@@ -43,6 +44,7 @@ class QueueOptions:
     limits: Limits = field(default_factory=Limits)
     paused: bool = False
     is_fixed: bool = False
+    follows_concurrency: bool = False
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)

@@ -79,6 +79,7 @@ class Run:
         prefetched_steps: The step history, if the claim loop has already read it.
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
+        keeps_process: Whether an isolated job's process may run another job afterwards.
     """
 
     __slots__ = (
@@ -94,6 +95,7 @@ class Run:
         "definition",
         "is_abandoned",
         "job",
+        "keeps_process",
         "lease",
         "prefetched_steps",
         "resources",
@@ -114,6 +116,7 @@ class Run:
         self._ended = False
         self.resources: dict[object, Resource] = {}
         self.is_abandoned = False
+        self.keeps_process = False
         # The duration of completed waits, and the start of the current one.
         self._waited: tuple[float, float | None] = (0.0, None)
 

@@ -112,7 +112,7 @@ def test_chord_completes_through_a_killed_worker(project):
             note("total")
             return sum(numbers)
     """
-    create(project, tasks, celery={"RERUN": True}, **QUICK_RECLAIM)
+    create(project, tasks, celery={"RERUN": True}, QUEUES={"celery": 4}, **QUICK_RECLAIM)
     task_id = call(project, "print(chord(part.s(n) for n in range(3))(total.s()).id)")
     worker = project.start_worker()
     project.until(lambda: len(project.notes()) == 3 and ("part", "succeeded", 1) in summary(project))
@@ -149,7 +149,7 @@ def test_only_acks_late_tasks_rerun_after_a_crash_and_they_keep_their_steps(proj
         def on_error(request, error, traceback):
             note(type(error).__name__)
     """
-    create(project, tasks, **QUICK_RECLAIM)
+    create(project, tasks, QUEUES={"celery": 2}, **QUICK_RECLAIM)
     call(
         project,
         "durable.apply_async(task_id='a'); ordinary.apply_async(task_id='b', link_error=on_error.s())",
@@ -218,6 +218,30 @@ def test_retry_is_an_attempt_of_the_same_job(project):
     assert project.jobs()[0]["errors"] == ["KeyError 'not yet'"] * 2
     assert project.notes() == ["prepared"] * 2
     assert log.count("return 1 / 0") == 1
+
+
+def test_process_is_reused_until_it_reaches_its_task_limit(project):
+    tasks = """
+        @app.task
+        def work():
+            note(f"task {os.getpid()}")
+
+        signals.worker_process_init.connect(lambda **_: note(f"init {os.getpid()}"), weak=False)
+        signals.worker_process_shutdown.connect(lambda **_: note(f"exit {os.getpid()}"), weak=False)
+    """
+    create(project, tasks, "CELERY_WORKER_CONCURRENCY = 1; CELERY_WORKER_MAX_TASKS_PER_CHILD = 2")
+    call(project, "group(work.s() for _ in range(3))()")
+    assert "belay.W019" not in project.work()
+    events, pids = zip(*map(str.split, project.notes()), strict=True)
+    assert events == ("init", "task", "task", "exit", "init", "task", "exit")
+    assert len(set(pids[:4])) == len(set(pids[4:])) == 1
+    assert pids[0] != pids[4]
+
+
+def test_concurrency_flag_sets_the_limit_of_celery_queues(project):
+    create(project, settings="CELERY_WORKER_CONCURRENCY = 3")
+    assert "celery (concurrency 3), default (concurrency 10)" in project.work()
+    assert "celery (concurrency 7), default (concurrency 10)" in project.work("--concurrency", "7")
 
 
 def test_admin_shows_the_name_arguments_and_traceback(project):

@@ -47,6 +47,7 @@ IMPORTS = {
     "db/__init__.py:_backend": "one of the two backend modules",
     "apps.py:_is_belay_backend": "the TASKS setting",
     "checks/__init__.py:check_discovery": "the ROOT_URLCONF setting",
+    "contrib/celery/bridge.py:_import_tasks": "the ROOT_URLCONF setting",
     "_api/discovery.py:import_tasks_modules": "the tasks module of installed apps",
     "conf/__init__.py:import_callable": "dotted paths in the BELAY setting",
 }
@@ -194,6 +195,7 @@ def test_loggers_escape_their_arguments() -> None:
     assert find_locations(lambda _, node: _called(node) == "getLogger") == {
         "logs.py:get_logger", "engine/context/sync_context.py:log", "engine/context/chunk_context.py:log",
         "storage/postgres/pool.py:<module>",  # Quiets psycopg's logger.
+        "contrib/celery/bridge.py:start_worker",  # Quiets Celery's logger.
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
         "testing/_isolation.py:<module>", "testing/postgres.py:<module>",
     }  # fmt: skip

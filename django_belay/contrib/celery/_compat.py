@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
-from celery import Celery, Task, signals
+from celery import Celery, Task, _state, signals
 from celery.app import trace
 from celery.app.amqp import task_message
 from celery.app.defaults import DEFAULTS
 from celery.fixups.django import DjangoFixup
 from celery.utils.dispatch import Signal
 from celery.utils.imports import symbol_by_name
+
+from django_belay.engine.telemetry import worker_log
 
 
 def extend_component(app: Celery, name: str, mixin: type, **attributes: Any) -> None:
@@ -34,15 +37,16 @@ def without_sent_event(message: task_message) -> task_message:
 
 def import_task_modules(app: Celery) -> None:
     """Import tasks as ``celery worker`` does, but without running Django's setup and checks again."""
-    for receiver in get_receivers(signals.import_modules, sender=app):
-        if not isinstance(getattr(receiver, "__self__", None), DjangoFixup):
-            receiver(signal=signals.import_modules, sender=app)
+    for receiver in _get_project_receivers(signals.import_modules, app):
+        receiver(signal=signals.import_modules, sender=app)
     for module in app.loader.default_modules:
         app.loader.import_task_module(module)
 
 
-def get_receivers(signal: Signal, *, sender: object) -> list[Callable[..., Any]]:
-    return list(signal._live_receivers(sender))
+def _get_project_receivers(signal: Signal, sender: object) -> list[Callable[..., Any]]:
+    """Leave out Celery's Django integration, because the worker sets up Django and manages its connections."""
+    receivers = signal._live_receivers(sender)
+    return [item for item in receivers if not isinstance(getattr(item, "__self__", None), DjangoFixup)]
 
 
 def has_project_receivers(signal: Signal) -> bool:
@@ -58,8 +62,21 @@ def changed_options(app: Celery) -> Iterator[str]:
 
 
 def set_up_worker(app: Celery, hostname: str) -> None:
-    """Make ``app`` the app of every thread, and adapt tasks that override ``__call__()`` to the tracer."""
+    """Do the setup of Celery's worker, and send its startup signals with a stand-in for the worker."""
+    worker = SimpleNamespace(app=app, hostname=hostname)
+    signals.celeryd_init.send(sender=hostname, instance=worker, conf=app.conf, options={})
+    app.loader.on_worker_init()
+    for receiver in _get_project_receivers(signals.worker_init, worker):
+        try:
+            receiver(signal=signals.worker_init, sender=worker)
+        except Exception:
+            worker_log.exception("A receiver of Celery's worker_init signal failed.")
     trace.setup_worker_optimizations(app, hostname)
+
+
+def forbid_waiting_for_results() -> None:
+    """Make ``get()`` raise in this process, as in Celery's, where waiting could block every slot."""
+    _state._set_task_join_will_block(True)
 
 
 def trace_task(task: Task, request: dict[str, Any]) -> tuple[str, Any]:

@@ -29,10 +29,11 @@ from django_belay.contrib.celery.checks import check_bridge
 from django_belay.contrib.celery.control import ControlMixin
 from django_belay.contrib.celery.limits import RateLimiter
 from django_belay.contrib.celery.message import Message
-from django_belay.contrib.celery.routing import MIN_ATTEMPTS, find_default_queue, is_bridged
+from django_belay.contrib.celery.routing import MIN_ATTEMPTS, find_default_queue, get_concurrency, is_bridged
 from django_belay.contrib.celery.runner import CHORD_UNLOCK, TaskRunner, get_time_limits
 from django_belay.contrib.celery.sender import SenderMixin
 from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.launcher import rss_bytes
 from django_belay.exceptions import ConfigurationError, Snooze
 from django_belay.registry import JobDefinition, JobOptions, registry
 
@@ -49,6 +50,7 @@ class Bridge:
         self._import_error: Exception | None = None
         self._registered: set[str] = set()
         self._is_worker = False
+        self._finished_tasks = 0
         self._process_lock = threading.Lock()
         self._is_process_initialized = False
 
@@ -77,7 +79,6 @@ class Bridge:
         self.app.conf.broker_pool_limit = None
         # The worker logs each failure itself. Configured handlers still receive Celery's records.
         logging.getLogger("celery.app.trace").addHandler(logging.NullHandler())
-        self.app.loader.on_worker_init()
 
     def _check(self, **_: Any) -> list[checks.CheckMessage]:
         self._load()
@@ -104,7 +105,12 @@ class Bridge:
         if isinstance(urlconf, str) and not os.environ.get("CELERY_SKIP_CHECKS"):
             import_module(urlconf)
         queues = [*self.app.amqp.queues, *(name for name in self.settings.queues if not has_magic(name))]
-        registry.celery_queues.update(name for name in queues if is_bridged("", name))
+        for queue in queues:
+            self._serve(queue)
+
+    def _serve(self, queue: str, task_name: str = "") -> None:
+        if is_bridged(task_name, queue):
+            registry.celery_queues[queue] = get_concurrency(self.app)
 
     def _register(self, task: Task) -> None:
         def run_task(  # type: ignore[no-untyped-def]  # The signature defines the input format.
@@ -116,8 +122,7 @@ class Bridge:
         run_task.__module__, run_task.__qualname__ = task.__module__, task.__name__
         run_task.__doc__ = task.__doc__
         queue = find_default_queue(self.app, task.name)
-        if is_bridged(task.name, queue):
-            registry.celery_queues.add(queue)
+        self._serve(queue, task.name)
         # Task errors are never retried automatically. After a crash, the next attempt decides what to do.
         options = JobOptions(
             queue=queue,
@@ -155,13 +160,31 @@ class Bridge:
     def _run(self, task: Task, context: JobContext, message: Message | None, call: dict[str, Any]) -> Any:
         if self._is_worker and task.name != CHORD_UNLOCK:
             self._initialize_process()
-        return TaskRunner(task, context, hostname=_hostname(), is_worker=self._is_worker).run(message, call)
+        try:
+            return TaskRunner(task, context, hostname=_hostname(), is_worker=self._is_worker).run(
+                message, call
+            )
+        finally:
+            context._run.keeps_process = self._is_within_process_limits()
+
+    def _is_within_process_limits(self) -> bool:
+        """Count a finished task, and return whether its process may run another."""
+        self._finished_tasks += 1
+        max_tasks, max_kib = (
+            self.app.conf.worker_max_tasks_per_child,
+            self.app.conf.worker_max_memory_per_child,
+        )
+        if max_tasks and self._finished_tasks >= int(max_tasks):
+            return False
+        return not max_kib or (rss_bytes(os.getpid()) or 0) <= int(max_kib) * 1024
 
     def _initialize_process(self) -> None:
         """Send ``worker_process_init`` before the first task of each process."""
         with self._process_lock:
             if not self._is_process_initialized:
                 self._is_process_initialized = True
+                if threading.current_thread() is threading.main_thread():  # The task has its own process.
+                    _compat.forbid_waiting_for_results()
                 self.app.loader.init_worker_process()
                 signals.worker_process_init.send(sender=None)
                 atexit.register(

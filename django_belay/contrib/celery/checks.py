@@ -13,6 +13,7 @@ from django_belay.contract.masking import mask_secrets
 from django_belay.contrib.celery import _compat, beat
 from django_belay.contrib.celery.results import ResultBackend
 from django_belay.contrib.celery.routing import find_default_queue, get_settings, is_bridged
+from django_belay.registry import registry
 
 #: The prefixes of the settings that Celery's broker connection, worker or beat applies.
 REPLACED = (
@@ -22,11 +23,12 @@ REPLACED = (
 )  # fmt: skip
 #: The exceptions, which the bridge applies or reports elsewhere.
 HONORED = (
-    "beat_schedule", "beat_scheduler", "broker_url", "broker_read_url", "broker_write_url",
-    "worker_deduplicate_successful_tasks", "worker_disable_rate_limits",
+    "beat_cron_starting_deadline", "beat_schedule", "beat_scheduler", "broker_url", "broker_read_url",
+    "broker_write_url", "worker_deduplicate_successful_tasks", "worker_disable_rate_limits",
 )  # fmt: skip
+HONORED_BY_PROCESSES = ("worker_max_memory_per_child", "worker_max_tasks_per_child")
 EQUIVALENTS = {
-    "worker_concurrency": 'Use BELAY["CONCURRENCY"] or belay_worker --concurrency.',
+    "worker_concurrency": 'It limits each queue separately. To limit the total, set BELAY["CONCURRENCY"].',
     "worker_max_memory_per_child": "Use belay_worker --max-rss.",
     "worker_max_tasks_per_child": "Use belay_worker --max-jobs.",
     "worker_pool": 'Use BELAY["CELERY"]["ISOLATION"].',
@@ -38,8 +40,8 @@ EQUIVALENTS = {
 }
 UNSENT_SIGNALS = (
     "after_setup_logger", "after_setup_task_logger", "beat_embedded_init", "beat_init", "celeryd_after_setup",
-    "celeryd_init", "heartbeat_sent", "setup_logging", "task_received", "task_rejected", "task_unknown",
-    "worker_before_create_process", "worker_init", "worker_ready", "worker_shutdown", "worker_shutting_down",
+    "heartbeat_sent", "setup_logging", "task_received", "task_rejected", "task_unknown",
+    "worker_before_create_process", "worker_ready", "worker_shutdown", "worker_shutting_down",
 )  # fmt: skip
 #: The task attributes that only Celery's worker reads, with the values that need no support.
 TASK_ATTRIBUTES = {
@@ -80,9 +82,14 @@ def _find_options(app: Celery) -> Iterator[tuple[str, str]]:
     prefixes: tuple[str, ...] = REPLACED
     if isinstance(app.backend, ResultBackend):
         prefixes += ("result_expires", "result_chord_expires", "result_failure_expires", "result_compression")
+    honored: tuple[str, ...] = HONORED
+    if get_settings().isolation == "process":
+        honored += HONORED_BY_PROCESSES
+    if len(registry.celery_queues) == 1:
+        honored += ("worker_concurrency",)
     for name in sorted(_compat.changed_options(app)):
         is_still_used = get_settings().is_partial and name.startswith(("broker_", "beat_", "control_"))
-        if name.startswith(prefixes) and name not in HONORED and not is_still_used:
+        if name.startswith(prefixes) and name not in honored and not is_still_used:
             yield f"the setting {name}", EQUIVALENTS.get(name, "Remove it once no Celery worker needs it.")
     for name, queue in sorted(app.amqp.queues.items()):
         if not is_bridged("", name):
@@ -112,7 +119,7 @@ def _find_extensions(app: Celery) -> Iterator[tuple[str, str]]:
             hint = "Use Django's LOGGING setting." if "logg" in name else None
             yield (
                 f"receivers of the signal {name}",
-                hint or "Use worker_process_init, worker_process_shutdown, task_prerun or AppConfig.ready().",
+                hint or "Use worker_init, worker_process_shutdown, task_prerun or AppConfig.ready().",
             )
     for name, steps in sorted(app.steps.items()):
         if steps:

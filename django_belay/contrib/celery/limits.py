@@ -82,8 +82,10 @@ def monitor(run: Run, *, soft_limit_s: float | None, find_signal: Callable[[], i
 
     handlers = {int(number): signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
     signal.signal(signal.SIGUSR1, raise_pending)
-    threading.Thread(target=copy_context().run, args=(watch,), name="belay-celery", daemon=True).start()
+    thread = threading.Thread(target=copy_context().run, args=(watch,), name="belay-celery", daemon=True)
+    thread.start()
     try:
         yield
     finally:
         finished.set()
+        thread.join()  # It must not signal the next task.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
@@ -72,6 +73,12 @@ def find_default_queue(app: Celery, name: str) -> str:
     with suppress(Exception):  # A router may depend on the task's arguments.
         return str(schedule_options(app, name, (), {}, {})["queue"])
     return str(app.conf.task_default_queue)
+
+
+def get_concurrency(app: Celery) -> int:
+    """Return the number of tasks that ``celery worker`` would run at once."""
+    configured = str(app.conf.worker_concurrency or "")
+    return int(configured) if configured.isdecimal() else os.cpu_count() or 1
 
 
 def _is_high_priority_first(app: Celery) -> bool:

@@ -2,6 +2,8 @@
 
 A thread of the worker process waits for each job process and occupies a normal slot. The job process uses its
 own connection for steps and events, but sends its ack to the worker process to be written.
+
+A process runs one job and exits, unless it runs Celery tasks. Those expect a long-lived process.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import datetime
 from multiprocessing.connection import Connection
+from typing import Any
 
 from django_belay.contract.job import Job
 from django_belay.engine.decided_run import DecidedRun
@@ -63,6 +66,7 @@ class IsolatedExecutor:
         self._spawn = spawn
         self._lock = threading.Lock()
         self._server: _ForkServerClient | None = None
+        self._idle: list[_JobProcess] = []
 
     def start_early(self) -> None:
         """Start the fork server in advance if any kind is isolated, because loading the project is slow."""
@@ -96,50 +100,54 @@ class IsolatedExecutor:
         duration_s = time.perf_counter() - started
         return self._runner.execute_all(DecidedRun(run, error, duration_s=duration_s))
 
+    def close(self) -> None:
+        """Let the idle processes run their exit handlers."""
+        idle, self._idle = self._idle, []
+        for process in idle:
+            process.dismiss()
+        for process in idle:
+            process.wait_for_exit()
+
     def _run_in_process(self, run: IsolatedRun) -> list[Ack]:
-        server = self._ensure_server()
-        worker_socket, job_socket = socket.socketpair()
-        with job_socket, Connection(worker_socket.detach()) as connection:
-            token = server.fork(job_socket)
-            run.attach(connection, lambda: server.kill(token))
-            try:
-                connection.send(
-                    Assignment(
-                        job=run.job,
-                        claimed_at=run.claimed_at,
-                        memory_bytes=run.definition.options.memory_bytes,
-                        queues=self._services.queues.state,
-                    )
+        process = self._take_idle(run) or _JobProcess(self._ensure_server())
+        connection, is_reusable = process.connection, False
+        run.attach(connection, process.kill)
+        try:
+            connection.send(
+                Assignment(
+                    job=run.job,
+                    claimed_at=run.claimed_at,
+                    memory_bytes=run.definition.options.memory_bytes,
+                    queues=self._services.queues.state,
                 )
-                job_socket.close()  # An open copy would prevent EOF when the job's process exits.
-                self._await_start(run, connection)
-                if not self._await_message(connection, server, token):
-                    raise EOFError
-                acks: list[Ack]
-                acks, wants_reply = connection.recv()
-                run.end()
-                if wants_reply:  # The process sends job_finished before it exits.
-                    stored = self._runner.finisher.submit(acks, True)
-                    with contextlib.suppress(OSError):
-                        connection.send(stored)
-                        self._await_message(connection, server, token)
-            finally:
-                run.detach()
-                run.status = server.wait_for_exit(token)
-                if run.status is None:  # A thread or an exit handler keeps the process alive.
-                    server.kill(token)
-                    server.wait_for_exit(token)
+            )
+            self._await_start(run, connection)
+            acks: list[Ack]
+            acks, wants_reply = process.receive()
+            run.end()
+            stored = self._runner.finisher.submit(acks, True) if wants_reply else None
+            with contextlib.suppress(EOFError, OSError):
+                connection.send(stored)
+                is_reusable = process.receive()  # The process sends job_finished first.
+        finally:
+            run.detach()
+            if is_reusable and run.pending is None:
+                self._idle.append(process)
+            else:
+                process.dismiss()
+                run.status = process.wait_for_exit()
         if not wants_reply:
             self._runner.finisher.submit(acks, False)
         return acks
 
-    def _await_message(self, connection: Connection, server: _ForkServerClient, token: int) -> bool:
-        """Wait until a message or the end of the stream arrives. Return false if the process exits first."""
-        # Processes that the job forked hold the socket too, so it may stay open after the exit.
-        while not connection.poll(POLL_INTERVAL_S):
-            if server.has_exited(token):
-                return connection.poll()
-        return True
+    def _take_idle(self, run: IsolatedRun) -> _JobProcess | None:
+        with contextlib.suppress(IndexError):
+            while run.definition.is_celery_task:
+                process = self._idle.pop()  # The most recent one, whose connections are still open.
+                if not process.connection.poll():
+                    return process
+                process.wait_for_exit()
+        return None
 
     def _await_start(self, run: IsolatedRun, connection: Connection) -> None:
         """Wait for the job's code to start before starting its timeout, so that startup does not count."""
@@ -177,6 +185,42 @@ def is_crash_suspect(job: Job) -> bool:
         isinstance(entry, dict) and entry.get("error") == "lease_expired" for entry in job.errors
     )
     return losses >= (1 if job.attempt >= job.max_attempts else 2)
+
+
+class _JobProcess:
+    """A worker process's connection to a newly forked process."""
+
+    def __init__(self, server: _ForkServerClient) -> None:
+        self._server = server
+        worker_socket, job_socket = socket.socketpair()
+        self.connection = Connection(worker_socket.detach())
+        with job_socket:  # An open copy would prevent EOF when the process exits.
+            self._token = server.fork(job_socket)
+
+    def receive(self) -> Any:
+        """Return the next message, or raise ``EOFError`` if the process exits first."""
+        # Processes that the job forked hold the socket too, so it may stay open after the exit.
+        while not self.connection.poll(POLL_INTERVAL_S):
+            if self._server.has_exited(self._token) and not self.connection.poll():
+                raise EOFError
+        return self.connection.recv()
+
+    def kill(self) -> None:
+        self._server.kill(self._token)
+
+    def dismiss(self) -> None:
+        """Tell the process that it gets no more jobs."""
+        with contextlib.suppress(OSError):
+            self.connection.send(None)
+
+    def wait_for_exit(self) -> int | None:
+        """Return the wait status, or ``None`` if the process had to be killed."""
+        with self.connection:
+            status = self._server.wait_for_exit(self._token)
+            if status is None:  # A thread or an exit handler keeps the process alive.
+                self.kill()
+                self._server.wait_for_exit(self._token)
+        return status
 
 
 class _ForkServerClient:

@@ -9,9 +9,11 @@ import signal
 import socket
 import threading
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from queue import SimpleQueue
+from typing import TypeAlias
 
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import Runner
@@ -21,18 +23,39 @@ from django_belay.engine.services import Services
 from django_belay.engine.telemetry import StoredOutcome
 from django_belay.engine.worker.isolated_executor import Assignment
 from django_belay.exceptions import Shutdown, Timeout
-from django_belay.storage.base import Ack
+from django_belay.storage.base import Ack, Storage
 
 INTERRUPTIONS: dict[str, Interruption] = {"Timeout": Timeout, "Shutdown": Shutdown}
 GATE_S = 1.0
+#: A process that waits this long for its next job closes its storage connections.
+IDLE_S = 5.0
+
+#: What each ack stored, or ``None`` if the job's process did not ask.
+Reply: TypeAlias = Sequence[StoredOutcome | None] | None
 
 
-def run_job(job_socket: socket.socket, make_services: Callable[[], Services]) -> int:
-    """Run one job, send its ack and return the exit code, which is 1 if the job was interrupted."""
+def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callable[[], Storage]) -> int:
+    """Run jobs until one does not keep its process. Return the exit code, which is 1 after an interrupt."""
     reset_signals_in_forks()
     connection = Connection(job_socket.detach())
-    assignment: Assignment = connection.recv()
-    services = make_services()
+    is_interrupted = False
+    with contextlib.suppress(EOFError, ConnectionError):  # The worker process has died.
+        while (assignment := connection.recv()) is not None:
+            run = _run_job(connection, assignment, services)
+            is_interrupted = run.is_interrupted
+            is_reusable = run.keeps_process and not is_interrupted
+            connection.send(is_reusable)
+            if not is_reusable:
+                break
+            if not connection.poll(IDLE_S):  # Only running jobs count toward the connection budget.
+                services.storage.close()
+                connection.poll(None)
+                services = replace(services, storage=open_storage())
+    services.storage.close()
+    return int(is_interrupted)
+
+
+def _run_job(connection: Connection, assignment: Assignment, services: Services) -> Run:
     services.queues.state = assignment.queues
     job = assignment.job
     run = Run(job, services.registry.get(job.kind), claimed_at=assignment.claimed_at)
@@ -40,20 +63,18 @@ def run_job(job_socket: socket.socket, make_services: Callable[[], Services]) ->
         run = ChunkRun([run])
     if assignment.memory_bytes is not None:
         limit_memory(assignment.memory_bytes)
-    replies: SimpleQueue[Sequence[StoredOutcome | None]] = SimpleQueue()
+    replies: SimpleQueue[Reply] = SimpleQueue()
 
     def submit(acks: Sequence[Ack], wait: bool) -> Sequence[StoredOutcome | None]:
         connection.send((acks, wait))
-        return replies.get() if wait else ()
+        return replies.get() or ()
 
     threading.Thread(
         target=_handle_messages, args=(connection, run, services, replies.put), daemon=True
     ).start()
     connection.send("started")
     Runner(services, submit).execute(run)
-    connection.send("finished")
-    services.storage.close()
-    return int(run.is_interrupted)
+    return run
 
 
 def limit_memory(memory_bytes: int) -> None:
@@ -82,19 +103,17 @@ def _handle_messages(
     connection: Connection,
     run: Run,
     services: Services,
-    on_stored: Callable[[Sequence[StoredOutcome | None]], None],
+    on_reply: Callable[[Reply], None],
 ) -> None:
+    """Deliver interrupts until the worker process replies to the job's ack."""
     try:
-        while True:
-            message = connection.recv()
-            if not isinstance(message, str):
-                on_stored(message)
-                continue
+        while isinstance(message := connection.recv(), str):
             reason = INTERRUPTIONS[message]
             if reason is Shutdown:
                 # Stop writing, because a released job can start on another worker immediately.
                 services.gate.close(GATE_S)
             run.interrupt(reason)
+        on_reply(message)
     except (EOFError, OSError):  # The worker process is no longer waiting for this job.
         if not run.has_ended:
             os.killpg(0, signal.SIGKILL)  # This includes the job's subprocesses.

@@ -151,6 +151,8 @@ class WorkerProcess:
         while not self._stop.wait(1.0):
             self._check_loops()
         is_clean = self._shut_down()
+        if self.executor.isolation is not None:
+            self.executor.isolation.close()
         self._renew_loop.stop()
         return is_clean
 

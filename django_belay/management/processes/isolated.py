@@ -8,6 +8,7 @@ from __future__ import annotations
 import signal
 import socket
 import sys
+from functools import partial
 
 from django_belay.engine.launcher import ignore_signal
 from django_belay.engine.worker.forkserver import serve
@@ -18,7 +19,7 @@ POOL_SIZE = 2
 
 
 def main(arguments: list[str]) -> int:
-    """Fork job processes until the worker process exits. In each fork, run the job."""
+    """Fork job processes until the worker process exits. In each fork, run jobs."""
     overrides = Overrides.loads(arguments[0])
     # The worker process decides when jobs stop.
     ignore_signal(signal.SIGINT)
@@ -28,27 +29,27 @@ def main(arguments: list[str]) -> int:
     from django_belay import conf, db
     from django_belay.db.job_connections import JobConnections, prepare_to_fork
     from django_belay.engine.services import Services
-    from django_belay.engine.worker.job_process import run_job
+    from django_belay.engine.worker.job_process import run_jobs
     from django_belay.management.processes.hooks import worker_hooks
     from django_belay.registry import registry
 
     options = overrides.apply(conf.worker_options())
     clock = conf.clock()
     prepare_to_fork()
-
-    def make_services() -> Services:
-        return Services(
-            storage=db.storage_for_worker(pool_size=POOL_SIZE, application_name="belay-isolated"),
-            clock=clock,
-            registry=registry,
-            options=options,
-            hooks=worker_hooks(JobConnections(processes=1, logs_budget=False)),
-        )
-
+    db.import_backend()  # Otherwise every forked process would import it.
     control = socket.socket(fileno=int(arguments[1]))
     control.setblocking(True)
-    job_socket = serve(control)
-    return 0 if job_socket is None else run_job(job_socket, make_services)
+    if (job_socket := serve(control)) is None:
+        return 0
+    open_storage = partial(db.storage_for_worker, pool_size=POOL_SIZE, application_name="belay-isolated")
+    services = Services(
+        storage=open_storage(),
+        clock=clock,
+        registry=registry,
+        options=options,
+        hooks=worker_hooks(JobConnections(processes=1, logs_budget=False)),
+    )
+    return run_jobs(job_socket, services, open_storage)
 
 
 if __name__ == "__main__":

@@ -52,13 +52,16 @@ class Overrides:
 
     def apply(self, options: WorkerOptions) -> WorkerOptions:
         """Return a copy of ``options`` with the overrides applied."""
-        options = options.with_queues(self.queues)
         changes: dict[str, Any] = {"logs_every_job": logs_every_job(self.verbosity)}
         if self.concurrency is not None:
             changes["concurrency"] = self.concurrency
+            changes["queues"] = {
+                name: replace(queue, limit=self.concurrency) if queue.follows_concurrency else queue
+                for name, queue in options.queues.items()
+            }
         if self.processes is not None:
             changes["processes"] = self.processes
-        return replace(options, **changes)
+        return replace(options, **changes).with_queues(self.queues)
 
     def dumps(self) -> str:
         return json.dumps(asdict(self))
