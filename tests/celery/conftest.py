@@ -68,7 +68,8 @@ def new_database(postgres_server):
 
 
 def deploy(sample, **settings):
-    sample.write("deployment.json", json.dumps({"DATABASES": {"default": sample.database}, **settings}))
+    shared = {"DATABASES": {"default": sample.database}, "CELERY_WORKER_CONCURRENCY": SLOTS}
+    sample.write("deployment.json", json.dumps(shared | settings))
 
 
 def start_celery(sample, redis_url):
@@ -82,7 +83,7 @@ def start_celery(sample, redis_url):
         CELERY_WORKER_LOST_WAIT=2,
     )
     command = [sys.executable, "-m", "celery", "--app=proj", "worker", "--pool=prefork", "--loglevel=INFO"]
-    command += [f"--concurrency={SLOTS}", f"--queues={','.join(QUEUES)}", "--without-mingle"]
+    command += [f"--queues={','.join(QUEUES)}", "--without-mingle"]
     return running(command, sample.path / "worker.log", cwd=sample.path, env=sample.environment)
 
 

@@ -40,7 +40,7 @@ ROUND_TRIPPED = {
     "decimal": "Decimal('1.10')",
     "uuid": "UUID('00000000-0000-0000-0000-000000000001')",
     "bytes": r"[b'text', b'\x00\xff']",
-    "strings": r"['a\x00b', '\\u0000', '\xe9\U0001f600', '\ud800']",
+    "strings": r"['\\u0000', '\xe9\U0001f600']",
     "numbers": "[1.0, -0.0, 0.1, 1e+300, inf, nan, 1180591620717411303424]",
 }
 
@@ -65,7 +65,7 @@ CALLS = {
     "headers": {"headers": {"tenant": "acme", "flags": [1, {"beta": True}]}, "tenant": "acme"},
     "task_id": ["order/17: é", {"id": "order/17: é"}, {"id": "order/17: é"}],
     "task_id_reused_after_finishing": [2, 4],
-    "task_id_reused_after_failing": [["FAILURE", "OutOfStock"], ["SUCCESS", 4]],
+    "task_id_reused_after_failing": [["FAILURE", "OutOfStock"], 4],
     "task_id_reused_while_queued": ["first", "second"],
     "link": {"result": 3, "linked": [3], "children": [3]},
     "link_several": [3, 10],
@@ -88,7 +88,11 @@ CALLS = {
     "argument_fidelity": {name: f"[({text},), {{}}]" for name, text in ROUND_TRIPPED.items()},
     "result_fidelity": ROUND_TRIPPED,
     "keyword_order": "[(), {'zebra': 1, 'a': 2, 'mm': 3}]",
-    "large_argument_and_result": {"intact": True},
+    "nul_character": [r"[('a\x00b',), {'key': '\x00'}]", "a\x00b"],
+    "lone_surrogate": [r"[('\ud800',), {}]", r"'\ud800'"],
+    "header_fidelity": r"{'zebra': 'a\x00b', 'a': Decimal('1.10')}",
+    "large_argument": 500_000,
+    "large_result": 2_000_000,
     "compression": ["SUCCESS", 3],
 }
 TASKS = {
@@ -147,7 +151,8 @@ TASKS = {
     "publish_signals_on_retry": ["after_task_publish"] * 2 + ["before_task_publish"] * 2,
     "task_received_signal": [["shop.tasks.audited", ["succeed"]]],
     "task_revoked_signal_on_expiry": [{"terminated": False, "expired": True}],
-    "worker_signals": {"worker_init": True, "worker_process_init": True},
+    "worker_init_signal": True,
+    "worker_process_init_signal": True,
     "failure_is_not_retried": {"result": ["FAILURE", OUT_OF_STOCK], "runs": 1},
     "unserializable_result": ["FAILURE", "EncodeError"],
     "retry": {"result": "done", "retries": [0, 1, 2], "same_id": True, **WAITED},
@@ -275,6 +280,8 @@ CANVAS = {
     "map_starmap_and_chunks": [[3, 7, 11], [3, 7, 11], [[3, 7], [11]]],
 }
 EXPECTED = CALLS | TASKS | RESULTS | CANVAS
+#: What the bridge observes where it differs from Celery on purpose. The migration guide lists each difference.
+DIFFERENCES = {}
 
 
 @pytest.fixture(scope="module")
@@ -300,11 +307,14 @@ def report(request, target, sample):
     return report["scenarios"]
 
 
-@pytest.fixture
 def observed(report, sample, name):
     if "error" in report[name]:
         pytest.fail(f"{report[name]['error']}\nSee {sample.path / 'worker.log'}", pytrace=False)
     return report[name]["observed"]
+
+
+def expected(target, name):
+    return (EXPECTED if target == "celery" else EXPECTED | DIFFERENCES)[name]
 
 
 def on(*targets):
@@ -315,11 +325,13 @@ def on(*targets):
 
 @pytest.mark.parametrize("name", [name for name in EXPECTED if name not in NEED_A_PROCESS])
 @on("celery", "postgres", "journal")
-def test_scenario(observed, name):
-    assert observed == EXPECTED[name]
+def test_scenario(report, sample, target, name):
+    value = observed(report, sample, name)
+    assert value == expected(target, name)
 
 
 @pytest.mark.parametrize("name", sorted(NEED_A_PROCESS))
 @on("celery", "postgres")
-def test_scenario_that_needs_a_process(observed, name):
-    assert observed == EXPECTED[name]
+def test_scenario_that_needs_a_process(report, sample, target, name):
+    value = observed(report, sample, name)
+    assert value == expected(target, name)

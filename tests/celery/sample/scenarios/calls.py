@@ -134,7 +134,7 @@ def task_id_reused_after_failing():
     first = failure(tasks.fail.apply_async(task_id=reused))
     tasks.add.apply_async((2, 2), task_id=reused)
     until(lambda: app.AsyncResult(reused).state == "SUCCESS", "the second result")
-    return [first, outcome(app.AsyncResult(reused))]
+    return [first, app.AsyncResult(reused).result]
 
 
 @scenario
@@ -242,7 +242,7 @@ VALUES = {
     "decimal": Decimal("1.10"),
     "uuid": UUID(int=1),
     "bytes": [b"text", b"\x00\xff"],
-    "strings": ["a\x00b", "\\u0000", "é\U0001f600", "\ud800"],
+    "strings": ["\\u0000", "é\U0001f600"],
     "numbers": [1.0, -0.0, 0.1, 1e300, float("inf"), float("nan"), 2**70],
 }
 
@@ -265,9 +265,33 @@ def keyword_order():
 
 
 @scenario
-def large_argument_and_result():
-    text = "0123456789" * 200_000
-    return {"intact": get(tasks.echo.delay(text)) == text}
+def nul_character():
+    return [get(tasks.show.delay("a\x00b", key="\x00")), get(tasks.echo.delay("a\x00b"))]
+
+
+@scenario
+def lone_surrogate():
+    return [get(tasks.show.delay("\ud800")), ascii(get(tasks.echo.delay("\ud800")))]
+
+
+@scenario
+def header_fidelity():
+    value = {"zebra": "a\x00b", "a": Decimal("1.10")}
+    return ascii(get(tasks.request_fields.apply_async(("extra",), headers={"extra": value}))["extra"])
+
+
+@scenario
+def large_argument():
+    try:
+        result = tasks.total.delay([1] * 500_000)
+    except Exception as error:
+        return type(error).__name__
+    return get(result)
+
+
+@scenario
+def large_result():
+    return len(get(tasks.multiply.delay("x", 2_000_000)))
 
 
 @scenario

@@ -7,7 +7,7 @@ from celery import group, uuid
 from celery.result import result_from_tuple
 from proj.celery import app
 from shop import tasks
-from shop.notes import describe, note, read, wait_for
+from shop.notes import TIMEOUT, describe, note, read, wait_for
 
 from scenarios.tools import (
     busy_worker,
@@ -191,8 +191,9 @@ def revoke_group():
 def group_result_save_and_restore():
     result = group(tasks.add.s(n, n) for n in range(3)).delay()
     result.save()
+    get(result)  # The Redis backend notifies only one object per task ID.
     restored = app.GroupResult.restore(result.id)
-    values = get(restored)
+    values = restored.join(timeout=TIMEOUT)
     result.delete()
     return {
         "same_id": restored.id == result.id,

@@ -133,8 +133,13 @@ def task_revoked_signal_on_expiry():
 
 
 @scenario
-def worker_signals():
-    return get(tasks.worker_signals.delay())
+def worker_init_signal():
+    return get(tasks.worker_signals.delay())["worker_init"]
+
+
+@scenario
+def worker_process_init_signal():
+    return get(tasks.worker_signals.delay())["worker_process_init"]
 
 
 @scenario(slow=True)
