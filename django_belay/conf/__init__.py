@@ -18,7 +18,7 @@ from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
 from django_belay.conf import _default_journal
-from django_belay.conf._celery import CelerySettings, read_celery
+from django_belay.conf._celery import MAX_MESSAGE_BYTES, CelerySettings, read_celery
 from django_belay.conf._reader import Problem, Section, as_seconds
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import Limits, Partition
@@ -296,6 +296,7 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
     storage.reject_unknown_keys(("BACKEND", "OPTIONS"))
     is_default_journal = not storage.values and _default_journal.is_applicable()
     backend = JOURNAL if is_default_journal else _read_backend(storage)
+    celery = read_celery(root)
     config = Settings(
         backend=backend,
         postgres=_read_postgres(storage) if backend == POSTGRES else PostgresOptions(),
@@ -317,7 +318,9 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         notify=root.choice("NOTIFY", DEFAULTS.notify, NOTIFY_MODES),
         retention=_read_retention(root),
         signal_ttl=root.seconds("SIGNAL_TTL", DEFAULTS.signal_ttl, minimum=1.0),
-        max_input_bytes=root.integer("MAX_INPUT_BYTES", DEFAULTS.max_input_bytes),
+        max_input_bytes=root.integer(
+            "MAX_INPUT_BYTES", MAX_MESSAGE_BYTES if celery else DEFAULTS.max_input_bytes
+        ),
         max_step_bytes=root.integer("MAX_STEP_BYTES", DEFAULTS.max_step_bytes, maximum=MAX_STEP_BYTES),
         # Waiting for a signal records its payload as a step, so the step size limit applies.
         max_signal_bytes=root.integer("MAX_SIGNAL_BYTES", DEFAULTS.max_signal_bytes, maximum=MAX_STEP_BYTES),
@@ -333,7 +336,7 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         clock=root.optional_text("CLOCK"),
         node_name=root.text("NODE_NAME", socket.gethostname() or "node"),
         admin_replay=root.flag("ADMIN_REPLAY", DEFAULTS.admin_replay),
-        celery=read_celery(root),
+        celery=celery,
     )
     _check_intervals(root, config)
     return config, root.problems

@@ -8,6 +8,8 @@ from typing import Literal
 from django_belay.conf._reader import Section
 
 KEYS = ("APP", "ISOLATION", "RERUN", "TASKS", "QUEUES", "BEAT", "HIGH_PRIORITY_FIRST")
+#: The default of ``MAX_INPUT_BYTES`` with the bridge, because brokers accept large messages.
+MAX_MESSAGE_BYTES = 8_000_000  # A journal record holds a job of up to 8 MiB.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -117,7 +117,7 @@ class Bridge:
             ctx, args=(), kwargs=None, options=None, message=None, sent_by=None
         ):
             call = {"args": args, "kwargs": kwargs, "options": options or {}}
-            return self._run(task, ctx, None if message is None else Message(**message), call)
+            return self._run(task, ctx, Message.from_json(message), call)
 
         run_task.__module__, run_task.__qualname__ = task.__module__, task.__name__
         run_task.__doc__ = task.__doc__
@@ -151,7 +151,7 @@ class Bridge:
             and (start := limiter.reserve(job.id, per_second=per_second, now=now))
         ):
             raise Snooze(start)
-        message = Message(**job.input["message"]) if job.input.get("message") else None
+        message = Message.from_json(job.input.get("message"))
         hard, soft = get_time_limits(task, message, job.input.get("options") or {})
         if task.name == CHORD_UNLOCK or not (hard or soft):
             return options

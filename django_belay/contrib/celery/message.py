@@ -18,11 +18,12 @@ from django_belay.contract.job import JSON
 _BROKER_OPTIONS = ("compression", "confirm_timeout", "declare", "retry", "retry_policy", "timeout")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Message:
-    """A message in version 2 of Celery's protocol. Every attribute is JSON data.
+    """A message in version 2 of Celery's protocol.
 
-    The body stays serialized, because ``jsonb`` would reorder dictionaries and reject some values.
+    The headers and the body are stored as text, because ``jsonb`` would reorder dictionaries and reject some
+    characters and numbers.
     """
 
     headers: dict[str, Any]
@@ -37,7 +38,7 @@ class Message:
         """Serialize a message from the arguments of Kombu's ``Producer.publish()``."""
         content_type, content_encoding, data = serialization.dumps(body, serializer)
         return cls(
-            headers=json.loads(json.dumps(headers), object_hook=None),
+            headers=headers,
             properties={
                 name: value
                 for name, value in properties.items()
@@ -48,6 +49,13 @@ class Message:
             content_encoding=content_encoding,
             is_base64=not isinstance(data, str),
         )
+
+    @classmethod
+    def from_json(cls, value: JSON) -> Message | None:
+        return cls(**{**value, "headers": json.loads(value["headers"])}) if value else None
+
+    def to_json(self) -> JSON:
+        return {**vars(self), "headers": json.dumps(self.headers)}
 
     @property
     def task_id(self) -> str:
@@ -79,7 +87,7 @@ class Message:
             accept=serialization.prepare_accept_content(app.conf.accept_content),
         )
         return {
-            **json.loads(json.dumps(self.headers)),
+            **self.headers,
             **(canvas or {}),
             "args": args,
             "kwargs": kwargs,

@@ -54,7 +54,7 @@ def job_options(app: Celery, name: str, options: Mapping[str, Any]) -> dict[str,
     return {
         "queue": find_queue(app, options),
         "priority": -priority if _is_high_priority_first(app) else priority,
-        "max_attempts": max(MIN_ATTEMPTS, int(min(max_retries, 1_000_000)) + 1 + SPARE_ATTEMPTS),
+        "max_attempts": max(MIN_ATTEMPTS, int(min(max_retries, 10_000)) + 1 + SPARE_ATTEMPTS),
     }
 
 

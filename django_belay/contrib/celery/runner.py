@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import asdict
 from datetime import datetime, timedelta
 from typing import Any, NoReturn
 
@@ -243,14 +242,14 @@ class TaskRunner:
             for event in events:
                 if isinstance(event.payload, dict) and "celery" in event.payload:
                     last, message = event.payload, event.payload.get("message", message)
-        return last, None if message is None else Message(**message)
+        return last, Message.from_json(message)
 
     def _record(self, name: str, message: Message | None = None) -> None:
         if self._context.kind == CHORD_UNLOCK and message is None:
             return  # It is always safe to run again.
         payload: dict[str, Any] = {"celery": name, "attempt": self._context.attempt}
         if message is not None:
-            payload["message"] = asdict(message)
+            payload["message"] = message.to_json()
         self._context._run.check()
         with_storage(lambda storage: storage.append_event(self._context.id, payload, now=self._now()))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any
 
@@ -12,6 +12,7 @@ from celery import Celery
 from django_belay import conf
 from django_belay._api.enqueue import build_foreign_job, insert_many, send_job_enqueued
 from django_belay._options import OF_THE_ROW, merge_options
+from django_belay.contract.error_entry import TEXT_BYTES, clean_text
 from django_belay.contract.job import NewJob
 from django_belay.contrib.celery import _compat
 from django_belay.contrib.celery.current import call_outside_event_loop, current_task_run, unique_key
@@ -68,9 +69,9 @@ class JobProducer:
         options["unique"] = Unique(unique_key(message.task_id), scope="always")
         # The worker reads only the message. The other members are for people.
         value = {
-            "args": message.headers.get("argsrepr"),
-            "kwargs": message.headers.get("kwargsrepr"),
-            "message": asdict(message),
+            "args": clean_text(str(message.headers.get("argsrepr")), max_bytes=TEXT_BYTES),
+            "kwargs": clean_text(str(message.headers.get("kwargsrepr")), max_bytes=TEXT_BYTES),
+            "message": message.to_json(),
         }
         if (run := current_task_run.get()) is not None:
             value["sent_by"] = [run.context.id, run.retries]
