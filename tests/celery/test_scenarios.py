@@ -18,8 +18,11 @@ NEED_A_PROCESS = {
     "killed_process_reports_failure",
     "killed_process_with_acks_late",
     "killed_process_with_reject_on_worker_lost",
-    "soft_time_limit_in_a_system_call",
+    "revoke_and_terminate",
+    "task_waits_for_a_task",
 }
+#: Celery fails a task with an unknown name. The bridge keeps it for a worker that knows the name.
+CELERY_ONLY = {"send_task_with_unknown_name"}
 
 OUT_OF_STOCK = "OutOfStock('sku-1', 3)"
 REVOKED = ["REVOKED", "TaskRevokedError"]
@@ -179,7 +182,7 @@ TASKS = {
     "autoretry_backoff": WAITED,
     "ignore": {"events": [["task_postrun", "IGNORED"]], "state": "PENDING", "callbacks": []},
     "reject": {"runs": 1, "rejected": True},
-    "reject_and_requeue": ["SUCCESS", 2],
+    "reject_and_requeue": ["SUCCESS", {"redelivered": [False, True]}],
     "replace": ["SUCCESS", 3],
     "replace_keeps_the_id": True,
     "replace_with_failing_task": ["FAILURE", OUT_OF_STOCK],
@@ -281,7 +284,7 @@ CANVAS = {
 }
 EXPECTED = CALLS | TASKS | RESULTS | CANVAS
 #: What the bridge observes where it differs from Celery on purpose. The migration guide lists each difference.
-DIFFERENCES = {}
+DIFFERENCES = {"task_received_signal": []}
 
 
 @pytest.fixture(scope="module")
@@ -323,7 +326,7 @@ def on(*targets):
     return pytest.mark.parametrize("target", params, indirect=True, scope="module")
 
 
-@pytest.mark.parametrize("name", [name for name in EXPECTED if name not in NEED_A_PROCESS])
+@pytest.mark.parametrize("name", [name for name in EXPECTED if name not in NEED_A_PROCESS | CELERY_ONLY])
 @on("celery", "postgres", "journal")
 def test_scenario(report, sample, target, name):
     value = observed(report, sample, name)
@@ -335,3 +338,9 @@ def test_scenario(report, sample, target, name):
 def test_scenario_that_needs_a_process(report, sample, target, name):
     value = observed(report, sample, name)
     assert value == expected(target, name)
+
+
+@pytest.mark.parametrize("name", sorted(CELERY_ONLY))
+@on("celery")
+def test_scenario_that_the_bridge_does_not_finish(report, sample, name):
+    assert observed(report, sample, name) == EXPECTED[name]

@@ -5,7 +5,7 @@ from shop import tasks
 from shop.notes import describe, note, read, wait_for
 from shop.tasks import add, echo, errback, fail, multiply, record, total
 
-from scenarios.tools import failure, get, outcome, raised, round_trip, scenario
+from scenarios.tools import failure, get, kill, outcome, raised, round_trip, scenario
 
 
 def pair():
@@ -148,9 +148,10 @@ def chord_with_ignored_results():
     return wait_for(key)
 
 
-def failed_chord(member):
+def failed_chord(member, after_sending=lambda: None):
     key, errors = uuid(), uuid()
     result = chord([add.s(1, 2), member], record.s(key).on_error(errback.s(errors))).delay()
+    after_sending()
     body = failure(result)
     wait_for(errors)
     round_trip()
@@ -180,7 +181,8 @@ def chord_with_expired_header():
 
 @scenario(slow=True)
 def chord_with_killed_header():
-    return failed_chord(tasks.crash.s(uuid()))
+    key = uuid()
+    return failed_chord(tasks.crash.s(key), lambda: kill(key))
 
 
 @scenario

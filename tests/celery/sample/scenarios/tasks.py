@@ -9,7 +9,7 @@ from shop import tasks
 from shop.notes import describe, read, wait_for
 from shop.tasks import LIMIT
 
-from scenarios.tools import events, failure, get, outcome, round_trip, scenario, wait_for_state
+from scenarios.tools import events, failure, get, kill, outcome, round_trip, scenario, wait_for_state
 
 
 @scenario
@@ -336,7 +336,9 @@ def hard_time_limit_after_soft():
 
 def crash(task):
     key = uuid()
-    return {"result": failure(task.delay(key)), "runs": len(read(key))}
+    result = task.delay(key)
+    kill(key)
+    return {"result": failure(result), "runs": len(read(key))}
 
 
 @scenario(slow=True)
@@ -358,6 +360,7 @@ def killed_process_with_reject_on_worker_lost():
 def killed_process_reports_failure():
     key = uuid()
     result = tasks.audited.apply_async(("crash",), link_error=tasks.errback.s(key))
+    kill(f"{result.id}.started")
     return {
         "errback": wait_for(key)[0]["exception"].partition("(")[0],
         "task_failure": wait_for(f"{result.id}.failed")[0],

@@ -60,6 +60,13 @@ def round_trip():
     get(tasks.add.delay(0, 0))
 
 
+def kill(key):
+    """Make a task that called ``crash_once(key)`` kill its process."""
+    wait_for(key)
+    round_trip()  # Celery sends the task again if the process dies before the worker learns that it started.
+    note(f"{key}.kill")
+
+
 @contextmanager
 def busy_worker():
     """Occupy every slot of the worker. Yield a function that frees exactly one."""

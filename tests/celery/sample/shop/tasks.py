@@ -213,12 +213,12 @@ def autoretry_with_backoff(self):
     return time.time()
 
 
-@app.task(acks_late=True)
-def requeue_once(key):
-    note(key)
+@app.task(bind=True, acks_late=True)
+def requeue_once(self, key):
+    note(key, bool(self.request.delivery_info["redelivered"]))
     if len(read(key)) == 1:
         raise Reject("busy", requeue=True)
-    return len(read(key))
+    return {"redelivered": read(key)}
 
 
 @app.task(bind=True)
@@ -272,6 +272,7 @@ def unlimited():
 def crash_once(key):
     note(key)
     if len(read(key)) == 1:
+        wait_for(f"{key}.kill")
         os.kill(os.getpid(), signal.SIGKILL)
     return "ran again"
 
@@ -333,7 +334,7 @@ def audited(self, action):
         note(f"{self.request.id}.started")
         run_forever()
     if action == "crash":
-        os.kill(os.getpid(), signal.SIGKILL)
+        crash_once(f"{self.request.id}.started")
     return self.currency
 
 
