@@ -6,6 +6,7 @@ problems instead of raising, so that the system checks can report them all at on
 
 from __future__ import annotations
 
+import math
 import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -18,7 +19,7 @@ from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
 from django_belay.conf import _default_journal
-from django_belay.conf._celery import MAX_MESSAGE_BYTES, CelerySettings, read_celery
+from django_belay.conf._celery import MAX_MESSAGE_BYTES, SHUTDOWN_GRACE_S, CelerySettings, read_celery
 from django_belay.conf._reader import Problem, Section, as_seconds
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import Limits, Partition
@@ -111,6 +112,7 @@ class Settings:
     journal: JournalOptions | None = None
     is_default_journal: bool = False
     queues: Mapping[str, QueueSettings] = field(default_factory=dict)
+    named_queues: frozenset[str] = frozenset()  # Without the default queue, unless QUEUES names it.
     crons: Mapping[str, CronSettings] = field(default_factory=dict)
     concurrency: int = _WORKER.concurrency
     processes: int = _WORKER.processes
@@ -122,6 +124,7 @@ class Settings:
     cron_interval: float = _WORKER.cron_interval_s
     sync_interval: float = _WORKER.sync_interval_s
     shutdown_grace: float = _WORKER.shutdown_grace_s
+    max_timeout_grace: float = _WORKER.shutdown_grace_s
     ack_retry: float = _WORKER.ack_retry_s
     notify: NotifyMode = "auto"
     retention: Mapping[State, timedelta | None] = field(default_factory=lambda: dict(DEFAULT_RETENTION))
@@ -219,10 +222,12 @@ def worker_options() -> WorkerOptions:
         ConfigurationError: ``BELAY`` is invalid, or a dotted path cannot be imported.
     """
     config = get()
+    queues = served_queues(config)
+    celery_queues = registry.celery_queues.keys() - config.named_queues
     return WorkerOptions(
         queues={
-            name: replace(_queue_options(queue), follows_concurrency=name not in config.queues)
-            for name, queue in served_queues(config).items()
+            name: replace(_queue_options(queue), follows_concurrency=name in celery_queues)
+            for name, queue in queues.items()
         },
         concurrency=config.concurrency,
         processes=config.processes,
@@ -233,6 +238,7 @@ def worker_options() -> WorkerOptions:
         cron_interval_s=config.cron_interval,
         sync_interval_s=config.sync_interval,
         shutdown_grace_s=config.shutdown_grace,
+        max_timeout_grace_s=config.max_timeout_grace,
         ack_retry_s=config.ack_retry,
         retention=config.retention,
         signal_ttl=timedelta(seconds=config.signal_ttl),
@@ -255,10 +261,10 @@ def served_queues(config: Settings) -> dict[str, QueueSettings]:
     if config.celery is None:
         return dict(config.queues)
     registry.load()
-    added = {
-        name: QueueSettings(name=name, limit=(size, size)) for name, size in registry.celery_queues.items()
-    }
-    return {**added, **config.queues}
+    queues = dict(config.queues)
+    for name in registry.celery_queues.keys() - config.named_queues:
+        queues[name] = QueueSettings(name=name, limit=(registry.celery_queues[name],) * 2)
+    return dict(sorted(queues.items()))
 
 
 def partitions() -> dict[str, Partition]:
@@ -296,13 +302,14 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
     storage.reject_unknown_keys(("BACKEND", "OPTIONS"))
     is_default_journal = not storage.values and _default_journal.is_applicable()
     backend = JOURNAL if is_default_journal else _read_backend(storage)
-    celery = read_celery(root)
+    queues, celery = _read_queues(root), read_celery(root)
     config = Settings(
         backend=backend,
         postgres=_read_postgres(storage) if backend == POSTGRES else PostgresOptions(),
         journal=_read_journal(storage) if backend == JOURNAL else None,
         is_default_journal=is_default_journal,
-        queues=_read_queues(root),
+        queues=queues,
+        named_queues=frozenset(queues if "QUEUES" in root.values else ()),
         crons=_read_crons(root),
         concurrency=root.integer("CONCURRENCY", DEFAULTS.concurrency, maximum=10_000),
         processes=root.integer("PROCESSES", DEFAULTS.processes, maximum=1_000),
@@ -313,7 +320,10 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         sweep_interval=root.seconds("SWEEP_INTERVAL", DEFAULTS.sweep_interval, minimum=0.1),
         cron_interval=root.seconds("CRON_INTERVAL", DEFAULTS.cron_interval, minimum=0.1),
         sync_interval=root.seconds("SYNC_INTERVAL", DEFAULTS.sync_interval, minimum=0.1),
-        shutdown_grace=root.seconds("SHUTDOWN_GRACE", DEFAULTS.shutdown_grace),
+        shutdown_grace=root.seconds(
+            "SHUTDOWN_GRACE", SHUTDOWN_GRACE_S if celery else DEFAULTS.shutdown_grace
+        ),
+        max_timeout_grace=math.inf if "SHUTDOWN_GRACE" in root.values else DEFAULTS.shutdown_grace,
         ack_retry=root.seconds("ACK_RETRY", DEFAULTS.ack_retry),
         notify=root.choice("NOTIFY", DEFAULTS.notify, NOTIFY_MODES),
         retention=_read_retention(root),

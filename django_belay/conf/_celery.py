@@ -10,6 +10,8 @@ from django_belay.conf._reader import Section
 KEYS = ("APP", "ISOLATION", "RERUN", "TASKS", "QUEUES", "BEAT", "HIGH_PRIORITY_FIRST")
 #: The default of ``MAX_INPUT_BYTES`` with the bridge, because brokers accept large messages.
 MAX_MESSAGE_BYTES = 8_000_000  # A journal record holds a job of up to 8 MiB.
+#: The default of ``SHUTDOWN_GRACE`` with the bridge, because an interrupted task does not run again.
+SHUTDOWN_GRACE_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

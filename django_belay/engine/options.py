@@ -68,6 +68,7 @@ class WorkerOptions:
     cron_interval_s: float = 20.0
     sync_interval_s: float = 5.0
     shutdown_grace_s: float = 15.0
+    max_timeout_grace_s: float = float("inf")
     ack_retry_s: float = 900.0
     retention: Mapping[State, timedelta | None] = field(default_factory=lambda: dict(DEFAULT_RETENTION))
     signal_ttl: timedelta = timedelta(days=7)
@@ -89,6 +90,11 @@ class WorkerOptions:
     def renew_interval_s(self) -> float:
         """Leases are renewed every third of their time to live (§6)."""
         return self.lease_ttl.total_seconds() / 3
+
+    @property
+    def timeout_grace_s(self) -> float:
+        """The time that a job may take to stop after its timeout."""
+        return min(self.shutdown_grace_s, self.max_timeout_grace_s)
 
     def with_queues(self, limits: Mapping[str, int | None]) -> WorkerOptions:
         """Return options that serve only the given queues, or unchanged options if none are given.

@@ -238,10 +238,62 @@ def test_process_is_reused_until_it_reaches_its_task_limit(project):
     assert pids[0] != pids[4]
 
 
-def test_concurrency_flag_sets_the_limit_of_celery_queues(project):
-    create(project, settings="CELERY_WORKER_CONCURRENCY = 3")
-    assert "celery (concurrency 3), default (concurrency 10)" in project.work()
+def test_queues_of_tasks_and_periodic_tasks_have_celerys_concurrency(project):
+    settings = """
+        CELERY_WORKER_CONCURRENCY = 3
+        CELERY_BEAT_SCHEDULE = {"sum": {"task": "shop.tasks.add", "schedule": 9e6, "options": {"queue": "night"}}}
+    """
+    create(project, settings=settings)
+    assert "celery (concurrency 3), default (concurrency 10), night (concurrency 3)" in project.work()
     assert "celery (concurrency 7), default (concurrency 10)" in project.work("--concurrency", "7")
+
+
+def test_celery_queue_named_default_keeps_its_concurrency(project):
+    create(project, settings="CELERY_WORKER_CONCURRENCY = 1; CELERY_TASK_DEFAULT_QUEUE = 'default'")
+    log = project.work()
+    assert "Queues: default (concurrency 1)," in log
+    assert "running jobs get 3600 s to finish" in log
+
+
+def test_failed_task_does_not_run_again_if_its_ack_is_lost(project):
+    tasks = """
+        import logging
+
+        class Die(logging.Handler):
+            def emit(self, record):
+                if "ZeroDivisionError" in repr(record.exc_info):
+                    os.kill(os.getpid(), signal.SIGKILL)
+
+        @app.task
+        def broken():
+            note("ran")
+            logging.getLogger("django_belay.worker").addHandler(Die())
+            return 1 / 0
+    """
+    create(project, tasks)
+    call(project, "broken.delay()")
+    project.work()
+    assert summary(project) == [("broken", "failed", 2)]
+    assert project.notes() == ["ran"]
+
+
+def test_results_that_celery_would_discard_cause_no_errors(project):
+    tasks = """
+        @app.task(bind=True)
+        def report(self):
+            self.update_state(state="PROGRESS", meta=object())
+            return object()
+    """
+    create(project, tasks)
+    code = """
+        from django_belay.testing import drain
+        report(), report.apply().get()
+        print(connection.connection)
+        result = report.delay()
+        drain()
+        print(result.get())
+    """
+    assert call(project, code).startswith("None\n<object object at ")
 
 
 def test_admin_shows_the_name_arguments_and_traceback(project):

@@ -1,4 +1,7 @@
-"""Every use of a Celery API that is private or undocumented."""
+"""The calls to Celery's private APIs.
+
+The other modules only override methods: the sender of ``app.amqp``, and those that a result backend implements.
+"""
 
 from __future__ import annotations
 
@@ -74,9 +77,16 @@ def set_up_worker(app: Celery, hostname: str) -> None:
     trace.setup_worker_optimizations(app, hostname)
 
 
-def forbid_waiting_for_results() -> None:
-    """Make ``get()`` raise in this process, as in Celery's, where waiting could block every slot."""
-    _state._set_task_join_will_block(True)
+def set_up_process(app: Celery, *, may_wait_for_results: bool) -> None:
+    """Set up a process that runs tasks. Celery makes ``get()`` raise there, because it could block every slot."""
+    if not may_wait_for_results:
+        _state._set_task_join_will_block(True)
+    app.loader.init_worker_process()
+
+
+def get_broker_connection(app: Celery) -> Any:
+    """Return the broker's connection object without connecting."""
+    return app.producer_pool.connections.connection
 
 
 def trace_task(task: Task, request: dict[str, Any]) -> tuple[str, Any]:

@@ -82,6 +82,8 @@ def _store(app: Celery, task: PeriodicTask, existing: Schedule | None, *, apply:
         details.append(f"start_time is not imported. Resume the schedule at {task.start_time}.")
     if task.expires is not None:
         details.append(f"expires does not end the schedule. Its tasks are revoked after {task.expires}.")
+    if (queue := row.opts["queue"]) not in conf.served_queues(conf.get()):
+        details.append(f'Add the queue {queue!r} to BELAY["QUEUES"], or run a worker with --queue {queue}.')
     if task.description:
         details.append("description is not imported.")
     return ["import", *details]

@@ -9,6 +9,7 @@ from django.core import checks
 from kombu.common import Broadcast
 from kombu.serialization import prepare_accept_content
 
+from django_belay import conf
 from django_belay.contract.masking import mask_secrets
 from django_belay.contrib.celery import _compat, beat
 from django_belay.contrib.celery.results import ResultBackend
@@ -21,14 +22,15 @@ REPLACED = (
     "task_publish_retry", "task_send_sent_event", "task_default_delivery_mode", "task_default_queue_type",
     "task_create_missing_queue_type",
 )  # fmt: skip
-#: The exceptions, which the bridge applies or reports elsewhere.
+#: The settings with those prefixes that the bridge applies or reports elsewhere.
 HONORED = (
     "beat_cron_starting_deadline", "beat_schedule", "beat_scheduler", "broker_url", "broker_read_url",
     "broker_write_url", "worker_deduplicate_successful_tasks", "worker_disable_rate_limits",
 )  # fmt: skip
 HONORED_BY_PROCESSES = ("worker_max_memory_per_child", "worker_max_tasks_per_child")
 EQUIVALENTS = {
-    "worker_concurrency": 'It limits each queue separately. To limit the total, set BELAY["CONCURRENCY"].',
+    "worker_concurrency": 'It limits each queue that is not in BELAY["QUEUES"] separately. '
+    'To limit the total, set BELAY["CONCURRENCY"].',
     "worker_max_memory_per_child": "Use belay_worker --max-rss.",
     "worker_max_tasks_per_child": "Use belay_worker --max-jobs.",
     "worker_pool": 'Use BELAY["CELERY"]["ISOLATION"].',
@@ -85,7 +87,10 @@ def _find_options(app: Celery) -> Iterator[tuple[str, str]]:
     honored: tuple[str, ...] = HONORED
     if get_settings().isolation == "process":
         honored += HONORED_BY_PROCESSES
-    if len(registry.celery_queues) == 1:
+    if (
+        len(registry.celery_queues) == 1
+        and not registry.celery_queues.keys() & conf.get_for_checks().named_queues
+    ):
         honored += ("worker_concurrency",)
     for name in sorted(_compat.changed_options(app)):
         is_still_used = get_settings().is_partial and name.startswith(("broker_", "beat_", "control_"))

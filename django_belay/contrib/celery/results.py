@@ -1,7 +1,7 @@
 """A Celery result backend that keeps results in the job storage.
 
 A successful result is the result of the task's job, so it costs no extra write and is pruned with the job.
-Every other state is a signal, because it can change or can belong to a task that has no job.
+Every other state is stored as a job signal, because it can change or can belong to a task that has no job.
 """
 
 from __future__ import annotations
@@ -16,22 +16,20 @@ from celery import states
 from celery.backends.base import BaseBackend
 from celery.exceptions import TaskRevokedError, TimeoutError, WorkerLostError
 from celery.result import result_from_tuple
+from celery.utils.saferepr import saferepr
+from kombu.exceptions import EncodeError
 
 from django_belay import conf
 from django_belay._api import results
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat
-from django_belay.contrib.celery.current import (
-    call_outside_event_loop,
-    current_task_run,
-    find_job,
-    unique_key,
-    with_storage,
-)
+from django_belay.contrib.celery.current import current_task_run, find_job, unique_key
+from django_belay.contrib.celery.storage import call_outside_event_loop, with_storage
 from django_belay.exceptions import BelayError
 
 STATE, GROUP = "state", "group"
+MAX_REPR_LENGTH = 1024
 
 
 class ResultBackend(BaseBackend):  # type: ignore[misc]
@@ -45,18 +43,29 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
     ) -> None:
-        meta = _compat.build_result_meta(self, result, state, traceback, request)
-        data = self.encode({**meta, "task_id": str(task_id)})
+        # Without a configured backend, Celery discards results, so storing them must not cause errors.
+        is_optional = not self.app.conf.result_backend and not getattr(request, "chord", None)
+        is_eager = getattr(request, "is_eager", False) and not self.app.conf.task_store_eager_result
+        if task_id is None or (is_optional and is_eager):
+            return
+        meta = {**_compat.build_result_meta(self, result, state, traceback, request), "task_id": str(task_id)}
+        try:
+            data = self.encode(meta)
+        except EncodeError:
+            if not is_optional:
+                raise
+            data = self.encode({**meta, "result": saferepr(result, MAX_REPR_LENGTH)})
         run = current_task_run.get()
-        is_own = run is not None and run.task_id == str(task_id)
-        if run is not None and is_own and run.is_findable and (run.result or state == states.SUCCESS):
-            run.result = run.result or self._to_job_result(data)
-            if run.result:
-                return
-        # Ordinarily, the result of a successful job takes precedence over the states that it went through.
-        self._write(
-            task_id, STATE, data, is_newer_than_job=run is not None and is_own and not run.is_findable
-        )
+        if run is None or run.task_id != str(task_id):
+            self._write(task_id, STATE, data)
+        elif not run.is_findable:
+            self._write(task_id, STATE, data, overrides_job=True)
+        else:
+            if state in self.READY_STATES:
+                run.result = self._to_job_result(data) if state == states.SUCCESS else None
+            # A chord may still need the result after the job has been pruned.
+            if not run.result or getattr(request, "chord", None):
+                self._write(task_id, STATE, data)
 
     def _to_job_result(self, data: str | bytes) -> JSON:
         """Return a result as JSON data, or ``None`` if a job's result cannot hold it."""
@@ -75,19 +84,15 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
             return dict(self.decode_result(json.dumps(run.result)))
         job = with_storage(lambda storage: find_job(storage, str(task_id)))
         stored = self._read(task_id, STATE)
-        if not stored.get("is_newer_than_job") and job is not None and _has_result(job):
+        if not stored.get("overrides_job") and job is not None and _has_result(job):
             return dict(self.decode_result(job.result))
         meta = self.decode_result(_data(stored)) if stored.get("data") else {"status": states.PENDING}
-        if (
-            not stored.get("is_newer_than_job")
-            and job is not None
-            and meta["status"] not in self.READY_STATES
-        ):
+        if not stored.get("overrides_job") and job is not None and meta["status"] not in self.READY_STATES:
             meta = _describe_stopped_job(job) or meta
         return {"result": None, **meta}
 
     def _forget(self, task_id: str) -> None:
-        self._write(task_id, STATE, "", is_newer_than_job=True)
+        self._write(task_id, STATE, "", overrides_job=True)
 
     def _save_group(self, group_id: str, result: Any) -> Any:
         self._write(group_id, GROUP, self.encode({"result": result.as_tuple()}))
@@ -130,11 +135,12 @@ class ResultBackend(BaseBackend):  # type: ignore[misc]
             time.sleep(delay)
         raise TimeoutError("The operation timed out.")
 
-    def _write(self, key: str, name: str, data: str | bytes, *, is_newer_than_job: bool = False) -> None:
+    def _write(self, key: str, name: str, data: str | bytes, *, overrides_job: bool = False) -> None:
+        """Store a value. Without ``overrides_job``, the result of the task's job takes precedence."""
         payload = {
             "data": data if isinstance(data, str) else b64encode(data).decode(),
             "is_base64": not isinstance(data, str),
-            "is_newer_than_job": is_newer_than_job,
+            "overrides_job": overrides_job,
         }
         with_storage(
             lambda storage: storage.put_signal(unique_key(key), name, payload, now=conf.clock().now())
@@ -165,7 +171,7 @@ def _describe_stopped_job(job: Job) -> dict[str, Any] | None:
 
 
 def _reject_endless_wait(task_id: str) -> None:
-    """Raise ``ConfigurationError`` if no worker may be able to see the task's job."""
+    """Raise ``ConfigurationError`` if the task's job may be invisible to workers."""
     results.reject_wait_in_transaction()
     if (job := with_storage(lambda storage: find_job(storage, task_id))) is not None:
         results.reject_wait_for_test_job(job.id)

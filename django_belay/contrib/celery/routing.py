@@ -62,6 +62,15 @@ def schedule_options(
     app: Celery, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the options of the job that calls ``apply_async()`` with these arguments."""
+    routed = _route(app, name, args, kwargs, options)
+    if not is_bridged(name, routed["queue"]):
+        routed["queue"] = "default"  # The job only sends the task to the broker.
+    return routed
+
+
+def _route(
+    app: Celery, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+) -> dict[str, Any]:
     task = app.tasks.get(name)
     defaults = {key: getattr(task, key, None) for key in ("queue", "exchange", "routing_key", "priority")}
     merged = {key: value for key, value in {**defaults, **options}.items() if value is not None}
@@ -71,7 +80,7 @@ def schedule_options(
 def find_default_queue(app: Celery, name: str) -> str:
     """Return the queue of a task that is called without options."""
     with suppress(Exception):  # A router may depend on the task's arguments.
-        return str(schedule_options(app, name, (), {}, {})["queue"])
+        return str(_route(app, name, (), {}, {})["queue"])
     return str(app.conf.task_default_queue)
 
 

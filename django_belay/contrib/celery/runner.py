@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime, timedelta
 from typing import Any, NoReturn
@@ -17,16 +16,19 @@ from django_belay._api.run_signals import task_listeners
 from django_belay.contract.job import JSON, Job
 from django_belay.contrib.celery import _compat
 from django_belay.contrib.celery.control import clear_revocation, find_revocation
-from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id, with_storage
-from django_belay.contrib.celery.limits import Terminated, monitor
+from django_belay.contrib.celery.current import TaskRun, current_task_run, derive_task_id
 from django_belay.contrib.celery.message import Message, read_input
+from django_belay.contrib.celery.monitor import Terminated, monitor
 from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
+from django_belay.contrib.celery.storage import with_storage
 from django_belay.db import storage_for_client
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.engine.execution.outcomes import set_retry_time
 from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
 
 CHORD_UNLOCK = "celery.chord_unlock"
+# The types of stored errors.
+PROCESS_DIED, TIMEOUT = "django_belay.engine.isolation.ProcessDied", "django_belay.exceptions.Timeout"
 #: The minimum delay of a task that is requeued or moved to another queue.
 REQUEUE_DELAY = timedelta(seconds=1)
 
@@ -34,10 +36,11 @@ REQUEUE_DELAY = timedelta(seconds=1)
 _moves: dict[int, dict[str, Any]] = {}
 
 
-def get_time_limits(task: Task, message: Message | None, options: JSON) -> tuple[float | None, float | None]:
-    """Return the hard and soft time limits of a message, or of ``apply_async()`` options."""
+def get_time_limits(task: Task, job: Job) -> tuple[float | None, float | None]:
+    """Return the hard and soft time limits of the call that created a job."""
+    options = job.input.get("options") or {}
     hard, soft = options.get("time_limit"), options.get("soft_time_limit")
-    if message is not None:
+    if (message := Message.from_json(job.input.get("message"))) is not None:
         hard, soft = message.headers.get("timelimit") or (None, None)
     conf = task.app.conf
     return (
@@ -49,16 +52,16 @@ def get_time_limits(task: Task, message: Message | None, options: JSON) -> tuple
 class TaskRunner:
     """Runs one attempt of a task's job.
 
-    The job's events record when the task's code starts, and when it stops without finishing the job. If the
-    last of them is a start, the previous run crashed or was interrupted. A retry's message is stored there
-    too, because a job's input cannot change.
+    The job's events record when the task's code starts, and how it stops unless it succeeds. If the last of
+    them is "started", the previous run crashed or was interrupted. A retry's message is stored there too,
+    because a job's input cannot change.
     """
 
-    def __init__(self, task: Task, context: JobContext, *, hostname: str, is_worker: bool) -> None:
+    def __init__(self, task: Task, context: JobContext, *, hostname: str, has_own_process: bool) -> None:
         self._task = task
         self._context = context
         self._hostname = hostname
-        self._is_worker = is_worker
+        self._has_own_process = has_own_process
         self._run = TaskRun(context=context, task_id=derive_task_id(context.job))
         self._is_terminated = False
 
@@ -70,7 +73,7 @@ class TaskRunner:
             message = stored_message or message or self._apply_async(**read_input(call))
             if message is not None:
                 self._run.task_id, self._run.retries = message.task_id, message.retries
-                self._run_message(message, last_event if last_event.get("celery") == "started" else None)
+                self._run_message(message, last_event)
             return self._run.result
         finally:
             current_task_run.reset(token)
@@ -93,11 +96,14 @@ class TaskRunner:
             raise Snooze(eta)
         return message
 
-    def _run_message(self, message: Message, unfinished: JSON) -> None:
-        task, queue = self._task, self._context.job.queue
+    def _run_message(self, message: Message, last_event: JSON) -> None:
+        task, queue, last = self._task, self._context.job.queue, last_event.get("celery")
+        if last == "finished" and _is_crash(self._find_error_entry(last_event)):
+            self._record("finished")
+            raise Fail("The task had already failed or been revoked when its process stopped.")
         try:
             request = message.to_request(
-                task.app, hostname=self._hostname, queue=queue, is_redelivered=unfinished is not None
+                task.app, hostname=self._hostname, queue=queue, is_redelivered=last in ("started", "requeued")
             )
         except Exception as decode_error:
             task.backend.mark_as_failure(message.task_id, decode_error)
@@ -105,8 +111,8 @@ class TaskRunner:
             raise
         if find_revocation(message.task_id) is not None:
             self._cancel(request, "revoked")
-        if unfinished is not None:
-            if (lost := self._find_lost_error(message, unfinished)) is not None:
+        if last == "started":
+            if (lost := self._find_lost_error(self._find_error_entry(last_event))) is not None:
                 self._report_failure(request, lost)
         elif (expires := message.get_time("expires", task.app)) is not None and expires < self._now():
             self._cancel(request, "expired")
@@ -118,8 +124,8 @@ class TaskRunner:
             state, error = states.REJECTED, reject
         except Terminated:
             state, error = states.REVOKED, None
-        except (BudgetStop, Cancel, Fail, Park, Snooze):  # Raised by a step, a wait or an approval.
-            self._record("stopped")
+        except (BudgetStop, Cancel, Fail, Park, Snooze) as stop:  # Raised by a step, a wait or an approval.
+            self._record("waiting" if isinstance(stop, Park | Snooze) else "finished")
             raise
         self._finish(request, state, error)
 
@@ -128,39 +134,44 @@ class TaskRunner:
         if self._is_terminated and state != states.SUCCESS:
             self._cancel(request, "terminated", is_announced=True)
         if self._run.next_message is not None:
-            self._retry(*self._run.next_message, error=error.exc or error if state == states.RETRY else error)
+            message, options = self._run.next_message
+            retry_at = message.get_time("eta", self._task.app) or self._now()
+            if self._task.name == CHORD_UNLOCK and request["kwargs"].get("max_retries") is None:
+                raise Snooze(retry_at)  # It is waiting for its chord, which is not an error.
+            self._retry(message, options, retry_at, (error.exc or error) if state == states.RETRY else error)
         if state in (states.SUCCESS, states.IGNORED):
             return
         if state == states.REJECTED and not (error.requeue and self._task.acks_late):
             self._report_failure(request, error)
-        self._record("stopped")
         if state == states.REJECTED:
+            self._record("requeued")
             raise Snooze(self._now() + REQUEUE_DELAY)
+        self._record("finished")
         if state == states.RETRY:
-            raise Cancel("The retry was not sent to this job.")
+            raise Cancel("The task raised Retry, but its retry was sent elsewhere or not at all.")
         raise set_retry_time(error, None)
 
-    def _retry(self, message: Message, options: dict[str, Any], *, error: Any) -> NoReturn:
-        job, now = self._context.job, self._now()
-        retry_at = message.get_time("eta", self._task.app) or now
-        if job.kind == CHORD_UNLOCK and "'max_retries': None" in message.headers["kwargsrepr"]:
-            raise Snooze(retry_at)  # It is waiting for its chord, which is not an error.
+    def _retry(self, message: Message, options: dict[str, Any], retry_at: datetime, error: Any) -> NoReturn:
+        job = self._context.job
         if options["queue"] != job.queue or options["priority"] != job.priority:
             _moves[job.id] = {"queue": options["queue"], "priority": options["priority"]}
             task_listeners[job.kind] = _move_job
-            retry_at = max(retry_at, now + REQUEUE_DELAY)
+            retry_at = max(retry_at, self._now() + REQUEUE_DELAY)
         self._record("retrying", message)
         if not isinstance(error, Exception) or job.attempt + SPARE_ATTEMPTS >= job.max_attempts:
             raise Snooze(retry_at)
         raise set_retry_time(error, retry_at)
 
-    def _find_lost_error(self, message: Message, unfinished: JSON) -> Any:
+    def _find_error_entry(self, event: JSON) -> JSON:
+        """Return the error of the attempt that recorded an event. A released job has none."""
+        job = self._context.job
+        return job.errors[-1] if job.errors and job.attempt > event["attempt"] else {}
+
+    def _find_lost_error(self, entry: JSON) -> Any:
         """Return the error that an unfinished run ended with, or ``None`` if the task should run again."""
         task, job = self._task, self._context.job
-        # A run that a stopping worker released has not consumed an attempt and has no error.
-        entry = job.errors[-1] if job.errors and job.attempt > unfinished["attempt"] else {}
-        if entry.get("type") == "django_belay.exceptions.Timeout":
-            return TimeLimitExceeded(get_time_limits(task, message, {})[0])
+        if entry.get("type") == TIMEOUT:
+            return TimeLimitExceeded(get_time_limits(task, job)[0])
         reruns = get_settings().rerun
         if reruns is None:
             has_worker_stopped = "type" not in entry  # Otherwise only the task's own process has exited.
@@ -175,7 +186,7 @@ class TaskRunner:
     def _report_failure(self, request: dict[str, Any], error: Exception) -> NoReturn:
         """Fail a task outside its tracer, as the main process of a Celery worker does."""
         task, task_id, args, kwargs = self._task, request["id"], request["args"], request["kwargs"]
-        self._record("stopped")
+        self._record("finished")
         try:
             raise set_retry_time(error, None)
         except Exception:
@@ -197,7 +208,7 @@ class TaskRunner:
             self._announce_revoked(request, reason)
         if reason != "expired":
             clear_revocation(request["id"])
-        self._record("stopped")
+        self._record("finished")
         raise Cancel(reason)
 
     def _announce_revoked(self, request: dict[str, Any], reason: str, signum: int | None = None) -> None:
@@ -218,7 +229,7 @@ class TaskRunner:
 
     def _monitor(self, message: Message, request: dict[str, Any]) -> AbstractContextManager[None]:
         """Enforce the soft time limit and termination if the task has a process to itself."""
-        if not self._is_worker or threading.current_thread() is not threading.main_thread():
+        if not self._has_own_process:
             return nullcontext()
 
         def find_signal() -> int | None:
@@ -229,7 +240,7 @@ class TaskRunner:
             self._announce_revoked(request, "terminated", revocation["signal"])
             return int(revocation["signal"])
 
-        _, soft_limit_s = get_time_limits(self._task, message, {})
+        _, soft_limit_s = get_time_limits(self._task, self._context.job)
         return monitor(self._context._run, soft_limit_s=soft_limit_s, find_signal=find_signal)
 
     def _read_events(self) -> tuple[JSON, Message | None]:
@@ -255,6 +266,10 @@ class TaskRunner:
 
     def _now(self) -> datetime:
         return self._context._services.clock.now()
+
+
+def _is_crash(entry: JSON) -> bool:
+    return entry.get("error") == "lease_expired" or entry.get("type") in (PROCESS_DIED, TIMEOUT)
 
 
 def _move_job(job: Job, *_: object) -> None:

@@ -15,9 +15,10 @@ from django_belay._options import OF_THE_ROW, merge_options
 from django_belay.contract.error_entry import TEXT_BYTES, clean_text
 from django_belay.contract.job import NewJob
 from django_belay.contrib.celery import _compat
-from django_belay.contrib.celery.current import call_outside_event_loop, current_task_run, unique_key
+from django_belay.contrib.celery.current import current_task_run, unique_key
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.routing import find_queue, is_bridged, job_options
+from django_belay.contrib.celery.storage import call_outside_event_loop
 from django_belay.db import storage_for_client
 from django_belay.exceptions import ConfigurationError
 from django_belay.registry import JobOptions, Unique
@@ -45,7 +46,7 @@ class JobProducer:
     def __init__(self, app: Celery, options: dict[str, Any]) -> None:
         self._app = app
         self._options = options
-        self.connection = app.producer_pool.connections.connection  # Celery reads its error classes.
+        self.connection = _compat.get_broker_connection(app)  # Celery reads its error classes.
 
     def publish(self, body: object, *, exchange: object, routing_key: object, **arguments: Any) -> None:
         if "task" not in arguments["headers"]:
@@ -67,7 +68,7 @@ class JobProducer:
     def _build_job(self, message: Message, options: dict[str, Any]) -> NewJob:
         options["run_after"] = message.get_time("eta", self._app)
         options["unique"] = Unique(unique_key(message.task_id), scope="always")
-        # The worker reads only the message. The other members are for people.
+        # The worker reads only the message. "args" and "kwargs" are for the admin.
         value = {
             "args": clean_text(str(message.headers.get("argsrepr")), max_bytes=TEXT_BYTES),
             "kwargs": clean_text(str(message.headers.get("kwargsrepr")), max_bytes=TEXT_BYTES),

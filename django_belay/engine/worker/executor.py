@@ -109,7 +109,7 @@ class Executor:
             error = Timeout(
                 f"The job exceeded its timeout of {timeout_s:g} s and did not stop when interrupted."
             )
-        self.add(DecidedRun(run, error, duration_s=timeout_s + self._services.options.shutdown_grace_s))
+        self.add(DecidedRun(run, error, duration_s=timeout_s + self._services.options.timeout_grace_s))
         self.start_queued()
 
     def is_stalled(self) -> bool:

@@ -128,7 +128,7 @@ class IsolatedExecutor:
             stored = self._runner.finisher.submit(acks, True) if wants_reply else None
             with contextlib.suppress(EOFError, OSError):
                 connection.send(stored)
-                is_reusable = process.receive()  # The process sends job_finished first.
+                is_reusable = process.receive()  # It replies after sending the job_finished signal.
         finally:
             run.detach()
             if is_reusable and run.pending is None:

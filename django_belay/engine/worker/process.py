@@ -101,7 +101,7 @@ class WorkerProcess:
         self.incarnation = incarnation
 
         self.slots = Slots()
-        self.watchdog = Watchdog(grace_s=self._options.shutdown_grace_s)
+        self.watchdog = Watchdog(grace_s=self._options.timeout_grace_s)
         self.watchdog.on_postponed = self._link.extend
         self.leases = LeaseTracker(self._link)
         self.acks = AckWriter(
@@ -210,7 +210,7 @@ class WorkerProcess:
 
     def _send_status(self) -> None:
         stuck = self.watchdog.stuck
-        max_blocked_s = max(self._options.shutdown_grace_s, BLOCKED_WARNING_S)
+        max_blocked_s = max(self._options.timeout_grace_s, BLOCKED_WARNING_S)
         self._link.send(
             {
                 "t": "status",

@@ -1,0 +1,89 @@
+"""The part of Celery's worker that a worker process, or the process of a task, takes over."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import threading
+from dataclasses import replace
+from datetime import datetime
+from typing import Any
+
+from celery import Celery, Task, signals
+from celery.utils.time import rate
+
+from django_belay import conf
+from django_belay.contract.job import JSON, Job
+from django_belay.contrib.celery import _compat
+from django_belay.contrib.celery.message import Message
+from django_belay.contrib.celery.rate_limit import RateLimiter
+from django_belay.contrib.celery.runner import CHORD_UNLOCK, TaskRunner, get_time_limits
+from django_belay.engine.context.sync_context import JobContext
+from django_belay.engine.launcher import rss_bytes
+from django_belay.exceptions import Snooze
+from django_belay.registry import JobOptions
+
+
+class Worker:
+    """Runs the tasks of this process. Until ``start()`` is called, as in ``drain()``, no limits apply."""
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._is_started = False
+        self._limiters: dict[str, RateLimiter] = {}
+        self._lock = threading.Lock()
+        self._is_initialized = False
+        self._finished_tasks = 0
+
+    def start(self) -> None:
+        self._is_started = True
+        _compat.set_up_worker(self._app, _hostname())
+        # A thread that holds one of Celery's producers may be waiting for a database connection.
+        self._app.conf.broker_pool_limit = None
+        # The worker logs each failure itself. Configured handlers still receive Celery's records.
+        logging.getLogger("celery.app.trace").addHandler(logging.NullHandler())
+
+    def on_claim(self, task: Task, options: JobOptions, job: Job, now: datetime) -> JobOptions:
+        """Apply the task's rate limit, and return the job's options with the time limit of this call."""
+        per_second = rate(task.rate_limit)
+        if per_second and self._is_started and not self._app.conf.worker_disable_rate_limits:
+            limiter = self._limiters.setdefault(task.name, RateLimiter())
+            if start := limiter.reserve(job.id, per_second=per_second, now=now):
+                raise Snooze(start)
+        hard, soft = get_time_limits(task, job)
+        if task.name == CHORD_UNLOCK or not (hard or soft):
+            return options
+        return replace(options, timeout=hard, isolation="process")  # A thread cannot enforce time limits.
+
+    def run(self, task: Task, context: JobContext, message: JSON, call: dict[str, Any]) -> JSON:
+        has_own_process = self._is_started and threading.current_thread() is threading.main_thread()
+        if self._is_started and task.name != CHORD_UNLOCK:
+            self._initialize_process(has_own_process)
+        runner = TaskRunner(task, context, hostname=_hostname(), has_own_process=has_own_process)
+        try:
+            return runner.run(Message.from_json(message), call)
+        finally:
+            self._finished_tasks += 1
+            context._run.keeps_process = has_own_process and self._is_within_process_limits()
+
+    def _initialize_process(self, has_own_process: bool) -> None:
+        """Send ``worker_process_init`` before the first task of each process."""
+        with self._lock:
+            if self._is_initialized:
+                return
+            self._is_initialized = True
+            _compat.set_up_process(self._app, may_wait_for_results=not has_own_process)
+            signals.worker_process_init.send(sender=None)
+            atexit.register(signals.worker_process_shutdown.send, sender=None, pid=os.getpid(), exitcode=0)
+
+    def _is_within_process_limits(self) -> bool:
+        max_tasks = int(self._app.conf.worker_max_tasks_per_child or 0)
+        max_kib = int(self._app.conf.worker_max_memory_per_child or 0)
+        if 0 < max_tasks <= self._finished_tasks:
+            return False
+        return not max_kib or (rss_bytes(os.getpid()) or 0) <= max_kib * 1024
+
+
+def _hostname() -> str:
+    return f"belay@{conf.get().node_name}"
