@@ -284,7 +284,7 @@ CANVAS = {
 }
 EXPECTED = CALLS | TASKS | RESULTS | CANVAS
 #: What the bridge observes where it differs from Celery on purpose. The migration guide lists each difference.
-DIFFERENCES = {"task_received_signal": []}
+DIFFERENCES = {"task_received_signal": [], "unserializable_result": ["SUCCESS", "str"]}
 
 
 @pytest.fixture(scope="module")
