@@ -59,5 +59,5 @@ def _read_patterns(section: Section, key: str) -> tuple[str, ...]:
     value = section.values.get(key, ())
     if isinstance(value, list | tuple | set) and all(isinstance(item, str) and item for item in value):
         return tuple(value)
-    section.reject_value(key, value, 'Use a list of names or patterns, such as ["shop.tasks.*"].')
+    section.reject_value(key, value, "Use a list of names, which can contain * as a wildcard.")
     return ()

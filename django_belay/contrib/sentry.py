@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Outcome, Retried
+from django_belay.engine.execution.outcomes import is_expected
 from django_belay.engine.telemetry import Hooks, job_log_fields, outcome_name
 from django_belay.logs import get_logger
 from django_belay.registry import registry
@@ -82,6 +83,8 @@ def _attempt_scope(startup: Scope, job: Job) -> Iterator[None]:
 def _capture_failure(job: Job, outcome: Outcome, error: BaseException) -> None:
     import sentry_sdk
 
+    if is_expected(error):
+        return
     with sentry_sdk.new_scope() as scope:
         _describe(scope, job)  # the scope of a chunk describes its first job
         scope.set_tag("belay.outcome", outcome_name(outcome))

@@ -114,6 +114,8 @@ def _kinds(job: object) -> tuple[str, ...]:
     if job is None:
         return ()
     kind = job if isinstance(job, str) else getattr(job, "kind", None) or getattr(job, "module_path", None)
+    if hasattr(job, "apply_async"):  # A Celery task.
+        kind = getattr(job, "name", None)
     if not isinstance(kind, str):
         raise TypeError(f"Expected a function decorated with @job, a task or a kind, got {job!r:.80}.")
     definition = registry.find(kind)
@@ -147,6 +149,7 @@ def _arguments(row: Job) -> dict[str, Any]:
         return {}  # The input does not match the signature, so the job would fail too.
     task = getattr(definition.function, "task", None)
     if task is not None:
+        arguments = task.decode(value) if definition.is_celery_task else arguments
         return _task_arguments(task.func, task.takes_context, arguments)
     defaults = (
         _defaults(definition.function)

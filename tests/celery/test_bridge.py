@@ -2,7 +2,9 @@
 
 import json
 import os
+import re
 import signal
+from datetime import datetime, timedelta
 from textwrap import dedent
 
 import pytest
@@ -296,6 +298,63 @@ def test_results_that_celery_would_discard_cause_no_errors(project):
     assert call(project, code).startswith("None\n<object object at ")
 
 
+def test_worker_log(project):
+    tasks = """
+        from celery.utils.log import get_task_logger
+
+        @app.task(bind=True, throws=(KeyError,))
+        def sold_out(self):
+            if not self.request.retries:
+                get_task_logger(__name__).warning("Low stock")
+                raise self.retry(countdown=0.01)
+            raise KeyError("sold out")
+    """
+    create(project, tasks, "TIME_ZONE = 'Asia/Tokyo'")
+    call(project, "sold_out.apply_async(task_id='t1')")
+    log = project.work()
+    assert log.count("shop.tasks.sold_out[t1]: Low stock") == 1
+    assert "Traceback" not in log
+    assert summary(project) == [("sold_out", "failed", 2)]
+    [times] = re.findall(r"(?m)^(.{19})Z .* will be retried at (.{19})Z", log)
+    logged_at, retry_at = map(datetime.fromisoformat, times)
+    assert abs(retry_at - logged_at) < timedelta(minutes=5)
+
+
+def test_testing_tools_accept_celery_tasks(project):
+    create(project)
+    project.write(
+        "shop/tests.py",
+        """
+        from celery import chord
+        from django.test import TestCase
+        from django_belay.testing import BelayTestMixin, drain, run_inline
+        from shop.tasks import add
+
+        class Tests(BelayTestMixin, TestCase):
+            def test_tools(self):
+                add.delay(1, b=2)
+                self.assertEnqueued(add, a=1, b=2)
+                self.assertNotEnqueued(add, a=2)
+                result = chord([add.s(1, 1)])(add.s([3]))
+                drain(with_scheduled=True)
+                self.assertEqual(result.get(), [2, 3])
+                with run_inline():
+                    self.assertEqual(add.delay(2, 2).get(), 4)
+        """,
+    )
+    assert "Ran 1 test" in project.manage("test", "shop").stderr
+
+
+def test_check_reports_mistakes_in_the_setting(project):
+    schedule = "CELERY_BEAT_SCHEDULE = {'sum': {'task': 'shop.tasks.add', 'schedule': 60}}"
+    create(project, settings=schedule, celery={"ISOLATION": "threads"}, migrate=False)
+    output = project.manage("check", check=False).stderr
+    assert "belay.E003" in output
+    assert "Traceback" not in output
+    create(project, celery={"TASKS": ["shp.*"]}, migrate=False)
+    assert "belay.W022" in project.manage("check").stderr
+
+
 def test_admin_shows_the_name_arguments_and_traceback(project):
     settings = """
         INSTALLED_APPS += ["django.contrib." + name for name in ("admin", "auth", "contenttypes", "sessions", "messages")]
@@ -329,11 +388,12 @@ def test_admin_shows_the_name_arguments_and_traceback(project):
         from django.contrib.auth.models import User
         from django.test import Client
         from django_belay.testing import drain
-        add.delay("Zoë", b=2)
+        add.apply_async(("Zoë",), {"b": 2}, task_id="t1")
         drain()
         browser = Client()
         browser.force_login(User.objects.create_superuser("admin"))
         print(html.unescape(browser.get("/admin/belay/job/1/", follow=True).text))
+        assert "/admin/belay/job/1/" in browser.get("/admin/belay/job/?q=t1", follow=True).text
         """,
     )
     for text in ("shop.tasks.add", "('Zoë',)", "{'b': 2}", "return a + b", "TypeError"):

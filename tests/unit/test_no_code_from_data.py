@@ -195,7 +195,6 @@ def test_loggers_escape_their_arguments() -> None:
     assert find_locations(lambda _, node: _called(node) == "getLogger") == {
         "logs.py:get_logger", "engine/context/sync_context.py:log", "engine/context/chunk_context.py:log",
         "storage/postgres/pool.py:<module>",  # Quiets psycopg's logger.
-        "contrib/celery/worker.py:start",  # Quiets Celery's logger.
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
         "testing/_isolation.py:<module>", "testing/postgres.py:<module>",
     }  # fmt: skip

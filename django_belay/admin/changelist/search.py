@@ -50,7 +50,7 @@ def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQ
 
 
 def _match_identifier(text: str) -> Q:
-    condition = Q(unique_key=text) | Q(workflow_id=text)
+    condition = Q(unique_key__in=[text, f"celery:{text}"]) | Q(workflow_id=text)
     digits = text.removeprefix("#")
     is_id = digits.isascii() and digits.isdigit() and len(digits) < 19
     return condition | Q(pk=int(digits)) if is_id else condition

@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from glob import has_magic
 from importlib import import_module
+from types import SimpleNamespace
 from typing import Any
 
 from celery import Celery, Task
@@ -15,11 +16,13 @@ from django.apps import apps
 from django.conf import settings as django_settings
 from django.core import checks
 
+from django_belay import conf
 from django_belay.conf._celery import CelerySettings
 from django_belay.contract.inputs import InputCodec
 from django_belay.contrib.celery import _compat, beat
 from django_belay.contrib.celery.checks import check_bridge
 from django_belay.contrib.celery.control import ControlMixin
+from django_belay.contrib.celery.message import read_arguments
 from django_belay.contrib.celery.routing import (
     MIN_ATTEMPTS,
     find_default_queue,
@@ -69,6 +72,10 @@ class Bridge:
         self._worker.start()
 
     def _check(self, **_: Any) -> list[checks.CheckMessage]:
+        try:
+            conf.get()
+        except ConfigurationError:  # Other checks report invalid settings.
+            return []
         self._load()
         return list(check_bridge(self.app, self._import_error))
 
@@ -113,6 +120,10 @@ class Bridge:
 
         run_task.__module__, run_task.__qualname__ = task.__module__, task.__name__
         run_task.__doc__ = task.__doc__
+        # The test assertions match arguments against this signature.
+        run_task.task = SimpleNamespace(  # type: ignore[attr-defined]
+            func=task.run, takes_context=False, decode=partial(read_arguments, self.app)
+        )
         queue = find_default_queue(self.app, task.name)
         self._serve(queue, task.name)
         # Task errors are never retried automatically. After a crash, the next attempt decides what to do.

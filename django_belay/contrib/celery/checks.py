@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 
 from celery import Celery, Task, signals
 from django.core import checks
@@ -69,6 +70,13 @@ def check_bridge(app: Celery, import_error: Exception | None) -> Iterator[checks
         return
     for subject, hint in [*_find_options(app), *_find_task_options(app), *_find_extensions(app)]:
         yield checks.Warning(f"The Celery bridge does not honor {subject}.", hint=hint, id="belay.W019")
+    for pattern in get_settings().tasks:
+        if not any(fnmatchcase(name, pattern) for name in app.tasks):
+            yield checks.Warning(
+                f'BELAY["CELERY"]["TASKS"] contains {pattern!r}, which matches no task.',
+                hint="Correct the name, or silence this check if another project defines the task.",
+                id="belay.W022",
+            )
     for problem in beat.find_problems(app) if get_settings().beat else ():
         yield checks.Warning(mask_secrets(problem), id="belay.W021")
     for name in ("accept_content", "result_accept_content"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from base64 import b64decode, b64encode
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 from celery import Celery
@@ -72,7 +72,7 @@ class Message:
     def get_time(self, header: str, app: Celery) -> datetime | None:
         """Return the ``eta`` or ``expires`` header. Like Celery's worker, read a naive time as local."""
         value = maybe_iso8601(self.headers.get(header))
-        return None if value is None else maybe_make_aware(value, app.timezone)
+        return None if value is None else maybe_make_aware(value, app.timezone).astimezone(UTC)
 
     def to_request(self, app: Celery, *, hostname: str, queue: str, is_redelivered: bool) -> dict[str, Any]:
         """Return the attributes of ``task.request``.
@@ -108,3 +108,10 @@ class Message:
 def read_input(value: JSON) -> dict[str, Any]:
     """Restore the dates, decimals and other types that Kombu tags in JSON."""
     return dict(json.loads(json.dumps(value)))
+
+
+def read_arguments(app: Celery, input: JSON) -> dict[str, Any]:
+    """Return a dictionary with the ``args`` and ``kwargs`` of a task's job."""
+    if (message := Message.from_json(input.get("message"))) is None:
+        return read_input(input)
+    return message.to_request(app, hostname="", queue="", is_redelivered=False)

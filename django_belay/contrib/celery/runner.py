@@ -23,7 +23,7 @@ from django_belay.contrib.celery.routing import SPARE_ATTEMPTS, get_settings
 from django_belay.contrib.celery.storage import with_storage
 from django_belay.db import storage_for_client
 from django_belay.engine.context.sync_context import JobContext
-from django_belay.engine.execution.outcomes import set_retry_time
+from django_belay.engine.execution.outcomes import mark_expected, set_retry_time
 from django_belay.exceptions import BudgetStop, Cancel, Fail, Park, Snooze
 
 CHORD_UNLOCK = "celery.chord_unlock"
@@ -149,6 +149,8 @@ class TaskRunner:
         self._record("finished")
         if state == states.RETRY:
             raise Cancel("The task raised Retry, but its retry was sent elsewhere or not at all.")
+        if isinstance(error, self._task.throws or ()):
+            mark_expected(error)
         raise set_retry_time(error, None)
 
     def _retry(self, message: Message, options: dict[str, Any], retry_at: datetime, error: Any) -> NoReturn:

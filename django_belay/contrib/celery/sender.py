@@ -10,7 +10,7 @@ from typing import Any
 from celery import Celery
 
 from django_belay import conf
-from django_belay._api.enqueue import build_foreign_job, insert_many, send_job_enqueued
+from django_belay._api import enqueue
 from django_belay._options import OF_THE_ROW, merge_options
 from django_belay.contract.error_entry import TEXT_BYTES, clean_text
 from django_belay.contract.job import NewJob
@@ -77,7 +77,7 @@ class JobProducer:
         if (run := current_task_run.get()) is not None:
             value["sent_by"] = [run.context.id, run.retries]
         validated = merge_options(JobOptions(), options, where=message.name, allowed=OF_THE_ROW)
-        return build_foreign_job(message.name, value, validated, conf.clock().now())
+        return enqueue.build_foreign_job(message.name, value, validated, conf.clock().now())
 
 
 def _insert(job: NewJob) -> None:
@@ -85,13 +85,13 @@ def _insert(job: NewJob) -> None:
     now, run = conf.clock().now(), current_task_run.get()
 
     def after_insert(results: Sequence[Inserted]) -> None:
-        send_job_enqueued([job], results)
+        enqueue.send_job_enqueued([job], results)
         if not results[0].duplicate:
             return
         if run is not None and not run.context._run.is_first:
             holder = storage_for_client().storage.get_job(results[0].job_id)
             if holder.input.get("sent_by") == job.input["sent_by"]:
                 return
-        insert_many([replace(job, unique_key=None, unique_mode=None)], now)
+        enqueue.insert_many([replace(job, unique_key=None, unique_mode=None)], now)
 
-    insert_many([job], now, then=after_insert)
+    enqueue.insert_many([job], now, then=after_insert)

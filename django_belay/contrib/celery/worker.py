@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any
 
 from celery import Celery, Task, signals
+from celery.app.log import TaskFormatter
 from celery.utils.time import rate
 
 from django_belay import conf
@@ -41,8 +42,7 @@ class Worker:
         _compat.set_up_worker(self._app, _hostname())
         # A thread that holds one of Celery's producers may be waiting for a database connection.
         self._app.conf.broker_pool_limit = None
-        # The worker logs each failure itself. Configured handlers still receive Celery's records.
-        logging.getLogger("celery.app.trace").addHandler(logging.NullHandler())
+        _show_logs(self._app)
 
     def on_claim(self, task: Task, options: JobOptions, job: Job, now: datetime) -> JobOptions:
         """Apply the task's rate limit, and return the job's options with the time limit of this call."""
@@ -83,6 +83,18 @@ class Worker:
         if 0 < max_tasks <= self._finished_tasks:
             return False
         return not max_kib or (rss_bytes(os.getpid()) or 0) <= max_kib * 1024
+
+
+def _show_logs(app: Celery) -> None:
+    """Print the warnings of Celery and of task loggers, unless the project's ``LOGGING`` handles them."""
+    task_logger, logger, root = map(logging.getLogger, ("celery.task", "celery", ""))
+    handlers = [*task_logger.handlers, *logger.handlers, *root.handlers]
+    if all(isinstance(handler, logging.NullHandler) for handler in handlers):
+        handler = logging.StreamHandler()
+        handler.setFormatter(TaskFormatter(app.conf.worker_task_log_format, use_color=False))
+        # The tracer attaches "data" to its record of a task's outcome, which the worker logs itself.
+        handler.addFilter(lambda record: record.name != "celery.app.trace" or not hasattr(record, "data"))
+        logger.addHandler(handler)
 
 
 def _hostname() -> str:

@@ -14,7 +14,7 @@ from django_belay.contract.error_entry import clean_text, format_error_entry
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried, Succeeded
 from django_belay.engine.execution.on_failure import build_follow_ups
-from django_belay.engine.execution.outcomes import build_error_entry, classify_exception
+from django_belay.engine.execution.outcomes import build_error_entry, classify_exception, is_expected
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import (
@@ -148,7 +148,7 @@ def _log_outcome(
             duration_s,
             extra=job_log_fields(job, outcome, duration_s),
         )
-    elif type(outcome) is Failed:
+    elif type(outcome) is Failed and not is_expected(error):
         is_secret = is_encrypted(job.input)
         # ctx.fail() and an exceeded budget are not bugs, so a traceback would not help.
         is_deliberate = isinstance(error, Fail | BudgetStop)

@@ -51,12 +51,22 @@ PERMANENT_ERRORS = (
 
 MAX_DELAY = timedelta(days=366)
 _RETRY_AT = "_belay_retry_at"
+_EXPECTED = "_belay_expected"
 
 
 def set_retry_time(error: BaseException, retry_at: datetime | None) -> BaseException:
     """Override the job's retry options for this error, and return it. ``None`` fails the job."""
     vars(error)[_RETRY_AT] = retry_at
     return error
+
+
+def mark_expected(error: BaseException) -> None:
+    """Keep an error out of the error log and Sentry. It is still stored with the job."""
+    vars(error)[_EXPECTED] = True
+
+
+def is_expected(error: BaseException | None) -> bool:
+    return getattr(error, _EXPECTED, False)
 
 
 def classify_exception(
