@@ -4,11 +4,13 @@ import json
 import os
 import re
 import signal
+import sys
 from datetime import datetime, timedelta
 from textwrap import dedent
 
 import pytest
 
+from tests.celery.conftest import running
 from tests.projects.project import PRELUDE
 
 both_storages = pytest.mark.parametrize("storage", ["postgres", "journal"])
@@ -486,28 +488,44 @@ def test_task_module_that_cannot_be_imported_stops_only_the_worker(project):
     assert "No module named 'missing_dependency'" in done.stderr
 
 
-def test_unselected_tasks_stay_on_the_broker(project):
+def start_celery_worker(project):
+    command = [sys.executable, "-m", "celery", "--app=site_celery", "worker", "--concurrency=1"]
+    environment = {**project.environment, "DJANGO_SETTINGS_MODULE": "settings"}
+    return running(command, project.path / "worker.log", cwd=project.path, env=environment)
+
+
+def test_selected_tasks_mix_with_tasks_on_the_broker(project, redis_url):
     tasks = """
-        @app.task
-        def moved():
-            pass
+        def visit(self, *before):
+            return [*before, self.request.hostname.partition("@")[0]]
+
+        moved, kept = (app.task(visit, bind=True, name=name) for name in ("moved", "kept"))
     """
-    selection = {"TASKS": ["shop.tasks.mov*"], "QUEUES": ["mail"]}
-    create(project, tasks, "CELERY_BROKER_URL = 'memory://'", celery=selection)
-    output = call(
-        project,
-        """
-        moved.delay()
-        add.apply_async((1, 1), queue="mail")
-        add.delay(2, 2)
-        with app.connection() as broker:
-            queue = broker.SimpleQueue("celery")
-            print([queue.get_nowait().headers["argsrepr"] for _ in range(queue.qsize())])
-        """,
+    settings = (
+        f"CELERY_BROKER_URL = CELERY_RESULT_BACKEND = {redis_url!r}; CELERY_TASK_DEFAULT_QUEUE = 'mixed'"
     )
-    assert output == "['(2, 2)']"
-    project.work()
-    assert summary(project) == [("moved", "succeeded", 1), ("add", "succeeded", 1)]
+    create(project, tasks, settings, celery={"TASKS": ["mov*"], "QUEUES": ["mail"]})
+    code = """
+        print(chain(kept.s(), moved.s(), kept.s())().get(timeout=60))
+        print(chord([kept.s(), kept.s().set(queue="mail")])(moved.s()).get(timeout=60))
+    """
+    project.start_worker()
+    with start_celery_worker(project):
+        assert call(project, code).splitlines() == [
+            "[[['celery'], 'belay'], 'celery']",
+            "[[['celery'], ['belay']], 'belay']",
+        ]
+
+
+def test_celery_worker_can_empty_the_broker_after_the_switch(project, redis_url):
+    create(project, settings=f"CELERY_BROKER_URL = {redis_url!r}; CELERY_TASK_DEFAULT_QUEUE = 'old'")
+    project.write("before.py", "from settings import *\nBELAY = {}")
+    code = "from shop.tasks import *; chain(add.s(1, 1), add.s(2))()"
+    project.manage("shell", "--settings=before", "-c", code)
+    assert summary(project) == []
+    with start_celery_worker(project) as worker:
+        project.until(lambda: worker.poll() is not None or project.sql("SELECT 1 FROM belay_jobs"))
+    assert summary(project) == [("add", "ready", 0)]
 
 
 def test_django_celery_results_keeps_working(project):
@@ -519,6 +537,11 @@ def test_django_celery_results_keeps_working(project):
         @app.task
         def total(numbers):
             return sum(numbers)
+
+        @signals.task_success.connect
+        def die(sender, result, **kwargs):
+            if result == 10:  # A crash must not turn a stored success into a failure.
+                os.kill(os.getpid(), signal.SIGKILL)
     """
     create(project, tasks, settings)
     project.start_worker()
@@ -526,6 +549,7 @@ def test_django_celery_results_keeps_working(project):
         from django_celery_results.models import TaskResult
         print(chord([add.s(1, 2), add.s(3, 4)])(total.s()).get(timeout=60))
         add.delay(1, "").get(timeout=60, propagate=False)
+        get_job(3).result(timeout=60)
         print(*sorted(TaskResult.objects.values_list("status", flat=True)))
     """
     assert call(project, code).split() == ["10", "FAILURE", "SUCCESS", "SUCCESS", "SUCCESS"]

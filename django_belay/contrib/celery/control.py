@@ -44,7 +44,8 @@ class ControlMixin:
         return None
 
     def broadcast(self, command: str, *args: Any, **kwargs: Any) -> Any:
-        if not get_settings().is_partial:
+        # A Celery worker that empties the broker after the switch sends "hello" when it starts.
+        if not get_settings().is_partial and command != "hello":
             raise NotImplementedError(
                 f"The Celery bridge does not support the remote control command {command!r}. "
                 "Use the admin, belay_stats or belay_queue instead."

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 from billiard.einfo import ExceptionInfo
 from celery import Task, signals, states
 from celery.app.task import Context
+from celery.backends.base import DisabledBackend
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 
 from django_belay import conf
@@ -113,6 +114,9 @@ class TaskRunner:
             self._cancel(request, "revoked")
         if last == "started":
             if (lost := self._find_lost_error(self._find_error_entry(last_event))) is not None:
+                has_results = not isinstance(task.backend, DisabledBackend)
+                if has_results and task.backend.get_state(message.task_id) == states.SUCCESS:
+                    return  # Only the ack was lost.
                 self._report_failure(request, lost)
         elif (expires := message.get_time("expires", task.app)) is not None and expires < self._now():
             self._cancel(request, "expired")
