@@ -15,7 +15,7 @@ from django.core.management import call_command
 
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connector import Connector
-from django_belay.storage.journal.rpc.directory import JournalDirectory
+from django_belay.storage.journal.rpc.directory import JournalDirectory, StartupStatus
 from tests.prerequisites import ROOT
 
 from .test_owners import add
@@ -84,3 +84,15 @@ def test_journal_and_backup_files_are_private(tmp_path: Path) -> None:
     paths = [str(directory / "store"), str(copies / "store"), str(copies / "catalog")]
     call_command("belay_journal", "backup", *paths, "--durability", "write", "--format", "json")
     assert open_to_others(copies) == []
+
+
+@pytest.mark.usefixtures("_umask")
+def test_startup_status_is_private(tmp_path: Path) -> None:
+    journal_dir = JournalDirectory(tmp_path)
+    journal_dir.prepare()
+    status = StartupStatus(journal_dir)
+    status.publish("recovering")
+    try:
+        assert open_to_others(tmp_path) == []
+    finally:
+        status.clear()

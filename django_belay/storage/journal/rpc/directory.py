@@ -420,6 +420,7 @@ class StartupStatus:
         """Replace the published status. Raise ``OSError`` if the file can't be written."""
         status = {"pid": os.getpid(), "doing": activity, **details}
         temp_path = self._run / f"owner.{os.getpid()}.json"
+        temp_path.touch(mode=0o600)
         temp_path.write_text(json.dumps(status))
         temp_path.replace(self._run / _STATUS_FILE)
         if self._lock is None:
