@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import socket
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any, Literal
@@ -87,6 +87,7 @@ class QueueSettings:
     limits: Limits = field(default_factory=Limits)
     notify: NotifyMode | None = None
     paused: bool = False
+    follows_concurrency: bool = False  # See QueueOptions.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -222,13 +223,8 @@ def worker_options() -> WorkerOptions:
         ConfigurationError: ``BELAY`` is invalid, or a dotted path cannot be imported.
     """
     config = get()
-    queues = served_queues(config)
-    celery_queues = registry.celery_queues.keys() - config.named_queues
     return WorkerOptions(
-        queues={
-            name: replace(_queue_options(queue), follows_concurrency=name in celery_queues)
-            for name, queue in queues.items()
-        },
+        queues={name: _queue_options(queue) for name, queue in served_queues(config).items()},
         concurrency=config.concurrency,
         processes=config.processes,
         lease_ttl=timedelta(seconds=config.lease_ttl),
@@ -263,7 +259,8 @@ def served_queues(config: Settings) -> dict[str, QueueSettings]:
     registry.load()
     queues = dict(config.queues)
     for name in registry.celery_queues.keys() - config.named_queues:
-        queues[name] = QueueSettings(name=name, limit=(registry.celery_queues[name],) * 2)
+        limit = registry.celery_queues[name]
+        queues[name] = QueueSettings(name=name, limit=(limit, limit), follows_concurrency=True)
     return dict(sorted(queues.items()))
 
 
@@ -291,6 +288,7 @@ def _queue_options(queue: QueueSettings) -> QueueOptions:
         min_limit=minimum if minimum < maximum else None,
         limits=queue.limits,
         paused=queue.paused,
+        follows_concurrency=queue.follows_concurrency,
     )
 
 

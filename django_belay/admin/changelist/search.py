@@ -16,6 +16,7 @@ from django.utils.text import smart_split, unescape_string_literal
 
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, check_json, loads
+from django_belay.contrib import celery
 from django_belay.exceptions import InvalidInput
 
 #: Each term adds a condition to the query, so a search with more terms than this returns nothing.
@@ -50,7 +51,7 @@ def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQ
 
 
 def _match_identifier(text: str) -> Q:
-    condition = Q(unique_key__in=[text, f"celery:{text}"]) | Q(workflow_id=text)
+    condition = Q(unique_key__in=[text, celery.unique_key(text)]) | Q(workflow_id=text)
     digits = text.removeprefix("#")
     is_id = digits.isascii() and digits.isdigit() and len(digits) < 19
     return condition | Q(pk=int(digits)) if is_id else condition

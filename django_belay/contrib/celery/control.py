@@ -10,7 +10,8 @@ from celery.backends.base import DisabledBackend
 from celery.platforms import signals as process_signals
 
 from django_belay import conf
-from django_belay.contrib.celery.current import find_job, unique_key
+from django_belay.contrib.celery import unique_key
+from django_belay.contrib.celery.current import find_job
 from django_belay.contrib.celery.routing import get_settings
 from django_belay.contrib.celery.storage import with_storage
 from django_belay.storage.base import Storage

@@ -8,6 +8,7 @@ from typing import Any
 from uuid import UUID
 
 from django_belay.contract.job import JSON, Job
+from django_belay.contrib.celery import unique_key
 from django_belay.contrib.celery.message import Message
 from django_belay.engine.context.sync_context import JobContext
 from django_belay.exceptions import JobNotFound
@@ -41,11 +42,6 @@ class TaskRun:
 
 
 current_task_run: ContextVar[TaskRun | None] = ContextVar("belay_celery_run", default=None)
-
-
-def unique_key(task_id: str) -> str:
-    """Return the key of a task's job. It is also the scope of the signals that hold the task's state."""
-    return f"celery:{task_id}"
 
 
 def derive_task_id(job: Job) -> str:

@@ -23,8 +23,8 @@ from django_belay import conf
 from django_belay._api import results
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON, Job
-from django_belay.contrib.celery import _compat
-from django_belay.contrib.celery.current import current_task_run, find_job, unique_key
+from django_belay.contrib.celery import _compat, unique_key
+from django_belay.contrib.celery.current import current_task_run, find_job
 from django_belay.contrib.celery.storage import call_outside_event_loop, with_storage
 from django_belay.exceptions import BelayError
 
@@ -156,7 +156,8 @@ def _data(stored: dict[str, Any]) -> str | bytes:
 
 
 def _has_result(job: Job) -> bool:
-    return job.state == "succeeded" and job.result is not None and job.result.startswith(b'{"status"')
+    """Return whether a job's result is a task's. It is empty if the task ignores results, and can be erased."""
+    return job.state == "succeeded" and "status" in (envelope.decode(job.result) or ())
 
 
 def _describe_stopped_job(job: Job) -> dict[str, Any] | None:

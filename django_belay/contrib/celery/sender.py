@@ -14,8 +14,8 @@ from django_belay._api import enqueue
 from django_belay._options import OF_THE_ROW, merge_options
 from django_belay.contract.error_entry import TEXT_BYTES, clean_text
 from django_belay.contract.job import NewJob
-from django_belay.contrib.celery import _compat
-from django_belay.contrib.celery.current import current_task_run, unique_key
+from django_belay.contrib.celery import _compat, unique_key
+from django_belay.contrib.celery.current import current_task_run
 from django_belay.contrib.celery.message import Message
 from django_belay.contrib.celery.routing import find_queue, is_bridged, job_options
 from django_belay.contrib.celery.storage import call_outside_event_loop
