@@ -296,6 +296,36 @@ class Overview(Job):
         default_permissions = ()
 
 
+class Failure(Job):
+    """A proxy model that exists only to add the failures page to the admin."""
+
+    class Meta:
+        proxy = True
+        verbose_name = _("failure")
+        verbose_name_plural = _("failures")
+        default_permissions = ()
+
+
+class Approval(Job):
+    """A proxy model that exists only to add the approvals page to the admin."""
+
+    class Meta:
+        proxy = True
+        verbose_name = _("approval")
+        verbose_name_plural = _("approvals")
+        default_permissions = ()
+
+
+class History(Job):
+    """A proxy model that exists only to add the history page to the admin."""
+
+    class Meta:
+        proxy = True
+        verbose_name = _("history")
+        verbose_name_plural = _("history")
+        default_permissions = ()
+
+
 class Step(ReadOnlyModel):
     """A recorded step of a job, stored in ``belay_steps``."""
 

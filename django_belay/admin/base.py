@@ -8,7 +8,8 @@ from typing import Any, ClassVar
 from django import forms
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse
+from django.urls import URLPattern, path
 
 from django_belay.models import ReadOnlyModel
 
@@ -62,3 +63,20 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             "actions_on_top": True,
             **context,
         }
+
+
+class PageAdmin(BelayModelAdmin):
+    """A single page, which a proxy of ``Job`` adds to the admin index. It requires ``belay.view_job``."""
+
+    def has_view_permission(self, request: HttpRequest, obj: ReadOnlyModel | None = None) -> bool:
+        return has_perm(request, "view_job")
+
+    def has_module_permission(self, request: HttpRequest) -> bool:
+        return self.has_view_permission(request)
+
+    def get_urls(self) -> list[URLPattern]:
+        view = self.admin_site.admin_view(self.page_view)
+        return [path("", view, name=f"belay_{self.opts.model_name}_changelist")]
+
+    def page_view(self, request: HttpRequest) -> HttpResponse:
+        raise NotImplementedError

@@ -1,0 +1,1 @@
+"""The history page, with charts of throughput, failures, durations and costs."""
