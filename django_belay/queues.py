@@ -7,10 +7,12 @@ variant with an ``a`` prefix. Invalid names and options raise ``InvalidQueue``.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
+
+from django.utils.translation import gettext as _
 
 from django_belay import conf
 from django_belay._api.async_wrappers import make_async
@@ -18,10 +20,12 @@ from django_belay._api.elixir import get_override_warning
 from django_belay._options import check_name
 from django_belay.contract import queue_opts
 from django_belay.contract.job import JSON
+from django_belay.contract.parsing import suggest
 from django_belay.contract.queue_opts import QueueOpts
 from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidQueue
 from django_belay.logs import get_logger
+from django_belay.registry import registry
 from django_belay.storage.base import QueueRow
 
 __all__ = [
@@ -126,6 +130,25 @@ def get(name: str) -> QueueInfo:
     _check_name(name)
     matches = [info for info in list() if info.name == name]
     return matches[0] if matches else QueueInfo(name=name, effective=QueueOpts(limit=conf.DEFAULT_LIMIT))
+
+
+def get_known_names() -> set[str]:
+    """Return the names of the queues in the settings, in job definitions and with runtime options."""
+    names = {*conf.served_queues(conf.get()), *(definition.options.queue for definition in registry)}
+    return names | {row.name for row in storage_for_client().storage.list_queues() if row.opts is not None}
+
+
+def get_spelling_warning(name: str, known: Collection[str] | None = None) -> str:
+    """Return a warning if a typed queue name is unknown, or an empty string.
+
+    An unknown queue is not an error, because ``belay_worker --queue`` can serve any queue.
+    """
+    known = get_known_names() if known is None else known
+    if name in known:
+        return ""
+    if (match := suggest(name, known)) is not None:
+        return _("Unknown queue “%(name)s”. Did you mean “%(match)s”?") % {"name": name, "match": match}
+    return _("Unknown queue “%(name)s”. Check the spelling.") % {"name": name}
 
 
 def _check_name(name: str) -> str:
