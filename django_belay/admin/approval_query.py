@@ -1,0 +1,62 @@
+"""Finding the jobs that wait for an approval, in bounded time."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from django.db.models import Exists, OuterRef, Q, QuerySet, TextField, Value
+from django.db.models.functions import Concat, Substr
+
+from django_belay import conf
+from django_belay.contract.approval_record import ANSWER, REQUEST
+from django_belay.contract.step_history import FAILED
+from django_belay.models import Step
+
+from .formatting import DisplayCount
+from .job_query import IdRange, JobListQuerySet, ScanResult
+
+#: Maximum number of scans per request. Each examines up to ``INDEXED_SCAN_LIMIT`` awaiting jobs.
+MAX_SCANS: Final = 3
+#: Counting stops at this number of jobs.
+MAX_COUNTED: Final = 100
+
+
+def unanswered_requests() -> QuerySet[Any]:
+    """Return the records of approval requests without an outcome, with each request's ID as ``call``.
+
+    This reads only step names. ``approvals.pending()`` also omits requests that have timed out or whose
+    enclosing step has finished.
+    """
+    names = Q()
+    for prefix in (ANSWER, FAILED):
+        names |= Q(name=Concat(Value(prefix), OuterRef("call"), output_field=TextField()))
+    return (
+        Step.objects.filter(name__startswith=REQUEST)
+        .annotate(call=Substr("name", len(REQUEST) + 1, output_field=TextField()))
+        .filter(~Exists(Step.objects.filter(names, job_id=OuterRef("job_id"))))
+        .order_by()
+    )
+
+
+def find_waiting(*, after: int = 0, limit: int) -> ScanResult:
+    """Return the IDs of up to ``limit`` awaiting jobs with an unanswered request, oldest first."""
+    jobs = (
+        JobListQuerySet.all_jobs()
+        .filter_groups(Q(state="awaiting"), lambda group: group.state == "awaiting")
+        .exclude(ready_at__lte=conf.clock().now())
+        .filter(Exists(unanswered_requests().filter(job_id=OuterRef("pk"))))
+    )
+    ids: list[int] = []
+    for _scan in range(MAX_SCANS):
+        result = jobs.scan(IdRange(after=after, ascending=True), limit - len(ids))
+        ids += result.ids
+        if result.end is None:
+            break
+        after = result.end
+    return ScanResult(ids, has_more=result.has_more, end=result.end)
+
+
+def count_waiting() -> DisplayCount:
+    """Count the jobs that wait for an approval, up to ``MAX_COUNTED``."""
+    result = find_waiting(limit=MAX_COUNTED)
+    return DisplayCount(len(result.ids), has_more=result.has_more or result.end is not None)
