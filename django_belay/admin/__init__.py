@@ -17,10 +17,20 @@ from .job import JobAdmin
 from .overview.views import OverviewAdmin
 from .queue import QueueAdmin
 
-admin.site.register(Overview, OverviewAdmin)
-admin.site.register(Failure, FailureAdmin)
-admin.site.register(Approval, ApprovalAdmin)
-admin.site.register(History, HistoryAdmin)
-admin.site.register(Job, JobAdmin)
-admin.site.register(Queue, QueueAdmin)
-admin.site.register(Cron, CronAdmin)
+
+def register(site: admin.AdminSite) -> None:
+    """Add all pages to an admin site. Models that the site already has keep their ``ModelAdmin``."""
+    for model, model_admin in (
+        (Overview, OverviewAdmin),
+        (Failure, FailureAdmin),
+        (Approval, ApprovalAdmin),
+        (History, HistoryAdmin),
+        (Job, JobAdmin),
+        (Queue, QueueAdmin),
+        (Cron, CronAdmin),
+    ):
+        if not site.is_registered(model):
+            site.register(model, model_admin)
+
+
+register(admin.site)

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from django import forms
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
 from django.urls import URLPattern, path
+from django.utils.text import capfirst
 
-from django_belay.models import ReadOnlyModel
+from django_belay.models import Approval, Cron, Failure, History, Job, Overview, Queue, ReadOnlyModel
+
+from .urls import bind_to_site, page_url
+
+#: The models that have admin pages, in the order of the navigation row.
+PAGE_MODELS: Final = (Overview, Failure, Approval, History, Job, Queue, Cron)
 
 
 def has_perm(request: HttpRequest, codename: str) -> bool:
@@ -27,7 +33,17 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     list_per_page = 50
 
     class Media:
-        css: ClassVar[dict[str, Sequence[str]]] = {"all": ("django_belay/admin.css",)}
+        css: ClassVar[dict[str, Sequence[str]]] = {
+            "all": ("django_belay/themes.css", "django_belay/admin.css", "django_belay/actions.css")
+        }
+
+    @property
+    def urls(self) -> list[URLPattern]:
+        patterns = self.get_urls()
+        for pattern in patterns:
+            if isinstance(pattern, URLPattern):
+                pattern.callback = bind_to_site(pattern.callback, self.admin_site.name)
+        return patterns
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False
@@ -48,9 +64,23 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         actions: dict[str, Any] = super().get_actions(request, **kwargs)
         return {name: action for name, action in actions.items() if name != "delete_selected"}
 
+    def get_navigation(self, request: HttpRequest) -> list[tuple[str, str]]:
+        """Return the label and URL of each page on this site that the user may view."""
+        site = self.admin_site
+        return [
+            (capfirst(str(model._meta.verbose_name_plural)), page_url(f"{model._meta.model_name}_changelist"))
+            for model in PAGE_MODELS
+            if site.is_registered(model) and site.get_model_admin(model).has_view_permission(request)
+        ]
+
+    def changelist_view(
+        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        context = {"navigation": self.get_navigation(request), "is_object_page": False}
+        return super().changelist_view(request, context | (extra_context or {}))
+
     def get_page_context(self, request: HttpRequest, title: str, **context: Any) -> dict[str, Any]:
         """Return ``context`` plus the variables that the admin's base templates need, without any scripts."""
-        request.current_app = self.admin_site.name
         return {
             **self.admin_site.each_context(request),
             "title": title,
@@ -58,7 +88,10 @@ class BelayModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             "opts": self.opts,
             "has_view_permission": True,
             "media": forms.Media(css=self.Media.css),
-            # Required by templates that extend admin/change_list.html.
+            "navigation": self.get_navigation(request),
+            # Selects the breadcrumbs and styles of a change form instead of those of a changelist.
+            "is_object_page": not self.opts.proxy,
+            # Required by admin/change_list.html.
             "cl": {"opts": self.opts},
             "actions_on_top": True,
             **context,

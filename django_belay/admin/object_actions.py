@@ -84,6 +84,7 @@ class NamedObjectAdmin(BelayModelAdmin):
         context = self.get_page_context(
             request,
             capfirst(str(self.opts.verbose_name_plural)),
+            is_object_page=False,
             caption=self.caption,
             heading=capfirst(self.opts.verbose_name),
             rows=[(link(name, self.change_url(name)), cells) for name, cells in self.get_list_rows()],

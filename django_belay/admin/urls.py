@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
+from functools import wraps
 from typing import Any, Final
 
 from django.contrib.admin.utils import quote
+from django.core.signals import request_finished
+from django.dispatch import receiver
+from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.http import urlencode
@@ -21,6 +27,27 @@ from .payload import sanitize
 #: Names that cannot be a URL path segment, because browsers resolve dots as relative paths.
 UNROUTABLE_NAMES: Final = frozenset({"", ".", ".."})
 
+#: The name of the admin site that serves the current request.
+_site_name: ContextVar[str | None] = ContextVar("belay_admin_site", default=None)
+
+
+def bind_to_site(view: Callable[..., Any], site_name: str) -> Callable[..., Any]:
+    """Wrap a view so that ``page_url()`` and ``{% url %}`` stay in its admin site."""
+
+    @wraps(view)
+    def bound(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+        request.current_app = site_name
+        # This must outlast the view, because a TemplateResponse is rendered later.
+        _site_name.set(site_name)
+        return view(request, *args, **kwargs)
+
+    return bound
+
+
+@receiver(request_finished)
+def _forget_site(**kwargs: Any) -> None:
+    _site_name.set(None)
+
 
 def page_url(page: str, /, *args: Any, **query: Any) -> str:
     """Reverse an admin page such as ``job_tree``, or its changelist if ``args`` cannot appear in a URL."""
@@ -29,7 +56,7 @@ def page_url(page: str, /, *args: Any, **query: Any) -> str:
         args
     ):  # No SDK creates such IDs, but rows can reference them.
         page, args = f"{page.partition('_')[0]}_changelist", ()
-    url = reverse(f"admin:belay_{page}", args=[quote(arg) for arg in args])
+    url = reverse(f"admin:belay_{page}", args=[quote(arg) for arg in args], current_app=_site_name.get())
     params = {key: value for key, value in query.items() if value is not None}
     return f"{url}?{urlencode(params)}" if params else url
 
