@@ -14,12 +14,14 @@ from django_belay import conf
 from django_belay.db.client_storage import ClientStorage, Insertion
 from django_belay.db.transactions import CallersTransaction
 from django_belay.storage.base import Storage
+from django_belay.storage.base.rollups import RollupStore
 
 __all__ = [
     "CallersTransaction",
     "ClientStorage",
     "Insertion",
     "import_backend",
+    "rollup_store",
     "storage_for_client",
     "storage_for_supervisor",
     "storage_for_worker",
@@ -54,6 +56,12 @@ def storage_for_supervisor(
         pool_size=pool_size, application_name=application_name
     )
     return storage
+
+
+def rollup_store(storage: Storage) -> RollupStore:
+    """Return the store for roll-ups that belongs to an open storage."""
+    store: RollupStore = _backend(conf.get().backend).rollup_store(storage)
+    return store
 
 
 def import_backend() -> None:

@@ -24,6 +24,7 @@ from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
 from django_belay.exceptions import ConfigurationError
 from django_belay.storage.base import Inserted, NewStep, Storage
+from django_belay.storage.journal.rollups import JournalRollups
 from django_belay.storage.journal.rpc.client import check_fork_size, check_workflow_size
 
 
@@ -206,6 +207,11 @@ def storage_for_supervisor(*, pool_size: int, application_name: str) -> Iterator
         yield store
     finally:
         store.close()
+
+
+def rollup_store(_storage: Storage) -> JournalRollups:
+    is_temporary = temporary_journal.is_active()
+    return JournalRollups(temporary_journal.directory() if is_temporary else _options().directory)
 
 
 @lru_cache(maxsize=1)

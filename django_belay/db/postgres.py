@@ -39,6 +39,7 @@ from django_belay.storage.postgres.connect import ConnectionSource
 from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.pooler import is_pooled
+from django_belay.storage.postgres.rollups import PostgresRollups
 from django_belay.storage.postgres.rows import register_loaders
 from django_belay.storage.postgres.session import (
     Params,
@@ -376,6 +377,10 @@ def storage_for_client() -> PostgresClient:
     client = _client_storage()
     _check_schema_once(client.session.alias)
     return client
+
+
+def rollup_store(storage: PostgresStore) -> PostgresRollups:
+    return PostgresRollups(storage.session)
 
 
 def storage_for_worker(*, pool_size: int = 4, application_name: str = "belay") -> Storage:

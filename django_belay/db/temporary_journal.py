@@ -129,6 +129,12 @@ class _TemporaryJournal:
         shutil.copytree(self._directory / "store", copy / "store")
         return copy
 
+    def directory(self) -> Path:
+        """Return the journal's directory, creating the journal on first use."""
+        self.store()
+        assert self._directory is not None
+        return self._directory
+
     def index(self) -> Path:
         """Return the path of the inspection index, which every later write updates synchronously."""
         store = self.store()
@@ -180,6 +186,7 @@ def borrow_store() -> Any:
 
 _journal = _TemporaryJournal()
 store = _journal.store
+directory = _journal.directory
 index = _journal.index
 reset = _journal.reset
 finish_test = _journal.finish_test

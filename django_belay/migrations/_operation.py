@@ -22,13 +22,15 @@ class MigrateSchema(Operation):
 
     Args:
         index: The index that the migration adds. ``sqlmigrate`` then prints only that index.
+        table: The same for a table.
     """
 
     reversible = True
     atomic = False  # Indexes on non-empty tables are built concurrently.
 
-    def __init__(self, index: str | None = None) -> None:
+    def __init__(self, index: str | None = None, *, table: str | None = None) -> None:
         self.index = index
+        self.table = table
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
         """Do nothing. Separate operations define the model state."""
@@ -44,7 +46,7 @@ class MigrateSchema(Operation):
         if not _applies_to(connection, app_label):
             return
         if schema_editor.collect_sql:
-            schema_editor.collected_sql.extend(_ddl(connection, self.index))
+            schema_editor.collected_sql.extend(_ddl(connection, self.index, self.table))
         else:
             _migrate(connection)
 
@@ -82,11 +84,13 @@ def _migrate(connection: BaseDatabaseWrapper) -> None:
         migrate_schema(connection)
 
 
-def _ddl(connection: BaseDatabaseWrapper, index: str | None) -> list[str]:
+def _ddl(connection: BaseDatabaseWrapper, index: str | None, table: str | None) -> list[str]:
     from django_belay.storage.postgres import schema
 
     connection.ensure_connection()
     scripts = schema.ddl(connection.connection, conf.partitions())
+    if table is not None:
+        return [script for script in scripts if f"CREATE TABLE IF NOT EXISTS {table} " in script]
     if index is None:
         return scripts
     [script] = (script for script in scripts if f"CREATE INDEX {index}" in script)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 
 from django_belay import Cost, job, step
+from django_belay.engine.rollups import Recorder
 
 
 @job(queue="bench")
@@ -58,3 +60,24 @@ def paid_parent(ctx, count: int) -> None:
 @job(queue="bench")
 def awaits(ctx) -> int:
     return ctx.wait_signal("go")
+
+
+_numbers = itertools.count()
+_count_run = Recorder.count_run
+_marks: list[tuple[bool, float, float]] = []
+
+
+@job(queue="bench")
+def alternates_recording(block: int) -> None:
+    """Turn the recording of history on or off after every ``block`` jobs, in the order on, off, off, on."""
+    number, remainder = divmod(next(_numbers), block)
+    if not remainder:
+        is_on = number % 4 in (0, 3)
+        Recorder.count_run = _count_run if is_on else lambda *_: None
+        _marks.append((is_on, time.perf_counter(), time.process_time()))
+
+
+@job(queue="bench")
+def recording_marks() -> list[tuple[bool, float, float]]:
+    """Return whether each block was recorded, and the time and CPU time at its start."""
+    return _marks

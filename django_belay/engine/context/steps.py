@@ -345,6 +345,8 @@ class Steps:
         self, step: NewStep, written: StepWritten, decoded: Any = None, header: Header | None = None
     ) -> Any:
         """Cache a written step, check that the run may continue, and return the stored value."""
+        if written.inserted:
+            self._services.rollups.count_cost(self._run.job, step)
         self._remember(step, written.value, header if written.inserted else None)
         self._raise_if_stopped(written.status)
         return decoded if written.inserted else envelope.decode(written.value)

@@ -74,7 +74,7 @@ class Finisher:
             call_hook(self._hooks.after_job)
         return acks
 
-    def try_finish_without_blocking(self, result: AttemptResult) -> list[Ack]:
+    def try_finish_without_blocking(self, result: AttemptResult, *, started: float) -> list[Ack]:
         """Submit and return the ack of a success that needs no cleanup, log record or signal.
 
         This is safe in an event loop. If it returns no ack, call ``finish()`` in a thread.
@@ -87,11 +87,13 @@ class Finisher:
             acks = [Ack(lease=run.lease, outcome=_success(result.value))]
         except BaseException:  # finish() encodes the value again and reports the error.
             return []
+        self._services.rollups.count_run(run, acks[0].outcome, time.perf_counter() - started)
         self.submit(acks, False)
         return acks
 
     def _build_ack(self, result: AttemptResult, duration_s: float) -> Ack | None:
         job, outcome = result.run.job, self._outcome(result)
+        self._services.rollups.count_run(result.run, outcome, duration_s)
         if isinstance(outcome, Retried | Failed):
             call_hook(self._hooks.attempt_failed, job, outcome, result.error)
         _log_outcome(job, outcome, duration_s, result.error, self._log_level)

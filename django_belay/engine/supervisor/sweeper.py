@@ -88,6 +88,7 @@ class Sweeper:
             changed += self._try("enqueue on_failure jobs", partial(enqueue_deferred, self._services))
             changed += self._prune()
             self._try("check for old transactions", self._check_transactions)
+        self._services.rollups.flush()
         return changed
 
     def reconcile(self) -> int:
@@ -182,9 +183,12 @@ class Sweeper:
     def _record(self, reclaimed: Reclaimed) -> Job | None:
         """Log a reclaim and defer its ``on_failure``. Return the job's row if it had to be read."""
         job, has_failed = None, reclaimed.state == "failed"
+        rollups = self._services.rollups
         try:
-            if has_failed or self._services.hooks.wants_outcome(reclaimed.kind):
+            if has_failed or rollups.is_enabled or self._services.hooks.wants_outcome(reclaimed.kind):
                 job = self._storage.get_job(reclaimed.job_id)
+                if reclaimed.state != "cancelled":
+                    rollups.count_failure(job, is_final=has_failed)
                 if has_failed:
                     defer_failure(self._services, job)
         except Exception as error:
@@ -237,6 +241,7 @@ class Sweeper:
             )
             + self._try("prune rate counters", lambda: storage.prune_rate(older_than=clock.now() - RATE_TTL))
             + self._try("prune heartbeats", lambda: storage.prune_nodes(older_than=clock.now() - NODE_TTL))
+            + self._try("prune history", self._services.rollups.prune)
         )
 
     def _in_batches(self, prune: Callable[[int], int]) -> int:

@@ -152,7 +152,7 @@ class AsyncExecutor:
             result.error = error
         run.end()
         finisher = self._runner.finisher
-        return finisher.try_finish_without_blocking(result) or await self._blocking.call(
+        return finisher.try_finish_without_blocking(result, started=started) or await self._blocking.call(
             lambda: finisher.finish(run, [result], started=started)
         )
 

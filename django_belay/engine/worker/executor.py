@@ -224,6 +224,7 @@ class Executor:
         self._slots.release(run.job.queue)
 
     def _engine_failure(self, lease: Lease, run: Run, error: BaseException) -> Ack:
+        self._services.rollups.count_failure(run.job, is_final=True)
         entry = named_entry(
             f"the engine failed: {type(error).__name__}",
             attempt=run.job.attempt,

@@ -16,7 +16,7 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime
 from multiprocessing.connection import Connection
@@ -29,6 +29,7 @@ from django_belay.engine.ipc import Channel
 from django_belay.engine.isolation import IsolatedRun, ProcessDied
 from django_belay.engine.launcher import describe_exit
 from django_belay.engine.queue_table import QueueState
+from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import worker_log
@@ -54,6 +55,16 @@ class Assignment:
     claimed_at: datetime
     memory_bytes: int | None
     queues: QueueState
+
+
+@dataclass(frozen=True, slots=True)
+class Counted:
+    """The arguments of ``Recorder.add()``, which a job's process sends to the worker process."""
+
+    queue: str
+    kind: str
+    names: Iterable[str]
+    amount: int
 
 
 class IsolatedExecutor:
@@ -109,7 +120,7 @@ class IsolatedExecutor:
             process.wait_for_exit()
 
     def _run_in_process(self, run: IsolatedRun) -> list[Ack]:
-        process = self._take_idle(run) or _JobProcess(self._ensure_server())
+        process = self._take_idle(run) or _JobProcess(self._ensure_server(), self._services.rollups)
         connection, is_reusable = process.connection, False
         run.attach(connection, process.kill)
         try:
@@ -190,8 +201,9 @@ def is_crash_suspect(job: Job) -> bool:
 class _JobProcess:
     """A worker process's connection to a newly forked process."""
 
-    def __init__(self, server: _ForkServerClient) -> None:
+    def __init__(self, server: _ForkServerClient, rollups: Recorder) -> None:
         self._server = server
+        self._rollups = rollups
         worker_socket, job_socket = socket.socketpair()
         self.connection = Connection(worker_socket.detach())
         with job_socket:  # An open copy would prevent EOF when the process exits.
@@ -199,6 +211,11 @@ class _JobProcess:
 
     def receive(self) -> Any:
         """Return the next message, or raise ``EOFError`` if the process exits first."""
+        while isinstance(message := self._read(), Counted):
+            self._rollups.add(message.queue, message.kind, message.names, message.amount)
+        return message
+
+    def _read(self) -> Any:
         # Processes that the job forked hold the socket too, so it may stay open after the exit.
         while not self.connection.poll(POLL_INTERVAL_S):
             if self._server.has_exited(self._token) and not self.connection.poll():

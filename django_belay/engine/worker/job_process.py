@@ -8,7 +8,7 @@ import re
 import signal
 import socket
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -18,10 +18,11 @@ from typing import TypeAlias
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.launcher import reset_signals_in_forks
+from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import StoredOutcome
-from django_belay.engine.worker.isolated_executor import Assignment
+from django_belay.engine.worker.isolated_executor import Assignment, Counted
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack, Storage
 
@@ -34,10 +35,23 @@ IDLE_S = 5.0
 Reply: TypeAlias = Sequence[StoredOutcome | None] | None
 
 
+class _ForwardingRecorder(Recorder):
+    """Sends each count to the worker process at once, because this process may be killed."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._lock = threading.Lock()
+
+    def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
+        with self._lock, contextlib.suppress(OSError):
+            self._connection.send(Counted(queue, kind, names, amount))
+
+
 def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callable[[], Storage]) -> int:
     """Run jobs until one does not keep its process. Return the exit code, which is 1 after an interrupt."""
     reset_signals_in_forks()
     connection = Connection(job_socket.detach())
+    services = replace(services, rollups=_ForwardingRecorder(connection))
     is_interrupted = False
     with contextlib.suppress(EOFError, ConnectionError):  # The worker process has died.
         while (assignment := connection.recv()) is not None:

@@ -8,11 +8,13 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from django_belay.contract.job import Lease, LeaseKey
+from django_belay.engine import rollups
 from django_belay.engine.execution.on_failure import build_fallback_ack
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.ipc import Channel, ChannelClosed, Message
@@ -36,6 +38,8 @@ STATUS_S = 1.0
 # The time that jobs get to run their finally blocks after the grace period, before they are released.
 CLEANUP_S = 1.0
 BLOCKED_WARNING_S = 2.0
+# The longest that storing the last roll-ups may delay the exit.
+LAST_FLUSH_S = 2.0
 
 
 def new_incarnation(node_name: str) -> str:
@@ -133,6 +137,7 @@ class WorkerProcess:
         self._ack_loop = Loop("ack", self.acks.run_once, wake=self.acks.wake)
         self._timeout_loop = Loop("timeout", self.watchdog.run_once, wake=self.watchdog.wake)
         self._receive_loop = Loop("link", self._receive)
+        self._rollup_loop = Loop("history", services.rollups.flush, interval_s=rollups.FLUSH_S)
         self._renew_loop = Loop(
             "renew",
             self._renew_leases,
@@ -142,7 +147,7 @@ class WorkerProcess:
 
     def run(self) -> bool:
         """Run jobs until stopped. Return whether all job threads have exited, which allows a clean exit."""
-        for loop in (self._ack_loop, self._timeout_loop, self._receive_loop):
+        for loop in (self._ack_loop, self._timeout_loop, self._receive_loop, self._rollup_loop):
             loop.start()
         if self.executor.isolation is not None:
             self.executor.isolation.start_early()
@@ -306,6 +311,7 @@ class WorkerProcess:
             self._wait(lambda: not self.executor.active(), CLEANUP_S)
             self.executor.kill_isolated()
             self._wait(lambda: not self.executor.has_isolated(), CLEANUP_S)
+        self._flush_rollups()
         self._release_jobs()
         self.executor.stop_threads()
         self._ack_loop.stop()
@@ -313,6 +319,14 @@ class WorkerProcess:
             return False  # Exit immediately, because the released jobs may already be running elsewhere.
         self._ack_loop.join(1.0)
         return not self.watchdog.stuck and self.executor.join(0.2)
+
+    def _flush_rollups(self) -> None:
+        self._rollup_loop.stop()
+        if self._services.rollups.is_enabled:
+            thread = threading.Thread(target=self._services.rollups.flush, name="belay-history", daemon=True)
+            with suppress(RuntimeError):  # No thread is available.
+                thread.start()
+                thread.join(LAST_FLUSH_S)
 
     def _wait_for_jobs(self) -> bool:
         """Wait until all jobs are finished and acked, and return whether that happened in time."""

@@ -346,6 +346,7 @@ class Producer:
             return prepared
         except Exception as error:
             worker_log.exception("Could not start job %s; marking it as failed.", job.id)
+            self._services.rollups.count_failure(job, is_final=True)
             return build_start_failure(job, error, now=now)
 
     def _renewal(self, item: Run | Ack) -> tuple[Lease, float | None]:

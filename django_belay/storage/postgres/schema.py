@@ -163,6 +163,9 @@ def _pending_local(connection: Connection) -> list[Step]:
             missing = [table for table in LOCAL_TABLES if not _exists(connection, table)]
             if missing:
                 steps.append(Step(title=f"own tables {', '.join(missing)}", script=text))
+        elif name.startswith("table_"):
+            if not _exists(connection, table := name.removeprefix("table_")):
+                steps.append(Step(title=f"own table {table}", script=text))
         elif name.startswith("storage_"):
             if not _has_options(connection, name.removeprefix("storage_"), text):
                 steps.append(

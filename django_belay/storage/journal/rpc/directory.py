@@ -8,6 +8,7 @@
 ``run/ids``            An upper bound on the job IDs allocated so far
 ``run/*.lock``         Locks for creating the store, starting an owner and reporting progress
 ``index.sqlite3``      The inspection index, which can be rebuilt
+``history.sqlite3``    The roll-ups for the admin's history page
 ====================== =====================================================================
 """
 

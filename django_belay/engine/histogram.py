@@ -1,0 +1,37 @@
+"""Histograms of durations, stored as named counters so that adding the counters merges them."""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections.abc import Mapping
+from typing import Final
+
+#: The seconds that each bucket stands for: zero, then ten per power of ten from 1 ms to about 12 days.
+#: Stored roll-ups depend on these values.
+_VALUES: Final = (0.0, *(10 ** (step / 10) for step in range(-30, 61)))
+_LOWER_BOUNDS: Final = tuple(value / 10**0.05 for value in _VALUES[1:])
+
+
+class Histogram:
+    """The counters whose names are ``prefix`` and a bucket number."""
+
+    def __init__(self, prefix: str) -> None:
+        self._names = tuple(f"{prefix}{number}" for number in range(len(_VALUES)))
+
+    def bucket(self, seconds: float) -> str:
+        """Return the name of the counter for a duration."""
+        return self._names[bisect(_LOWER_BOUNDS, seconds)]
+
+    def percentile(self, counts: Mapping[str, int], percent: int) -> float | None:
+        """Return a percentile in seconds, to within 13%, or ``None`` if there are no durations."""
+        sizes = [counts.get(name, 0) for name in self._names]
+        remaining = sum(sizes) * percent
+        for value, size in zip(_VALUES, sizes, strict=True):
+            remaining -= 100 * size
+            if size and remaining <= 0:
+                return value
+        return None
+
+
+WAIT_TIME: Final = Histogram("w")
+RUN_TIME: Final = Histogram("r")

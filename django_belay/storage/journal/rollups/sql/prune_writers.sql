@@ -1,0 +1,1 @@
+DELETE FROM writers WHERE written_at < :written_before
