@@ -14,6 +14,7 @@ from django_belay._api import control, form_data
 from django_belay._api.async_wrappers import make_async
 from django_belay.contract import envelope
 from django_belay.contract.approval_record import ANSWER, REQUEST, open_requests
+from django_belay.contract.erasure import ERASED
 from django_belay.contract.job import JSON, Job, Step
 from django_belay.contract.outcome import iso
 from django_belay.contract.state import is_terminal
@@ -282,7 +283,8 @@ def approve(
 
     Raises:
         InvalidAnswer: The form is invalid. The request stays pending.
-        ApprovalNotPending: The request is already answered, has timed out or does not exist.
+        ApprovalNotPending: The request is already answered, has timed out or does not exist, or the job has
+            finished. The message says which.
         InvalidInput: ``by`` or ``comment`` is invalid, or several requests are pending and none was chosen.
     """
     _answer(job_id, request_id, True, by, data or {}, comment)
@@ -312,8 +314,9 @@ def _answer(
     if not matches:
         if job.state == "awaiting" and any(record.name == f"{ANSWER}{job.await_name}" for record in steps):
             control.signal(job_id, str(job.await_name), _WAKE_UP)  # The first sender may have crashed.
-        which = "" if request_id is None else f" {request_id!r}"
-        raise ApprovalNotPending(f"Job {job_id} has no pending approval request{which}.")
+        raise ApprovalNotPending(
+            f"Job {job_id} has no pending approval request{_explain_not_pending(job, steps, request_id)}."
+        )
     if len(matches) > 1:
         ids = ", ".join(approval.id for approval in matches)
         raise InvalidInput(
@@ -326,8 +329,11 @@ def _answer(
 
     def send() -> None:
         record = NewStep(name=ANSWER + call, value=value)
-        if storage_for_client().storage.put_step(job_id, record, now=conf.clock().now()).value != value:
-            raise ApprovalNotPending(f"Request {call!r} of job {job_id} has already been decided.")
+        stored = storage_for_client().storage.put_step(job_id, record, now=conf.clock().now())
+        if stored.value != value:
+            raise ApprovalNotPending(
+                f"Request {call!r} of job {job_id} has already been decided: it {_describe_answer(stored)}."
+            )
         # A job with concurrent requests parks on only one of them, and a running job may choose any.
         for name in dict.fromkeys([call, job.await_name] if job.state == "awaiting" else requests):
             if name in requests:
@@ -337,6 +343,33 @@ def _answer(
     control.after_commit(
         send, description=f"answering {call!r} of job {job_id}", join=can_join, run_first=True
     )
+
+
+def _explain_not_pending(job: Job, steps: Sequence[Step], request_id: str | None) -> str:
+    """Return the end of the message that says why a request, by default the last, cannot be answered."""
+    records = {record.name: record for record in steps}
+    calls = [name.removeprefix(REQUEST) for name in records if name.startswith(REQUEST)]
+    if not calls:
+        return f": it has not asked for one, and its state is {job.state}"
+    call = calls[-1] if request_id is None else request_id
+    if call not in calls:
+        return f" {call!r}. Its latest request is {calls[-1]!r}"
+    if job.input == ERASED:
+        return f": it is {job.state} and its payload was erased"
+    if answer := records.get(ANSWER + call):
+        return f": {call!r} {_describe_answer(answer)}"
+    if is_terminal(job.state):
+        return f": it finished ({job.state}) before {call!r} was answered"
+    if call in open_requests(steps):
+        return f": {call!r} timed out at {read_value(records[REQUEST + call])['until']}"
+    return f": it stopped waiting for {call!r}"
+
+
+def _describe_answer(record: Step) -> str:
+    answer = read_value(record)
+    if answer["timed_out"]:
+        return f"timed out at {answer['at']}"
+    return f"was {'approved' if answer['approved'] else 'rejected'} by {answer['by']} at {answer['at']}"
 
 
 apending = make_async(pending)

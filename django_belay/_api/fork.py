@@ -24,6 +24,12 @@ from django_belay.storage.base import NewStep
 
 def insert_fork(job_id: int, from_step: str | None, budget: Budget | None) -> Insertion:
     """Insert a fork in the caller's transaction. See ``client.fork()``."""
+    row, history = prepare_fork(job_id, from_step, budget)
+    return enqueue.insert_many([row], conf.clock().now(), history=history)
+
+
+def prepare_fork(job_id: int, from_step: str | None, budget: Budget | None) -> tuple[NewJob, list[NewStep]]:
+    """Return the row and the steps of a fork without storing them, or raise the reason to reject it."""
     if from_step is not None:
         control.check_text("from_step", from_step)
     if budget is not None:
@@ -39,8 +45,7 @@ def insert_fork(job_id: int, from_step: str | None, budget: Budget | None) -> In
     # The copies have no cost, because the original paid for them.
     copies = [NewStep(name=step.name, value=step.value or b"null") for step in kept]
     history = [*_copy_child_outcomes(job_id, steps, kept), *copies]
-    row = _build_row(job, point, budget or Budget())
-    return enqueue.insert_many([row], conf.clock().now(), history=history)
+    return _build_row(job, point, budget or Budget()), history
 
 
 def _build_row(job: Job, point: str | None, budget: Budget) -> NewJob:

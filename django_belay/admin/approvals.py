@@ -1,17 +1,174 @@
-"""The approvals page."""
+"""The inbox of approval requests."""
 
 from __future__ import annotations
 
-from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
-from django.utils.translation import gettext as _
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final
 
-from django_belay.admin.base import PageAdmin
+from django import forms
+from django.contrib import messages
+from django.core.exceptions import BadRequest, PermissionDenied
+from django.db import transaction
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.utils.decorators import method_decorator
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, gettext_noop
+
+from django_belay import approvals
+from django_belay._api.control import MAX_TEXT
+from django_belay._api.timezones import to_project_time
+from django_belay.exceptions import (
+    ApprovalNotPending,
+    BelayError,
+    ConfigurationError,
+    InvalidAnswer,
+    JobNotFound,
+)
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.models import Job
+
+from .approval_query import find_waiting
+from .arguments import format_arguments
+from .base import PageAdmin, has_perm
+from .formatting import format_timestamp, get_now
+from .history import log_changes
+from .job_query import ScanResult
+from .payload import sanitize
+from .urls import link, page_url
+
+JOBS_PER_PAGE: Final = 20
+
+_APPROVED: Final = gettext_noop("Approved request %(request)s of job %(job)s.")
+_REJECTED: Final = gettext_noop("Rejected request %(request)s of job %(job)s.")
+
+
+class AnswerForm(forms.Form):
+    """The fields of every answer. The prefix separates them from those of the request's own form."""
+
+    prefix = "belay"
+
+    job = forms.IntegerField(min_value=1, max_value=2**63 - 1, widget=forms.HiddenInput)
+    request = forms.CharField(strip=False, widget=forms.HiddenInput)
+    comment = forms.CharField(
+        label=gettext_lazy("Comment"),
+        required=False,
+        max_length=MAX_TEXT,
+        widget=forms.TextInput(attrs={"class": "vTextField"}),
+    )
 
 
 class ApprovalAdmin(PageAdmin):
+    """Prompts require ``view_job_payload``. Answering also requires ``signal_job``."""
+
+    @method_decorator(transaction.non_atomic_requests)
     def page_view(self, request: HttpRequest) -> HttpResponse:
         self.require_view_permission(request)
-        return TemplateResponse(
-            request, "django_belay/admin/page.html", self.get_page_context(request, _("Approvals"))
+        if request.method == "POST":
+            return self._answer(request)
+        if job_id := _id_param(request, "job"):
+            return self._render(request, ScanResult([job_id]))
+        return self._render(request, find_waiting(after=_id_param(request, "after"), limit=JOBS_PER_PAGE))
+
+    def _answer(self, request: HttpRequest) -> HttpResponse:
+        if not _can_answer(request):
+            raise PermissionDenied
+        answer, decision = AnswerForm(request.POST), request.POST.get("belay-decision")
+        if answer.errors.keys() - {"comment"} or decision not in ("approve", "reject"):
+            raise BadRequest("A job, a request and a decision are required.")
+        data = answer.cleaned_data
+        job_only = ScanResult([data["job"]])
+        if answer.errors:
+            return self._render(request, job_only, answer)
+        options = {"by": request.user, "comment": data["comment"], "request_id": data["request"]}
+        try:
+            if decision == "approve":
+                approvals.approve(data["job"], data=request.POST, **options)
+            else:
+                approvals.reject(data["job"], **options)
+        except InvalidAnswer:
+            return self._render(request, job_only, answer)
+        except (ApprovalNotPending, JobNotFound) as error:
+            self.message_user(request, sanitize(str(error)), messages.ERROR)
+        except BelayError as error:
+            answer.add_error(None, str(error))
+            return self._render(request, job_only, answer)
+        else:
+            text = _APPROVED if decision == "approve" else _REJECTED
+            log_changes(
+                request, list(Job.objects.filter(pk=data["job"]).only("kind")), lambda: _(text) % data
+            )
+            self.message_user(request, sanitize(_(text) % data), messages.SUCCESS)
+            with suppress(BelayError):  # The answer is stored even if the index is behind.
+                wait_for_index()
+        job_id = _id_param(request, "job")
+        return HttpResponseRedirect(page_url("job_change", job_id) if job_id else request.get_full_path())
+
+    def _render(
+        self, request: HttpRequest, jobs: ScanResult, answer: AnswerForm | None = None
+    ) -> HttpResponse:
+        """Display the requests of ``jobs``. ``answer`` is a submission to show again with its errors."""
+        after = jobs.ids[-1] if jobs.has_more else jobs.end
+        context = self.get_page_context(
+            request,
+            _("Approvals"),
+            approvals=list(_build_cards(request, jobs.ids, answer)),
+            with_payloads=has_perm(request, "view_job_payload"),
+            can_answer=_can_answer(request),
+            next_url=page_url("approval_changelist", after=after) if after else "",
+            first_url=page_url("approval_changelist") if request.GET or answer else "",
         )
+        return TemplateResponse(request, "django_belay/admin/approvals.html", context)
+
+
+def _can_answer(request: HttpRequest) -> bool:
+    return has_perm(request, "signal_job") and has_perm(request, "view_job_payload")
+
+
+def _id_param(request: HttpRequest, name: str) -> int:
+    text = request.GET.get(name, "")
+    return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else 0
+
+
+def _build_cards(
+    request: HttpRequest, ids: Sequence[int], answer: AnswerForm | None
+) -> Iterator[dict[str, Any]]:
+    """Yield the template context of each pending request of the jobs."""
+    now = get_now()
+    for job in Job.objects.filter(pk__in=ids).only("kind", "input").order_by("pk"):
+        try:
+            pending = approvals.pending(job.pk)
+        except JobNotFound:
+            continue
+        for number, approval in enumerate(pending):
+            times = ((_("Requested"), approval.requested_at), (_("Deadline"), approval.deadline))
+            card = {
+                "job": link(job, page_url("job_change", job.pk)),
+                "id": sanitize(approval.id),
+                "times": [(label, format_timestamp(to_project_time(at), now)) for label, at in times if at],
+            }
+            if has_perm(request, "view_job_payload"):
+                card |= {
+                    "prompt": sanitize(approval.prompt),
+                    "arguments": format_arguments(job.kind, job.input),
+                }
+            if _can_answer(request):
+                is_submitted = answer is not None and answer.cleaned_data["request"] == approval.id
+                card |= _build_forms(approval, answer if is_submitted else None, f"id_{job.pk}_{number}_%s")
+            yield card
+
+
+def _build_forms(
+    approval: approvals.PendingApproval, answer: AnswerForm | None, auto_id: str
+) -> dict[str, Any]:
+    """Return a request's forms. ``auto_id`` keeps their element IDs unique on the page."""
+    try:
+        form_class, problem = approval.form, ""
+    except ConfigurationError as error:
+        form_class, problem = None, str(error)
+    shown: list[forms.BaseForm] = [form_class(data=answer and answer.data)] if form_class else []
+    shown.append(answer or AnswerForm(initial={"job": approval.job_id, "request": approval.id}))
+    for form in shown:
+        form.auto_id = auto_id
+    return {"forms": shown, "problem": problem}

@@ -32,19 +32,29 @@ def list_points(job: Job, steps: Sequence[Step]) -> dict[str, int]:
     for index, step in enumerate(steps):
         header = read_header(step)
         for name in (*(header.parents if header else ()), *described_steps(step)):
-            if not is_reserved(name) or name.startswith(("$await:", "$sleep:", "$spawn:")):
+            if _is_call(name):
                 points.setdefault(_call_name(name), index)
-    for name in _failed_steps(job):
+    for name in failed_steps(job):
         points.setdefault(name, len(steps))
     internal = {f"$await:{signal}" for signal in (CHILDREN_SIGNAL, *_approvals(steps))}
     return {name: index for name, index in points.items() if name.rpartition(":")[0] not in internal}
+
+
+def get_point(record: str) -> str | None:
+    """Return the call to fork from so that a record is made again, or ``None`` if a fork cannot start there."""
+    name = _call_name(record)
+    return name if _is_call(name) and not name.startswith(f"$await:{CHILDREN_SIGNAL}:") else None
+
+
+def _is_call(name: str) -> bool:
+    return not is_reserved(name) or name.startswith(("$await:", "$sleep:", "$spawn:"))
 
 
 def cut_history(job: Job, steps: Sequence[Step], name: str | None) -> tuple[str | None, list[Step]]:
     """Return the full name of the fork point and the records to keep, or raise ``InvalidInput``."""
     if name is None:
         recorded = {step.name for step in steps}
-        if failed := next((call for call in _failed_steps(job) if FAILED + call in recorded), None):
+        if failed := next((call for call in failed_steps(job) if FAILED + call in recorded), None):
             raise InvalidInput(
                 f"Job {job.id} continued after step {failed!r} failed, so it may have undone earlier steps. "
                 f"Fork from {failed!r} or from the first step that was undone."
@@ -77,7 +87,7 @@ def _approvals(steps: Sequence[Step]) -> list[str]:
     return [_call_name(step.name) for step in steps if step.name.startswith(REQUEST)]
 
 
-def _failed_steps(job: Job) -> list[str]:
+def failed_steps(job: Job) -> list[str]:
     """Return the steps that the job's last error was raised in. They may have no records."""
     match job.errors:
         case [*_, {"steps": [*names]}] if job.state != "succeeded":

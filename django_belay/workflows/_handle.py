@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -321,6 +321,24 @@ class WorkflowHandle:
 
     def __hash__(self) -> int:
         return hash(self.id)
+
+
+def find_doomed_dependents(workflow_id: str, job_ids: Collection[int]) -> list[Job]:
+    """Return the other members that were cancelled because of these jobs, and can run if these are retried."""
+    rows = storage_for_client().storage.workflow_jobs(workflow_id)
+    dependents: defaultdict[str | None, list[Job]] = defaultdict(list)
+    for row in rows:
+        for name in row.wf_deps if row.state == "cancelled" and _is_doomed(row) else ():
+            dependents[name].append(row)
+    given = set(job_ids)
+    unvisited = [row for row in rows if row.id in given]
+    found = {row.id: row for row in unvisited}
+    while unvisited:
+        for row in dependents[unvisited.pop().wf_name]:
+            if row.id not in found:
+                found[row.id] = row
+                unvisited.append(row)
+    return [found[job_id] for job_id in retriable(map(_member, rows), found) if job_id not in given]
 
 
 def _member(row: Job) -> Member:

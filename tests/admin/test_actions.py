@@ -9,13 +9,12 @@ from typing import Any
 import pytest
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.auth.models import Permission
-from django.test import Client, RequestFactory
-from django.urls import resolve, reverse
+from django.test import Client
+from django.urls import reverse
 from django.utils import timezone, translation
 
 from django_belay import client as belay
 from django_belay.admin.actions.definitions import ACTIONS
-from django_belay.admin.actions.views import get_action_buttons
 from django_belay.admin.history import entries_since
 from django_belay.contract.outcome import Succeeded
 from django_belay.inspection.waiting import wait_for_index
@@ -38,6 +37,8 @@ from tests.integration.manual_worker import run as finish_next
 
 pytestmark = pytest.mark.django_db
 
+BULK_ACTIONS = [name for name, action in ACTIONS.items() if not action.is_single]
+
 
 def state(job_id: int) -> str:
     return belay.get(job_id).state
@@ -47,7 +48,7 @@ def history(job_id: int) -> list[str]:
     return list(LogEntry.objects.filter(object_id=job_id).values_list("change_message", flat=True))
 
 
-@pytest.mark.parametrize("name", ACTIONS)
+@pytest.mark.parametrize("name", BULK_ACTIONS)
 def test_action_requires_its_permission(name: str) -> None:
     action = ACTIONS[name]
     ids = [make_failed_job(), jobs.echo.enqueue(1).id, jobs.echo.enqueue(1).id]
@@ -121,7 +122,7 @@ def test_submit_button_is_distinct_from_back_link(admin_client: Client) -> None:
     belay.freeze(ids[2])
     wait_for_index()
     with override_belay(ADMIN_REPLAY=True):
-        for name in ACTIONS:
+        for name in BULK_ACTIONS:
             button, back = button_labels(act(admin_client, name, ids=ids))
             assert re.search(r"\b[123] jobs?\b", button), button
             assert back == "No, go back"
@@ -146,18 +147,6 @@ def test_run_now_times_out_a_waiting_job(admin_client: Client) -> None:
     assert "as if the wait had timed out" in page_text(page)
     assert confirm(admin_client, "run_now", page) == ["1 job is due now."]
     assert [row.id for row in claim()] == [job.id]
-
-
-def test_action_buttons_depend_on_job_state(rf: RequestFactory, admin_user: Any) -> None:
-    request = rf.get("/")
-    request.user = admin_user
-    buttons = {button.name: button for button in get_action_buttons(request, Job(pk=1, state="failed"))}
-    assert buttons["retry"].is_allowed_in_state
-    assert not buttons["cancel"].is_allowed_in_state
-    assert buttons["retry"].url == "/admin/belay/job/act/retry/"
-    assert "replay" not in buttons
-    for name, button in buttons.items():
-        assert resolve(button.url).kwargs == {"name": name}
 
 
 @pytest.mark.parametrize("query", ["id__exact=x", "parent__parent__kind=x"])
@@ -236,13 +225,14 @@ def test_signal_resumes_waiting_job(admin_client: Client) -> None:
 @pytest.mark.parametrize(
     ("data", "error"),
     [
-        ({"name": "go", "payload": "{no"}, "Enter a valid JSON."),
-        ({"name": "go", "payload": '"\\u0000"'}, "Null characters are not allowed."),
+        ({"name": "go", "payload": "{no"}, "not valid JSON"),
+        ({"name": "go", "payload": '"\\u0000"'}, "NUL character"),
         ({"name": "go", "payload": '"' + 300_000 * "x" + '"'}, "MAX_SIGNAL_BYTES"),
+        ({"name": "go", "payload": " \r\n"}, "This field is required."),
         ({"name": "", "payload": "1"}, "This field is required."),
         ({"name": "$children", "payload": "1"}, "are reserved"),
     ],
-    ids=["syntax", "nul", "too large", "no name", "reserved name"],
+    ids=["syntax", "nul", "too large", "no payload", "no name", "reserved name"],
 )
 def test_invalid_signal_redisplays_form(admin_client: Client, data: dict[str, str], error: str) -> None:
     job = jobs.echo.enqueue(1)
@@ -275,25 +265,43 @@ def test_clearing_steering_signal_requires_steer_permission(admin_client: Client
     assert [signal.name for signal in belay.signals(job.id)] == ["go"]
 
 
+@pytest.mark.parametrize(("text", "payload"), [("null", None), ("{}", {}), ("\ufeff[1]\r\n", [1])])
+def test_signal_accepts_any_typed_json(admin_client: Client, text: str, payload: Any) -> None:
+    job = jobs.echo.enqueue(1)
+    wait_for_index()
+    run_action(admin_client, "signal", job.id, name="go", payload=text)
+    assert [signal.payload for signal in belay.signals(job.id)] == [payload]
+
+
 def test_steer(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     wait_for_index()
+    untouched = act(
+        admin_client, "steer", run=signed_state(act(admin_client, "steer", ids=job.id)), payload=""
+    )
+    assert "This field is required." in page_text(untouched)
     assert run_action(admin_client, "steer", job.id, payload='"slower"') == ["1 job was steered."]
     assert [signal.payload for signal in belay.signals(job.id)] == ["slower"]
 
 
-def test_move_requires_known_queue(admin_client: Client) -> None:
+def test_move_points_out_an_unknown_queue(admin_client: Client) -> None:
     job = jobs.echo.enqueue(1)
     wait_for_index()
     page = act(admin_client, "move", ids=job.id)
     assert "Enter a queue, a priority, or both." in page_text(
         act(admin_client, "move", run=signed_state(page))
     )
-    assert "not one of" in page_text(act(admin_client, "move", run=signed_state(page), queue="mial"))
-    assert confirm(admin_client, "move", page, queue="mail", priority="7") == ["1 job was moved."]
+    assert "anyway" not in page_text(page)
+    misspelled = page_text(act(admin_client, "move", run=signed_state(page), queue="mial"))
+    assert "Did you mean “mail”?" in misspelled
+    assert "Use this queue anyway" in misspelled
+    assert belay.get_row(job.id).queue == "default"
+    assert confirm(admin_client, "move", page, queue=" mail ", priority="7") == ["1 job was moved."]
     row = belay.get_row(job.id)
     assert (row.queue, row.priority) == ("mail", 7)
     assert history(job.id) == ["Moved to queue mail with priority 7."]
+    run_action(admin_client, "move", job.id, queue="gpu", allow_unknown="on")
+    assert belay.get_row(job.id).queue == "gpu"
 
 
 def test_freeze_and_unfreeze(admin_client: Client) -> None:

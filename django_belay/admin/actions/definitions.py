@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final, Literal, TypeAlias
 
+from django.db.models import Q
 from django.http import HttpRequest
 from django.utils.functional import Promise
 from django.utils.translation import gettext, ngettext_lazy
@@ -17,9 +18,10 @@ from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.contract.state import INCOMPLETE, MOVABLE, STATES, TERMINAL, State, source_states
 from django_belay.exceptions import JobNotFound
+from django_belay.models import retrying_condition
 from django_belay.storage.base import Controlled
 
-from . import replay
+from . import repair, replay
 from .forms import ActionForm, ActionParams, CancelForm, ClearSignalForm, MoveForm, PayloadForm, SignalForm
 from .results import Result, Skip
 from .tree import describe_descendants
@@ -38,16 +40,19 @@ class Action:
         label: The button label.
         permission: The codename of the required permission.
         effects: A description of the effect for each state. Jobs in other states are skipped.
+        conditions: For some of those states, returns a condition that a job must also meet.
         title: The confirmation page's title and submit label. It includes the job ``count``, because a
             plain "Cancel" button would be ambiguous.
         success_message: The message shown afterward, pluralized by ``count``.
-        perform: Applies the action to job IDs and returns a result per job.
+        perform: Applies the action to job IDs and returns a result per job. If it creates a job, it adds
+            that job's ID to the parameters as ``created``.
         log_message: Returns the message for the admin log.
         form: The form on the confirmation page.
         note: Additional text for the confirmation page.
         describe_impact: Returns confirmation page text computed from the affected jobs.
         order: The order for jobs in a workflow, if it matters.
         recursive: Whether the action also applies to the jobs' descendants.
+        is_single: Whether the action takes exactly one job, and so is not in the changelist's menu.
         batch_size: Jobs processed between deadline checks. Keep it small if each job needs a transaction.
         setting: The lowercase ``BELAY`` key that enables the action, if any.
         page: Applies the action to a single job and returns the context for a result page. Its second
@@ -58,6 +63,7 @@ class Action:
     label: Text
     permission: str
     effects: Mapping[State, Text]
+    conditions: Mapping[State, Callable[[], Q]] = field(default_factory=dict)
     title: Any
     success_message: Any
     perform: Callable[[Sequence[int], ActionParams], Iterable[Result]]
@@ -67,6 +73,7 @@ class Action:
     describe_impact: Callable[[JobListQuerySet], str] | None = None
     order: Order | None = None
     recursive: bool = False
+    is_single: bool = False
     batch_size: int = 10
     setting: str = ""
     page: Callable[[int, bool], dict[str, Any]] | None = None
@@ -114,16 +121,60 @@ _ALL: Final = (
         name="retry",
         label=_("Retry"),
         permission="retry_job",
-        effects=_effects(
-            source_states("retry"), _("Runs again with at least one more attempt. Completed steps are kept.")
-        ),
+        effects={
+            "ready": _("Is backing off after an error. Its next attempt becomes due immediately."),
+            **_effects(
+                source_states("retry"),
+                _("Runs again with at least one more attempt. Completed steps are kept."),
+            ),
+        },
+        conditions={"ready": retrying_condition},
         title=ngettext_lazy("Retry %(count)s job", "Retry %(count)s jobs", "count"),
         success_message=ngettext_lazy("%(count)s job was retried.", "%(count)s jobs were retried.", "count"),
-        perform=lambda ids, params: bulk.retry(bulk.where(ids=ids)),
+        perform=repair.retry,
         log_message=lambda params: gettext("Retried."),
+        form=repair.RetryForm,
         note=_("Jobs in a workflow will wait for their dependencies again."),
         order="dependencies first",
         batch_size=100,
+    ),
+    Action(
+        name="retry_budget",
+        label=_("Retry with a higher budget"),
+        permission="retry_job",
+        effects={
+            **_effects(STATES, _("The descendants that its budget stopped run again.")),
+            **_effects(
+                source_states("retry"),
+                _("Continues from its recorded steps, along with any descendants that its budget stopped."),
+            ),
+        },
+        title=ngettext_lazy(
+            "Retry %(count)s job with a higher budget", "Retry %(count)s jobs with a higher budget", "count"
+        ),
+        success_message=ngettext_lazy("%(count)s job was retried.", "%(count)s jobs were retried.", "count"),
+        perform=repair.retry,
+        log_message=repair.describe_retry,
+        form=repair.RetryBudgetForm,
+        is_single=True,
+    ),
+    Action(
+        name="fork",
+        label=_("Fork"),
+        permission="retry_job",
+        effects=_effects(
+            STATES, _("Stays as it is. A new job keeps its earlier steps and runs the rest again.")
+        ),
+        title=ngettext_lazy("Fork %(count)s job", "Fork %(count)s jobs", "count"),
+        success_message=ngettext_lazy("%(count)s job was forked.", "%(count)s jobs were forked.", "count"),
+        perform=repair.fork,
+        log_message=repair.describe_fork,
+        form=repair.ForkForm,
+        note=_(
+            "Steps that run again repeat their side effects. If the original is unfinished, it keeps running "
+            "too. The fork is not part of the original’s workflow."
+        ),
+        is_single=True,
     ),
     Action(
         name="run_now",

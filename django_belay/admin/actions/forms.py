@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
 from django import forms
@@ -15,12 +16,16 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_belay import queues
-from django_belay._api.control import MAX_TEXT, check_payload
+from django_belay._api.control import MAX_TEXT, check_move, check_payload
 from django_belay._options import MAX_INT4
+from django_belay.admin.approval_query import unanswered_requests
 from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import IdRange, JobListQuerySet
+from django_belay.admin.typed_fields import ParsedField
+from django_belay.admin.urls import link, page_url
 from django_belay.contract.job import JSON
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
+from django_belay.contract.parsing import clean, parse_integer, parse_json, parse_name
 from django_belay.exceptions import EnqueueError
 from django_belay.models import Job, Signal
 
@@ -58,12 +63,11 @@ class JSONTextField(forms.JSONField):
 
     widget = forms.Textarea(attrs={"class": "vLargeTextField", "rows": 4, "spellcheck": "false"})
 
-    def to_python(self, value: Any) -> Any:
-        """Parse the JSON, also rejecting values that Python cannot load, such as a 5,000-digit integer."""
-        try:
-            return super().to_python(value)
-        except (ValueError, RecursionError) as error:
-            raise forms.ValidationError(self.error_messages["invalid"], code="invalid") from error
+    def clean(self, value: Any) -> Any:
+        """Parse the JSON. Only blank text counts as missing, unlike ``null`` and ``{}``."""
+        return ParsedField(parse_json).to_python(
+            forms.CharField(required=self.required).clean(clean(value or ""))
+        )
 
     def bound_data(self, data: Any, initial: Any) -> Any:
         return None if data is None else InvalidJSONInput(data)
@@ -85,8 +89,7 @@ class CancelForm(ActionForm):
 class PayloadForm(ActionForm):
     payload = JSONTextField(
         label=_("Payload"),
-        required=False,
-        help_text=_("Enter a JSON value, with strings in double quotes. Leave blank for null."),
+        help_text=_("Enter a JSON value, with strings in double quotes. To send no data, enter null."),
     )
 
     def clean_payload(self) -> JSON:
@@ -139,16 +142,32 @@ class SignalForm(_SignalNameForm, PayloadForm):
     empty_help_text = _("None of the selected jobs is waiting for a signal.")
     field_order = ("name", "payload")
 
-    def names(self) -> Mapping[str, int]:
+    @cached_property
+    def _waiting_ids(self) -> Sequence[int]:
         waiting = self.jobs.filter_groups(Q(state="awaiting"), lambda group: group.state == "awaiting")
+        return waiting.scan(IdRange(), MAX_SCANNED_JOBS).ids
+
+    @cached_property
+    def _approvals(self) -> set[str]:
+        return set(unanswered_requests().filter(job_id__in=self._waiting_ids).values_list("call", flat=True))
+
+    def names(self) -> Mapping[str, int]:
         counts = (
-            Job.objects.filter(pk__in=waiting.scan(IdRange(), MAX_SCANNED_JOBS).ids)
+            Job.objects.filter(pk__in=self._waiting_ids)
+            .exclude(await_name__in=self._approvals)
             .order_by()
             .values_list("await_name")
             .annotate(jobs=Count("pk"))
             .order_by("-jobs", "await_name")
         )
         return {name: jobs for name, jobs in counts if name and not is_reserved(name)}
+
+    def clean_name(self) -> str:
+        """Reject an approval's ID, because only the inbox validates the answer and records who gave it."""
+        if (name := super().clean_name()) in self._approvals:
+            inbox = link(gettext("Open the approvals page."), page_url("approval_changelist"))
+            raise forms.ValidationError(format_html("{} {}", gettext("This is an approval request."), inbox))
+        return name
 
 
 class ClearSignalForm(_SignalNameForm):
@@ -173,24 +192,43 @@ class ClearSignalForm(_SignalNameForm):
 
 
 class MoveForm(ActionForm):
-    queue = forms.ChoiceField(label=_("Queue"), required=False)
-    priority = forms.IntegerField(
+    """A form for a queue and a priority. An unknown queue is usually a typo, so it must be confirmed."""
+
+    queue = ParsedField(
+        parse_name,
+        label=_("Queue"),
+        required=False,
+        help_text=_("Leave blank to keep the current queue."),
+        widget=DatalistInput(attrs={"class": "vTextField"}),
+    )
+    allow_unknown = forms.BooleanField(label=_("Use this queue anyway"), required=False)
+    priority = ParsedField(
+        partial(parse_integer, minimum=-MAX_INT4 - 1, maximum=MAX_INT4),
         label=_("Priority"),
         required=False,
-        min_value=-MAX_INT4 - 1,
-        max_value=MAX_INT4,
         help_text=_("Jobs with lower numbers run first. Leave blank to keep the current priority."),
     )
 
     def __init__(self, data: Any = None, **options: Any) -> None:
         super().__init__(data, **options)
-        known = [queue.name for queue in queues.list()]
-        self.fields["queue"].choices = [("", _("No change")), *((name, name) for name in known)]  # type: ignore[attr-defined]
+        known = self.fields["queue"].widget.suggestions = sorted(queues.get_known_names())
+        typed = clean(self.data.get("queue", ""))
+        self._warning = queues.get_spelling_warning(typed, known) if typed else ""
+        if not self._warning:
+            del self.fields["allow_unknown"]
 
     def clean(self) -> dict[str, Any]:
-        data = super().clean() or {}
-        if not self.errors and not data["queue"] and data["priority"] is None:
+        data = self.cleaned_data
+        if self.errors:
+            return data
+        if data["queue"] is None and data["priority"] is None:
             raise forms.ValidationError(_("Enter a queue, a priority, or both."))
+        try:
+            check_move(data["queue"], data["priority"])
+        except EnqueueError as error:
+            raise forms.ValidationError({"queue": str(error)}) from error
+        if self._warning and not data["allow_unknown"]:
+            raise forms.ValidationError({"queue": self._warning})
         return data
 
 

@@ -68,6 +68,7 @@ class ActionRun:
     Attributes:
         ids: The individually selected jobs, or ``None`` for all jobs that match ``query``.
         query: The changelist query string, or ``None`` if the action was started elsewhere.
+        back: The URL of the page from which the action was started.
         pinned_ids: The original matches of ``query``, if there were few. It may match other jobs later.
         max_id: The highest job ID when the action was requested. Newer jobs are excluded.
         requested_at: When the action was requested, in ISO 8601 format.
@@ -86,6 +87,7 @@ class ActionRun:
     action: str
     ids: list[int] | None = None
     query: str | None = None
+    back: str = ""
     pinned_ids: list[int] | None = None
     max_id: int = 0
     requested_at: str = ""
@@ -308,7 +310,7 @@ def _process_batch(run: ActionRun, action: Action, batch: Sequence[Job]) -> list
                 changed.append(skip.job_id)
             continue
         assert isinstance(result, Controlled)
-        if action.name == "retry" and result.state == "cancelled":
+        if action.name in ("retry", "retry_budget") and result.state == "cancelled":
             run.skip("dependency_failed", job_id=result.job_id)
         else:
             run.done += not result.requested

@@ -27,6 +27,11 @@ _SKIP_MESSAGES = {
         "%(count)s jobs were cancelled again because a dependency failed or was cancelled: %(ids)s.",
         "count",
     ),
+    "erased": ngettext_lazy(
+        "%(count)s job was skipped because its payload was erased: %(ids)s.",
+        "%(count)s jobs were skipped because their payloads were erased: %(ids)s.",
+        "count",
+    ),
     "no_signal": ngettext_lazy(
         "%(count)s job was skipped because it has no such signal.",
         "%(count)s jobs were skipped because they have no such signal.",

@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple, TypeAlias
 from django_belay.storage.base import Controlled, ReasonCode
 
 SkipCode: TypeAlias = (
-    ReasonCode | Literal["dependency_failed", "no_signal", "replay_diverged", "state_changed"]
+    ReasonCode | Literal["dependency_failed", "erased", "no_signal", "replay_diverged", "state_changed"]
 )
 
 

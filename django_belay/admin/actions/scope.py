@@ -50,11 +50,16 @@ class StateCounts:
         return sum(self.by_state.values())
 
 
-def create_run(action: Action, *, ids: list[int] | None, query: str | None) -> ActionRun:
+def create_run(action: Action, *, ids: list[int] | None, query: str | None, back: str = "") -> ActionRun:
     """Create a run that is limited to the jobs that exist now."""
     newest = Job.objects.order_by("-pk").values_list("pk", flat=True).first()
     return ActionRun(
-        action=action.name, ids=ids, query=query, max_id=newest or 0, requested_at=get_now().isoformat()
+        action=action.name,
+        ids=ids,
+        query=query,
+        back=back,
+        max_id=newest or 0,
+        requested_at=get_now().isoformat(),
     )
 
 
@@ -63,14 +68,18 @@ def select_by_ids(ids: Iterable[int]) -> JobListQuerySet:
 
 
 def to_change(action: Action, jobs: JobListQuerySet) -> JobListQuerySet:
-    """Return the jobs in states that the action applies to."""
+    """Return the jobs that the action applies to."""
     states = action.effects.keys()
+    for state, get_condition in action.conditions.items():
+        jobs = jobs.filter(~Q(state=state) | get_condition())
     return jobs.filter_groups(Q(state__in=sorted(states)), lambda group: group.state in states)
 
 
 def to_skip(action: Action, jobs: JobListQuerySet) -> JobListQuerySet:
-    """Return the jobs in states that the action skips, including states known only to other SDKs."""
-    states = action.effects.keys()
+    """Return the jobs that the action skips, including those in states known only to other SDKs."""
+    states = action.effects.keys() - action.conditions.keys()
+    for state, get_condition in action.conditions.items():
+        jobs = jobs.exclude(Q(state=state) & get_condition())
     return jobs.filter_groups(~Q(state__in=sorted(states)), lambda group: group.state not in states)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.contrib import messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
@@ -14,9 +14,9 @@ from django.core.exceptions import BadRequest, PermissionDenied
 from django.core.signing import BadSignature
 from django.db import transaction
 from django.db.models import QuerySet
-from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
+from django.urls import URLPattern, path
 from django.utils.decorators import method_decorator
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -43,29 +43,6 @@ from .report import build_messages
 MAX_LISTED_JOBS = 10
 
 
-class ActionButton(NamedTuple):
-    """An action button on the job detail page."""
-
-    name: str
-    label: str
-    url: str
-    is_allowed_in_state: bool
-
-
-def get_action_buttons(request: HttpRequest, job: Job) -> list[ActionButton]:
-    """Return a button for each action that the user may run. Each button posts ``ids`` to its URL."""
-    return [
-        ActionButton(
-            action.name,
-            str(action.label),
-            reverse("admin:belay_job_act", args=[action.name]),  # page_url() would escape underscores.
-            job.state in action.effects,
-        )
-        for action in ACTIONS.values()
-        if action.is_allowed(request)
-    ]
-
-
 def _as_admin_action(action: Action) -> Callable[..., HttpResponse]:
     """Wrap an action as a Django admin action that displays the confirmation page."""
 
@@ -84,7 +61,7 @@ def _as_admin_action(action: Action) -> Callable[..., HttpResponse]:
 class JobActionsAdmin(JobListAdmin):
     """The part of ``JobAdmin`` that provides actions."""
 
-    actions = [_as_admin_action(action) for action in ACTIONS.values()]
+    actions = [_as_admin_action(action) for action in ACTIONS.values() if not action.is_single]
 
     def get_actions(self, request: HttpRequest, action_location: Any = None) -> dict[str, Any]:
         """Return only the actions that the user may run."""
@@ -120,7 +97,10 @@ class JobActionsAdmin(JobListAdmin):
         query = request.POST.get("query")
         if ids is None and query is None:
             raise BadRequest("Either 'ids' or 'query' is required.")
-        return self.confirm(request, action, scope.create_run(action, ids=ids, query=query))
+        if action.is_single and len(ids or ()) != 1:
+            raise BadRequest("This action takes exactly one job ID.")
+        run = scope.create_run(action, ids=ids, query=query, back=_origin_url(request.POST))
+        return self.confirm(request, action, run)
 
     def confirm(
         self, request: HttpRequest, action: Action, run: ActionRun, form: ActionForm | None = None
@@ -247,8 +227,19 @@ def _parse_ids(texts: Sequence[str]) -> list[int]:
     return [int(text) for text in texts]
 
 
+def _origin_url(data: QueryDict) -> str:
+    """Return the URL of the page that ``from`` and ``from_query`` name, or an empty string."""
+    page = {"failures": "failure_changelist", "workflow": "job_workflow"}.get(data.get("from", ""))
+    query = QueryDict(data.get("from_query", "")).urlencode()
+    return "" if page is None else page_url(page) + (f"?{query}" if query else "")
+
+
 def _return_url(run: ActionRun) -> str:
-    """Return the URL of the page from which the action was started."""
+    """Return the URL of the job that the action created, or of the page from which it was started."""
+    if created := (run.params or {}).get("created"):
+        return page_url("job_change", created)
+    if run.back:
+        return run.back
     if run.query is not None:
         return page_url("job_changelist") + (f"?{run.query}" if run.query else "")
     assert run.ids

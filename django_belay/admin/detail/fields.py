@@ -11,6 +11,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_belay.admin.arguments import is_celery_task
 from django_belay.admin.formatting import (
     format_cost,
     format_number,
@@ -20,6 +21,7 @@ from django_belay.admin.formatting import (
 )
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import JobUrls
+from django_belay.contract import fork
 from django_belay.contract.names import is_reserved
 from django_belay.models import Job
 
@@ -34,9 +36,11 @@ PAYLOADS: Final = frozenset({"input", "meta", "result", "errors"})
 def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) -> list[tuple[str, str]]:
     """Return (label, value) pairs that summarize the job, omitting fields that are not set."""
     link = urls.link
+    attempts = _("%(attempt)s of %(max)s") % {"attempt": job.attempt, "max": job.max_attempts}
     rows: list[tuple[str, str]] = [
         (_("Queue"), link(job.queue, "queue_change", job.queue)),
-        (_("Attempts"), _("%(attempt)s of %(max)s") % {"attempt": job.attempt, "max": job.max_attempts}),
+        # A Celery task decides on its own retries, so its limit has no meaning to an operator.
+        (_("Attempts"), str(job.attempt) if is_celery_task(job.kind) else attempts),
     ]
     if job.priority:
         rows.append((_("Priority"), str(job.priority)))
@@ -45,6 +49,9 @@ def get_summary(job: Job, children: ChildSummary, now: datetime, urls: JobUrls) 
     rows.append((_("Enqueued"), format_timestamp(job.inserted_at, now)))
     if job.parent_id is not None:
         rows.append((_("Parent"), _parent(job, urls)))
+    match None if "meta" in job.get_deferred_fields() else job.meta:
+        case {fork.ORIGIN_KEY: {"job": int(origin)}}:
+            rows.append((_("Forked from"), link(str(origin), "job_change", origin)))
     if children.total:
         rows.append((_("Child jobs"), _children(job, children, urls)))
     if job.workflow_id:

@@ -82,7 +82,10 @@ class StatusSummary:
         """Return the status messages, most important first."""
         if self.job.state not in STATES:
             return [_("Unknown state. It may have been set by another SDK.")]
-        return list(getattr(self, f"_{self.job.state}")())
+        messages = list(getattr(self, f"_{self.job.state}")())
+        if getattr(self.job, "is_erased", False):
+            messages.append(_("The payload was erased, so the job cannot run again."))
+        return messages
 
     def _ready(self) -> Iterator[str]:
         due = self.job.ready_at or self.job.inserted_at

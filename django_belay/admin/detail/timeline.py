@@ -11,8 +11,9 @@ from typing import Any, Final
 from django.template.defaultfilters import filesizeformat
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
+from django.utils.translation import gettext_lazy, ngettext
 
+from django_belay.admin.arguments import is_celery_task
 from django_belay.admin.error_display import describe_error, get_error_message, get_errors, get_traceback
 from django_belay.admin.formatting import (
     format_cost,
@@ -24,6 +25,7 @@ from django_belay.admin.formatting import (
 )
 from django_belay.admin.payload import Payload, build_payload, decode, format_name, sanitize
 from django_belay.admin.urls import JobUrls
+from django_belay.contract.fork import failed_steps, get_point
 from django_belay.contract.names import (
     CHILDREN_SIGNAL,
     STEER_SIGNAL,
@@ -43,6 +45,16 @@ MIN_COLLAPSED: Final = 4
 #: Shorter gaps between entries are not labeled.
 MIN_GAP: Final = timedelta(minutes=1)
 
+#: Descriptions of the events that the Celery bridge records.
+_CELERY_EVENTS: Final = {
+    "scheduled": gettext_lazy("The task was scheduled for later"),
+    "started": gettext_lazy("The task started"),
+    "waiting": gettext_lazy("The task is waiting"),
+    "requeued": gettext_lazy("The task was requeued"),
+    "retrying": gettext_lazy("The task requested a retry"),
+    "finished": gettext_lazy("The task stopped"),
+}
+
 Decode = Callable[[Any], Any]
 
 
@@ -57,6 +69,7 @@ class TimelineEntry:
         details: The formatted duration and cost.
         trace: The traceback of an error.
         jobs: Links to related child jobs.
+        fork_point: The call from which a fork would run this entry again.
         parts: The entries collapsed into this one.
         time: The formatted timestamp.
         gap: The formatted time since the previous entry, if at least ``MIN_GAP``.
@@ -70,6 +83,7 @@ class TimelineEntry:
     payload: Payload | None = None
     trace: str = ""
     jobs: Sequence[str] = ()
+    fork_point: str | None = None
     parts: Sequence[TimelineEntry] = ()
     time: str = ""
     gap: str = ""
@@ -123,7 +137,7 @@ class Timeline:
 
     def _errors(self) -> Iterator[TimelineEntry]:
         """Yield failed attempts and cancellations. The last entry's time defaults to ``finished_at``."""
-        errors = get_errors(self.job)
+        errors, failed = get_errors(self.job), failed_steps(self.job)  # type: ignore[arg-type]
         for index, entry in enumerate(errors, 1):
             at = parse_timestamp(entry.get("at")) or (self.job.finished_at if index == len(errors) else None)
             if self.history.covers(at):
@@ -134,6 +148,7 @@ class Timeline:
                     text=describe_error(entry),
                     payload=get_error_message(entry) if self.with_payloads else None,
                     trace=get_traceback(entry) if self.with_payloads else "",
+                    fork_point=next(reversed(failed), None) if index == len(errors) else None,
                 )
 
     def _steps(self) -> Iterator[TimelineEntry]:
@@ -178,6 +193,7 @@ class Timeline:
             details=tuple(filter(None, (format_cost(row["usd_micros"]), format_tokens(row["tokens"])))),
             payload=payload,
             jobs=self._spawned(description.spawned),
+            fork_point=get_point(row["name"]),
         )
 
     def _step(self, row: dict[str, Any], duration: timedelta | None) -> TimelineEntry:
@@ -189,6 +205,7 @@ class Timeline:
             text=format_html(_("Step {name}"), name=format_name(row["name"])),
             details=tuple(detail for detail in details if detail),
             payload=self._payload(row, "step", row["name"], lambda data: unwrap(decode(data))),
+            fork_point=row["name"],
         )
 
     def _events(self) -> Iterator[TimelineEntry]:
@@ -197,7 +214,7 @@ class Timeline:
             url = self.urls.job(self.job.pk, events=events[0]["seq"])
             text = format_html('<a href="{}">{}</a>', url, _("Earlier events"))
             yield TimelineEntry(key="older-events", at=events[0]["inserted_at"], tone="still", text=text)
-        yield from build_event_entries(self.job.pk, events, self.with_payloads, self.urls)
+        yield from build_event_entries(self.job, events, self.with_payloads, self.urls)
 
     def _signals(self) -> Iterator[TimelineEntry]:
         hidden = {CHILDREN_SIGNAL, *self.history.approvals}
@@ -286,12 +303,15 @@ def add_times(items: Iterable[TimelineEntry], now: datetime) -> list[TimelineEnt
 
 
 def build_event_entries(
-    job_id: int, rows: Iterable[dict[str, Any]], with_payloads: bool, urls: JobUrls
+    job: Job, rows: Iterable[dict[str, Any]], with_payloads: bool, urls: JobUrls
 ) -> Iterator[TimelineEntry]:
     for row in rows:
         number = str(row["seq"])
-        content = build_row_payload(row, urls.value(job_id, "event", number)) if with_payloads else None
-        text = format_html(_("Event {number}"), number=number)
+        content = build_row_payload(row, urls.value(job.pk, "event", number)) if with_payloads else None
+        text: str = format_html(_("Event {number}"), number=number)
+        match row["content"]:
+            case {"celery": str(name)} if name in _CELERY_EVENTS and is_celery_task(job.kind):
+                text, content = str(_CELERY_EVENTS[name]), None
         yield TimelineEntry(
             key=f"event-{number}", at=row["inserted_at"], tone="still", text=text, payload=content
         )

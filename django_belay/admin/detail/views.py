@@ -9,26 +9,31 @@ from django.contrib.admin.models import LogEntry
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied, SuspiciousOperation
-from django.db.models import BinaryField, Case, F, When
+from django.db.models import BinaryField, Case, Exists, F, OuterRef, Q, When
 from django.db.models.functions import Length
 from django.http import Http404, HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
+from django.utils.translation import pgettext
 
 from django_belay import queues
-from django_belay.admin.actions.views import get_action_buttons
+from django_belay.admin.actions.definitions import ACTIONS
+from django_belay.admin.approval_query import unanswered_requests
+from django_belay.admin.arguments import get_arguments
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.error_display import summarize_last_error
-from django_belay.admin.formatting import format_number, get_now, state_badge
+from django_belay.admin.formatting import format_number, get_now, state_badge, tone_badge
 from django_belay.admin.history import entries_since
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, decode, sanitize
 from django_belay.admin.urls import JobUrls
+from django_belay.contract.erasure import ERASED
 from django_belay.exceptions import BelayError
-from django_belay.models import Job
+from django_belay.models import Job, retrying_condition
 
+from .buttons import JobButtons
 from .fields import get_columns, get_summary
 from .payload_view import load_payload_text
 from .queries import EVENTS_PER_PAGE, STEPS_PER_PAGE, HistoryPage, read_events, read_history_page
@@ -137,15 +142,19 @@ class JobDetailAdmin(JobListAdmin):
         else:
             items, pages = _events(job, before, now, with_payloads, urls)
         is_newest = before is None and not history.back
+        buttons = JobButtons(request=request, job=job, now=now, has_steps=bool(history.total))
+        leading, other = buttons.build()
         return {
             "job": job,
-            "badge": state_badge(job.state),
+            "badge": _badge(job),
             "status": status.get_messages(),
             "dependencies": [
                 urls.job_link(member, member.wf_name or member.kind) for member in dependencies.pending
             ],
             "last_error": summarize_last_error(job, with_payloads=with_payloads),
-            "actions": [button for button in get_action_buttons(request, job) if button.is_allowed_in_state],
+            "leading_buttons": leading,
+            "other_buttons": other,
+            "can_fork": ACTIONS["fork"].is_allowed(request) and not job.is_erased,  # type: ignore[attr-defined]
             "summary": get_summary(job, history.children, now, urls),
             "with_payloads": with_payloads,
             "payloads": _payloads(job, urls) if with_payloads else (),
@@ -162,6 +171,12 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
     if job_id >= 2**63:
         return None
     queryset = Job.objects.select_related("parent").defer("result", *_PARENT_PAYLOADS)
+    is_waiting = Q(state="awaiting") & ~Q(ready_at__lte=get_now())
+    queryset = queryset.annotate(
+        is_erased=Q(input=ERASED),
+        is_retrying=retrying_condition(),
+        needs_approval=is_waiting & Exists(unanswered_requests().filter(job_id=OuterRef("pk"))),
+    )
     if with_payloads:
         is_short = When(result_size__lte=MAX_RESULT_BYTES, then=F("result"))
         queryset = queryset.annotate(result_size=Length("result"))
@@ -172,13 +187,23 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
     return job
 
 
+def _badge(job: Any) -> str:
+    return tone_badge("bad", pgettext("jobs", "retrying")) if job.is_retrying else state_badge(job.state)
+
+
 def _payloads(job: Any, urls: JobUrls) -> list[tuple[str, Payload]]:
     payloads = []
     row = {"size": job.result_size, "content": job.result_content}
     result = build_row_payload(row, urls.value(job.pk, "result"), decode)
     if result is not None:
         payloads.append((_("Result"), result))
-    payloads.append((_("Input"), build_payload(job.input, url=urls.value(job.pk, "input"))))
+    url = urls.value(job.pk, "input")
+    if (call := get_arguments(job.kind, job.input)) is not None:
+        payloads.append((_("Arguments"), Payload(line=sanitize(call["args"]))))
+        payloads.append((_("Keyword arguments"), Payload(line=sanitize(call["kwargs"]))))
+        payloads.append((_("Celery message"), Payload(url=url)))
+    else:
+        payloads.append((_("Input"), build_payload(job.input, url=url)))
     if job.meta != {}:
         payloads.append((_("Meta"), build_payload(job.meta, url=urls.value(job.pk, "meta"))))
     return payloads
@@ -212,7 +237,7 @@ def _events(
     rows = read_events(job.pk, before=before or None, with_payloads=with_payloads)
     page = rows[-2 * EVENTS_PER_PAGE :]
     older = urls.job(job.pk, events=page[0]["seq"]) if len(rows) > len(page) else None
-    items = add_times(build_event_entries(job.pk, page, with_payloads, urls), now)
+    items = add_times(build_event_entries(job, page, with_payloads, urls), now)
     return items, {"steps": urls.job(job.pk), "older_events": older}
 
 

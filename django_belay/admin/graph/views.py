@@ -12,11 +12,13 @@ from django.urls import URLPattern, path
 from django.utils.http import urlencode
 from django.utils.translation import gettext as _
 
+from django_belay.admin.actions.definitions import ACTIONS
 from django_belay.admin.base import BelayModelAdmin
 from django_belay.admin.detail.fields import format_state_counts
 from django_belay.admin.formatting import format_cost, format_number, get_now, state_badge
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
+from django_belay.contract.state import INCOMPLETE
 from django_belay.models import Job
 
 from .members import JobGraph, condense, read_tree, read_workflow, sort_by_urgency
@@ -88,6 +90,7 @@ class JobGraphAdmin(BelayModelAdmin):
             request,
             title,
             state_counts=format_state_counts(graph.counts),
+            buttons=() if is_tree else list(_workflow_buttons(request, graph)),
             failed=[_job_link(job, is_tree) for job in failed[:MAX_FAILED]],
             failed_more=_format_overflow(graph.counts.get("failed", 0), MAX_FAILED),
             missing=[sanitize(node.name) for node in graph.nodes if not node.jobs],
@@ -127,6 +130,26 @@ class JobGraphAdmin(BelayModelAdmin):
             "duration": format_elapsed(job, now),
             "cost": format_cost(job.spent_usd_micros),
         }
+
+
+def _workflow_buttons(request: HttpRequest, graph: JobGraph) -> Iterator[dict[str, str]]:
+    """Yield the buttons that apply an action to the workflow's jobs in one state.
+
+    A retry starts with the failed jobs, so that jobs which a person cancelled do not run as a side effect.
+    """
+    workflow_id, counts = request.GET["id"], graph.counts
+    buttons = []
+    if counts.get("failed") or counts.get("cancelled"):
+        buttons.append(("retry", "failed" if counts.get("failed") else "cancelled", _("Retry workflow")))
+    if INCOMPLETE.intersection(counts):
+        buttons.append(("cancel", "unfinished", _("Cancel workflow")))
+    for action, state, label in buttons:
+        if ACTIONS[action].is_allowed(request):
+            query, origin = (
+                urlencode({"workflow": workflow_id, "state": state}),
+                urlencode({"id": workflow_id}),
+            )
+            yield {"action": action, "label": label, "query": query, "from_query": origin}
 
 
 def _job_link(job: Job, is_tree: bool) -> str:

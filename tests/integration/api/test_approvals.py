@@ -188,11 +188,36 @@ def test_answer_applies_to_one_request():
     assert client.get(job_id).result(timeout=0) == [True, False, True]
 
 
+@pytest.mark.parametrize(
+    ("happen", "reason"),
+    [
+        (lambda job_id, clock: approvals.reject(job_id, by="Ada"), "'approval#1' was rejected by Ada at "),
+        (lambda job_id, clock: clock.advance(61), "'approval#1' timed out at "),
+        (lambda job_id, clock: (clock.advance(61), drain()), "'approval#1' timed out at "),
+        (lambda job_id, clock: client.cancel(job_id), r"it finished \(cancelled\) before 'approval#1'"),
+        (lambda job_id, clock: (client.cancel(job_id), client.erase_payload(job_id)), "payload was erased"),
+    ],
+    ids=["answered", "deadline passed", "timeout recorded", "cancelled", "erased"],
+)
+def test_not_pending_says_why(happen, reason, belay_clock):
+    job_id = start(refund)
+    happen(job_id, belay_clock)
+    with pytest.raises(ApprovalNotPending, match=reason):
+        approvals.reject(job_id, by="manager")
+
+
+def test_not_pending_names_a_request_that_was_never_made():
+    with pytest.raises(ApprovalNotPending, match="'approval#9'. Its latest request is 'approval#1'"):
+        approvals.reject(start(refund), by="manager", request_id="approval#9")
+    with pytest.raises(ApprovalNotPending, match="has not asked for one, and its state is ready"):
+        approvals.reject(refund.enqueue().id, by="manager")
+
+
 @pytest.mark.django_db(transaction=True)
 def test_first_of_two_overlapping_answers_wins(monkeypatch):
     job_id = start(refund)
     monkeypatch.setattr(RefundForm, "clean", lambda form: approvals.reject(job_id, by="first"))
-    with pytest.raises(ApprovalNotPending, match="already been decided"):
+    with pytest.raises(ApprovalNotPending, match="already been decided: it was rejected by first"):
         approvals.approve(job_id, by="second", data={"amount": 1})
     drain()
     assert [d.by for d in decisions] == ["first"]

@@ -1,0 +1,224 @@
+"""The actions that run a job again: retry, retry with a higher budget, and fork."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final
+from urllib.parse import unquote
+
+from django import forms
+from django.http import Http404
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from django_belay import bulk, client
+from django_belay._api.fork import prepare_fork
+from django_belay.admin.formatting import format_dollars, format_number, format_tokens
+from django_belay.admin.job_query import IdRange
+from django_belay.admin.payload import sanitize
+from django_belay.admin.typed_fields import ParsedField
+from django_belay.contract.erasure import ERASED
+from django_belay.contract.fork import list_points
+from django_belay.contract.job import Job as JobRow
+from django_belay.contract.money import Budget, to_dollars, to_micros
+from django_belay.contract.parsing import parse_integer, parse_money
+from django_belay.contract.shared_budget import get_ancestors
+from django_belay.exceptions import BelayError, JobNotFound
+from django_belay.models import Job, retrying_condition
+from django_belay.storage.base import Controlled
+from django_belay.workflows._handle import find_doomed_dependents
+
+from .forms import MAX_LISTED_NAMES, MAX_SCANNED_JOBS, ActionForm, ActionParams
+from .results import Result, Skip
+
+#: Maximum number of workflows that the confirmation page searches for cancelled dependents.
+MAX_WORKFLOWS: Final = 20
+
+
+class RetryForm(ActionForm):
+    """A form that offers to retry the jobs' cancelled dependents, if they have any."""
+
+    dependents = forms.BooleanField(label=_("Also retry dependents"), required=False, initial=True)
+
+    def __init__(self, data: Any = None, **options: Any) -> None:
+        super().__init__(data, **options)
+        selected = self.jobs.scan(IdRange(), MAX_SCANNED_JOBS)
+        workflow_ids = _find_workflows(selected.ids)
+        names = [
+            sanitize(row.wf_name)
+            for workflow_id in workflow_ids[:MAX_WORKFLOWS]
+            for row in find_doomed_dependents(workflow_id, selected.ids)
+        ]
+        if not (names or selected.has_more or len(workflow_ids) > MAX_WORKFLOWS):
+            del self.fields["dependents"]
+            return
+        text = gettext(
+            "Workflow jobs that were cancelled because these jobs did not succeed stay cancelled unless you "
+            "retry them too."
+        )
+        if listed := ", ".join(list(dict.fromkeys(names))[:MAX_LISTED_NAMES]):
+            text += " " + gettext("They include: %(names)s.") % {"names": listed}
+        self.fields["dependents"].help_text = text
+
+
+class _BudgetForm(ActionForm):
+    """A base form for one job, with a field for each limit that the job has."""
+
+    usd = ParsedField(parse_money, label=_("Budget in dollars"))
+    tokens = ParsedField(partial(parse_integer, minimum=0, maximum=2**63 - 1), label=_("Budget in tokens"))
+
+    def __init__(self, data: Any = None, **options: Any) -> None:
+        super().__init__(data, **options)
+        try:
+            [job_id] = self.jobs.scan(IdRange(), 1).ids
+            self.job = client.get_row(job_id)
+        except (ValueError, JobNotFound) as error:
+            raise Http404(gettext("Job not found.")) from error
+        for name, limit in (("usd", self.job.budget_usd_micros), ("tokens", self.job.budget_tokens)):
+            if limit is None and not self.needs_limit(self.job):
+                del self.fields[name]
+
+    def needs_limit(self, job: JobRow) -> bool:
+        """Return whether to offer limits that the job does not have."""
+        raise NotImplementedError
+
+    def clean_usd(self) -> str | None:
+        return None if self.cleaned_data["usd"] is None else str(self.cleaned_data["usd"])
+
+
+class RetryBudgetForm(_BudgetForm, RetryForm):
+    """A form for new limits. It suggests twice the amount spent, unless the current limit is higher."""
+
+    field_order = ("usd", "tokens", "dependents")
+
+    def __init__(self, data: Any = None, **options: Any) -> None:
+        super().__init__(data, **options)
+        job = self.job
+        text = gettext("Spent so far: %(spent)s of %(limit)s. The new budget includes this amount.")
+        if job.budget_usd_micros is not None:
+            spent, limit = job.spent_usd_micros, job.budget_usd_micros
+            self.initial["usd"] = _format_usd(max(limit, 2 * spent))
+            self.fields["usd"].help_text = text % {
+                "spent": format_dollars(spent),
+                "limit": format_dollars(limit),
+            }
+        if job.budget_tokens is not None:
+            spent, limit = job.spent_tokens, job.budget_tokens
+            self.initial["tokens"] = str(max(limit, 2 * spent))
+            self.fields["tokens"].help_text = text % {
+                "spent": format_number(spent),
+                "limit": format_number(limit),
+            }
+
+    def needs_limit(self, job: JobRow) -> bool:
+        return job.budget_usd_micros is None and job.budget_tokens is None
+
+    def clean(self) -> dict[str, Any]:
+        data = self.cleaned_data
+        text = gettext("Enter more than the job has already spent (%(spent)s), or it will stop again.")
+        if data.get("usd") and 0 < self.job.spent_usd_micros >= to_micros(data["usd"]):
+            self.add_error("usd", text % {"spent": format_dollars(self.job.spent_usd_micros)})
+        if "tokens" in data and 0 < self.job.spent_tokens >= data["tokens"]:
+            self.add_error("tokens", text % {"spent": format_number(self.job.spent_tokens)})
+        return data
+
+
+class ForkForm(_BudgetForm):
+    """A form for the fork point and the fork's budget. The button in the timeline preselects the step."""
+
+    step = forms.ChoiceField(label=_("Run again from"), required=False)
+
+    field_order = ("step", "usd", "tokens")
+
+    def __init__(self, data: Any = None, **options: Any) -> None:
+        super().__init__(data, **options)
+        points = list_points(self.job, client.get_steps(self.job.id))
+        self.fields["step"].choices = [  # type: ignore[attr-defined]
+            *((name, sanitize(name)) for name in points),
+            ("", _("After the last recorded step")),
+        ]
+        self.initial["step"] = unquote(self.request.POST.get("step", ""))
+        if self.job.budget_usd_micros is not None:
+            self.initial["usd"] = _format_usd(self.job.budget_usd_micros)
+        self.initial["tokens"] = self.job.budget_tokens
+        for name in self.fields.keys() - {"step"}:
+            self.fields[name].required = False
+            self.fields[name].help_text = _("The budget covers only the steps that the fork runs.")
+
+    def needs_limit(self, job: JobRow) -> bool:
+        return bool(get_ancestors(job))
+
+    def clean(self) -> dict[str, Any]:
+        data = self.cleaned_data
+        if not self.errors:
+            try:
+                prepare_fork(self.job.id, data["step"] or None, _to_budget(data))
+            except BelayError as error:
+                raise forms.ValidationError(sanitize(str(error))) from error
+        return data
+
+
+def _format_usd(micros: int) -> str:
+    """Format an amount for a text field, without localization or rounding."""
+    amount = to_dollars(micros)
+    return f"{amount:f}" if micros % 10_000 else f"{amount:.2f}"
+
+
+def _to_budget(params: ActionParams) -> Budget | None:
+    budget = Budget(usd=params.get("usd"), tokens=params.get("tokens"))
+    return None if budget == Budget() else budget
+
+
+def _find_workflows(ids: Sequence[int]) -> list[str]:
+    rows = Job.objects.filter(pk__in=ids, workflow_id__isnull=False).order_by()
+    return list(rows.values_list("workflow_id", flat=True).distinct())
+
+
+def retry(ids: Sequence[int], params: ActionParams) -> list[Result]:
+    """Retry the jobs and, if requested, the dependents that were cancelled because of them."""
+    results = list(_retry(ids, _to_budget(params)))
+    if params.get("dependents"):
+        retried = [result.job_id for result in results if isinstance(result, Controlled) and result.done]
+        for workflow_id in _find_workflows(retried):
+            results += _retry([row.id for row in find_doomed_dependents(workflow_id, retried)], None)
+    return results
+
+
+def _retry(ids: Sequence[int], budget: Budget | None) -> Iterator[Result]:
+    """Retry finished jobs, except erased ones, which could only fail. Make jobs that are backing off due."""
+    rows = Job.objects.filter(pk__in=ids).order_by()
+    erased = set(rows.filter(input=ERASED).values_list("pk", flat=True))
+    yield from (Skip(job_id, "erased") for job_id in sorted(erased))
+    retrying = [] if budget else list(rows.filter(retrying_condition()).values_list("pk", flat=True))
+    if retrying:
+        yield from bulk.reschedule(bulk.where(ids=retrying), timedelta(0))
+    if remaining := set(ids).difference(erased, retrying):
+        yield from bulk.retry(bulk.where(ids=remaining), budget=budget)
+
+
+def describe_retry(params: ActionParams) -> str:
+    """Return the admin log message for a retry with a new budget."""
+    limits = []
+    if "usd" in params:
+        limits.append(format_dollars(to_micros(params["usd"])))
+    if "tokens" in params:
+        limits.append(format_tokens(params["tokens"]) or format_number(0))
+    return gettext("Retried with a budget of %(limits)s.") % {"limits": ", ".join(limits)}
+
+
+def fork(ids: Sequence[int], params: ActionParams) -> list[Result]:
+    """Fork a job, and add the new job's ID to ``params`` as ``created``."""
+    [job_id] = ids
+    try:
+        params["created"] = client.fork(job_id, params["step"] or None, budget=_to_budget(params)).id
+    except JobNotFound:
+        return [Controlled.missing(job_id)]
+    return [Controlled(job_id=job_id, state=None)]
+
+
+def describe_fork(params: ActionParams) -> str:
+    if params["step"]:
+        return gettext("Forked from step %(step)s as job %(created)s.") % params
+    return gettext("Forked as job %(created)s.") % params

@@ -1,0 +1,167 @@
+"""The inbox of approval requests."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Any
+
+import pytest
+from django import forms
+from django.contrib.admin.models import LogEntry
+from django.test import Client
+from django.urls import reverse
+
+from django_belay import approvals, client, job
+from django_belay.admin import approval_query, job_query
+from django_belay.admin import approvals as inbox
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.testing import drain
+from tests.admin.helpers import act, page_text, signed_state, user_with
+from tests.app import jobs
+from tests.integration.manual_worker import park
+
+pytestmark = pytest.mark.django_db
+
+URL = "/admin/belay/approval/"
+
+
+class RefundForm(forms.Form):
+    amount = forms.DecimalField(max_value=500)
+    comment = forms.CharField(label="Note to the customer", required=False)
+
+
+@job(kind="inbox.refund", max_attempts=1)
+def refund(order_id: int) -> list[Any]:
+    decision = approvals.request(f"Refund <b>order</b> {order_id}?", timeout=3600, form=RefundForm)
+    return [decision.approved, decision.by, decision.comment, {k: str(v) for k, v in decision.data.items()}]
+
+
+@job(kind="inbox.several", max_attempts=1)
+async def several(ctx: Any) -> None:
+    await asyncio.gather(ctx.wait_signal("go"), approvals.arequest("First?"), approvals.arequest("Second?"))
+
+
+def start(*order_ids: int) -> list[int]:
+    ids = [refund.enqueue(order_id).id for order_id in order_ids]
+    drain()
+    wait_for_index()
+    return ids
+
+
+def answer(user: Client, job_id: int, decision: str, url: str = URL, comment: str = "", **data: str) -> Any:
+    fields = {"job": job_id, "request": "approval#1", "decision": decision, "comment": comment}
+    return user.post(url, {**{f"belay-{name}": value for name, value in fields.items()}, **data}, follow=True)
+
+
+def test_approve_with_form(admin_client: Client) -> None:
+    first, _second = start(7, 8)
+    page = admin_client.get(URL)
+    assert "Refund &lt;b&gt;order&lt;/b&gt; 7?" in page_text(page)
+    assert "order_id=7" in page_text(page)
+    ids = re.findall(r' id="([^"]+)"', page.content.decode())
+    assert len(ids) == len(set(ids))
+    text = page_text(answer(admin_client, first, "approve", comment="Fine", amount="9.90"))
+    assert f"Approved request approval#1 of job {first}." in text
+    assert "7?" not in text
+    assert "8?" in text
+    drain()
+    assert client.get(first).result(timeout=0) == [True, "admin", "Fine", {"amount": "9.90", "comment": ""}]
+    assert LogEntry.objects.get(object_id=first).change_message.startswith("Approved request approval#1")
+
+
+def test_invalid_answer_is_shown_again_and_rejection_needs_no_data(admin_client: Client) -> None:
+    [job_id] = start(7)
+    page = answer(admin_client, job_id, "approve", comment="Keep this", amount="900")
+    assert "less than or equal to 500" in page_text(page)
+    assert 'value="Keep this"' in page.content.decode()
+    assert "at most 1000" in page_text(
+        answer(admin_client, job_id, "approve", comment=1001 * "x", amount="1")
+    )
+    assert not LogEntry.objects.exists()
+    assert "Rejected request" in page_text(answer(admin_client, job_id, "reject"))
+    assert "was rejected by admin" in page_text(answer(admin_client, job_id, "approve", amount="1"))
+    drain()
+    assert client.get(job_id).result(timeout=0) == [False, "admin", "", {}]
+    assert LogEntry.objects.count() == 1
+
+
+@pytest.mark.parametrize("missing", ["view_job", "view_job_payload", "signal_job"])
+def test_permissions(missing: str) -> None:
+    [job_id] = start(7)
+    user = user_with(*{"view_job", "view_job_payload", "signal_job"} - {missing})
+    text = page_text(user.get(URL))
+    assert ("inbox.refund" in text) == (missing != "view_job")
+    assert ("Refund" in text) == ("order_id" in text) == (missing == "signal_job")
+    assert "Reject" not in text
+    assert answer(user, job_id, "reject").status_code == 403
+    assert approvals.pending(job_id)
+
+
+def test_job_page_leads_to_the_form_and_back(admin_client: Client) -> None:
+    _other, job_id = start(7, 8)
+    job_url, url = reverse("admin:belay_job_change", args=[job_id]), f"{URL}?job={job_id}"
+    assert [button.url for button in admin_client.get(job_url).context["leading_buttons"]] == [url]
+    assert len(admin_client.get(url).context["approvals"]) == 1
+    page = answer(admin_client, job_id, "reject", url)
+    assert page.redirect_chain == [(job_url, 302)]
+    assert url not in page.content.decode()
+
+
+def test_only_waiting_requests_are_counted(admin_client: Client, belay_clock: Any) -> None:
+    jobs.echo.enqueue(1)
+    park("approval#1")
+    job_id = several.enqueue().id
+    _waiting, answered, cancelled = start(1, 2, 3)
+    approvals.reject(answered, by="Ada")
+    client.cancel(cancelled)
+    wait_for_index()
+    assert approval_query.count_waiting() == 2
+    assert len(admin_client.get(URL).context["approvals"]) == 3
+    for request in approvals.pending(job_id):
+        approvals.approve(job_id, by="Ada", request_id=request.id)
+    drain()
+    belay_clock.advance(3601)
+    wait_for_index()
+    assert client.get(job_id).state == "awaiting"
+    assert approval_query.count_waiting() == 0
+    assert "No job is waiting for approval." in page_text(admin_client.get(URL))
+
+
+@pytest.mark.parametrize("scan_limit", [1, 2, 1_000])
+def test_pages_list_each_request_once(
+    admin_client: Client, monkeypatch: pytest.MonkeyPatch, scan_limit: int
+) -> None:
+    monkeypatch.setattr(inbox, "JOBS_PER_PAGE", 2)
+    monkeypatch.setattr(job_query, "INDEXED_SCAN_LIMIT", scan_limit)
+    for _ in range(4):
+        jobs.echo.enqueue(1)
+        park("other")
+    start(1, 2, 3, 4, 5)
+    url, orders = URL, []
+    while url:
+        page = admin_client.get(url)
+        assert len(page.context["approvals"]) <= 2
+        orders += re.findall(r"order_id=(\d)", page_text(page))
+        url = page.context["next_url"]
+    assert orders == list("12345")
+
+
+def test_request_whose_form_is_gone_can_be_rejected(
+    admin_client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [job_id] = start(7)
+    monkeypatch.setattr(RefundForm, "__module__", "moved")
+    page = admin_client.get(URL)
+    assert "is not loaded in this process" in page_text(page)
+    assert 'value="approve"' not in page.content.decode()
+    assert "Rejected request" in page_text(answer(admin_client, job_id, "reject"))
+
+
+def test_signal_form_sends_approvals_to_the_inbox(admin_client: Client) -> None:
+    [job_id] = start(7)
+    page = act(admin_client, "signal", ids=job_id)
+    assert "approval#1" not in page.content.decode()
+    page = act(admin_client, "signal", run=signed_state(page), name="approval#1", payload="true")
+    assert f'This is an approval request. <a href="{URL}">' in page.content.decode()
+    assert client.signals(job_id) == []
