@@ -19,13 +19,14 @@ from django_belay._api import control
 from django_belay.contract import envelope
 from django_belay.contract.job import JSON
 from django_belay.contract.money import to_dollars
-from django_belay.contract.names import is_reserved
+from django_belay.contract.names import is_reserved, sleep_step
 from django_belay.contract.state import INCOMPLETE, TERMINAL
 from django_belay.contract.step_history import plain_value
 from django_belay.deferred import Deferred
 from django_belay.exceptions import ReadOnly
 from django_belay.fields import EARLIEST, LATEST, InstantField, StoredJSONField, TextArrayField
 from django_belay.handles import JobHandle
+from django_belay.inspection.last_error import LastErrorTime
 from django_belay.storage.base import Controlled
 
 
@@ -92,6 +93,21 @@ class JobState(models.TextChoices):
     CANCELLED = "cancelled", pgettext_lazy("job state", "cancelled")
 
 
+def retrying_condition(now: datetime | None = None) -> models.Q:
+    """Return the condition for jobs that failed an attempt and are not yet due for the next one.
+
+    Sleeping does not use an attempt, so a job that went on to sleep differs only by the step it recorded.
+    """
+    sleeps = Step.objects.filter(
+        job=models.OuterRef("pk"),
+        name__startswith=sleep_step(""),
+        inserted_at__gt=LastErrorTime(models.OuterRef("errors")),
+    )
+    return models.Q(
+        ~models.Exists(sleeps), state="ready", attempt__gt=0, ready_at__gt=now or conf.clock().now()
+    )
+
+
 class JobQuerySet(ReadOnlyQuerySet):
     """Chainable filters for jobs."""
 
@@ -103,6 +119,10 @@ class JobQuerySet(ReadOnlyQuerySet):
     def scheduled(self, now: datetime | None = None) -> JobQuerySet:
         """Return ready jobs that are not yet due because they are scheduled, backing off or snoozed."""
         return self.filter(state="ready", ready_at__gt=now or conf.clock().now())
+
+    def retrying(self, now: datetime | None = None) -> JobQuerySet:
+        """Return the scheduled jobs that are backing off after a failed attempt."""
+        return self.filter(retrying_condition(now))
 
     def running(self) -> JobQuerySet:
         """Return jobs that are leased to a worker."""

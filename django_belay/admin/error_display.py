@@ -51,6 +51,12 @@ def describe_error(entry: dict[str, Any]) -> str:
     return format_html(_("Attempt {number} failed"), number=number)
 
 
+def describe_exception(exception: str) -> str:
+    """Return the label for the ``exception`` of a ``FailureGroup``."""
+    known = _ENGINE_ERRORS.get(exception)
+    return known() if known else sanitize(exception) or _("Other errors")
+
+
 def get_error_message(entry: dict[str, Any]) -> Payload | None:
     """Return the error's message as an expandable payload, or ``None`` if it has no message."""
     parts = [entry.get("type"), entry.get("error"), entry.get("detail"), entry.get("reason")]

@@ -18,7 +18,7 @@ from django.db import connections
 from django.db.models import F, Q, QuerySet
 from django.db.models.expressions import RawSQL
 
-from django_belay.models import Job, JobQuerySet
+from django_belay.models import Job, JobQuerySet, retrying_condition
 
 #: Maximum number of consecutive jobs examined by one scan.
 SCAN_LIMIT: Final = 100_000
@@ -71,6 +71,7 @@ class QueryPlan:
     Attributes:
         groups: Predicates on state, queue and kind.
         group_filter: The same predicates as a ``Q`` object.
+        has_retrying: Whether retrying jobs match although their groups do not. They have their own index.
         is_selective: Whether an index narrows the result to a few jobs, regardless of other filters.
         has_unindexed: Whether any filter has no index.
         since, until: Bounds on ``inserted_at``, if known.
@@ -78,6 +79,7 @@ class QueryPlan:
 
     groups: tuple[Callable[[Group], bool], ...] = ()
     group_filter: Q = _ALL
+    has_retrying: bool = False
     is_selective: bool = False
     has_unindexed: bool = False
     since: datetime | None = None
@@ -155,6 +157,13 @@ class JobListQuerySet(JobQuerySet):
         queryset.plan = replace(self.plan, groups=groups, group_filter=self.plan.group_filter & condition)
         return queryset
 
+    def filter_retrying(self, *, or_states: Sequence[str] = ()) -> Self:
+        """Filter by retrying jobs, and jobs in any of ``or_states``."""
+        condition = retrying_condition() | Q(state__in=or_states)
+        queryset = self.filter_groups(condition, lambda group: group.state in or_states)
+        queryset.plan = replace(queryset.plan, has_retrying=True)
+        return queryset
+
     def filter_selective(self, condition: Q) -> Self:
         """Filter by an indexed condition that matches few jobs."""
         queryset = super().filter(condition)
@@ -225,6 +234,8 @@ class JobListQuerySet(JobQuerySet):
         )
         running = _sorted_ids(jobs.filter(state="running"), id_range, limit)
         ids = {job_id for (job_id,) in rows} | set(running)
+        if self.plan.has_retrying:
+            ids.update(_ids_in_range(jobs.filter(state="ready", attempt__gt=0), id_range)[:limit])
         return sorted(ids, reverse=not id_range.ascending)[:limit]
 
     def _narrow_by_time(self, id_range: IdRange) -> IdRange:

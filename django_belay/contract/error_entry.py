@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import sys
 import traceback
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -28,6 +29,7 @@ OMITTED: Final = "omitted"
 
 _STEPS: Final = "_belay_steps"
 _MAX_FRAMES: Final = 50
+_NOT_A_LOCATION: Final = sys.stdlib_module_names | {"", "django_belay"}
 _MAX_INT: Final = 2**63
 # jsonb cannot store NUL, and UTF-8 cannot encode lone surrogates.
 _UNSTORABLE: Final = re.compile("[\x00\ud800-\udfff]")
@@ -53,8 +55,21 @@ def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str
         "type": kind,
         "at": iso(at),
         "traceback": mask_and_truncate(_safe_traceback(error), max_bytes=TRACEBACK_BYTES, keep_end=True),
+        **_location_field(error),
         **step_field(error),
     }
+
+
+def _location_field(error: BaseException) -> dict[str, JSON]:
+    """Return an entry's ``location``: the innermost frame in project code, or else in a third-party package."""
+    project, packages = [], []
+    for frame, line in traceback.walk_tb(error.__traceback__):
+        module, code = str(frame.f_globals.get("__name__", "")), frame.f_code
+        if module.partition(".")[0] not in _NOT_A_LOCATION:
+            is_installed = "site-packages" in code.co_filename or "dist-packages" in code.co_filename
+            (packages if is_installed else project).append(f"{module}:{line} in {code.co_name}")
+    locations = project or packages
+    return {"location": clean_text(locations[-1], max_bytes=256)} if locations else {}
 
 
 def note_step(error: BaseException, steps: Sequence[str]) -> None:
@@ -132,7 +147,7 @@ def mask_and_truncate(text: str, *, max_bytes: int, keep_end: bool = False) -> s
     return clean_text(mask_secrets(excerpt), max_bytes=max_bytes, keep_end=keep_end)
 
 
-_ESSENTIAL_KEYS: Final = frozenset({"error", "reason", "type", "at", "traceback", "detail"})
+_ESSENTIAL_KEYS: Final = frozenset({"error", "reason", "type", "location", "at", "traceback", "detail"})
 
 
 def _clean_key(key: object) -> str:

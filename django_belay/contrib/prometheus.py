@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, get_args
 
-from django.db import transaction
+from django.db import DatabaseError, transaction
 from django.http import HttpRequest, HttpResponse
 from django.views.decorators.http import require_safe
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -27,9 +27,10 @@ from django_belay.contrib.health import count_workers, require_monitoring_access
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
 from django_belay.exceptions import BelayError
+from django_belay.failures import count_retrying
 from django_belay.storage.base import NodeRow, QueueStats
 
-#: The values of the ``state`` label, which match the columns of ``belay_stats``.
+#: The values of the ``state`` label, which are attributes of ``QueueStats``.
 STATES: Final = ("ready", "scheduled", "running", "awaiting", "held", "paused", "failed")
 
 
@@ -74,7 +75,7 @@ class BelayCollector(Collector):
                 *_worker_metrics(storage.list_nodes(), now),
                 *_storage_metrics(storage.stats()),
             ]
-        except BelayError:
+        except (BelayError, DatabaseError):
             families = []
         yield GaugeMetricFamily("belay_up", "Whether the storage is available.", value=float(bool(families)))
         yield from families
@@ -87,13 +88,17 @@ def _queue_metrics(queues: Iterable[QueueStats], now: datetime) -> Iterator[Metr
     oldest_due = GaugeMetricFamily(
         "belay_oldest_due_seconds", "Time that the oldest due job has been waiting.", labels=("queue",)
     )
+    retrying = GaugeMetricFamily(
+        "belay_retrying_jobs", "Number of scheduled jobs that wait for a retry.", labels=("queue",)
+    )
+    counts = count_retrying()
     for queue in queues:
+        retrying.add_metric((queue.queue,), counts[queue.queue])
         for state in STATES:
             jobs.add_metric((queue.queue, state), getattr(queue, state))
         waited = now - queue.oldest_ready_at if queue.oldest_ready_at else None
         oldest_due.add_metric((queue.queue,), max(waited.total_seconds(), 0.0) if waited else 0.0)
-    yield jobs
-    yield oldest_due
+    yield from (jobs, retrying, oldest_due)
 
 
 def _worker_metrics(nodes: Sequence[NodeRow], now: datetime) -> Iterator[Metric]:

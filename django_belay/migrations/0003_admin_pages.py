@@ -1,12 +1,16 @@
 from django.db import migrations
 
+from django_belay.migrations._operation import MigrateSchema
+
 
 class Migration(migrations.Migration):
+    atomic = False  # CREATE INDEX CONCURRENTLY
     dependencies = [
         ("belay", "0002_step_sequence_index"),
     ]
 
     operations = [
+        MigrateSchema(index="belay_x_jobs_retrying_idx"),
         migrations.CreateModel(
             name="Approval",
             fields=[],

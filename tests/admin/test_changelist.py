@@ -128,6 +128,15 @@ def sample_jobs() -> dict[str, int]:
         ('q=text%3D"x+y"', "retried"),
         ("q=a.second&state=running", "running"),
         ("q=nothing", ""),
+        ("q=first", "retried failed"),
+        ("q=APPROV", "waiting"),
+        ("q=timeouterror", "failed"),
+        ("q=TimeoutError:+no+answer", "failed"),
+        ('q="TimeoutError:+no+answer"', "failed"),
+        ("q=TimeoutError&state=ready", ""),
+        ('q="x+y"', "retried"),
+        ("q=nightly", "nightly"),
+        ("q=%25", ""),
         ("inserted_at__range__lte_0={yesterday}", "old"),
         ("inserted_at__range__gte_0={yesterday}&kind=b_send", ""),
         ("ready_at__range__gte_0={tomorrow}&ready_at__range__gte_1=00:00", "later"),
@@ -243,12 +252,20 @@ def test_list_query_count_is_constant(get_list: GetList, query: str) -> None:
 
 
 def test_errors_and_input_search_require_payload_permission(get_list: GetList, viewer: Client) -> None:
-    insert({"input": {"n": 1}})
+    insert({"input": {"n": 1, "name": "Zoë"}})
     run(Failed(error={"error": "no answer\nfrom the bank", "type": "TimeoutError"}), "mail")
     assert ">TimeoutError: no answer</span>" in get_list()
     assert "no answer" not in get_list(browser=viewer)
-    assert len(ids(get_list("?q=n%3D1"))) == 1
-    assert ids(get_list("?q=n%3D1", browser=viewer)) == []
+    for text in ("n%3D1", "TimeoutError", "bank", "Zoë"):
+        assert len(ids(get_list(f"?q={text}"))) == 1
+        assert ids(get_list(f"?q={text}", browser=viewer)) == []
+
+
+def test_arguments_are_listed_with_payload_permission(get_list: GetList, viewer: Client) -> None:
+    insert({"input": {"order_id": 7}}, {"input": {"text": "x" * 10_000}})
+    assert ">order_id=7</span>" in get_list()
+    assert "Input too large to show here." in get_list()
+    assert "belay-arguments" not in get_list(browser=viewer)
 
 
 def test_names_and_errors_are_escaped(get_list: GetList) -> None:

@@ -23,6 +23,7 @@ from django_belay.exceptions import Unavailable
 from django_belay.models import Job
 from django_belay.storage.base import CronRow, NodeRow
 from django_belay.testing.postgres import PostgresServer
+from tests.admin.helpers import page_text
 from tests.app import jobs
 from tests.integration.manual_worker import ack, claim, run, storage
 
@@ -187,9 +188,8 @@ def test_alert_for_many_failures(viewer: Client) -> None:
         run(Failed(error={"error": "boom"}))
     [alert] = get_alerts(viewer)
     assert alert.startswith("Error 3 jobs in queue default failed in the last hour.")
-    [url] = re.findall(r'<a href="([^"]+)">View failed jobs', read(viewer))
-    listed = viewer.get(unescape(url)).content.decode()
-    assert len(re.findall(r"/[0-9]+/change/", listed)) == 3
+    [url] = re.findall(r'<a href="([^"]+)">View failures', read(viewer))
+    assert "belay_testapp.echo Failed 3" in page_text(viewer.get(unescape(url)))
 
 
 def test_alert_for_unreclaimed_lease(viewer: Client) -> None:

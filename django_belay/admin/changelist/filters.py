@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 from django.contrib import admin
 from django.contrib.admin.options import IncorrectLookupParameters
+from django.core.exceptions import PermissionDenied
 from django.db.models import Q
 from django.http import HttpRequest
 from django.utils.functional import Promise
@@ -16,10 +17,13 @@ from django.utils.translation import pgettext_lazy
 from rangefilter.filters import DateTimeRangeFilter
 
 from django_belay import conf
+from django_belay.admin.base import has_perm
+from django_belay.admin.error_display import describe_exception
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import sanitize
 from django_belay.contract.state import INCOMPLETE
-from django_belay.models import Cron, JobState
+from django_belay.failures import error_condition
+from django_belay.models import Cron, JobState, retrying_condition
 from django_belay.registry import registry
 
 Choice = tuple[str, "str | Promise"]
@@ -83,7 +87,7 @@ class ChoiceFilter(JobListFilter):
 
 
 class StateFilter(ChoiceFilter):
-    """A filter by state, with additional choices for scheduled and unfinished jobs."""
+    """A filter by state, with additional choices for jobs that are scheduled, retrying or unfinished."""
 
     title = _("state")
     parameter = "state"
@@ -93,6 +97,8 @@ class StateFilter(ChoiceFilter):
         return [
             *JobState.choices,
             ("scheduled", pgettext_lazy("jobs", "scheduled")),
+            ("retrying", pgettext_lazy("jobs", "retrying")),
+            ("failing", pgettext_lazy("jobs", "failed or retrying")),
             ("unfinished", pgettext_lazy("jobs", "unfinished")),
         ]
 
@@ -103,7 +109,9 @@ class StateFilter(ChoiceFilter):
             )
         if value == "scheduled":
             ready = jobs.filter_groups(Q(state="ready"), lambda group: group.state == "ready")
-            return ready.filter(ready_at__gt=conf.clock().now())
+            return ready.filter(~retrying_condition(), ready_at__gt=conf.clock().now())
+        if value in ("retrying", "failing"):
+            return jobs.filter_retrying(or_states=["failed"] if value == "failing" else [])
         return jobs.filter_groups(Q(state=value), lambda group: group.state == value)
 
 
@@ -154,6 +162,31 @@ class ErrorFilter(ChoiceFilter):
         if value != "yes":
             raise IncorrectLookupParameters(f"errors={value}")
         return jobs.exclude(errors=[])
+
+
+class FailureFilter(ChoiceFilter):
+    """A filter by the exception and location of the last error. The failures page links to it."""
+
+    title = _("failure")
+    parameter = "failure"
+    is_open = True
+
+    @staticmethod
+    def format_value(exception: str, location: str) -> str:
+        return f"{exception}@{location}"
+
+    def has_output(self) -> bool:
+        return bool(self.value)
+
+    def get_options(self, jobs: JobListQuerySet) -> Iterable[Choice]:
+        exception, _at, location = self.value.partition("@")
+        return [(self.value, f"{describe_exception(exception)} {location}")]
+
+    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+        if not has_perm(request, "view_job_payload"):
+            raise PermissionDenied
+        exception, _at, location = self.value.partition("@")
+        return queryset.filter(error_condition(exception, location))
 
 
 class Field(NamedTuple):
@@ -281,6 +314,7 @@ def _form_context(changelist: Any, rows: list[list[Field]], spec: Any) -> dict[s
 
 #: In display order.
 FILTERS: Final = (
+    FailureFilter,
     StateFilter,
     QueueFilter,
     KindFilter,

@@ -1,7 +1,8 @@
 """Search for the job changelist.
 
 The text is first tried as a job ID, unique key or workflow ID. If no job matches, it is split into terms that
-must all match. A term is a kind prefix, or ``name=value`` for a value in the input or metadata.
+must all match. A term is ``name=value`` for a value in the input or metadata, the start or a dotted part of a
+kind, or any text that the list shows.
 """
 
 from __future__ import annotations
@@ -10,24 +11,31 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from django.db.models import Q
+from django.db.models import Q, TextField, Value
 from django.db.models.fields.json import KeyTransform
+from django.db.models.functions import Cast, Concat
+from django.db.models.lookups import IContains
 from django.utils.text import smart_split, unescape_string_literal
 
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.contract.json_value import MAX_INPUT_DEPTH, JsonError, check_json, loads
 from django_belay.contrib import celery
 from django_belay.exceptions import InvalidInput
+from django_belay.inspection.last_error import LastError
+from django_belay.models import Job
 
 #: Each term adds a condition to the query, so a search with more terms than this returns nothing.
 MAX_TERMS: Final = 20
 
+#: The keys of the last error that the list shows.
+ERROR_KEYS: Final = ("type", "error", "reason")
+
 _PAYLOADS: Final = ("input", "meta")
-_LAST_CHARACTER: Final = "\U0010ffff"
+_NAMES: Final = ("kind", "queue", "wf_name", "cron_name")
 
 
 def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQuerySet:
-    """Filter ``jobs`` by the search text. ``name=value`` terms match nothing unless ``with_payloads``."""
+    """Filter ``jobs`` by the search text. Inputs and errors match only if ``with_payloads``."""
     text = text.strip()
     if not text:
         return jobs
@@ -41,8 +49,8 @@ def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQ
         return jobs.filter_selective(Q(pk__in=()))
     for number, term in enumerate(terms):
         name, equals, value = term.partition("=")
-        if not (name and equals):
-            jobs = _filter_kind(jobs, term)
+        if not (name and equals) or term[0] in "'\"":
+            jobs = _filter_text(jobs, _unquote(term), with_payloads=with_payloads)
         elif with_payloads:
             jobs = _filter_value(jobs, name, _parse_values(value), number)
         else:
@@ -57,17 +65,37 @@ def _match_identifier(text: str) -> Q:
     return condition | Q(pk=int(digits)) if is_id else condition
 
 
-def _filter_kind(jobs: JobListQuerySet, prefix: str) -> JobListQuerySet:
-    # Use a range on SQLite, where LIKE is case-insensitive and cannot use the index.
-    between = Q(kind__gte=prefix, kind__lt=prefix + _LAST_CHARACTER)
-    condition = Q(kind__startswith=prefix) if jobs.is_on_postgres else between
-    return jobs.filter_groups(condition, lambda group: group.kind.startswith(prefix))
+def _filter_text(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQuerySet:
+    """Filter by the kinds that ``text`` names, which uses an index, or else by any text in a row."""
+    kinds = {kind for kind in _list_kinds(jobs) if kind.startswith(text) or f".{text}." in f"{kind}."}
+    if kinds:
+        return jobs.filter_groups(Q(kind__in=kinds), lambda group: group.kind in kinds)
+    condition = Q(*((f"{name}__icontains", text) for name in _NAMES), _connector=Q.OR)
+    if with_payloads:
+        parts = [part for key in ERROR_KEYS for part in (LastError("errors", part=key), Value(": "))]
+        error = IContains(Concat(*parts[:-1], output_field=TextField()), text)
+        condition |= Q(IContains(Cast("input", TextField()), text)) | (~Q(errors=[]) & Q(error))
+    return jobs.filter(condition)
+
+
+def _list_kinds(jobs: JobListQuerySet) -> set[str]:
+    if not jobs.is_on_postgres:
+        return set(Job.objects.order_by().values_list("kind", flat=True).distinct())
+    if not jobs.groups.is_complete:
+        return set()
+    running = Job.objects.filter(state="running").order_by().values_list("kind", flat=True).distinct()
+    return jobs.groups.distinct("kind") | set(running)
+
+
+def _unquote(text: str) -> str:
+    is_quoted = len(text) > 1 and text[0] in "'\"" and text[-1] == text[0]
+    return unescape_string_literal(text) if is_quoted else text
 
 
 def _parse_values(text: str) -> Sequence[Any]:
     """Return the JSON values to match. ``42`` matches a number or a string, and ``"42"`` only a string."""
-    if text[:1] in ("'", '"') and text[-1:] == text[:1] and len(text) > 1:
-        return [unescape_string_literal(text)]
+    if (unquoted := _unquote(text)) != text:
+        return [unquoted]
     try:
         value = loads(text.encode("utf-8", "surrogatepass"))
         check_json(value)

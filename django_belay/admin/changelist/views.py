@@ -10,14 +10,17 @@ from typing import Any, Final
 
 from django.contrib import admin, messages
 from django.contrib.admin.views.main import ERROR_FLAG
-from django.db.models import Func, QuerySet, TextField
+from django.db.models import BooleanField, Case, ExpressionWrapper, F, QuerySet, TextField, When
+from django.db.models.functions import Cast, Length
+from django.db.models.lookups import LessThanOrEqual
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.text import capfirst
-from django.utils.translation import gettext, pgettext_lazy
+from django.utils.translation import gettext, pgettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
+from django_belay.admin.arguments import format_arguments, is_celery_task
 from django_belay.admin.base import BelayModelAdmin, has_perm
 from django_belay.admin.error_display import describe_error, get_error_message
 from django_belay.admin.formatting import (
@@ -29,17 +32,19 @@ from django_belay.admin.formatting import (
     is_infinite,
     state_badge,
     time_tag,
+    tone_badge,
 )
 from django_belay.admin.job_query import JobListQuerySet
-from django_belay.admin.payload import sanitize
+from django_belay.admin.payload import MAX_BYTES, sanitize
 from django_belay.admin.urls import link, page_url
-from django_belay.models import Job
+from django_belay.inspection.last_error import LastError
+from django_belay.models import Job, retrying_condition
 
 from .filters import FILTERS
 from .pagination import FilterOnlyChangeList, JobChangeList
-from .search import search
+from .search import ERROR_KEYS, search
 
-#: The fields loaded for each row. Payloads are excluded because a page of them can be megabytes.
+#: The fields loaded for each row. Payloads are loaded separately, with a size limit.
 LIST_FIELDS: Final = (
     "id", "kind", "queue", "state", "attempt", "max_attempts", "inserted_at", "ready_at", "started_at",
     "finished_at", "lease_until", "cancel_requested", "workflow_id", "wf_name", "parent_id", "cron_name",
@@ -50,23 +55,6 @@ _UNSAFE_LOOKUPS: Final = re.compile(
     r"^wf_(deps|ignore)|^result(?!__isnull$)|^parent__(?!exact$)|__-?\d{10}"
     r"|__(in|range|i?regex|(iso_)?year|has_(any_)?keys)(__(?!gte_|lte_)|$)"
 )
-#: The keys loaded from each job's last error.
-ERROR_KEYS: Final = ("type", "error", "reason")
-
-
-class LastError(Func):
-    """An expression for one key of the last entry in ``errors``, truncated to 500 characters."""
-
-    output_field = TextField()
-    arity = 1
-
-    def as_postgresql(self, compiler: Any, connection: Any, **_: Any) -> Any:
-        return super().as_sql(compiler, connection, template="left(%(expressions)s #>> '{-1,%(part)s}', 500)")
-
-    def as_sqlite(self, compiler: Any, connection: Any, **_: Any) -> Any:
-        return super().as_sql(
-            compiler, connection, template="substr(json_extract(%(expressions)s, '$[#-1].%(part)s'), 1, 500)"
-        )
 
 
 class JobListAdmin(BelayModelAdmin):
@@ -82,8 +70,8 @@ class JobListAdmin(BelayModelAdmin):
     ordering = ("-id",)
     search_fields = ("id",)
     search_help_text = _(
-        "Search by job ID, unique key, workflow ID or kind prefix. Use name=value to search the input and "
-        "metadata."
+        "Search by job ID, unique key, workflow ID, kind, error or argument. Use name=value to match a value "
+        "in the input or metadata exactly."
     )
     change_list_template = "django_belay/admin/job_list.html"
 
@@ -140,7 +128,10 @@ class JobListAdmin(BelayModelAdmin):
     def rows(self, request: HttpRequest, ids: Sequence[int]) -> list[Job]:
         """Load the jobs in the order of ``ids``, omitting any that no longer exist."""
         jobs = Job.objects.filter(pk__in=ids).only(*LIST_FIELDS)
+        jobs = jobs.annotate(is_retrying=ExpressionWrapper(retrying_condition(), BooleanField()))
         if has_perm(request, "view_job_payload"):
+            is_small = LessThanOrEqual(Length(Cast("input", TextField())), MAX_BYTES)
+            jobs = jobs.annotate(small_input=Case(When(is_small, then=F("input"))))
             jobs = jobs.annotate(**{f"last_{name}": LastError("errors", part=name) for name in ERROR_KEYS})
         by_id = {job.pk: job for job in jobs.order_by()} if ids else {}
         return [by_id[job_id] for job_id in ids if job_id in by_id]
@@ -151,20 +142,27 @@ class JobListAdmin(BelayModelAdmin):
 
     @admin.display(description=_("state"))
     def standing(self, job: Job) -> SafeString:
+        if getattr(job, "is_retrying", False):
+            return tone_badge("wait", pgettext("job state", "retrying"))
         return state_badge(job.state)
 
     @admin.display(description=_("kind and queue"))
     def what(self, job: Job) -> SafeString:
-        """Display the job's kind, queue, origin (workflow, parent or schedule) and last error."""
+        """Display the job's kind, queue, origin (workflow, parent or schedule), arguments and last error."""
         queue, origin = sanitize(job.queue), _origin(job)
         subtitle = format_html("{} · {}", queue, origin) if origin else queue
-        return format_html("{}{}", _two_lines(sanitize(job.kind), subtitle), _last_error(job))
+        return format_html(
+            "{}{}{}", _two_lines(sanitize(job.kind), subtitle), _arguments(job), _last_error(job)
+        )
 
     @admin.display(description=pgettext_lazy("of a job", "attempt"))
     def tries(self, job: Job) -> SafeString:
         """Display the job's attempt count and cost."""
         cost = format_cost(job.spent_usd_micros) or format_tokens(job.spent_tokens)
-        return _two_lines(f"{job.attempt}/{job.max_attempts}", cost)
+        # Celery decides whether a task is retried, so the job's own limit would be misleading.
+        return _two_lines(
+            f"{job.attempt}" if is_celery_task(job.kind) else f"{job.attempt}/{job.max_attempts}", cost
+        )
 
     @admin.display(description=pgettext_lazy("of a job", "time"))
     def time(self, job: Job) -> SafeString:
@@ -197,6 +195,15 @@ def _describe_time(job: Job, now: datetime) -> tuple[str, datetime, str]:
         )
     since = (job.ready_at if job.state == "ready" else job.started_at) or job.inserted_at
     return gettext("waiting for %(duration)s") % {"duration": format_duration(now - since)}, since, ""
+
+
+def _arguments(job: Any) -> SafeString | str:
+    """Render the arguments. They are only loaded for users who may view payloads."""
+    if not hasattr(job, "small_input"):
+        return ""
+    value = job.small_input
+    text = gettext("Input too large to show here.") if value is None else format_arguments(job.kind, value)
+    return format_html('<span class="belay-arguments" dir="auto">{}</span>', text) if text else ""
 
 
 def _last_error(job: Any) -> SafeString | str:

@@ -18,11 +18,11 @@ from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import jobs_url, page_url
 from django_belay.engine.supervisor.sweeper import OLD_TRANSACTION_S
 
-from .metrics import HOUR, Metrics, QueueMetrics, Worker
+from .metrics import Metrics, QueueMetrics, Worker
 
 #: Alert when a due job has waited this long.
 LONG_WAIT: Final = timedelta(minutes=5)
-#: Alert when a queue reaches both this failure rate and this number of failures.
+#: Alert when a queue reaches both this failure rate and this number of failed or retrying jobs.
 MIN_FAILURE_RATE: Final = 0.05
 MIN_FAILURES: Final = 3
 MAX_DEAD_ROWS: Final = 50_000
@@ -125,7 +125,7 @@ def _sweeper(metrics: Metrics) -> Iterator[Alert]:
 def _queues(metrics: Metrics) -> Iterator[Alert]:
     has_workers = any(worker.status == "working" for worker in metrics.workers)
     for queue in metrics.queues:
-        yield from _failures(queue, metrics)
+        yield from _failures(queue)
         yield from _shared_with_elixir(queue, metrics)
         if queue.stats.ready and not _is_left_to_elixir(queue, metrics):
             yield from _waiting(queue, metrics, has_workers=has_workers)
@@ -160,19 +160,31 @@ def _shared_with_elixir(queue: QueueMetrics, metrics: Metrics) -> Iterator[Alert
     yield Alert("wait", text % {"queue": sanitize(queue.name)}, (link,), queue.name)
 
 
-def _failures(queue: QueueMetrics, metrics: Metrics) -> Iterator[Alert]:
-    failed, finished = sum(queue.outcomes.failed), sum(queue.outcomes.failed) + sum(queue.outcomes.succeeded)
-    share = failed / finished if finished else 0.0
-    if queue.outcomes.failures < MIN_FAILURES or (finished and share < MIN_FAILURE_RATE):
+def _failures(queue: QueueMetrics) -> Iterator[Alert]:
+    """Report failed and retrying jobs, unless they are few compared with the jobs that succeeded."""
+    outcomes = queue.outcomes
+    failing = sum(outcomes.failed) + queue.retrying
+    total = failing + sum(outcomes.succeeded)
+    share = failing / total if total else 0.0
+    if outcomes.failures + queue.retrying < MIN_FAILURES or (total and share < MIN_FAILURE_RATE):
         return
-    text = ngettext(
+    failed = ngettext(
         "%(count)s job in queue %(queue)s failed in the last hour.",
         "%(count)s jobs in queue %(queue)s failed in the last hour.",
-        queue.outcomes.failures,
+        outcomes.failures,
     )
-    url = jobs_url(state="failed", queue=queue.name, finished_since=metrics.now - HOUR)
-    message = text % {"count": format_number(queue.outcomes.failures), "queue": sanitize(queue.name)}
-    yield Alert("bad" if share >= 0.5 else "wait", message, (Link(url, _("View failed jobs")),), queue.name)
+    retrying = ngettext(
+        "%(count)s job in queue %(queue)s is retrying after an error.",
+        "%(count)s jobs in queue %(queue)s are retrying after an error.",
+        queue.retrying,
+    )
+    message = " ".join(
+        text % {"count": format_number(count), "queue": sanitize(queue.name)}
+        for text, count in ((failed, outcomes.failures), (retrying, queue.retrying))
+        if count
+    )
+    link = Link(page_url("failure_changelist", queue=queue.name), _("View failures"))
+    yield Alert("bad" if share >= 0.5 else "wait", message, (link,), queue.name)
 
 
 def _waiting(queue: QueueMetrics, metrics: Metrics, *, has_workers: bool) -> Iterator[Alert]:

@@ -17,6 +17,7 @@ from django_belay.contract.cron import parse_schedule
 from django_belay.contract.job import JSON
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import WorkerStatus, get_worker_status
+from django_belay.failures import count_retrying
 from django_belay.inspection.recent import (
     QueueOutcomes,
     RecentOutcomes,
@@ -64,6 +65,7 @@ class QueueMetrics:
     """The metrics of one queue.
 
     Attributes:
+        retrying: The number of scheduled jobs that wait for a retry.
         outcomes: Counts of recently succeeded and failed jobs.
         slots: The combined concurrency of active workers, or ``None`` if no worker serves the queue.
         rate_spent: The rate limit units currently used.
@@ -72,6 +74,7 @@ class QueueMetrics:
     name: str
     stats: QueueStats
     info: QueueInfo
+    retrying: int = 0
     outcomes: QueueOutcomes = field(default_factory=QueueOutcomes)
     slots: int | None = None
     rate_spent: int = 0
@@ -159,7 +162,7 @@ def _oldest_expired_lease(now: datetime) -> datetime | None:
 def _queues(workers: Sequence[Worker], outcomes: RecentOutcomes, now: datetime) -> list[QueueMetrics]:
     stats = {item.queue: item for item in client.stats()}
     infos = {item.name: item for item in queues.list()}
-    spent = _rates_spent(infos, now)
+    spent, retrying = _rates_spent(infos, now), count_retrying()
     slots: dict[str, int] = {}
     for worker in workers:
         if worker.status == "working":
@@ -170,6 +173,7 @@ def _queues(workers: Sequence[Worker], outcomes: RecentOutcomes, now: datetime) 
             name=name,
             stats=stats.get(name) or QueueStats(queue=name),
             info=infos.get(name) or QueueInfo(name=name),
+            retrying=retrying[name],
             outcomes=outcomes.queues.get(name) or QueueOutcomes(),
             slots=slots.get(name),
             rate_spent=spent.get(name, 0),

@@ -10,13 +10,12 @@ from urllib.parse import quote
 
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
-from django.utils.translation import ngettext
+from django.utils.translation import ngettext, pgettext
 
 from django_belay.admin.formatting import DisplayCount, format_duration, format_number
 from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import jobs_url, page_url
 from django_belay.models import JobState
-from django_belay.storage.base import QueueStats
 
 from .alerts import Alert
 from .metrics import QueueMetrics
@@ -67,6 +66,7 @@ def make_tiles(queues: Sequence[QueueMetrics], alerts: Sequence[Alert], *, now: 
     labels = {
         "ready": str(JobState.READY.label),
         "scheduled": _("scheduled"),
+        "retrying": pgettext("jobs", "retrying"),
         "running": str(JobState.RUNNING.label),
         "awaiting": str(JobState.AWAITING.label),
         "held": str(JobState.HELD.label),
@@ -90,7 +90,7 @@ def _tile(queue: QueueMetrics, level: str | None, now: datetime, url: str, label
         url=url,
         tone=level or ("still" if queue.is_idle and not has_finished else "run"),
         badges=list(_badges(queue)),
-        cells=[] if queue.is_idle else _cells(queue.stats, url, labels),
+        cells=[] if queue.is_idle else _cells(queue, url, labels),
         longest_wait=_("Longest wait: %(duration)s") % {"duration": format_duration(now - oldest)}
         if oldest and queue.stats.ready
         else "",
@@ -109,14 +109,15 @@ def _badges(queue: QueueMetrics) -> Iterator[str]:
         yield _("invalid options")
 
 
-def _cells(stats: QueueStats, url: str, labels: Mapping[str, str]) -> list[Cell]:
-    cells = []
+def _cells(queue: QueueMetrics, url: str, labels: Mapping[str, str]) -> list[Cell]:
+    cells, stats = [], queue.stats
+    split = {"scheduled": max(stats.scheduled - queue.retrying, 0), "retrying": queue.retrying}
     for name, label in labels.items():
-        count: int = getattr(stats, name)
+        count: int = split[name] if name in split else getattr(stats, name)
         if count:
-            has_more = count == stats.stopped_at and name != "running"
+            has_more = getattr(stats, name, count) == stats.stopped_at and name != "running"
             cells.append(Cell(label, str(DisplayCount(count, has_more=has_more)), f"{url}&state={name}"))
-        elif name != "paused":
+        elif name not in ("paused", "retrying"):
             cells.append(Cell(label, "0", ""))
     return cells
 

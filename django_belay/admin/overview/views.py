@@ -17,7 +17,8 @@ from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_belay.admin.base import BelayModelAdmin, has_perm
+from django_belay.admin.approval_query import count_waiting
+from django_belay.admin.base import PageAdmin, has_perm
 from django_belay.admin.formatting import (
     format_cost,
     format_dollars,
@@ -36,7 +37,6 @@ from django_belay.admin.payload import sanitize
 from django_belay.admin.urls import link, page_url
 from django_belay.contract.job import JSON
 from django_belay.exceptions import BelayError
-from django_belay.models import Job
 
 from .alerts import Alert, find_alerts, worker_jobs_url
 from .metrics import HOUR, Metrics, ScheduleMetrics, read_metrics
@@ -48,14 +48,8 @@ VISIBLE_ALERTS = 8
 VISIBLE_TILES = 24
 
 
-class OverviewAdmin(BelayModelAdmin):
+class OverviewAdmin(PageAdmin):
     """Admin for the overview page, which refreshes automatically if JavaScript is enabled."""
-
-    def has_view_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return has_perm(request, "view_job")
-
-    def has_module_permission(self, request: HttpRequest) -> bool:
-        return self.has_view_permission(request)
 
     def get_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view(self.overview_view)
@@ -90,6 +84,7 @@ class OverviewAdmin(BelayModelAdmin):
             "alerts": alerts[:VISIBLE_ALERTS],
             "more_alerts": alerts[VISIBLE_ALERTS:],
             "metrics": metrics,
+            "approvals": count_waiting(),
             "can_view_queues": has_perm(request, "view_queue"),
             "tiles": tiles[:VISIBLE_TILES],
             "more_tiles": tiles[VISIBLE_TILES:],

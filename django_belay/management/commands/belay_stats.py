@@ -5,17 +5,19 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
-from django_belay import client, conf
+from django_belay import conf
 from django_belay.db import storage_for_client
 from django_belay.engine.liveness import get_worker_status
-from django_belay.management import output
+from django_belay.failures import stats_with_retrying
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.management import arguments, output
 from django_belay.management.output import PrintingCommand
-from django_belay.storage.base import QueueStats
 
 COLUMNS = (
     "queue",
     "ready",
     "scheduled",
+    "retrying",
     "running",
     "awaiting",
     "held",
@@ -28,16 +30,20 @@ COLUMNS = (
 class Command(PrintingCommand):
     help = (
         "Shows job counts by queue and state, recently seen worker processes, and storage statistics. A "
-        "worker process is reported as stuck if it is alive but has stopped polling for jobs."
+        "worker process is reported as stuck if it is alive but has stopped polling for jobs. In JSON, the "
+        "scheduled count includes the retrying jobs."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--queue", help="Show job counts for this queue only.")
+        arguments.add_list(parser, "--queue", help="Show job counts for this queue only.")
         output.add_format(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
         with output.command_errors():
-            queues = [queue for queue in client.stats() if options["queue"] in (None, queue.queue)]
+            names = arguments.get_queues(options["queue"])
+            arguments.warn_unknown_queues(self.stderr, names)
+            wait_for_index()
+            queues = [queue for queue in stats_with_retrying() if not names or queue["queue"] in names]
             storage, now = storage_for_client().storage, conf.clock().now()
             nodes = [(node, get_worker_status(node, now=now)) for node in storage.list_nodes()]
             stats = storage.stats()
@@ -52,9 +58,9 @@ class Command(PrintingCommand):
             self.stdout.write(output.dump(data))
         elif options["format"] == "jsonl":
             for queue in queues:
-                self.stdout.write(output.dump(dataclasses.asdict(queue)))
+                self.stdout.write(output.dump(queue))
         else:
-            rows = [[_mark_if_capped(queue, getattr(queue, name)) for name in COLUMNS] for queue in queues]
+            rows = [[_format_cell(queue, name) for name in COLUMNS] for queue in queues]
             if rows:
                 output.write_table(self.stdout, [name.replace("_", " ") for name in COLUMNS], rows)
             else:
@@ -94,9 +100,10 @@ class Command(PrintingCommand):
         )
 
 
-def _mark_if_capped(queue: QueueStats, value: Any) -> Any:
-    """Append "+" to a count that reached the counting limit."""
-    return f"{value}+" if value == queue.stopped_at and value is not None else value
+def _format_cell(queue: dict[str, Any], name: str) -> Any:
+    """Return a column's value, with "+" after a count that reached the counting limit."""
+    value = max(queue[name] - queue["retrying"], 0) if name == "scheduled" else queue[name]
+    return f"{value}+" if queue[name] == queue["stopped_at"] and value is not None else value
 
 
 def _mib(size: int) -> str:

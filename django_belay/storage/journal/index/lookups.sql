@@ -14,6 +14,8 @@ CREATE INDEX belay_jobs_key_idx ON belay_jobs (unique_key) WHERE unique_key IS N
 
 CREATE INDEX belay_jobs_cron_idx ON belay_jobs (cron_name) WHERE cron_name IS NOT NULL
 
+CREATE INDEX belay_jobs_retrying_idx ON belay_jobs (state) WHERE state = 'ready' AND attempt > 0
+
 CREATE INDEX belay_jobs_ended_idx ON belay_jobs (state, finished_at) WHERE finished_at IS NOT NULL
 
 CREATE INDEX belay_steps_cost_idx ON belay_steps (inserted_at) WHERE usd_micros <> 0 OR tokens <> 0

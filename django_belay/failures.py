@@ -1,0 +1,142 @@
+"""Failed and retrying jobs, grouped by their cause."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import asdict, dataclass, field
+from datetime import datetime
+from typing import Any, Final
+
+import orjson
+from django.db.models import Q
+from django.db.models.lookups import Exact, In
+
+from django_belay import client
+from django_belay._api.timezones import to_aware, to_project_time
+from django_belay.contract.wait_record import parse_utc_timestamp
+from django_belay.inspection.last_error import ErrorSummary, LastError
+from django_belay.models import Job
+
+__all__ = ["FailureGroup", "Failures", "count_retrying", "group_failures"]
+
+#: The number of failed jobs, and of retrying jobs, whose errors one call reads.
+MAX_JOBS: Final = 3_000
+#: Counting stops at this number of retrying jobs in all queues.
+MAX_RETRYING: Final = 100_000
+#: The failures that the engine records without an exception.
+ERROR_CODES: Final = ("budget_exceeded", "lease_expired")
+
+
+@dataclass(slots=True, kw_only=True)
+class FailureGroup:
+    """The jobs of one kind whose last error has the same exception and location.
+
+    Attributes:
+        kind: The kind of the jobs.
+        exception: The exception class, ``"budget_exceeded"`` or ``"lease_expired"``. It is empty for other
+            failures, such as ``ctx.fail()``.
+        location: The line of project code that raised the exception or called the code that did, if known.
+        failed: The number of failed jobs.
+        retrying: The number of jobs that wait for a retry.
+        first_seen: When one of these jobs first failed with this exception.
+        last_seen: When one of these jobs last failed.
+        sample_id: The ID of the job that failed last.
+    """
+
+    kind: str
+    exception: str
+    location: str
+    failed: int = 0
+    retrying: int = 0
+    first_seen: datetime
+    last_seen: datetime
+    sample_id: int
+
+
+@dataclass(slots=True, kw_only=True)
+class Failures:
+    """The result of ``group_failures()``.
+
+    Attributes:
+        groups: The groups, largest first.
+        older: If only some failed jobs were read, the value of ``before`` that reads the next ones.
+        more_retrying: Whether only some retrying jobs were read.
+    """
+
+    groups: list[FailureGroup] = field(default_factory=list)
+    older: datetime | None = None
+    more_retrying: bool = False
+
+
+def group_failures(
+    *,
+    queue: str | None = None,
+    kind: str | None = None,
+    before: datetime | None = None,
+    by_error: bool = True,
+) -> Failures:
+    """Group the 3,000 jobs that failed last and the newest 3,000 retrying jobs.
+
+    Args:
+        queue: Only jobs in this queue.
+        kind: Only jobs of this kind.
+        before: Only failed jobs that finished at or before this time.
+        by_error: Whether to group by exception and location as well as by kind.
+    """
+    filters = {name: value for name, value in {"queue": queue, "kind": kind}.items() if value is not None}
+    jobs: Any = Job.objects.filter(**filters).annotate(summary=ErrorSummary("errors"))
+    jobs = jobs.values_list("pk", "kind", "state", "finished_at", "inserted_at", "summary")
+    ended = Q(finished_at__isnull=False) if before is None else Q(finished_at__lte=to_project_time(before))
+    failed = list(jobs.failed().filter(ended).order_by("-finished_at")[: MAX_JOBS + 1])
+    retrying = list(jobs.retrying().order_by("-pk")[: MAX_JOBS + 1]) if before is None else []
+
+    groups: dict[tuple[str, str, str], FailureGroup] = {}
+    for job_id, job_kind, state, finished_at, inserted_at, summary in failed[:MAX_JOBS] + retrying[:MAX_JOBS]:
+        error_type, message, location, at, first_type, first_at = orjson.loads(summary)
+        exception = error_type or (message if message in ERROR_CODES else "")
+        key = (job_kind, str(exception), str(location or "")) if by_error else (job_kind, "", "")
+        last = parse_utc_timestamp(at) or to_aware(finished_at or inserted_at)
+        assert last is not None
+        first = (parse_utc_timestamp(first_at) if first_type == error_type else None) or last
+        if (group := groups.get(key)) is None:
+            group = groups[key] = FailureGroup(
+                kind=key[0],
+                exception=key[1],
+                location=key[2],
+                first_seen=first,
+                last_seen=last,
+                sample_id=job_id,
+            )
+        group.failed += state == "failed"
+        group.retrying += state != "failed"
+        group.first_seen = min(group.first_seen, first)
+        if last > group.last_seen:
+            group.last_seen, group.sample_id = last, job_id
+    return Failures(
+        groups=sorted(groups.values(), key=lambda group: -group.failed - group.retrying),
+        older=to_aware(failed[MAX_JOBS][3]) if len(failed) > MAX_JOBS else None,
+        more_retrying=len(retrying) > MAX_JOBS,
+    )
+
+
+def error_condition(exception: str, location: str) -> Q:
+    """Return the condition that selects the jobs with the exception and location of a ``FailureGroup``."""
+    error_type, message = LastError("errors", part="type"), LastError("errors", part="error")
+    if exception in ERROR_CODES:
+        return Q(Exact(error_type, ""), Exact(message, exception))
+    condition = Q(Exact(error_type, exception), Exact(LastError("errors", part="location"), location))
+    return condition if exception else condition & ~Q(In(message, ERROR_CODES))
+
+
+def stats_with_retrying() -> list[dict[str, Any]]:
+    """Return the items of ``client.stats()`` as dictionaries that also have a ``retrying`` count."""
+    retrying = count_retrying()
+    return [{**asdict(stats), "retrying": retrying[stats.queue]} for stats in client.stats()]
+
+
+def count_retrying() -> Counter[str]:
+    """Return the number of retrying jobs in each queue, counting at most 100,000 jobs.
+
+    These jobs are also included in ``QueueStats.scheduled``.
+    """
+    return Counter(Job.objects.retrying().order_by().values_list("queue", flat=True)[:MAX_RETRYING])  # type: ignore[attr-defined]

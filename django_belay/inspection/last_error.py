@@ -1,0 +1,53 @@
+"""Query expressions that read the last entry of a job's ``errors`` on both storage backends."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.db.models import DateTimeField, Func, TextField
+
+
+class _ErrorsFunc(Func):
+    """A function of the ``errors`` column, with a template for each database."""
+
+    postgresql: str
+    sqlite: str
+    output_field: Any = TextField()
+    arity = 1
+
+    def as_postgresql(self, compiler: Any, connection: Any, **_: Any) -> Any:
+        return self.as_sql(compiler, connection, template=self.postgresql)
+
+    def as_sqlite(self, compiler: Any, connection: Any, **_: Any) -> Any:
+        return self.as_sql(compiler, connection, template=self.sqlite)
+
+
+class LastError(_ErrorsFunc):
+    """The value of the key ``part`` as text, or an empty string."""
+
+    postgresql = "COALESCE(left(%(expressions)s #>> '{-1,%(part)s}', 5000), '')"
+    sqlite = "COALESCE(substr(json_extract(%(expressions)s, '$[#-1].%(part)s'), 1, 5000), '')"
+
+
+class LastErrorTime(_ErrorsFunc):
+    """The time of the error, or null if it is not recorded."""
+
+    postgresql = r"substring(%(expressions)s #>> '{-1,at}' FROM '^\d{4}-\d\d-\d\dT[\d:.]+Z$')::timestamptz"
+    sqlite = "replace(rtrim(json_extract(%(expressions)s, '$[#-1].at'), 'Z'), 'T', ' ')"
+    output_field = DateTimeField()
+
+
+class ErrorSummary(_ErrorsFunc):
+    """A JSON array of the last error's type, message, location and time, and the first one's type and time.
+
+    The column holds a traceback per attempt, and PostgreSQL decompresses it again for each reference.
+    """
+
+    postgresql = (
+        "(SELECT json_build_array(e #> '{1,type}', e #> '{1,error}', e #> '{1,location}', e #> '{1,at}', "
+        "e #> '{0,type}', e #> '{0,at}')::text FROM jsonb_path_query_array(%(expressions)s, '$[0,last]') AS e)"
+    )
+    sqlite = (
+        "json_extract(%(expressions)s, '$[#-1].type', '$[#-1].error', '$[#-1].location', '$[#-1].at', "
+        "'$[0].type', '$[0].at')"
+    )

@@ -1,0 +1,187 @@
+"""Retrying jobs, failure groups and the failures page."""
+
+from __future__ import annotations
+
+import json
+import re
+import smtplib
+from datetime import timedelta
+from html import unescape
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.contrib.admin.models import LogEntry
+from django.core.management import call_command
+from django.test import Client
+from django.urls import reverse
+from django.utils import timezone
+from prometheus_client import CollectorRegistry
+
+from django_belay import client as belay
+from django_belay import failures, job
+from django_belay.contract.outcome import Failed, Retried, iso
+from django_belay.contrib.prometheus import BelayCollector
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.models import Job
+from django_belay.testing import drain
+from tests.admin.helpers import act, confirm, insert, page_text, user_with
+from tests.integration.manual_worker import run
+
+pytestmark = pytest.mark.django_db
+
+PAGE = "admin:belay_failure_changelist"
+
+
+@job(kind="failures.send", max_attempts=2, backoff=[3000])
+def send(ctx, problem: str) -> None:
+    if problem == "smtp":
+        smtplib.SMTP().putcmd("noop")  # Raises in the standard library, because it isn't connected.
+    if problem == "key":
+        {}["email"]
+    if problem == "other key":
+        {}["name"]
+    if problem == "fail":
+        ctx.fail("no address")
+    if problem == "once" and ctx.job.attempt == 1:
+        raise ConnectionError
+    ctx.sleep("pause", timedelta(days=1))
+
+
+def fail(problem: str, count: int = 1, *, for_good: bool = True) -> list[int]:
+    ids = [send.using(max_attempts=1 if for_good else 2).enqueue(problem).id for _ in range(count)]
+    drain(with_scheduled=False)
+    wait_for_index()
+    return ids
+
+
+def listed(browser: Client, url: str) -> set[int]:
+    page = browser.get(url).content.decode()
+    return {int(job_id) for job_id in re.findall(r"/job/(\d+)/change/", page)}
+
+
+def jobs_url(query: str) -> str:
+    return f"{reverse('admin:belay_job_changelist')}?{query}"
+
+
+def group_queries(page: Any) -> list[str]:
+    return [unescape(query) for query in re.findall(r'name="query" value="(.*?)"', page.content.decode())]
+
+
+def test_retrying_excludes_scheduled_sleeping_and_due_jobs(admin_client: Client) -> None:
+    [recovered] = fail("once", for_good=False)
+    belay.reschedule(recovered, timedelta(0))
+    [sleeping] = fail("none")
+    due, retrying = fail("smtp", 2, for_good=False)
+    belay.reschedule(due, timedelta(0))
+    later = send.using(run_after=timedelta(hours=1)).enqueue("none").id
+    wait_for_index()
+    assert Job.objects.get(pk=recovered).attempt == 1
+    assert [job.pk for job in Job.objects.retrying()] == [retrying]
+    assert listed(admin_client, jobs_url("state=retrying")) == {retrying}
+    assert listed(admin_client, jobs_url("state=scheduled")) == {recovered, sleeping, later}
+    assert admin_client.get(jobs_url("")).content.decode().count(">retrying</span>") == 1
+
+
+def test_overview_stats_and_metrics_report_retrying_jobs(viewer: Client) -> None:
+    fail("smtp", 3, for_good=False)
+    send.using(run_after=timedelta(hours=1)).enqueue("none")
+    wait_for_index()
+    overview = viewer.get(reverse("admin:belay_overview"))
+    assert "Error 3 jobs in queue default are retrying after an error. View failures" in page_text(overview)
+    assert "scheduled 1 retrying 3" in page_text(overview)
+    assert f'{reverse(PAGE)}?queue=default"' in overview.content.decode()
+
+    call_command("belay_stats", stdout=(text := StringIO()))
+    assert text.getvalue().splitlines()[1].split()[:4] == ["default", "0", "1", "3"]
+    call_command("belay_stats", format="jsonl", stdout=(line := StringIO()))
+    assert json.loads(line.getvalue()).items() >= {"scheduled": 4, "retrying": 3}.items()
+    registry = CollectorRegistry()
+    registry.register(BelayCollector())
+    assert registry.get_sample_value("belay_retrying_jobs", {"queue": "default"}) == 3
+
+
+def test_jobs_are_grouped_by_exception_and_line_of_project_code() -> None:
+    start = timezone.now()
+    fail("smtp", 2)
+    [latest] = fail("smtp", for_good=False)
+    fail("key", 2)
+    fail("other key")
+    smtp, key, other = failures.group_failures().groups
+    assert (smtp.kind, smtp.exception) == ("failures.send", "smtplib.SMTPServerDisconnected")
+    assert (smtp.failed, smtp.retrying, smtp.sample_id) == (2, 1, latest)
+    assert re.fullmatch(r"tests\.admin\.test_failures:\d+ in send", smtp.location)
+    assert start <= smtp.first_seen < smtp.last_seen <= timezone.now()
+    assert [(group.exception, group.failed) for group in (key, other)] == [("KeyError", 2), ("KeyError", 1)]
+    assert key.location != other.location
+    assert failures.group_failures(queue="mail").groups == []
+
+
+def test_first_seen_is_the_first_attempt_with_that_exception() -> None:
+    now = timezone.now()
+    insert()
+    run(Retried(ready_at=now, error={"type": "OSError", "at": iso(now - timedelta(hours=2))}))
+    run(Failed(error={"type": "OSError", "at": iso(now)}))
+    wait_for_index()
+    [group] = failures.group_failures().groups
+    assert (group.first_seen, group.last_seen) == (now - timedelta(hours=2), now)
+
+
+def test_each_group_selects_exactly_its_jobs(admin_client: Client) -> None:
+    expected = [{*fail("smtp"), *fail("smtp", for_good=False)}, {*fail("key")}, {*fail("other key")}]
+    expected.append({*fail("fail")})
+    for error in ({"error": "lease_expired"}, {"error": "budget_exceeded"}, {"error": "** (RuntimeError)"}):
+        expected.append({insert(kind="Shop.Worker")})
+        run(Failed(error=error))
+    wait_for_index()
+    page = admin_client.get(reverse(PAGE))
+    queries = [query for query in group_queries(page) if query.startswith("state=failing")]
+    assert sorted(sorted(listed(admin_client, jobs_url(query))) for query in queries) == list(
+        map(sorted, expected)
+    )
+    for text in ("Worker lost (lease expired)", "Other errors", "no address", "Traceback (most recent call"):
+        assert text in page_text(page)
+
+
+def test_retry_and_cancel_change_only_the_group(admin_client: Client) -> None:
+    smtp = fail("smtp", 2) + fail("smtp", for_good=False)
+    [failed], [retrying] = fail("key"), fail("key", for_good=False)
+    retry_smtp, _, _, cancel_key = group_queries(admin_client.get(reverse(PAGE)))
+    confirm(admin_client, "retry", act(admin_client, "retry", query=retry_smtp))
+    confirm(admin_client, "cancel", act(admin_client, "cancel", query=cancel_key), reason="")
+    assert {job.pk for job in Job.objects.ready()} == set(smtp)
+    assert [belay.get(job_id).state for job_id in (failed, retrying)] == ["failed", "cancelled"]
+    assert {int(entry.object_id) for entry in LogEntry.objects.all()} == {*smtp, retrying}
+
+
+def test_errors_require_the_payload_permission(viewer: Client) -> None:
+    fail("key")
+    fail("smtp")
+    page = viewer.get(reverse(PAGE))
+    assert "failures.send Failed 2" in page_text(page)
+    assert not re.search("KeyError|SMTP|test_failures|<form[^>]*/act/", page.content.decode())
+    assert viewer.get(jobs_url("failure=KeyError@")).status_code == 403
+    assert user_with("view_queue").get(reverse(PAGE)).status_code == 403
+
+
+def test_older_failures_are_on_the_next_page(admin_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(failures, "MAX_JOBS", 2)
+    fail("key")
+    fail("smtp", 2)
+    first = admin_client.get(reverse(PAGE))
+    assert "Failed 2+" in page_text(first)
+    assert "KeyError" not in page_text(first)
+    older = re.search(r'href="([^"]*)" rel="next"', first.content.decode())
+    assert older
+    assert "KeyError" in page_text(admin_client.get(unescape(older[1])))
+
+
+def test_errors_are_escaped(admin_client: Client) -> None:
+    bad = '"><script>alert(1)</script>'
+    insert(kind=bad)
+    run(Failed(error=dict.fromkeys(("type", "error", "location", "traceback", "at"), bad)))
+    wait_for_index()
+    for query in ({}, {"kind": bad}, {"queue": f"{bad}\0", "before": bad}):
+        page = admin_client.get(reverse(PAGE), query)
+        assert page.status_code == 200
+        assert b"<script>alert" not in page.content
