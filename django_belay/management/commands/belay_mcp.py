@@ -1,0 +1,48 @@
+from __future__ import annotations
+
+from typing import Any
+
+from django.apps import apps
+from django.contrib.auth import get_user_model
+from django.core.management.base import CommandError, CommandParser
+
+from django_belay.management import arguments
+
+ACTIONS = ("retry", "cancel", "signal", "steer")
+
+
+class Command(arguments.ParsingCommand):
+    help = (
+        "Runs a Model Context Protocol server on standard input and output, so that an AI assistant can "
+        "inspect jobs with the permissions of a Django user. Requires the mcp extra."
+    )
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument(
+            "--user", required=True, type=arguments.name, help="The username that the server acts as."
+        )
+        arguments.add_list(
+            parser, "--allow", choices=ACTIONS, help="An action to enable. By default, the server only reads."
+        )
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        try:
+            from django_belay.management.mcp_server import build_server
+        except ModuleNotFoundError as error:
+            raise CommandError(f'{error}. Install "django-belay[mcp]" to use this command.') from error
+        username, allowed = options["user"], options["allow"] or ()
+        if allowed and not apps.is_installed("django.contrib.admin"):
+            raise CommandError("--allow requires django.contrib.admin, whose log records the actions.")
+        if not apps.is_installed("django.contrib.auth"):
+            raise CommandError("This command requires django.contrib.auth.")
+        model = get_user_model()
+        try:
+            user = model._default_manager.get_by_natural_key(username)
+        except model.DoesNotExist:
+            raise CommandError(f"User {username!r} does not exist.") from None
+        if not user.is_active:
+            raise CommandError(f"User {username!r} is inactive.")
+        for name in ("view", *allowed):
+            if not user.has_perm(f"belay.{name}_job"):
+                raise CommandError(f"User {username!r} does not have the permission belay.{name}_job.")
+        build_server(username, allowed).run()

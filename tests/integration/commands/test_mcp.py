@@ -1,0 +1,163 @@
+"""The tools of ``belay_mcp``, called with the official client. ``tests/projects`` covers the stdio transport."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.contrib.admin.models import LogEntry
+from django.contrib.auth.models import Permission, User
+from django.core.management import CommandError, call_command
+from django.utils import timezone
+from mcp import Client
+
+from django_belay import Workflow, approvals, client, job
+from django_belay.contract.outcome import Failed, Retried
+from django_belay.management.mcp_server import build_server
+from django_belay.testing import drain
+from tests.app import jobs
+from tests.integration.manual_worker import park, run
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+ACTIONS = ("retry", "cancel", "signal", "steer")
+ERROR = {"type": "KeyError", "error": "private message", "location": "shop.jobs:7 in send"}
+
+
+@job(kind="mcp.refund")
+def refund(ctx, note: str) -> bool:
+    ctx.step("load", lambda: note)
+    return bool(approvals.request(f"Refund {note}?"))
+
+
+def create_user(*codenames: str) -> User:
+    user = User.objects.create_user("assistant")
+    user.user_permissions.set(Permission.objects.filter(codename__in=codenames))
+    return user
+
+
+def call(tool: str, allow: tuple[str, ...] = ACTIONS, **arguments: Any) -> Any:
+    """Return a tool's decoded result, or the text of its error."""
+
+    async def talk() -> Any:
+        async with Client(build_server("assistant", allow)) as session:
+            return await session.call_tool(tool, arguments)
+
+    result = asyncio.run(talk())
+    [content] = result.content
+    return content.text if result.is_error else json.loads(content.text)
+
+
+def make_failures() -> tuple[int, int]:
+    failed, retrying = jobs.echo.enqueue("private input").id, jobs.echo.enqueue(2).id
+    run(Failed(error=ERROR))
+    run(Retried(ready_at=timezone.now() + timedelta(hours=1), error=ERROR))
+    return failed, retrying
+
+
+def test_reads_stats_failures_and_jobs() -> None:
+    create_user("view_job", "view_job_payload")
+    failed, retrying = make_failures()
+    jobs.echo.enqueue(3)
+    run(Failed(error={"type": "OSError"}))
+    [queue] = call("get_stats")["queues"]
+    assert (queue["queue"], queue["failed"], queue["retrying"]) == ("default", 2, 1)
+    group = call("list_failures")["groups"][0]
+    assert (group["exception"], group["failed"], group["retrying"]) == ("KeyError", 1, 1)
+    key = {name: group[name] for name in ("kind", "exception", "location")}
+    for state, job_id in (("failed", failed), ("retrying", retrying)):
+        assert [row["id"] for row in call("list_jobs", state=state, **key)["jobs"]] == [job_id]
+    assert [row["id"] for row in call("list_jobs", before_id=retrying)["jobs"]] == [failed]
+    found = call("get_job", job_id=failed)["job"]
+    assert (found["input"], found["errors"][0]["error"]) == ({"value": "private input"}, "private message")
+
+
+def test_reads_workflow() -> None:
+    create_user("view_job")
+    flow = Workflow("order")
+    flow.add("second", jobs.echo, {"value": 2}, deps=[flow.add("first", jobs.echo, {"value": 1})])
+    found = call("get_workflow", workflow_id=flow.enqueue().id)
+    assert found["counts"] == {"ready": 1, "held": 1}
+    assert [(row["wf_name"], row["wf_deps"]) for row in found["members"]] == [
+        ("first", []),
+        ("second", ["first"]),
+    ]
+    assert "does not exist" in call("get_workflow", workflow_id="nothing")
+
+
+def test_payloads_require_permission() -> None:
+    user = create_user("view_job")
+    failed, _ = make_failures()
+    waiting = refund.enqueue("private note").id
+    drain(with_scheduled=False)
+    results = [call("get_job", job_id=failed), call("get_job", job_id=waiting), call("list_failures")]
+    assert results[1]["steps"][0]["name"] == "load"
+    assert "private" not in json.dumps(results)
+    assert "KeyError" not in json.dumps(results)
+    assert "belay.view_job_payload" in call("list_jobs", exception="KeyError", location="")
+    user.is_active = False
+    user.save()
+    assert "belay.view_job" in call("get_stats")
+
+
+def test_encrypted_and_long_payloads_are_not_returned_whole() -> None:
+    create_user("view_job", "view_job_payload")
+    assert call("get_job", job_id=jobs.secret.enqueue("token").id)["job"]["input"] == {"$encrypted": True}
+    assert list(call("get_job", job_id=jobs.echo.enqueue("x" * 20_000).id)["job"]["input"]) == ["$truncated"]
+
+
+def test_actions_need_both_the_option_and_the_permission() -> None:
+    create_user("view_job", "retry_job")
+    failed, retrying = make_failures()
+    assert "Unknown tool" in call("retry_jobs", allow=("cancel",), job_ids=[failed])
+    assert "belay.cancel_job" in call("cancel_jobs", job_ids=[retrying])
+    assert [client.get(job_id).state for job_id in (failed, retrying)] == ["failed", "ready"]
+    assert not LogEntry.objects.exists()
+
+
+def test_actions_change_jobs_and_are_logged() -> None:
+    user = create_user("view_job", *(f"{name}_job" for name in ACTIONS))
+    waiting = jobs.echo.enqueue(0).id
+    park("paid")
+    failed, retrying = make_failures()
+    results = call("retry_jobs", job_ids=[failed, retrying, waiting, 10**9])["jobs"]
+    assert [result["done"] for result in results] == [True, True, False, False]
+    assert client.stats()[0].ready == 2
+    assert call("cancel_jobs", job_ids=[failed], reason="Duplicate")["jobs"][0]["state"] == "cancelled"
+    assert call("signal_job", job_id=waiting, name="paid", payload={"amount": 5}) == {"woken": [waiting]}
+    call("steer_job", job_id=waiting, payload="stop")
+    assert {signal.name: signal.payload for signal in client.signals(waiting)} == {
+        "paid": {"amount": 5},
+        "$steer": "stop",
+    }
+    assert {(int(entry.object_id), entry.change_message) for entry in user.logentry_set.all()} == {
+        (failed, "Retried through MCP."),
+        (retrying, "Retried through MCP."),
+        (failed, "Cancelled through MCP. Reason: Duplicate"),
+        (waiting, "Signal paid sent through MCP."),
+        (waiting, "Steered through MCP."),
+    }
+
+
+def test_signal_needs_a_payload_and_cannot_answer_an_approval() -> None:
+    create_user("view_job", "signal_job")
+    waiting = refund.enqueue("order 7").id
+    drain(with_scheduled=False)
+    [request] = approvals.pending(waiting)
+    assert "Field required" in call("signal_job", job_id=waiting, name="paid")
+    assert "approval request" in call("signal_job", job_id=waiting, name=request.id, payload=True)
+    assert "does not exist" in call("signal_job", job_id=10**9, name="paid", payload=True)
+    assert client.signals(waiting) == []
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [("--user nobody", "does not exist"), ("--user assistant --allow retry,Cancel", "belay.cancel_job")],
+)
+def test_command_checks_the_user_before_serving(arguments: str, message: str) -> None:
+    create_user("view_job", "retry_job")
+    with pytest.raises(CommandError, match=message):
+        call_command("belay_mcp", *arguments.split())
