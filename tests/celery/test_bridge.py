@@ -398,8 +398,10 @@ def test_admin_shows_the_name_arguments_and_traceback(project):
         assert "/admin/belay/job/1/" in browser.get("/admin/belay/job/?q=t1", follow=True).text
         """,
     )
-    for text in ("shop.tasks.add", "('Zoë',)", "{'b': 2}", "return a + b", "TypeError"):
+    for text in ("shop.tasks.add", "('Zoë',)", "{'b': 2}", "return a + b", "TypeError", "The task started"):
         assert text in page
+    for text in ("content_encoding", '"celery":', "1 of 20"):
+        assert text not in page
 
 
 def test_task_can_be_sent_and_awaited_in_an_event_loop(project):
