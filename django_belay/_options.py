@@ -10,9 +10,10 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
-from django_belay.conf._reader import as_seconds, suggest_name
+from django_belay.conf._reader import as_seconds
 from django_belay.contract.json_value import check_json
 from django_belay.contract.money import Budget
+from django_belay.contract.parsing import hint_for
 from django_belay.exceptions import ConfigurationError, InvalidInput
 from django_belay.registry import Chunk, Isolation, JobOptions, Unique
 
@@ -43,7 +44,7 @@ def merge_options(
     for name, value in overrides.items():
         if name not in allowed:
             is_definition_option = name in (*OF_THE_CODE, "kind", "aliases")
-            hint = "Set it in the job's decorator." if is_definition_option else suggest_name(name, allowed)
+            hint = "Set it in the job's decorator." if is_definition_option else hint_for(name, allowed)
             if name in ("retries", "max_retries"):
                 hint = "Use max_attempts, which includes the first attempt."
             raise ConfigurationError(f"{where} does not accept the option {name!r}. {hint}")

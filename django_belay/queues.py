@@ -132,10 +132,19 @@ def get(name: str) -> QueueInfo:
     return matches[0] if matches else QueueInfo(name=name, effective=QueueOpts(limit=conf.DEFAULT_LIMIT))
 
 
+def get_configured_names() -> set[str]:
+    """Return the names of the queues in the settings and in job definitions."""
+    return {*conf.served_queues(conf.get()), *(definition.options.queue for definition in registry)}
+
+
 def get_known_names() -> set[str]:
-    """Return the names of the queues in the settings, in job definitions and with runtime options."""
-    names = {*conf.served_queues(conf.get()), *(definition.options.queue for definition in registry)}
-    return names | {row.name for row in storage_for_client().storage.list_queues() if row.opts is not None}
+    """Return the configured names, and those of the queues that were added at runtime."""
+    return get_configured_names() | {info.name for info in list() if has_overrides(info)}
+
+
+def has_overrides(info: QueueInfo) -> bool:
+    """Return whether a queue has runtime options. A queue that is only paused has empty ``opts``."""
+    return info.opts is not None and (info.opts != {} or not (info.is_paused or info.paused_nodes))
 
 
 def get_spelling_warning(name: str, known: Collection[str] | None = None) -> str:

@@ -20,7 +20,8 @@ COMMANDS_HEAD = f"""# Management commands
 {NOTICE}
 
 Every command also accepts Django's standard options. Put them before the subcommand, as in
-`manage.py belay_cron --settings=shop.settings list`.
+`manage.py belay_cron --settings=shop.settings list`. See [Input formats](input.md) for durations, times, lists
+and JSON.
 
 A command that fails prints a message and exits with a nonzero status. If its output is cut off, for example
 by `head`, it completes its changes and exits quietly with status 141.

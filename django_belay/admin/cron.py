@@ -12,17 +12,19 @@ from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
+from django.utils import formats
 from django.utils.decorators import method_decorator
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_belay import conf, schedules
-from django_belay.contract.cron import parse_schedule
+from django_belay.contract.cron import find_zone, parse_schedule
+from django_belay.exceptions import InvalidCron
 from django_belay.schedules import Schedule
 
 from .cron_form import CronForm, get_unregistered_notice
-from .formatting import format_timestamp, schedule_badge, schedule_expression, with_problem
+from .formatting import format_relative, format_timestamp, schedule_badge, schedule_expression, with_problem
 from .object_actions import NamedObjectAdmin, ObjectAction
 from .payload import sanitize
 from .urls import jobs_url, link, page_url
@@ -128,19 +130,19 @@ class CronAdmin(NamedObjectAdmin):
         form = CronForm(request.POST if request.method == "POST" else None, request=request, schedule=obj)
         runs: Sequence[datetime] | None = None
         if form.is_valid():
-            entry = form.entry()
-            digest = _preview_digest(entry)
+            entry, warning = form.entry(), form.get_queue_warning()
+            digest = _preview_digest(entry, warning)
             if request.POST.get("seen") == digest and self._save(request, entry):
                 return HttpResponseRedirect(self.change_url(entry["name"]))
             runs = _next_runs(entry["expression"], entry["timezone"])
-            extra = {**extra, "seen": digest}
+            extra = {**extra, "seen": digest, "zone": entry["timezone"], "warning": warning}
         title = _("Add schedule") if obj is None else _("Schedule %(name)s") % {"name": sanitize(obj.name)}
         now = conf.clock().now()
         context = self.get_page_context(
             request,
             title,
             form=form if self.can_change(request) and not (obj and obj.is_external) else None,
-            runs=None if runs is None else [format_timestamp(run, now) for run in runs],
+            runs=None if runs is None else [_format_run(run, extra["zone"], now) for run in runs],
             **({} if obj is None else self._detail_context(request, obj, now)),
             **extra,
         )
@@ -182,8 +184,8 @@ def _summary(schedule: Schedule, now: datetime) -> dict[str, str]:
         _("State"): with_problem(schedule_badge(schedule), schedule.problem or ""),
         _("Expression"): schedule_expression(schedule),
         _("Job"): sanitize(schedule.kind),
-        _("Last run"): "–" if last is None else format_timestamp(last, now),
-        _("Next run"): "–" if next_run is None else format_timestamp(next_run, now),
+        _("Last run"): "–" if last is None else _format_run(last, schedule.timezone, now),
+        _("Next run"): "–" if next_run is None else _format_run(next_run, schedule.timezone, now),
         _("Source"): _("another SDK") if schedule.is_external else str(_ORIGINS[schedule.origin]),
     }
 
@@ -195,10 +197,29 @@ def _available_actions(schedule: Schedule) -> list[str]:
     return names if schedule.origin == "settings" else [*names, "delete"]
 
 
-def _next_runs(expression: str, timezone: str | None) -> list[datetime]:
-    return list(islice(parse_schedule(expression, timezone).after(conf.clock().now()), PREVIEW_RUNS))
+def _next_runs(expression: str, zone: str | None) -> list[datetime]:
+    return list(islice(parse_schedule(expression, zone).after(conf.clock().now()), PREVIEW_RUNS))
 
 
-def _preview_digest(entry: dict[str, Any]) -> str:
-    """Return a hash of the expression and time zone, used to detect changes made after the preview."""
-    return hashlib.sha256(f"{entry['expression']}\n{entry['timezone']}".encode()).hexdigest()[:16]
+def _format_run(run: datetime, zone: str, now: datetime) -> str:
+    """Format a run in the schedule's time zone, which can differ from the one that other pages use."""
+    try:
+        local = run.astimezone(find_zone(zone))
+    except (InvalidCron, OverflowError):
+        return format_timestamp(run, now)
+    # The display formats omit seconds, which only an interval has.
+    clock = formats.localize_input(local.time()) if local.second else formats.time_format(local)
+    return format_html(
+        '<time datetime="{}">{}, {}, {} {}</time> ({})',
+        local.isoformat(),
+        formats.date_format(local, "D"),
+        formats.date_format(local),
+        clock,
+        local.tzname(),
+        format_relative(run, now),
+    )
+
+
+def _preview_digest(entry: dict[str, Any], warning: str) -> str:
+    """Return a hash of everything that the preview shows, used to detect changes made after it."""
+    return hashlib.sha256(f"{entry['expression']}\n{entry['timezone']}\n{warning}".encode()).hexdigest()[:16]

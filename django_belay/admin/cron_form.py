@@ -16,12 +16,14 @@ from django_belay._options import MAX_INT4
 from django_belay.contract.cron import find_zone, parse_schedule
 from django_belay.contract.cron.due import CATCH_UP
 from django_belay.contract.encryption import is_encrypted
+from django_belay.contract.parsing import clean
 from django_belay.exceptions import BelayError, InvalidInput, PayloadTooLarge
 from django_belay.registry import registry
 from django_belay.schedules import Schedule
 
 from .actions.forms import DatalistInput, JSONTextField
 from .base import has_perm
+from .typed_fields import TypedIntegerField
 from .urls import UNROUTABLE_NAMES
 
 _CATCH_UP: Final = {"latest": _("Run the latest only"), "all": _("Run all"), "none": _("Skip all")}
@@ -56,10 +58,10 @@ class CronForm(forms.Form):
         help_text=_("How to handle runs that were due while no worker was running."),
     )
     queue = forms.CharField(label=_("Queue"), required=False, widget=DatalistInput())
-    priority = forms.IntegerField(
+    priority = TypedIntegerField(
         label=_("Priority"), required=False, min_value=-MAX_INT4 - 1, max_value=MAX_INT4
     )
-    max_attempts = forms.IntegerField(
+    max_attempts = TypedIntegerField(
         label=_("Max attempts"),
         required=False,
         min_value=1,
@@ -80,13 +82,14 @@ class CronForm(forms.Form):
             del self.fields["name"]
         self.fields["kind"].choices = [("", "—"), *_kind_choices()]  # type: ignore[attr-defined]
         self.fields["timezone"].widget.suggestions = sorted(available_timezones())
-        self.fields["queue"].widget.suggestions = [queue.name for queue in queues.list()]
+        self.known_queues = queues.get_known_names()
+        self.fields["queue"].widget.suggestions = sorted(self.known_queues)
         for name in self.hidden_values:
             self.fields[name].help_text = _("The current value is hidden. Leave blank to keep it.")
 
     def clean_name(self) -> str:
         """Reject names that cannot be used in a URL or would overwrite an existing schedule."""
-        name: str = self.cleaned_data["name"]
+        name = clean(self.cleaned_data["name"])
         if name in UNROUTABLE_NAMES:
             raise forms.ValidationError(_("This name cannot be used in a URL."))
         if name in {schedule.name for schedule in schedules.list()}:
@@ -105,14 +108,32 @@ class CronForm(forms.Form):
         """Default to an explicit "UTC", because a row without a time zone inherits the one in settings."""
         zone: str = self.cleaned_data["timezone"] or "UTC"
         try:
-            find_zone(zone)
+            return str(find_zone(zone))
         except BelayError as error:
             raise forms.ValidationError(str(error)) from error
-        return zone
+
+    def clean_input(self) -> Any:
+        value = self.cleaned_data["input"]
+        if value is not None and not isinstance(value, dict):
+            raise forms.ValidationError(_('Enter a JSON object, such as {"order_id": 42}.'))
+        return value
+
+    def clean_queue(self) -> str:
+        queue = clean(self.cleaned_data["queue"])
+        if "," in queue and queue not in {*self.known_queues, self.initial.get("queue")}:
+            raise forms.ValidationError(_("Enter only one queue."))
+        return queue
+
+    def get_queue_warning(self) -> str:
+        """Return a warning if the valid form names an unknown queue, or an empty string."""
+        queue = self.cleaned_data["queue"]
+        return queues.get_spelling_warning(queue, self.known_queues) if queue else ""
 
     def clean_unique(self) -> str | dict[str, Any]:
         """Keep the stored window or scope, for which the form has no fields."""
         key: str = self.cleaned_data["unique"]
+        if key != self.initial.get("unique"):
+            key = clean(key)
         options = None if self.schedule is None else self.schedule.options
         stored = options.get("unique") if isinstance(options, Mapping) else None
         return {**stored, "key": key} if key and isinstance(stored, Mapping) else key
@@ -157,8 +178,11 @@ class CronForm(forms.Form):
 
 
 def _kind_choices() -> Iterator[tuple[str, str]]:
-    """Yield a choice for each registered job kind, labeled with its arguments."""
-    for definition in sorted(registry, key=lambda item: item.kind):
+    """Yield a choice for each registered job kind, labeled with its arguments. Celery's own come last."""
+    for definition in sorted(registry, key=lambda item: (item.kind.startswith("celery."), item.kind)):
+        if definition.is_celery_task:  # The other parameters are internal.
+            yield definition.kind, f"{definition.kind} (args: list, kwargs: dict)"
+            continue
         try:
             yield definition.kind, f"{definition.kind} ({definition.codec.describe_arguments()})"
         except BelayError as error:  # an annotation that cannot be resolved

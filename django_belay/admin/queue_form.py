@@ -11,7 +11,10 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay.contract import queue_opts
 from django_belay.contract.admission import MAX_COUNT
+from django_belay.contract.parsing import is_rate, parse_integer, parse_period, parse_rate
 from django_belay.contract.queue_opts import MAX_LIMIT, MAX_PERIOD_S, QueueOpts
+
+from .typed_fields import TypedIntegerField
 
 #: Maps the path of an invalid option to the form field that shows the error.
 _FIELDS: Final[Mapping[tuple[str, ...], str]] = {
@@ -27,10 +30,8 @@ _FIELDS: Final[Mapping[tuple[str, ...], str]] = {
 }
 
 
-def _integer_field(label: Any, maximum: int, *, minimum: int = 1, help_text: Any = "") -> forms.IntegerField:
-    return forms.IntegerField(
-        label=label, required=False, min_value=minimum, max_value=maximum, help_text=help_text
-    )
+def _integer_field(label: Any, maximum: int, *, minimum: int = 1, **options: Any) -> TypedIntegerField:
+    return TypedIntegerField(label=label, required=False, min_value=minimum, max_value=maximum, **options)
 
 
 class QueueForm(forms.Form):
@@ -57,9 +58,18 @@ class QueueForm(forms.Form):
         ),
     )
     rate_allowed = _integer_field(
-        _("Rate limit"), MAX_COUNT, minimum=0, help_text=_("Maximum number of units per period.")
+        _("Rate limit"),
+        MAX_COUNT,
+        minimum=0,
+        parse=lambda text: parse_rate(text)[0] if is_rate(text) else parse_integer(text),
+        help_text=_("Maximum number of units per period, or a complete rate such as 100/m."),
     )
-    rate_period = _integer_field(_("Rate period (seconds)"), MAX_PERIOD_S)
+    rate_period = _integer_field(
+        _("Rate period"),
+        MAX_PERIOD_S,
+        parse=parse_period,
+        help_text=_("Seconds, or a duration such as 5m or 1h."),
+    )
     rate_estimate = _integer_field(
         _("Estimated units per job"),
         MAX_COUNT,
@@ -94,6 +104,14 @@ class QueueForm(forms.Form):
         if data["limit_min"] is not None and data["limit_max"] is None:
             self.add_error("limit_max", gettext("This field is required when min concurrency is set."))
             return data
+        if is_rate(text := self["rate_allowed"].data or ""):
+            period = parse_rate(text)[1]
+            if data["rate_period"] not in (None, period):
+                self.add_error(
+                    "rate_period", gettext("The rate limit already has a period. Clear this field.")
+                )
+                return data
+            data["rate_period"] = period
         self.opts = _to_options(data)
         for finding in queue_opts.parse(self.opts)[1]:
             subject = "This value" if finding.path in _FIELDS else ".".join(finding.path)

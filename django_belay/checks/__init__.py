@@ -25,6 +25,7 @@ from django_belay.conf._reader import Problem
 from django_belay.contract.cron import find_zone, parse_schedule
 from django_belay.contract.inputs.returns import return_codec
 from django_belay.contract.masking import mask_secrets
+from django_belay.contract.parsing import suggest
 from django_belay.databases import ENGINE, INDEX, ROUTER
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput, PayloadTooLarge
 from django_belay.inspection.connection import index_connection
@@ -276,10 +277,12 @@ def _group_by_queue(definitions: Iterable[JobDefinition]) -> dict[str, list[JobD
 
 
 def _check_queue_exists(used_by: str, queue: str, config: conf.Settings) -> Iterator[checks.CheckMessage]:
-    if queue not in conf.served_queues(config):
+    if queue not in (served := conf.served_queues(config)):
+        match = suggest(queue, served)
         yield checks.Warning(
             f'Queue {queue!r} is used by {used_by}, but is not in BELAY["QUEUES"].',
-            hint=f'Add it to BELAY["QUEUES"], or run belay_worker with --queue {queue}.',
+            hint=("" if match is None else f"Did you mean {match!r}? ")
+            + f'Add it to BELAY["QUEUES"], or run belay_worker with --queue {queue}.',
             id="belay.W003",
         )
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import socket
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import lru_cache
@@ -21,7 +22,7 @@ from django.utils.module_loading import import_string
 from django_belay.conf import _default_journal
 from django_belay.conf._celery import MAX_MESSAGE_BYTES, SHUTDOWN_GRACE_S, CelerySettings, read_celery
 from django_belay.conf._reader import Problem, Section, as_seconds
-from django_belay.contract import queue_opts
+from django_belay.contract import parsing, queue_opts
 from django_belay.contract.admission import Limits, Partition
 from django_belay.contract.cron.due import CATCH_UP, CatchUp
 from django_belay.contract.cron.interval import to_expression
@@ -337,8 +338,8 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         max_attempts=root.integer("MAX_ATTEMPTS", DEFAULTS.max_attempts),
         backoff=_read_backoff(root),
         encryption_keys=_read_encryption_keys(root),
-        middleware=_read_dotted_paths(root, "MIDDLEWARE"),
-        meta=_read_dotted_paths(root, "META"),
+        middleware=root.names("MIDDLEWARE", "Use a list of dotted paths."),
+        meta=root.names("META", "Use a list of dotted paths."),
         autodiscover=root.text("AUTODISCOVER", DEFAULTS.autodiscover),
         autodiscover_tasks="AUTODISCOVER" not in root.values,
         clock=root.optional_text("CLOCK"),
@@ -351,7 +352,7 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
 
 
 def _read_backend(storage: Section) -> str:
-    value = storage.values.get("BACKEND", POSTGRES)
+    value = storage.parse("BACKEND", parsing.clean, POSTGRES)
     if value in BACKENDS:
         return str(value)
     storage.reject_value("BACKEND", value, f"Use {POSTGRES!r} or {JOURNAL!r}.", code="E004")
@@ -433,25 +434,29 @@ def _read_queues(root: Section) -> dict[str, QueueSettings]:
         if not isinstance(name, str) or not name or "\0" in name:
             entries.reject(name, "is not a valid queue name", "Use a non-empty string.")
             continue
-        if not isinstance(value, int | Mapping):
+        if not isinstance(value, int | str | Mapping):
             hint = "Use an integer (the concurrency per process) or a dictionary of options."
             entries.reject(name, f"has the invalid value {value!r:.60}", hint)
             value = {}
-        queues[name] = _read_queue(entries, name, {"limit": value} if isinstance(value, int) else value)
+        queues[name] = _read_queue(entries, name, value if isinstance(value, Mapping) else {"limit": value})
     return queues
 
 
 def _read_queue(entries: Section, name: str, value: object) -> QueueSettings:
     options = entries.subsection(name, value)
     options.reject_unknown_keys(QUEUE_KEYS)
-    opts, findings = queue_opts.parse(
-        {key: options.values[key] for key in queue_opts.KEYS if key in options.values}
-    )
+    values = {}
+    for key in queue_opts.KEYS:
+        try:
+            values[key] = parsing.parse_queue_option(key, options.values.get(key))
+        except parsing.ParseError as error:
+            options.reject_value(key, options.values[key], str(error))
+    opts, findings = queue_opts.parse(values)
     for finding in findings:
         *parents, key = finding.path
         section = options
         for part in parents:
-            section = section.section(part)
+            section = section.subsection(part, {})
         section.reject(key, finding.message, finding.hint)
     return QueueSettings(
         name=name,
@@ -483,12 +488,28 @@ def _read_crons(root: Section) -> dict[str, CronSettings]:
             ),
             kind=entry.text("kind", MISSING_KIND),
             input=entry.section("input").values,
-            options=entry.section("options").values,
-            timezone=entry.optional_text("timezone"),
+            options=_read_cron_options(entry.section("options")),
+            timezone=_read_timezone(entry),
             catch_up=entry.choice("catch_up", "latest", CATCH_UP),
             paused=entry.flag("paused", False),
         )
     return crons
+
+
+def _read_cron_options(options: Section) -> dict[str, Any]:
+    values = dict(options.values)
+    for key in ("priority", "max_attempts"):
+        if isinstance(values.get(key), str):
+            with suppress(parsing.ParseError):  # An invalid option disables only its own schedule.
+                values[key] = parsing.parse_integer(values[key])
+    return values
+
+
+def _read_timezone(entry: Section) -> str | None:
+    name = entry.optional_text("timezone")
+    with suppress(parsing.ParseError):  # An unknown time zone disables only its own schedule.
+        return name and parsing.parse_zone(name).key
+    return name
 
 
 def _read_retention(root: Section) -> dict[State, timedelta | None]:
@@ -503,14 +524,20 @@ def _read_retention(root: Section) -> dict[State, timedelta | None]:
 
 
 def _read_backoff(root: Section) -> BackoffOption | None:
-    value = root.values.get("BACKOFF")
+    value: BackoffOption | None = root.parse("BACKOFF", lambda text: text.split(","), None)
     if value is None or callable(value):
         return value
     if isinstance(value, list | tuple) and value:
-        delays = [as_seconds(item) for item in value]
+        delays = [_read_delay(item) for item in value]
         if all(delay is not None and delay >= 0 for delay in delays):
             return tuple(delay for delay in delays if delay is not None)
     root.reject_value("BACKOFF", value, "Use a list of delays in seconds, a callable, or None.")
+    return None
+
+
+def _read_delay(value: object) -> float | None:
+    with suppress(parsing.ParseError):
+        return as_seconds(parsing.parse_duration(value) if isinstance(value, str) else value)
     return None
 
 
@@ -528,14 +555,6 @@ def _read_encryption_keys(root: Section) -> tuple[bytes | Callable[[], bytes], .
             )  # fmt: skip
             return ()
     return tuple(value)
-
-
-def _read_dotted_paths(root: Section, key: str) -> tuple[str, ...]:
-    value = root.values.get(key, ())
-    if isinstance(value, list | tuple) and all(isinstance(item, str) and item for item in value):
-        return tuple(value)
-    root.reject_value(key, value, "Use a list of dotted paths.")
-    return ()
 
 
 def _check_intervals(root: Section, config: Settings) -> None:

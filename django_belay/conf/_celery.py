@@ -56,8 +56,5 @@ def _read_optional_flag(section: Section, key: str) -> bool | None:
 
 
 def _read_patterns(section: Section, key: str) -> tuple[str, ...]:
-    value = section.values.get(key, ())
-    if isinstance(value, list | tuple | set) and all(isinstance(item, str) and item for item in value):
-        return tuple(value)
-    section.reject_value(key, value, "Use a list of names, which can contain * as a wildcard.")
-    return ()
+    hint = "Use a list of names, which can contain * as a wildcard."
+    return section.names(key, hint, kinds=(list, tuple, set))

@@ -1,17 +1,20 @@
 """Typed access to nested settings.
 
 An invalid value is recorded as a ``Problem`` and replaced by its default, so one pass finds every problem.
+Any scalar can also be a string, as it is when it comes from an environment variable.
 """
 
 from __future__ import annotations
 
-import difflib
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
+from django_belay.contract import parsing
 from django_belay.contract.masking import mask_secrets
 
 #: One year. A longer duration is probably in the wrong unit.
@@ -29,16 +32,6 @@ class Problem:
 
     def __str__(self) -> str:
         return f"{self.path} {self.message}. {self.hint}"
-
-
-def suggest_name(name: object, known: Collection[str]) -> str:
-    """Return a hint that suggests the closest valid key, or lists all valid keys."""
-    matches = difflib.get_close_matches(str(name), known, n=1, cutoff=0.5)
-    if not matches and isinstance(name, str):
-        matches = difflib.get_close_matches(name.upper(), known, n=1, cutoff=0.5)
-    if matches:
-        return f"Did you mean {matches[0]!r}?"
-    return f"Valid names are: {', '.join(sorted(known))}."
 
 
 @dataclass(slots=True)
@@ -81,7 +74,7 @@ class Section:
     def reject_unknown_keys(self, known: Collection[str], *, code: str = "E002") -> None:
         for key in self.values:
             if key not in known:
-                self.reject(key, "is not a recognized setting", suggest_name(key, known), code=code)
+                self.reject(key, "is not a recognized setting", parsing.hint_for(key, known), code=code)
 
     def _mapping(self, path: str, value: object, code: str = "E003") -> Mapping[str, Any]:
         if isinstance(value, Mapping):
@@ -90,6 +83,15 @@ class Section:
         self.problems.append(Problem(code=code, path=path, message=message, hint="Correct or remove it."))
         return {}
 
+    def parse(self, key: str, parse_text: Callable[[str], Any], default: Any) -> Any:
+        """Return the value of ``key``, parsed if it is a string."""
+        value = self.values.get(key, default)
+        try:
+            return parse_text(value) if isinstance(value, str) else value
+        except parsing.ParseError as error:
+            self.reject_value(key, value, str(error))
+            return default
+
     def integer(self, key: str, default: int, *, minimum: int = 1, maximum: int = 2**31 - 1) -> int:
         value = self.optional_integer(key, minimum=minimum, maximum=maximum, default=default)
         return default if value is None else value
@@ -97,51 +99,64 @@ class Section:
     def optional_integer(
         self, key: str, *, minimum: int = 1, maximum: int = 2**31 - 1, default: int | None = None
     ) -> int | None:
-        value = self.values.get(key, default)
+        """Read an integer. A key that ends in ``_bytes`` also accepts a size such as ``"8MB"``."""
+        is_size = key.lower().endswith("_bytes")
+        value = self.parse(key, parsing.parse_size if is_size else parsing.parse_integer, default)
         if value is None and default is None:
             return None
         if type(value) is int and minimum <= value <= maximum:
             return value
-        self.reject_value(key, value, f"Use an integer from {minimum:,} to {maximum:,}.")
+        self.reject_value(key, self.values.get(key), f"Use an integer from {minimum:,} to {maximum:,}.")
         return default
 
     def seconds(self, key: str, default: float, *, minimum: float = 0.0) -> float:
-        """Read a number of seconds or a ``timedelta``, and return it in seconds."""
-        value = self.values.get(key, default)
-        seconds = as_seconds(value)
+        """Read a number of seconds, a ``timedelta`` or a duration such as ``"5m"``, in seconds."""
+        seconds = as_seconds(self.parse(key, parsing.parse_duration, default))
         if seconds is not None and minimum <= seconds <= MAX_SECONDS:
             return seconds
-        self.reject_value(key, value, f"Use a timedelta or seconds, from {minimum:g} s to one year.")
+        hint = f"Use a timedelta or seconds, from {minimum:g} s to one year."
+        self.reject_value(key, self.values.get(key), hint)
         return default
 
     def flag(self, key: str, default: bool) -> bool:
-        value = self.values.get(key, default)
-        if isinstance(value, bool):
-            return value
+        value = self.parse(key, parsing.parse_boolean, default)
+        if isinstance(value, int) and value in (0, 1):
+            return bool(value)
         self.reject_value(key, value, "Use True or False.")
         return default
 
     def flag_or(self, key: str, default: bool, literal: str) -> Any:
         """Read a value that is either a boolean or the string ``literal``."""
-        value = self.values.get(key, default)
-        if isinstance(value, bool) or value == literal:
-            return value
-        self.reject_value(key, value, f"Use True, False or {literal!r}.")
+        value = str(self.values.get(key, default))
+        with suppress(parsing.ParseError):
+            return parsing.parse_choice(value, [literal])
+        with suppress(parsing.ParseError):
+            return parsing.parse_boolean(value)
+        self.reject_value(key, self.values[key], f"Use True, False or {literal!r}.")
         return default
 
     def choice(self, key: str, default: str, allowed: Collection[str]) -> Any:
-        value = self.values.get(key, default)
-        if isinstance(value, str) and value in allowed:
+        value = self.parse(key, partial(parsing.parse_choice, choices=allowed), default)
+        if isinstance(value, str):
             return value
         self.reject_value(key, value, f"Use one of {', '.join(map(repr, allowed))}.")
         return default
+
+    def names(self, key: str, hint: str, *, kinds: tuple[type, ...] = (list, tuple)) -> tuple[str, ...]:
+        """Read a list of names, or a string that separates them with commas."""
+        value: Any = self.parse(key, lambda text: parsing.parse_list(text) if parsing.clean(text) else [], [])
+        items: Any = value
+        if isinstance(value, kinds) and all(isinstance(item, str) and parsing.clean(item) for item in items):
+            return tuple(map(parsing.clean, items))
+        self.reject_value(key, value, hint)
+        return ()
 
     def text(self, key: str, default: str) -> str:
         value = self.optional_text(key, default)
         return default if value is None else value
 
     def optional_text(self, key: str, default: str | None = None) -> str | None:
-        value = self.values.get(key, default)
+        value = self.parse(key, parsing.clean, default)
         if value is None and default is None:
             return None
         if isinstance(value, str) and value and "\0" not in value:

@@ -39,6 +39,12 @@ def to_dollars(micros: int) -> Decimal:
     return Decimal(micros) / MICROS_PER_DOLLAR
 
 
+def format_amount(usd: Decimal) -> str:
+    """Format dollars exactly. An amount that is not whole has at least two decimal places."""
+    whole, _, fraction = f"{usd:.6f}".partition(".")
+    return f"{whole}.{fraction.rstrip('0'):0<2}" if int(fraction) else whole
+
+
 @dataclass(slots=True, kw_only=True, frozen=True)
 class Cost:
     """The cost of a step, which counts toward the job's budget.

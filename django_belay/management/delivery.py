@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import sys
+import re
 from collections.abc import Callable
 from typing import Any
 
-from django.core.management.base import CommandError, CommandParser, OutputWrapper
+from django.core.management.base import CommandParser, OutputWrapper
 
-from django_belay.contract.json_value import JsonError, loads
+from django_belay import conf
+from django_belay.contract.parsing import parse_id, parse_name
 from django_belay.deferred import Deferred
-from django_belay.management import output
+from django_belay.management import arguments, output
 
 
 def add_payload(parser: CommandParser) -> None:
@@ -25,7 +26,10 @@ def add_payload(parser: CommandParser) -> None:
 
 def parse_target(text: str) -> int | str:
     """Return a numeric target as a job ID, and any other target as a scope name."""
-    return int(text) if text.isascii() and text.isdigit() and len(text) <= 19 else text
+    target = arguments.parse("TARGET", parse_name, text)
+    if re.fullmatch(r"[0-9]{1,19}(\s*,\s*[0-9]+)*", target):
+        return arguments.parse("TARGET", parse_id, target)
+    return target
 
 
 def deliver(
@@ -35,11 +39,7 @@ def deliver(
     stored_message: str = "Signal stored. No job is currently waiting for it.",
 ) -> None:
     """Parse the payload argument, pass it to ``send``, and print the ids of the jobs that were woken."""
-    text = sys.stdin.read() if options["payload"] == "-" else options["payload"]
-    try:
-        payload = loads(text.encode("utf-8", "surrogatepass"))
-    except JsonError as error:
-        raise CommandError(f"Invalid payload: {error}. Quote strings like this: '\"yes\"'.") from None
+    payload = arguments.get_json("payload", options["payload"], max_bytes=conf.get().max_signal_bytes)
     result = send(payload)
     woken = [] if isinstance(result, Deferred) else result
     if options["format"] != "text":

@@ -1,4 +1,4 @@
-"""The base class, common arguments and output formatting of the management commands."""
+"""The base class and output formatting of the management commands."""
 
 from __future__ import annotations
 
@@ -6,38 +6,30 @@ import base64
 import dataclasses
 import json
 import os
-import re
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from datetime import UTC, date, datetime, timedelta
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import datetime
 from decimal import Decimal
 from typing import Any, Final, TypeVar
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
-from django.utils.dateparse import parse_date, parse_datetime
-from django.utils.timezone import is_naive, make_aware
+from django.core.management.base import CommandError, CommandParser, OutputWrapper
 
-from django_belay import conf
 from django_belay.contract import envelope
 from django_belay.contract.envelope import Opaque
 from django_belay.contract.job import Job
-from django_belay.contract.json_value import JsonError, loads
 from django_belay.contract.printable import printable as one_line
-from django_belay.contract.state import STATES
 from django_belay.exceptions import BelayError
+from django_belay.management.arguments import ParsingCommand
 
 ResultT = TypeVar("ResultT")
 
 #: The exit status that a shell reports for a process killed by SIGPIPE.
 EXIT_BROKEN_PIPE: Final = 141
 
-_DURATION = re.compile(r"(\d{1,6})(s|m|h|d|w)")
-_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 
-
-class PrintingCommand(BaseCommand):
+class PrintingCommand(ParsingCommand):
     """A command that exits quietly when its output pipe is closed, as in ``belay_jobs list | head``."""
 
     def execute(self, *args: Any, **options: Any) -> str | None:
@@ -74,112 +66,6 @@ def add_format(parser: CommandParser, *, jsonl: bool = True) -> None:
 
 def add_dry_run(parser: CommandParser) -> None:
     parser.add_argument("--dry-run", action="store_true", help="Show the changes without making them.")
-
-
-def add_job_options(parser: CommandParser) -> None:
-    """Add the flags that override a job's options when it is enqueued."""
-    parser.add_argument("--queue", help="The queue to use instead of the job's default queue.")
-    parser.add_argument("--priority", type=int, help="The job's priority. Lower values run first.")
-    parser.add_argument("--max-attempts", type=int, help="The number of attempts before the job fails.")
-    parser.add_argument("--meta", metavar="JSON", help="Metadata to store with the job, as a JSON object.")
-
-
-def add_filters(parser: CommandParser) -> None:
-    parser.add_argument(
-        "--state",
-        action="append",
-        choices=STATES,
-        help="Only jobs in this state. Can be used multiple times.",
-    )
-    parser.add_argument("--queue", help="Only jobs in this queue.")
-    parser.add_argument("--kind", help="Only jobs of this kind.")
-    parser.add_argument("--workflow", metavar="ID", help="Only jobs in this workflow.")
-    parser.add_argument(
-        "--since",
-        metavar="WHEN",
-        help="Only jobs enqueued since a date or ISO 8601 timestamp, or within a duration (90m, 2h, 7d).",
-    )
-
-
-def parse_filters(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the filter flags to keyword arguments for ``client.list_jobs()``."""
-    values = {
-        "states": options["state"],
-        "queue": options["queue"],
-        "kind": options["kind"],
-        "workflow_id": options["workflow"],
-        "since": parse_since(options["since"]),
-    }
-    return {name: value for name, value in values.items() if value is not None}
-
-
-def parse_since(text: str | None) -> datetime | None:
-    """Parse ``--since``, which is a date, an ISO 8601 timestamp or a duration before now."""
-    if text is None:
-        return None
-    if (match := _DURATION.fullmatch(text)) is not None:
-        with suppress(OverflowError):
-            return conf.clock().now() - _to_timedelta(match)
-    elif (timestamp := _parse_iso(text)) is not None:
-        return timestamp
-    raise CommandError(
-        f"Invalid --since {text!r}. Use a duration (90m, 2h, 7d), a date or a timestamp (2026-05-01T12:00Z)."
-    )
-
-
-def parse_timestamp(option: str, text: str) -> datetime:
-    """Parse ``now``, a delay such as ``+2h``, a date or an ISO 8601 timestamp."""
-    if text == "now":
-        return conf.clock().now()
-    if text.startswith("+") and (match := _DURATION.fullmatch(text[1:])) is not None:
-        with suppress(OverflowError):
-            return conf.clock().now() + _to_timedelta(match)
-    elif (timestamp := _parse_iso(text)) is not None:
-        return timestamp
-    raise CommandError(
-        f"Invalid {option} {text!r}. Use now, a delay (+90m, +2h), a date or a timestamp (2026-05-01T12:00Z)."
-    )
-
-
-def _to_timedelta(match: re.Match[str]) -> timedelta:
-    return timedelta(**{_UNITS[match[2]]: int(match[1])})
-
-
-def _parse_iso(text: str) -> datetime | None:
-    try:
-        timestamp = parse_datetime(text) or _midnight(parse_date(text))
-        if timestamp is not None:
-            return make_aware(timestamp) if is_naive(timestamp) else timestamp.astimezone(UTC)
-    except (ValueError, OverflowError):  # The date does not exist or is out of range.
-        pass
-    return None
-
-
-def _midnight(day: date | None) -> datetime | None:
-    return None if day is None else datetime(day.year, day.month, day.day)
-
-
-def parse_object(option: str, text: str) -> dict[str, Any]:
-    """Parse the value of a command-line option as a JSON object, or raise ``CommandError``."""
-    try:
-        value = loads(text.encode("utf-8", "surrogatepass"))
-    except JsonError as error:
-        raise CommandError(f"Cannot parse {option}: {error}") from None
-    if not isinstance(value, dict):
-        raise CommandError(
-            f'{option} must be a JSON object such as {{"order_id": 42}}, got {type(value).__name__}.'
-        )
-    return value
-
-
-def positive_int(text: str) -> int:
-    number = int(text)
-    if number < 1:
-        raise ValueError(text)
-    return number
-
-
-positive_int.__name__ = "positive integer"  # argparse uses this name in its error message
 
 
 def job_as_json(job: Job) -> dict[str, Any]:

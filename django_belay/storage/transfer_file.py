@@ -6,19 +6,22 @@ The first line holds the format, the version and each table's row count. The row
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import hashlib
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, BinaryIO, Final, TypeAlias
 
 from django_belay.exceptions import StorageError
 from django_belay.storage.transfer import TABLES, Row, Transferable
 
 FORMAT: Final = "django_belay rows"
 VERSION: Final = 1
+#: The limit for the first line, so that a large file of another format is rejected without reading it.
+MAX_HEADER_BYTES: Final = 65_536
 
 #: A callback that receives the current table, the number of rows processed and the total number of rows.
 Progress: TypeAlias = Callable[[str, int, int], None]
@@ -110,12 +113,19 @@ def check(path: Path) -> dict[str, int]:
     except OSError as error:
         raise TransferError(f"Cannot read {path}: {error.strerror}") from error
     with contextlib.closing(file):
-        for number, data in enumerate(file, 1):
+        for number, data in enumerate(_read_lines(file), 1):
             line = _parse_line(path, number, data)
             if header is None:
                 header = _check_header(path, line)
             elif "end" in line:
-                _check_footer(path, line, digest.hexdigest(), counts, header, is_last=not file.read(1))
+                _check_footer(
+                    path,
+                    line,
+                    digest.hexdigest(),
+                    counts,
+                    header,
+                    is_last=not file.read(MAX_HEADER_BYTES).strip(),
+                )
                 return counts
             else:
                 counts[_get_table(path, number, line)] += 1
@@ -126,6 +136,14 @@ def check(path: Path) -> dict[str, int]:
         f"{path} is truncated after row {sum(counts.values()):,} of {sum(header['counts'].values()):,}. "
         "Export the data again."
     )
+
+
+def _read_lines(file: BinaryIO) -> Iterator[bytes]:
+    """Yield lines as they were exported, without the byte order mark and CRLF that Windows programs add."""
+    data = file.readline(MAX_HEADER_BYTES).removeprefix(codecs.BOM_UTF8)
+    while data:
+        yield data.removesuffix(b"\n").removesuffix(b"\r") + b"\n"
+        data = file.readline()
 
 
 def _parse_line(path: Path, number: int, data: bytes) -> dict[str, Any]:
@@ -178,7 +196,9 @@ def _check_footer(
 def read_rows(path: Path) -> Iterator[tuple[str, Row]]:
     """Yield ``(table, row)`` pairs from a file that has passed :func:`check`."""
     with path.open("rb") as file:
-        for data in file:
+        for data in _read_lines(file):
             line = json.loads(data)
+            if "end" in line:
+                return
             if "row" in line:
                 yield line["table"], line["row"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,9 +15,11 @@ from django.utils import timezone
 
 from django_belay import client as belay
 from django_belay import schedules
+from django_belay.admin import cron_form
 from django_belay.admin.urls import page_url
 from django_belay.exceptions import InvalidCron
 from django_belay.inspection.waiting import wait_for_index
+from django_belay.registry import registry
 from django_belay.storage.base import CronRow
 from django_belay.testing import override_belay
 from tests.admin.helpers import page_text, user_with
@@ -67,7 +70,7 @@ def test_interval_schedule_can_be_saved(admin_client: Client) -> None:
 def test_new_schedule_is_previewed_before_saving(admin_client: Client) -> None:
     preview = admin_client.post(ADD, ENTRY)
     assert len(preview.context["runs"]) == 10
-    assert "08:00:00" in page_text(preview)
+    assert re.search(r"Next runs \(Europe/Berlin\) \w+, [^(]+, 8 a.m. CES?T \(in ", page_text(preview))
     assert list(schedules.list()) == []
     assert save(admin_client, ADD, **ENTRY).url == change_url("digest")
     schedule = schedules.get("digest")
@@ -79,6 +82,44 @@ def test_new_schedule_is_previewed_before_saving(admin_client: Client) -> None:
     assert schedule.input == {"order_id": 7}
     assert schedule.options == {"queue": "mail", "priority": 2, "meta": {"team": "shop"}}
     assert "send_receipt" in LogEntry.objects.get(object_id="digest").change_message
+
+
+def test_page_shows_runs_in_the_zone_of_the_schedule(admin_client: Client) -> None:
+    save(
+        admin_client,
+        ADD,
+        **{**ENTRY, "expression": "0 8 * * Sat-Sun", "timezone": "asia/tokyo", "unique": " k "},
+    )
+    schedule = schedules.get("digest")
+    assert (schedule.expression, schedule.timezone, schedule.options["unique"]) == (
+        "0 8 * * 6,0",
+        "Asia/Tokyo",
+        "k",
+    )
+    assert "8 a.m. JST (in " in page_text(admin_client.get(change_url("digest")))
+
+
+def test_unknown_queue_is_saved_only_after_a_warning(admin_client: Client) -> None:
+    data = {**ENTRY, "queue": "mial"}
+    preview = admin_client.post(ADD, {**data, "seen": admin_client.post(ADD, ENTRY).context["seen"]})
+    assert "Unknown queue “mial”. Did you mean “mail”?" in page_text(preview)
+    save(admin_client, ADD, **data)
+    assert schedules.get("digest").options["queue"] == "mial"
+
+
+def test_values_that_would_be_misread_are_rejected(admin_client: Client) -> None:
+    data = {**ENTRY, "queue": "default,mail", "input": "[]", "max_attempts": "1.000"}
+    assert set(admin_client.post(ADD, data).context["form"].errors) == {"queue", "input", "max_attempts"}
+
+
+def test_celery_tasks_are_listed_without_internal_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
+    echo = registry.get("belay_testapp.echo")
+    tasks = [replace(echo, kind=kind, on_claim=print) for kind in ("celery.chord", "shop.add")]
+    monkeypatch.setattr(cron_form, "registry", tasks)
+    assert [label for _, label in cron_form._kind_choices()] == [
+        "shop.add (args: list, kwargs: dict)",
+        "celery.chord (args: list, kwargs: dict)",
+    ]
 
 
 def test_editing_keeps_the_unique_window(admin_client: Client) -> None:

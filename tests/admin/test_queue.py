@@ -12,6 +12,7 @@ from django.test import Client
 from django.urls import reverse
 
 from django_belay import queues
+from django_belay.admin.queue_form import QueueForm
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import override_belay
 from tests.admin.helpers import button_labels, page_text, user_with
@@ -69,6 +70,13 @@ def test_pause_on_one_node(admin_client: Client) -> None:
 def test_resume_reports_pause_in_settings(admin_client: Client) -> None:
     with override_belay(QUEUES={"mail": {"limit": 5, "paused": True}}):
         assert "still paused" in run_action(admin_client, "resume")[0]
+
+
+def test_rate_can_be_typed_with_units() -> None:
+    for data in ({"rate_allowed": "1,000", "rate_period": "5m"}, {"rate_allowed": " 1000 / 5 min"}):
+        assert (form := QueueForm(data)).is_valid(), form.errors
+        assert form.opts == {"rate": {"allowed": 1000, "period": 300}}
+    assert "already has a period" in str(QueueForm({"rate_allowed": "100/m", "rate_period": "5"}).errors)
 
 
 ALL_OPTIONS = {

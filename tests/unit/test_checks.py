@@ -334,15 +334,15 @@ def test_unconfigured_queue_is_reported_once_for_all_its_jobs() -> None:
 
 
 def test_queue_must_be_an_integer_or_a_dictionary() -> None:
-    message = check_settings(QUEUES={"default": "10"})["belay.E003"]
-    assert message.msg == 'BELAY["QUEUES"]["default"] has the invalid value \'10\'.'
+    message = check_settings(QUEUES={"default": [10]})["belay.E003"]
+    assert message.msg == 'BELAY["QUEUES"]["default"] has the invalid value [10].'
     assert message.hint == "Use an integer (the concurrency per process) or a dictionary of options."
 
 
 def test_rate_must_be_a_dictionary() -> None:
-    with override_settings(BELAY={"QUEUES": {"ai": {"rate": "100/m"}}}):
+    with override_settings(BELAY={"QUEUES": {"ai": {"rate": 100}}}):
         [message] = [issue for issue in check_belay() if issue.id == "belay.E003"]
-    assert message.msg == 'BELAY["QUEUES"]["ai"]["rate"] must be a dictionary, got \'100/m\'.'
+    assert message.msg == 'BELAY["QUEUES"]["ai"]["rate"] must be a dictionary, got 100.'
     assert '{"allowed": 100, "period": 60}' in str(message.hint)
 
 

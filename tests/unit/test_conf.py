@@ -36,6 +36,28 @@ def test_durations_are_seconds_or_timedeltas() -> None:
     assert config.retention["succeeded"] == timedelta(days=1)
 
 
+def test_strings_from_environment_variables_are_parsed() -> None:
+    cron = {"expression": "@daily", "kind": "a"}
+    strings = {
+        "PROCESSES": "2\r", "LEASE_TTL": "1m", "IDLE_POLL": " 0.5", "STRICT_STEPS": "False", "ADMIN_REPLAY": "1",
+        "NOTIFY": "OFF", "MAX_INPUT_BYTES": "2MB", "RETENTION": {"failed": "30d"}, "BACKOFF": "10, 10, 5m",
+        "META": "a.b, c.d", "NODE_NAME": "web-1\n", "STORAGE": {"BACKEND": f"{conf.POSTGRES} ", "OPTIONS": {"prepare": "no"}},
+        "QUEUES": {"a": "5", "b": {"limit": "1-8", "rate": "100/m", "partition": "meta:k", "paused": "yes"}},
+        "CRONS": {"c": {**cron, "timezone": "utc", "catch_up": "All", "options": {"priority": "-1"}}},
+    }  # fmt: skip
+    values = {
+        "PROCESSES": 2, "LEASE_TTL": 60, "IDLE_POLL": 0.5, "STRICT_STEPS": False, "ADMIN_REPLAY": True,
+        "NOTIFY": "off", "MAX_INPUT_BYTES": 2**21, "RETENTION": {"failed": timedelta(days=30)}, "BACKOFF": [10, 10, 300],
+        "META": ["a.b", "c.d"], "NODE_NAME": "web-1", "STORAGE": {"OPTIONS": {"prepare": False}},
+        "QUEUES": {
+            "a": 5,
+            "b": {"limit": {"min": 1, "max": 8}, "rate": {"allowed": 100, "period": 60}, "partition": ("meta", "k"), "paused": True},
+        },
+        "CRONS": {"c": {**cron, "timezone": "UTC", "catch_up": "all", "options": {"priority": -1}}},
+    }  # fmt: skip
+    assert conf.read(strings) == (conf.read(values)[0], [])
+
+
 def test_queues_take_a_number_or_options() -> None:
     options = {
         "limit": {"min": 2, "max": 20}, "global_limit": 40, "partition": ("input", "tenant"),
@@ -56,8 +78,12 @@ def test_queues_take_a_number_or_options() -> None:
     ("belay", "path"),
     [
         ({"QEUES": {}}, 'BELAY["QEUES"]'),
-        ({"LEASE_TTL": "30"}, 'BELAY["LEASE_TTL"]'),
+        ({"LEASE_TTL": "soon"}, 'BELAY["LEASE_TTL"]'),
         ({"LEASE_TTL": True}, 'BELAY["LEASE_TTL"]'),
+        ({"PROCESSES": ""}, 'BELAY["PROCESSES"]'),
+        ({"ADMIN_REPLAY": "maybe"}, 'BELAY["ADMIN_REPLAY"]'),
+        ({"QUEUES": {"a": {"rate": "100"}}}, 'BELAY["QUEUES"]["a"]["rate"]'),
+        ({"QUEUES": {"a": {"rate": "9999999999/m"}}}, 'BELAY["QUEUES"]["a"]["rate"]["allowed"]'),
         ({"CONCURRENCY": 0}, 'BELAY["CONCURRENCY"]'),
         ({"SHUTDOWN_GRACE": -1}, 'BELAY["SHUTDOWN_GRACE"]'),
         ({"MAX_STEP_BYTES": 1_048_577}, 'BELAY["MAX_STEP_BYTES"]'),
@@ -149,7 +175,16 @@ def test_segment_size_bounds(size: int | None, good: bool) -> None:
 @pytest.mark.parametrize("name", ["max_state_bytes", "max_history_bytes"])
 @pytest.mark.parametrize(
     ("size", "good"),
-    [(None, True), (0, True), (2**40, True), (-1, False), ("1GB", False), (1e9, False), (True, False)],
+    [
+        (None, True),
+        (0, True),
+        (2**40, True),
+        (-1, False),
+        ("1GB", True),
+        ("lots", False),
+        (1e9, False),
+        (True, False),
+    ],
 )
 def test_journal_budget_bounds(name: str, size: object, good: bool) -> None:
     options = {"directory": "/var/lib/belay", name: size}

@@ -2,8 +2,10 @@
 
 An expression is an alias such as ``@daily``, or five fields: minute, hour, day of the month, month and day of
 the week. Each field is ``*`` or a list of numbers and ranges, and ``*`` and ranges can have a step. Months
-and weekdays can use three-letter English names. Seconds, years, ``L``, ``W``, ``#``, ``?`` and ``@reboot``
-are not supported. If both day fields are restricted, a date must match either of them, or both if the day of
+and weekdays can use English names, whose ranges can wrap around, as in ``SAT-SUN``. Seconds, years, ``L``,
+``W``, ``#``, ``?`` and ``@reboot`` are not supported.
+
+If both day fields are restricted, a date must match either of them, or both if the day of
 the week starts with ``&``. An expression that starts with ``@every`` is an interval: see ``interval``.
 
 When the time zone's UTC offset changes, as for daylight saving time:
@@ -15,16 +17,17 @@ When the time zone's UTC offset changes, as for daylight saving time:
 
 from __future__ import annotations
 
+import re
 import reprlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, tzinfo
 from functools import lru_cache
-from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
 from django_belay.contract.cron import interval, wall_clock
+from django_belay.contract.parsing import ParseError, clean, parse_zone
 from django_belay.exceptions import InvalidCron
 
 CRON_ALIASES = {
@@ -64,12 +67,15 @@ class _Field:
 
     @property
     def range_label(self) -> str:
-        names = f" or {self.names[0]}-{self.names[-1]}" if self.names else ""
+        names = f" or {self.names[0]:.3}-{self.names[-1]:.3}" if self.names else ""
         return f"{self.minimum}-{self.maximum}{names}"
 
 
-_MONTHS = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
-_DAYS = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
+_MONTHS = (
+    "JANUARY", "FEBRUARY", "MARCH", "APRIL", "MAY", "JUNE", "JULY", "AUGUST", "SEPTEMBER", "OCTOBER",
+    "NOVEMBER", "DECEMBER",
+)  # fmt: skip
+_DAYS = ("SUNDAY", "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY")
 _FIELDS = (
     _Field(name="minute", minimum=0, maximum=59),
     _Field(name="hour", minimum=0, maximum=23),
@@ -109,7 +115,7 @@ class Schedule:
 @lru_cache(maxsize=1024)
 def parse_schedule(expression: str, timezone: str | None = None) -> Schedule | interval.Interval:
     """Parse an expression in an IANA time zone (default UTC). Raise ``InvalidCron`` if it is invalid."""
-    if isinstance(expression, str) and (text := expression.strip(" \t").lower()).startswith(interval.PREFIX):
+    if isinstance(expression, str) and (text := clean(expression)).lower().startswith(interval.PREFIX):
         find_zone(timezone)
         return interval.parse_interval(text)
     texts = _split(expression)
@@ -132,20 +138,44 @@ def parse_schedule(expression: str, timezone: str | None = None) -> Schedule | i
     )
 
 
+def to_portable(expression: str) -> str:
+    """Rewrite a valid expression with only the syntax that the Elixir SDK reads, where possible.
+
+    That SDK has no names, no ranges that wrap around or end in weekday 7, and no alias for a year.
+    """
+    text = clean(expression)
+    if text.lower() in ("@hourly", "@daily", "@midnight", "@weekly", "@monthly"):
+        return text.lower()
+    if text.lower().startswith(interval.PREFIX):
+        return text
+    *fields, months, weekdays = _split(expression)
+    prefix = wall_clock.BOTH_DAYS if weekdays.startswith(wall_clock.BOTH_DAYS) else ""
+    months, weekdays = (
+        ",".join(_to_portable_item(field, item) for item in items.removeprefix(prefix).split(","))
+        for field, items in zip(_FIELDS[3:], (months, weekdays), strict=True)
+    )
+    return " ".join([*fields, months, prefix + weekdays])
+
+
+def _to_portable_item(field: _Field, item: str) -> str:
+    is_weekday = field.names is _DAYS
+    if not re.search("[A-Z]|-0?[07]" if is_weekday else "[A-Z]", item):
+        return item
+    values = [value % 7 if is_weekday else value for value in _parse_item(field, item)]
+    is_range = len(values) > 1 and values == list(range(values[0], values[-1] + 1))
+    return f"{values[0]}-{values[-1]}" if is_range else ",".join(map(str, dict.fromkeys(values)))
+
+
 def find_zone(timezone: str | None) -> tzinfo:
     """Return the named time zone, or UTC for ``None``. Raise ``InvalidCron`` if the name is unknown."""
     if timezone is None:
         return UTC
+    if not isinstance(timezone, str):
+        raise InvalidCron(f"Unknown time zone {_short_repr(timezone)}. Use a name such as 'Europe/Berlin'.")
     try:
-        # Some systems accept "localtime", but it can mean a different zone on each machine.
-        if isinstance(timezone, str) and timezone != "localtime":
-            return ZoneInfo(timezone)
-    except (LookupError, ValueError, OSError):
-        pass
-    raise InvalidCron(
-        f"Unknown time zone {_short_repr(timezone)}. Use an IANA name such as 'Europe/Berlin'. "
-        "If this system has no time zone database, install the tzdata package."
-    )
+        return parse_zone(timezone)
+    except ParseError as error:
+        raise InvalidCron(str(error)) from None
 
 
 def _syntax_error(expression: object, problem: str) -> InvalidCron:
@@ -159,13 +189,12 @@ def _split(expression: object) -> list[str]:
         raise _syntax_error(
             expression, f"expected at most {MAX_EXPRESSION} characters, got {len(expression):,}"
         )
-    text = expression.strip(" \t")
+    text = clean(expression)
     if text.startswith("@"):
         text = CRON_ALIASES.get(text.lower(), text)
     if text.startswith("@"):
         raise _syntax_error(expression, "unknown alias")
-    texts = text.upper().replace("\t", " ").split(" ")
-    texts = [part for part in texts if part]
+    texts = re.findall(r"[^ \t\u00a0]+", re.sub(r", +", ",", text.upper()))
     if len(texts) != len(_FIELDS):
         raise _syntax_error(expression, f"expected 5 fields, got {len(texts)}")
     return texts
@@ -183,16 +212,21 @@ def _parse_field(field: _Field, text: str, expression: str) -> frozenset[int]:
     return frozenset(numbers)
 
 
-def _parse_item(field: _Field, item: str) -> range:
+def _parse_item(field: _Field, item: str) -> Sequence[int]:
     """Return the values matched by one comma-separated item. Raise ``ValueError`` if it is invalid."""
     base, has_step, step = item.partition("/")
     low, is_range, high = base.partition("-")
+    values: Sequence[int]
     if base == "*":
         values = field.all_values
     elif is_range:
-        values = range(_parse_number(field, low), _parse_number(field, high) + 1)
+        first, last = _parse_number(field, low), _parse_number(field, high)
+        values = range(first, last + 1)
         if not values:
-            raise ValueError(f"the range {base} starts after it ends")
+            # A range of numbers such as 5-1 may be a reversed 1-5.
+            if not (high.isalpha() or (field.names is _DAYS and last == 0)):
+                raise ValueError(f"the range {base} starts after it ends")
+            values = [*range(first, field.all_values.stop), *range(field.minimum, last + 1)]
     elif has_step:
         raise ValueError(f"{item} has a step without a range (try {base}-{field.all_values[-1]}/{step})")
     else:
@@ -201,8 +235,9 @@ def _parse_item(field: _Field, item: str) -> range:
 
 
 def _parse_number(field: _Field, text: str) -> int:
-    if text in field.names:
-        return field.names.index(text) + field.first_named
+    for number, name in enumerate(field.names, field.first_named):
+        if len(text) >= 3 and name.startswith(text):
+            return number
     if not (
         text.isascii() and text.isdigit() and len(text) <= 2 and field.minimum <= int(text) <= field.maximum
     ):

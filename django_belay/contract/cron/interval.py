@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
+from django_belay.contract.parsing import ParseError, parse_duration
 from django_belay.exceptions import InvalidCron
 
 PREFIX = "@every"
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UNIT_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
-_MIN_MS, _MAX_MS = 100, 3650 * _UNIT_MS["d"]
-_EXPRESSION = re.compile(rf"{PREFIX}[ \t]+" + "".join(f"(?:([0-9]{{1,15}}){unit})?" for unit in _UNIT_MS))
+_MIN, _MAX = timedelta(milliseconds=100), timedelta(days=3650)
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,15 +40,17 @@ class Interval:
 
 def parse_interval(text: str) -> Interval:
     """Parse an ``@every`` expression. Raise ``InvalidCron`` if it is invalid."""
-    match = _EXPRESSION.fullmatch(text)
-    amounts = match.groups("0") if match else ()
-    total_ms = sum(int(amount) * size for amount, size in zip(amounts, _UNIT_MS.values(), strict=False))
-    if not _MIN_MS <= total_ms <= _MAX_MS:
-        raise InvalidCron(
-            f"Invalid interval {text!r:.80}. Use a duration from 100ms to 3650d, written as whole numbers "
-            "with the units d, h, m, s and ms in that order, such as '@every 90s' or '@every 1h30m'."
-        )
-    return Interval(timedelta(milliseconds=total_ms))
+    try:
+        every = parse_duration(text[len(PREFIX) :].lstrip(), unit=None)
+    except ParseError as error:
+        problem = f"{error} "
+    else:
+        if _MIN <= every <= _MAX:
+            return Interval(every)
+        problem = ""
+    raise InvalidCron(
+        f"Invalid interval {text!r:.80}. {problem}Use a duration from 100ms to 3650d, such as '@every 90s'."
+    )
 
 
 def to_expression(value: str | timedelta) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
 from enum import Enum, Flag, FlagBoundary
@@ -159,6 +159,19 @@ def _parse_decimal(text: str) -> Decimal:
     return Decimal(text)
 
 
+_DECIMAL_TEXT = text_codec(Decimal, str, _parse_decimal)
+
+
+def _decode_decimal(value: Any) -> Any:
+    """Also accept a JSON number, as people type it, unless parsing it as a float may have changed it."""
+    if type(value) not in (int, float):
+        return _DECIMAL_TEXT.decode(value)
+    number = Decimal(repr(value))
+    if type(value) is float and not (number.is_finite() and number == Decimal(f"{value:.15g}")):
+        raise JsonError("a Decimal with more than 15 digits must be written as a string")
+    return number
+
+
 SCALARS: dict[Any, TypeCodec] = {
     None: NONE,
     type(None): NONE,
@@ -173,7 +186,7 @@ SCALARS: dict[Any, TypeCodec] = {
     time: text_codec(time, time.isoformat, time.fromisoformat),
     timedelta: text_codec(timedelta, format_duration, parse_duration),
     UUID: text_codec(UUID, str, UUID),
-    Decimal: text_codec(Decimal, str, _parse_decimal),
+    Decimal: replace(_DECIMAL_TEXT, decode=_decode_decimal),
 }
 
 

@@ -13,7 +13,15 @@ from django_belay.contract.parsing.numbers import (
     parse_number,
     parse_size,
 )
-from django_belay.contract.parsing.times import parse_duration, parse_rate, parse_timestamp, parse_zone
+from django_belay.contract.parsing.queue_options import parse_queue_option
+from django_belay.contract.parsing.times import (
+    is_rate,
+    parse_duration,
+    parse_period,
+    parse_rate,
+    parse_timestamp,
+    parse_zone,
+)
 from django_belay.contract.parsing.words import (
     ParseError,
     clean,
@@ -30,6 +38,7 @@ __all__ = [
     "clean",
     "decode_text",
     "hint_for",
+    "is_rate",
     "parse_boolean",
     "parse_choice",
     "parse_duration",
@@ -41,6 +50,8 @@ __all__ = [
     "parse_money",
     "parse_name",
     "parse_number",
+    "parse_period",
+    "parse_queue_option",
     "parse_rate",
     "parse_size",
     "parse_timestamp",

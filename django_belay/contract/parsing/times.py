@@ -28,6 +28,7 @@ _UNITS = {
 }
 _MAX_LENGTH = 100
 _PART = re.compile(r"([\d.][\d.,_]*)\s*([a-z]+)[\s,]*", re.I)
+_PER = re.compile(r"/|\bper\b", re.I)
 _DAYS = {"yesterday": -1, "today": 0, "tomorrow": 1}
 _RELATIVE = re.compile(
     r"(?:(?P<later>(?:now\s*)?\+|in\s)|(?P<earlier>(?:now\s*)?-))?(.*?)(\sago)?", re.I | re.S
@@ -74,16 +75,26 @@ def _add_parts(text: str, parts: list[tuple[str, str]]) -> timedelta:
     return sum((size * amount for size, amount in amounts.items()), timedelta())
 
 
+def is_rate(text: str) -> bool:
+    """Return whether the text has a period, rather than being a plain number."""
+    return _PER.search(text) is not None
+
+
 def parse_rate(text: str) -> tuple[int, int]:
     """Parse a rate such as ``100/m``, ``100 per 5 min`` or ``100/60``. Return its units and seconds."""
-    parts = re.split(r"/|\bper\b", text, flags=re.I)
+    parts = _PER.split(text)
     if len(parts) != 2 or not all(map(clean, parts)):
         raise invalid(text, "is not a rate such as 100/m, 10/s or 100/30s.")
-    allowed, period = map(clean, parts)
-    seconds, rest = divmod(parse_duration(f"1{period}" if period.isalpha() else period), SECOND)
+    return parse_integer(parts[0], minimum=0), parse_period(parts[1])
+
+
+def parse_period(text: str) -> int:
+    """Parse a rate's period, such as ``60``, ``5m`` or ``hour``, as seconds."""
+    period = clean(text)
+    seconds, rest = divmod(parse_duration(f"1{period}" if period.lower() in _UNITS else period), SECOND)
     if rest or not seconds:
-        raise invalid(text, "must have a period of one or more whole seconds.")
-    return parse_integer(allowed, minimum=0), seconds
+        raise invalid(text, "is not a period of one or more whole seconds.")
+    return seconds
 
 
 def parse_timestamp(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from django_belay.contract.job import Job, RunStatus
-from django_belay.contract.money import to_dollars
+from django_belay.contract.money import format_amount, to_dollars
 from django_belay.contract.shared_budget import get_ancestors
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run
@@ -42,9 +42,8 @@ def find_stop(run: Run, services: Services, status: RunStatus) -> BudgetStop | N
 def _describe_spend(status: RunStatus) -> str:
     parts = []
     if status.budget_usd_micros is not None:
-        parts.append(
-            f"spent ${to_dollars(status.spent_usd_micros)} of ${to_dollars(status.budget_usd_micros)}"
-        )
+        spent, budget = map(to_dollars, (status.spent_usd_micros, status.budget_usd_micros))
+        parts.append(f"spent ${format_amount(spent)} of ${format_amount(budget)}")
     if status.budget_tokens is not None:
         parts.append(f"spent {status.spent_tokens} of {status.budget_tokens} tokens")
     return "; ".join(parts)

@@ -1,38 +1,50 @@
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
-from django.forms import BaseForm, BooleanField, Form, MultiValueField
+from django.forms import BaseForm, BooleanField, Field, Form, MultiValueField
 from django.http import QueryDict
 
 from django_belay import approvals
-from django_belay.management import output
+from django_belay.contract.parsing import clean, hint_for, parse_boolean
+from django_belay.exceptions import ConfigurationError
+from django_belay.management import arguments, output
 from django_belay.management.output import PrintingCommand
 
-_BOOLEANS = {
-    **dict.fromkeys(("true", "yes", "y", "on", "1"), "true"),
-    **dict.fromkeys(("false", "no", "n", "off", "0"), "false"),
-    "": "",
-}
+
+def _parse_fields(texts: Sequence[str], form: type[BaseForm]) -> QueryDict:
+    """Return form data. A form would ignore an unknown name or a repeated value, and read "no" as true."""
+    data, fields = QueryDict(mutable=True), _get_fields(form)
+    for text in texts:
+        name, separator, value = map(clean, text.partition("="))
+        if not separator:
+            raise CommandError(f"--field must be NAME=VALUE, got {text!r}.")
+        field = fields.get(name)
+        # The parts of a MultiValueField are named like "when_0".
+        if field is None and not isinstance(fields.get(name.rpartition("_")[0]), MultiValueField):
+            hint = f" {hint_for(name, fields)}" if fields else ""
+            raise CommandError(f"The request has no field {name!r}.{hint}")
+        if name in data and not (field and getattr(field.widget, "allow_multiple_selected", False)):
+            raise CommandError(f"The field {name!r} takes one value, but was given more than once.")
+        if isinstance(field, BooleanField) and value:
+            value = str(arguments.parse(f"field {name!r}", parse_boolean, value)).lower()
+        data.appendlist(name, value if getattr(field, "strip", True) else text.partition("=")[2])
+    return data
 
 
-def _parse_field(text: str, form: type[BaseForm]) -> tuple[str, str]:
-    """Return a form field's name and value. A form would ignore an unknown name and read "no" as true."""
-    name, separator, value = text.partition("=")
-    if not separator:
-        raise CommandError(f"--field must be NAME=VALUE, got {text!r}.")
-    fields = {bound.html_name: bound.field for bound in form()}
-    # The parts of a MultiValueField are named like "when_0".
-    if name not in fields and not isinstance(fields.get(name.rpartition("_")[0]), MultiValueField):
-        choices = f" Choose from {', '.join(fields)}." if fields else ""
-        raise CommandError(f"The request has no field {name!r}.{choices}")
-    if not isinstance(fields.get(name), BooleanField):
-        return name, value
-    if (boolean := _BOOLEANS.get(value.strip().lower())) is None:
-        raise CommandError(f"The field {name!r} must be true or false, got {value!r}.")
-    return name, boolean
+def _get_fields(form: type[BaseForm]) -> dict[str, Field]:
+    return {bound.html_name: bound.field for bound in form()}
+
+
+def _get_field_names(approval: approvals.PendingApproval) -> list[str] | None:
+    """Return the names that ``--field`` accepts, or ``None`` if this process has not loaded the form."""
+    try:
+        return list(_get_fields(approval.form or Form))
+    except ConfigurationError:
+        return None
 
 
 class Command(PrintingCommand):
@@ -41,13 +53,19 @@ class Command(PrintingCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         actions = parser.add_subparsers(dest="action", required=True)
         list_parser = actions.add_parser("list", help="List pending requests.")
-        list_parser.add_argument("id", type=int, nargs="?", help="A job ID. Defaults to all awaiting jobs.")
+        list_parser.add_argument(
+            "id", type=arguments.job_id, nargs="?", help="A job ID. Defaults to all awaiting jobs."
+        )
         output.add_format(list_parser)
         for name in ("approve", "reject"):
             action = actions.add_parser(name, help=f"{name.capitalize()} a request and wake its job.")
-            action.add_argument("id", type=int, help="The job's ID.")
-            action.add_argument("--by", required=True, help="The name of the person who decides.")
-            action.add_argument("--request", help="The request's ID. Defaults to the only pending request.")
+            action.add_argument("id", type=arguments.job_id, help="The job's ID.")
+            action.add_argument("--by", type=clean, required=True, help="The name of the person who decides.")
+            action.add_argument(
+                "--request",
+                type=arguments.name,
+                help="The request's ID. Defaults to the only pending request.",
+            )
             action.add_argument("--comment", default="", help="A comment for the job.")
             action.add_argument(
                 "--field",
@@ -69,19 +87,25 @@ class Command(PrintingCommand):
             options["format"],
             "approvals",
             approvals.pending(options["id"]),
-            as_json=asdict,
-            columns=("job", "request", "deadline", "form", "prompt"),
-            row=lambda item: (item.job_id, item.id, item.deadline, item.form_name, item.prompt),
-        )
+            as_json=lambda item: {**asdict(item), "fields": _get_field_names(item)},
+            columns=("job", "request", "deadline", "form", "fields", "prompt"),
+            row=lambda item: (
+                item.job_id, item.id, item.deadline, item.form_name,
+                ", ".join(_get_field_names(item) or ()) or None, item.prompt,
+            ),
+        )  # fmt: skip
 
     def _answer(self, options: dict[str, Any]) -> None:
-        data = QueryDict(mutable=True)
-        requests = [
-            item for item in approvals.pending(options["id"]) if options["request"] in (None, item.id)
-        ]
-        if len(requests) == 1:  # Otherwise, approve() and reject() explain what is wrong.
-            for field in options["field"] or ():
-                data.appendlist(*_parse_field(field, requests[0].form or Form))
+        request_id, data = options["request"], None
+        requests = [item for item in approvals.pending(options["id"]) if request_id in (None, item.id)]
+        # Answer only the request whose form was read, even if the job has made another one since.
+        if len(requests) == 1:
+            request_id, data = requests[0].id, _parse_fields(options["field"] or (), requests[0].form or Form)
+        elif options["field"]:
+            which = "several pending requests" if requests else "no pending approval request"
+            name = "" if request_id is None else f" {request_id!r}"
+            hint = f" Choose from {', '.join(item.id for item in requests)}." if requests else ""
+            raise CommandError(output.printable(f"Job {options['id']} has {which}{name}.{hint}"))
         is_approval = options["action"] == "approve"
         answer = approvals.approve if is_approval else approvals.reject
         answer(
@@ -89,6 +113,6 @@ class Command(PrintingCommand):
             by=options["by"],
             data=data,
             comment=options["comment"],
-            request_id=options["request"],
+            request_id=request_id,
         )
         self.stdout.write("Approved." if is_approval else "Rejected.")

@@ -2,16 +2,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from datetime import datetime
 from typing import Any, TypeAlias
 
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import schedules
 from django_belay._api.cron_job import external_schedule_error
+from django_belay.contract.cron import find_zone
 from django_belay.contract.cron.due import CATCH_UP
+from django_belay.contract.parsing import clean
 from django_belay.exceptions import BelayError
 from django_belay.handles import JobHandle
-from django_belay.management import output
+from django_belay.management import arguments, job_options, output
 from django_belay.management.output import PrintingCommand
 from django_belay.schedules import Schedule
 
@@ -20,7 +23,6 @@ Change: TypeAlias = Callable[[str], object]
 Skip: TypeAlias = Callable[[Schedule], str | None]
 
 COLUMNS = ("name", "expression", "time zone", "kind", "catch up", "source", "last run", "next run", "problem")
-ROW_OPTIONS = ("queue", "priority", "max_attempts", "partition_key", "unique")
 
 # A stable value of the JSON output. The text output explains it instead.
 _SETTINGS_ONLY = 'stands in BELAY["CRONS"] alone; remove it there, or pause it'
@@ -46,7 +48,10 @@ class Command(PrintingCommand):
         next_parser = actions.add_parser("next", help="Show a schedule's upcoming run times.")
         next_parser.add_argument("name", metavar="NAME", help="The name of the schedule.")
         next_parser.add_argument(
-            "--limit", type=output.positive_int, default=5, help="The number of runs to show. Defaults to 5."
+            "--limit",
+            type=arguments.positive_int,
+            default=5,
+            help="The number of runs to show. Defaults to 5.",
         )
         output.add_format(next_parser)
 
@@ -66,32 +71,36 @@ class Command(PrintingCommand):
         )
 
     def _next(self, options: dict[str, Any]) -> None:
-        schedule = schedules.get(options["name"])
+        schedule = schedules.get(options["name"] if _exists(options["name"]) else clean(options["name"]))
         slots = schedules.next_runs(schedule.name, count=options["limit"])
         if options["format"] == "json":
-            data = {"name": schedule.name, "paused": schedule.paused, "next": slots}
+            data = {
+                "name": schedule.name,
+                "paused": schedule.paused,
+                "timezone": schedule.timezone,
+                "next": slots,
+            }
             self.stdout.write(output.dump(data))
             return
         if schedule.paused and options["format"] == "text":
             self.stdout.write(f"Schedule {schedule.name!r} is paused. If resumed, it will run at:")
         for slot in slots:
-            text = options["format"] == "text"
-            self.stdout.write(output.printable(slot) if text else output.dump({"next": slot}))
+            if options["format"] == "text":
+                self.stdout.write(_format_run(slot, schedule))
+            else:
+                self.stdout.write(output.dump({"next": slot, "timezone": schedule.timezone}))
 
     def _put(self, options: dict[str, Any]) -> None:
-        row = {name: options[name] for name in ROW_OPTIONS if options[name] is not None}
-        if options["meta"] is not None:
-            row["meta"] = output.parse_object("--meta", options["meta"])
         put = schedules.check if options["dry_run"] else schedules.put
         schedule = put(
             options["name"],
             options["expression"],
             options["kind"],
-            output.parse_object("--input", options["input"]),
+            job_options.get_input(options),
             timezone=options["timezone"],
             catch_up=options["catch_up"],
             paused=options["paused"],
-            **row,
+            **job_options.get_job_options(self.stderr, options),
         )
         if options["format"] == "text":
             status = "would be saved" if options["dry_run"] else "saved"
@@ -112,7 +121,7 @@ class Command(PrintingCommand):
         self._change(options, schedules.run_now, skip=_fail_if_external)
 
     def _change(self, options: dict[str, Any], change: Change, *, skip: Skip) -> None:
-        names = dict.fromkeys(options["names"])
+        names = arguments.get_names("NAME", options["names"], _exists)
         results = output.write_results(
             self.stdout,
             options["format"],
@@ -162,6 +171,10 @@ def _apply_change(name: str, change: Change, skip: Skip, *, dry_run: bool) -> _R
     return _Result(name=name, status="done", job_id=result.id if isinstance(result, JobHandle) else None)
 
 
+def _exists(name: str) -> bool:
+    return any(schedule.name == name for schedule in schedules.list())
+
+
 def _fail_if_external(schedule: Schedule) -> None:
     if schedule.is_external:
         raise external_schedule_error(schedule.name)
@@ -172,14 +185,13 @@ def _skip_if_settings_only(schedule: Schedule) -> str | None:
 
 
 def _add_put_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="The name of the schedule.")
+    parser.add_argument("name", type=arguments.name, metavar="NAME", help="The name of the schedule.")
     parser.add_argument(
         "expression",
         metavar="EXPRESSION",
         help='A five-field cron expression, an alias such as @daily, or an interval such as "@every 90s".',
     )
-    parser.add_argument("kind", metavar="KIND", help="The kind of the job to enqueue.")
-    parser.add_argument("--input", default="{}", metavar="JSON", help="The job's arguments as a JSON object.")
+    parser.add_argument("kind", type=arguments.name, metavar="KIND", help="The kind of the job to enqueue.")
     parser.add_argument(
         "--timezone",
         metavar="ZONE",
@@ -191,10 +203,9 @@ def _add_put_arguments(parser: CommandParser) -> None:
     state.add_argument(
         "--active", dest="paused", action="store_const", const=False, help="Also resume the schedule."
     )
-    output.add_job_options(parser)
-    parser.add_argument("--partition-key", help="The partition key to store with the job.")
+    job_options.add_job_options(parser)
     parser.add_argument(
-        "--unique", metavar="KEY", help="Skip a run if an unfinished job has this unique key."
+        "--partition-key", type=arguments.name, help="The partition key to store with the job."
     )
     output.add_dry_run(parser)
     output.add_format(parser)
@@ -214,4 +225,12 @@ def _row(schedule: Schedule) -> tuple[object, ...]:
 
 
 def _format_next_run(schedule: Schedule) -> str:
-    return "paused" if schedule.paused else output.printable(schedule.next_run)
+    if schedule.paused:
+        return "paused"
+    return "-" if schedule.next_run is None else _format_run(schedule.next_run, schedule)
+
+
+def _format_run(slot: datetime, schedule: Schedule) -> str:
+    """Format a run in UTC, followed by its day and time in the schedule's time zone."""
+    local = slot.astimezone(find_zone(schedule.timezone))
+    return f"{output.printable(slot)} ({local:%a %H:%M} {output.printable(schedule.timezone)})"

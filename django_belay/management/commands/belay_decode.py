@@ -9,6 +9,7 @@ from django.utils.translation import gettext as _
 
 from django_belay.contract.envelope import EnvelopeError, Opaque, decode, is_etf
 from django_belay.contract.etf import DEFAULT_LIMITS
+from django_belay.contract.parsing import clean
 from django_belay.management.output import PrintingCommand, add_format, dump
 
 
@@ -57,7 +58,7 @@ def _read(file: str | None, hexadecimal: str | None) -> bytes:
 
 
 def _from_hex(text: str) -> bytes:
-    digits = text.strip().removeprefix("\\x").removeprefix("0x")
+    digits = clean(text).lower().removeprefix("\\x").removeprefix("0x")
     try:
         return bytes.fromhex(digits)
     except ValueError:

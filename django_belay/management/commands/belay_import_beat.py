@@ -40,19 +40,20 @@ class Command(PrintingCommand):
         # Celery and django-celery-beat are optional dependencies.
         from django_belay.contrib.celery.beat_import import import_tasks
 
-        actions = []
+        actions, lines = [], []
         try:
             with output.command_errors():
                 for result in import_tasks(bridge.app, apply=options["apply"]):
                     actions.append(result.action)
                     label = LABELS[result.action][options["apply"]]
-                    self.stdout.write(output.printable(f"{result.name}: {label}"))
-                    for detail in result.details:
-                        self.stdout.write(f"  {output.printable(detail)}")
+                    lines += [f"{result.name}: {label}", *(f"  {detail}" for detail in result.details)]
         except DatabaseError as error:
             raise CommandError(
                 f"Cannot read django-celery-beat's tables. Are they migrated? {error}"
             ) from error
+        finally:  # Print last, so that a closed pipe cannot interrupt the import.
+            for line in lines:
+                self.stdout.write(output.printable(line))
         if not actions:
             self.stdout.write("There are no periodic tasks.")
         elif not options["apply"]:

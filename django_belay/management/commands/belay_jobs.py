@@ -2,23 +2,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from datetime import datetime
+from itertools import chain
 from typing import Any
 
-from django.core.management.base import CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser, OutputWrapper
 
 from django_belay import bulk, client
-from django_belay.contract.money import Budget
+from django_belay._api.control import check_move
+from django_belay.contract.money import Budget, format_amount
+from django_belay.contract.parsing import parse_ids, parse_money
 from django_belay.contract.state import INCOMPLETE, MOVABLE, RESCHEDULABLE, TERMINAL, State, source_states
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
 from django_belay.handles import JobHandle
-from django_belay.management import output
+from django_belay.management import arguments, job_filters, output
 from django_belay.management.output import PrintingCommand
 from django_belay.storage.base import Controlled, JobFilter
 
 COLUMNS = ("id", "state", "kind", "queue", "priority", "attempt", "inserted", "ready", "last error")
-PAGE = 500
 MAX_EVENTS = 10_000
 
 
@@ -30,44 +31,48 @@ class Command(PrintingCommand):
         list_parser = actions.add_parser(
             "list", help="List jobs, newest first. JSON output includes all fields."
         )
-        output.add_filters(list_parser)
+        job_filters.add_filters(list_parser)
         list_parser.add_argument(
             "--limit",
-            type=output.positive_int,
+            type=arguments.positive_int,
             default=50,
             help="The number of jobs per page. Defaults to 50.",
         )
         list_parser.add_argument(
-            "--before", type=int, metavar="ID", help="Only jobs with a lower id. Use it to get the next page."
+            "--before",
+            type=arguments.job_id,
+            metavar="ID",
+            help="Only jobs with a lower id. Use it to get the next page.",
         )
         output.add_format(list_parser)
         show_parser = actions.add_parser("show", help="Show a job with its steps and events.")
-        show_parser.add_argument("id", type=int, help="The ID of the job.")
+        show_parser.add_argument("id", type=arguments.job_id, help="The ID of the job.")
         output.add_format(show_parser)
         fork_parser = actions.add_parser("fork", help="Enqueue a copy of a job that keeps its first steps.")
-        fork_parser.add_argument("id", type=int, help="The ID of the job.")
+        fork_parser.add_argument("id", type=arguments.job_id, help="The ID of the job.")
         fork_parser.add_argument(
             "--from-step",
+            type=arguments.name,
             metavar="NAME",
             help="The first step or wait to run again. Defaults to where the job stopped.",
         )
         fork_parser.add_argument("--budget-usd", metavar="USD", help="The dollar limit for new steps.")
         fork_parser.add_argument(
-            "--budget-tokens", type=int, metavar="N", help="The token limit for new steps."
+            "--budget-tokens", type=arguments.integer, metavar="N", help="The token limit for new steps."
         )
         output.add_format(fork_parser, jsonl=False)
         for name, action in ACTIONS.items():
             subparser = actions.add_parser(name, help=action.help)
             subparser.add_argument(
                 "ids",
-                type=int,
+                type=arguments.typed(parse_ids),
                 nargs="*",
                 metavar="ID",
                 help="The IDs of the jobs. Omit them to use filters.",
             )
-            output.add_filters(subparser)
+            job_filters.add_filters(subparser)
             subparser.add_argument(
-                "--limit", type=output.positive_int, help="The maximum number of jobs that filters select."
+                "--limit", type=arguments.positive_int, help="The maximum number of jobs to change."
             )
             output.add_dry_run(subparser)
             output.add_format(subparser)
@@ -82,11 +87,11 @@ class Command(PrintingCommand):
                 getattr(self, f"_{options['action']}")(options)
 
     def _list(self, options: dict[str, Any]) -> None:
-        filters = output.parse_filters(options)
-        limit = min(options["limit"], client.MAX_LISTED)
-        jobs = [
-            handle.job for handle in client.list_jobs(**filters, before_id=options["before"], limit=limit)
-        ]
+        filters, limit = (
+            job_filters.get_filters(self.stderr, options),
+            min(options["limit"], client.MAX_LISTED),
+        )
+        jobs = [handle.job for handle in job_filters.find(filters, limit=limit, before_id=options["before"])]
         cursor = jobs[-1].id if len(jobs) == limit else None
         output.write_items(
             self.stdout, options["format"], "jobs", jobs,
@@ -94,6 +99,8 @@ class Command(PrintingCommand):
         )  # fmt: skip
         if cursor is not None and options["format"] == "text":
             self.stdout.write(f"For the next page, use --before {cursor}")
+        elif cursor is not None and limit < options["limit"]:
+            arguments.warn(self.stderr, f"A page has at most {limit:,} jobs. For more, use --before {cursor}")
 
     def _show(self, options: dict[str, Any]) -> None:
         handle = client.get(options["id"])
@@ -106,7 +113,7 @@ class Command(PrintingCommand):
             self.stdout.write(f"{name:<18} {output.printable(value)}")
         if steps:
             self.stdout.write("\nSteps:")
-            rows = [(step.seq, step.name, step.usd, step.tokens, step.value) for step in steps]
+            rows = [(step.seq, step.name, format_amount(step.usd), step.tokens, step.value) for step in steps]
             output.write_table(self.stdout, ("seq", "name", "usd", "tokens", "value"), rows)
         if events:
             self.stdout.write("\nEvents:")
@@ -121,22 +128,21 @@ class Command(PrintingCommand):
             self.stdout.write(output.dump({"id": fork.id, "forked_from": options["id"]}))
 
     def _change(self, options: dict[str, Any], action: Action) -> None:
-        filters = output.parse_filters(options)
-        if options["ids"] and filters:
+        filters = job_filters.get_filters(self.stderr, options)
+        if options["ids"] and any(filters):
             raise CommandError("Specify either job IDs or filters, not both.")
-        if not options["ids"] and not filters:
+        if not options["ids"] and not any(filters):
             raise CommandError("Specify job IDs, or filters such as --state failed --kind shop.send_receipt.")
+        action.prepare(self.stderr, options)
         if options["ids"]:
             results = self._by_id(options, action)
-        elif options["dry_run"]:
-            results = self._preview_matches(options, action, filters)
         else:
             results = self._by_filter(options, action, filters)
         written = output.write_results(
             self.stdout,
             options["format"],
             "jobs",
-            results,
+            map(_report_cancelled_again, results) if options["action"] == "retry" else results,
             as_json=_Result.as_json,
             as_text=lambda result: result.as_text(options["action"]),
         )
@@ -145,35 +151,32 @@ class Command(PrintingCommand):
             raise CommandError(f"No such job: {', '.join(map(str, missing))}")
 
     def _by_id(self, options: dict[str, Any], action: Action) -> Iterator[_Result]:
-        for job_id in dict.fromkeys(options["ids"]):
+        # call_command() can pass a flat list.
+        ids = chain.from_iterable(item if isinstance(item, list) else [item] for item in options["ids"])
+        for index, job_id in enumerate(dict.fromkeys(ids)):
             try:
                 handle = client.get(job_id)
             except JobNotFound:
                 yield _Result(job_id, "skipped", "no such job", None)
                 continue
-            if options["dry_run"]:
+            if options["limit"] is not None and index >= options["limit"]:
+                yield _Result(job_id, "skipped", "over the --limit", handle.state)
+            elif options["dry_run"]:
                 yield _preview(handle, action)
             else:
                 yield _apply_change(handle, lambda handle: action.apply(handle, options))
 
-    def _preview_matches(
-        self, options: dict[str, Any], action: Action, filters: dict[str, Any]
-    ) -> Iterator[_Result]:
-        filters.setdefault("states", sorted(action.states))
-        remaining, before = options["limit"], None
-        while remaining is None or remaining > 0:
-            size = PAGE if remaining is None else min(PAGE, remaining)
-            page = client.list_jobs(**filters, before_id=before, limit=size)
-            yield from (_preview(handle, action) for handle in page)
-            if len(page) < size:
-                return
-            remaining, before = None if remaining is None else remaining - len(page), page[-1].id
-
     def _by_filter(
-        self, options: dict[str, Any], action: Action, filters: dict[str, Any]
+        self, options: dict[str, Any], action: Action, filters: list[dict[str, Any]]
     ) -> Iterator[_Result]:
-        for result in action.apply_bulk(bulk.where(**filters), options):
-            yield _to_result(result)
+        filters = [{"states": sorted(action.states), **criteria} for criteria in filters]
+        matches = job_filters.find(filters, limit=options["limit"])
+        if options["dry_run"]:
+            yield from (_preview(handle, action) for handle in matches)
+        elif len(filters) == 1 and not job_filters.is_retrying(filters[0]):
+            yield from map(_to_result, action.apply_bulk(bulk.where(**filters[0]), options))
+        elif ids := [handle.id for handle in matches]:
+            yield from map(_to_result, action.apply_bulk(bulk.where(ids=ids), {**options, "limit": None}))
 
 
 class _Result:
@@ -213,6 +216,13 @@ def _to_result(result: Controlled) -> _Result:
     return _Result(result.job_id, "requested" if result.requested else "done", None, result.state)
 
 
+def _report_cancelled_again(result: _Result) -> _Result:
+    """Report a retry as skipped if the job's workflow cancelled it again immediately."""
+    if (result.status, result.state) != ("done", "cancelled"):
+        return result
+    return _Result(result.id, "skipped", "a dependency is still failed or cancelled", result.state)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Action:
     """A subcommand that changes jobs.
@@ -222,6 +232,7 @@ class Action:
         apply: Applies the action to one job.
         apply_bulk: Applies the action to all jobs that match a filter.
         flags: Additional arguments, as keyword arguments for ``add_argument()`` by flag.
+        prepare: Parses those arguments in place, before any job is changed.
     """
 
     help: str
@@ -229,14 +240,26 @@ class Action:
     apply: Callable[[JobHandle, Any], Controlled | Deferred[Controlled]]
     apply_bulk: Callable[[JobFilter, Any], Iterator[Controlled]]
     flags: dict[str, dict[str, Any]] = field(default_factory=dict)
+    prepare: Callable[[OutputWrapper, dict[str, Any]], None] = lambda err, options: None
 
 
-def _parse_at(options: dict[str, Any]) -> datetime:
-    return output.parse_timestamp("--at", options["at"])
+def _prepare_retry(err: OutputWrapper, options: dict[str, Any]) -> None:
+    options["budget"] = _parse_budget(options)
+
+
+def _prepare_reschedule(err: OutputWrapper, options: dict[str, Any]) -> None:
+    options["at"] = arguments.get_timestamp("--at", options["at"])
+
+
+def _prepare_move(err: OutputWrapper, options: dict[str, Any]) -> None:
+    options["to_queue"] = arguments.get_target_queue(err, "--to-queue", options["to_queue"])
+    check_move(options["to_queue"], options["to_priority"])
 
 
 def _parse_budget(options: dict[str, Any]) -> Budget | None:
     usd, tokens = options["budget_usd"], options["budget_tokens"]
+    if usd is not None:
+        usd = arguments.parse("--budget-usd", parse_money, str(usd))
     try:
         return None if usd is None and tokens is None else Budget(usd=usd, tokens=tokens)
     except ValueError as error:
@@ -247,14 +270,13 @@ ACTIONS = {
     "retry": Action(
         help="Run failed or cancelled jobs again.",
         states=source_states("retry"),
-        apply=lambda handle, options: client.retry(handle.id, budget=_parse_budget(options)),
-        apply_bulk=lambda jobs, options: bulk.retry(
-            jobs, budget=_parse_budget(options), limit=options["limit"]
-        ),
+        prepare=_prepare_retry,
+        apply=lambda handle, options: client.retry(handle.id, budget=options["budget"]),
+        apply_bulk=lambda jobs, options: bulk.retry(jobs, budget=options["budget"], limit=options["limit"]),
         flags={
             "--budget-usd": {"metavar": "USD", "help": "The new dollar limit, including past spending."},
             "--budget-tokens": {
-                "type": int,
+                "type": arguments.integer,
                 "metavar": "N",
                 "help": "The new token limit, including past spending.",
             },
@@ -275,26 +297,32 @@ ACTIONS = {
     "reschedule": Action(
         help="Change when ready jobs run or when waiting jobs time out.",
         states=RESCHEDULABLE,
-        apply=lambda handle, options: handle.reschedule(_parse_at(options)),
-        apply_bulk=lambda jobs, options: bulk.reschedule(jobs, _parse_at(options), limit=options["limit"]),
+        prepare=_prepare_reschedule,
+        apply=lambda handle, options: handle.reschedule(options["at"]),
+        apply_bulk=lambda jobs, options: bulk.reschedule(jobs, options["at"], limit=options["limit"]),
         flags={
             "--at": {
                 "required": True,
                 "metavar": "WHEN",
-                "help": "The new time: now, a delay (+90m, +2h, +7d), a date or an ISO 8601 timestamp.",
+                "help": "The new time: now, a delay (90m, 2h, 7d), a date or an ISO 8601 timestamp.",
             }
         },
     ),
     "move": Action(
         help="Change the queue or priority of jobs that are not running.",
         states=MOVABLE,
+        prepare=_prepare_move,
         apply=lambda handle, options: handle.move(queue=options["to_queue"], priority=options["to_priority"]),
         apply_bulk=lambda jobs, options: bulk.move(
             jobs, queue=options["to_queue"], priority=options["to_priority"], limit=options["limit"]
         ),
         flags={
             "--to-queue": {"metavar": "QUEUE", "help": "The new queue."},
-            "--to-priority": {"type": int, "metavar": "N", "help": "The new priority. Lower runs first."},
+            "--to-priority": {
+                "type": arguments.integer,
+                "metavar": "N",
+                "help": "The new priority. Lower runs first.",
+            },
         },
     ),
     "freeze": Action(

@@ -9,13 +9,16 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import asdict
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf
+from django_belay.contract.parsing import ParseError, clean, parse_duration, parse_size
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
+from django_belay.management import arguments
 from django_belay.management.output import PrintingCommand, add_format, printable, to_command_error
 from django_belay.management.progress import ProgressBar
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
@@ -53,6 +56,7 @@ _WRONG_PATH_CODES = frozenset(
 _SUMMARY_FIELDS = ("store_id", "segments", "records", "bytes", "retention", "extension_records")
 # Replaces the usual advice to preserve the directory, which does not apply to "decode".
 _DECODE_ADVICE = "see docs/reference/store-v2.md for the expected format"
+_HOUR = timedelta(hours=1)
 _METHODS = {"import": "load"}
 _PERMISSION_CODES = frozenset({"eacces", "eperm"})
 _STDIN_CHUNK = 1 << 20
@@ -251,7 +255,7 @@ class Command(PrintingCommand):
             parser.add_argument(
                 "--retention",
                 type=_parse_retention,
-                help="The number of hours to keep finished jobs, or infinity. Defaults to "
+                help="How long to keep finished jobs: whole hours (48, 7d) or infinity. Defaults to "
                 + ("24." if name == "init" else "the longest of the store's and the RETENTION periods."),
             )
         if "--use-empty" in extras:
@@ -262,7 +266,12 @@ class Command(PrintingCommand):
     def _add_decode_parser(self, actions: Any) -> None:
         text = "Decode a single journal structure, such as a record. Exit with status 1 if it is invalid."
         parser = actions.add_parser("decode", help=text, description=text)
-        parser.add_argument("kind", metavar="KIND", help=f"The type of structure: {', '.join(KINDS)}.")
+        parser.add_argument(
+            "kind",
+            type=lambda text: clean(text).lower(),
+            metavar="KIND",
+            help=f"The type of structure: {', '.join(KINDS)}.",
+        )
         parser.add_argument(
             "hex", metavar="HEX", nargs="?", default="-", help="Hexadecimal data. Defaults to standard input."
         )
@@ -278,13 +287,13 @@ class Command(PrintingCommand):
         defaults = CopyOptions()
         parser.add_argument(
             "--max-files",
-            type=int,
+            type=arguments.integer,
             default=defaults.max_files,
             help=f"Fail if the source has more files than this. Defaults to {defaults.max_files:,}.",
         )
         parser.add_argument(
             "--max-bytes",
-            type=int,
+            type=arguments.typed(parse_size),
             default=defaults.max_bytes,
             help=f"Fail if the source has more bytes than this. Defaults to {defaults.max_bytes:,}.",
         )
@@ -312,7 +321,10 @@ class Command(PrintingCommand):
             "path", nargs="?", metavar="DIRECTORY", help="The journal to serve, if not the configured one."
         )
         parser.add_argument(
-            "--idle-exit", type=float, metavar="S", help="Exit after this many seconds without clients."
+            "--idle-exit",
+            type=arguments.seconds,
+            metavar="DURATION",
+            help="Exit after this long without clients, such as 60s.",
         )
         add_format(parser, jsonl=False)
 
@@ -493,8 +505,9 @@ def _standard_input() -> Iterator[str]:
 def _unhex(chunks: Iterator[str]) -> bytes:
     """Decode hexadecimal text, up to the size of a sealed segment, which is the largest structure."""
     data, odd = bytearray(), ""
-    for chunk in chunks:
-        digits = odd + "".join(chunk.split())
+    for index, chunk in enumerate(chunks):
+        text = chunk if index else clean(chunk).lower().removeprefix("0x").removeprefix("\\x")
+        digits = odd + "".join(text.split())
         odd = digits[-1] if len(digits) % 2 else ""
         data += bytes.fromhex(digits[: len(digits) - len(odd)])
         if len(data) > MAX_SEALED_BYTES:
@@ -518,13 +531,16 @@ def _add_durability(parser: argparse.ArgumentParser) -> None:
 
 
 def _parse_retention(text: str) -> Retention:
-    if text == "infinity":
+    if clean(text).lower() == "infinity":
         return INFINITY
-    if not text.isdecimal() or not 1 <= int(text) <= MAX_HOURS:
+    hours, rest = 0, timedelta()
+    with suppress(ParseError):
+        hours, rest = divmod(parse_duration(text, unit=_HOUR), _HOUR)
+    if rest or not 1 <= hours <= MAX_HOURS:
         raise argparse.ArgumentTypeError(
             f"must be a whole number of hours from 1 to {MAX_HOURS}, or infinity"
         )
-    return Retention(unit="hours", amount=int(text))
+    return Retention(unit="hours", amount=hours)
 
 
 def _now_ms() -> int:

@@ -8,6 +8,7 @@ from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 
 from django_belay import conf
 from django_belay.contract.masking import mask_secrets
+from django_belay.contract.parsing import clean
 from django_belay.exceptions import BelayError
 from django_belay.management.output import PrintingCommand, add_format, command_errors, to_command_error
 
@@ -24,7 +25,9 @@ class Command(PrintingCommand):
         parser.add_argument(
             "--plan", action="store_true", help="List pending schema changes without applying them."
         )
-        parser.add_argument("--database", help="The database to migrate. Defaults to the storage's database.")
+        parser.add_argument(
+            "--database", type=clean, help="The database to migrate. Defaults to the storage's database."
+        )
         add_format(parser, jsonl=False)
 
     def handle(self, *args: Any, **options: Any) -> None:

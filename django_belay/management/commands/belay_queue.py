@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import dataclasses
+from functools import partial
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -8,8 +9,9 @@ from django.core.management.base import CommandError, CommandParser
 from django_belay import conf, queues
 from django_belay._api.elixir import find_elixir_queues, get_override_warning
 from django_belay.contract import queue_opts
+from django_belay.contract.parsing import parse_queue_option, suggest
 from django_belay.db import storage_for_client
-from django_belay.management import output
+from django_belay.management import arguments, output
 from django_belay.management.output import PrintingCommand
 from django_belay.queues import QueueInfo
 
@@ -39,12 +41,20 @@ class Command(PrintingCommand):
             metavar="N|MIN-MAX",
             help="Concurrency per process. A range enables adaptive concurrency.",
         )
-        put.add_argument("--global-limit", type=int, metavar="N", help="Concurrency across all workers.")
         put.add_argument(
-            "--rate", metavar="ALLOWED/SECONDS", help="The rate limit, such as 100/60 for 100 units a minute."
+            "--global-limit", type=arguments.integer, metavar="N", help="Concurrency across all workers."
         )
-        put.add_argument("--resource", help="A name under which several queues share the rate limit.")
-        put.add_argument("--estimate", type=int, metavar="UNITS", help="The rate limit units each job uses.")
+        put.add_argument(
+            "--rate",
+            metavar="UNITS/PERIOD",
+            help="The rate limit, such as 100/m or 20/30s. A period without a unit is in seconds.",
+        )
+        put.add_argument(
+            "--resource", type=arguments.name, help="A name under which several queues share the rate limit."
+        )
+        put.add_argument(
+            "--estimate", type=arguments.integer, metavar="UNITS", help="The rate limit units each job uses."
+        )
         put.add_argument(
             "--partition", metavar="input:KEY|meta:KEY", help="Limit concurrency per value of this field."
         )
@@ -54,7 +64,10 @@ class Command(PrintingCommand):
         )
         for name, text in (("pause", "Pause a queue. Running jobs continue."), ("resume", "Resume a queue.")):
             self._add_subcommand(actions, name, text).add_argument(
-                "--node", metavar="NODE", help="Affect only workers with this NODE_NAME. Defaults to all."
+                "--node",
+                type=arguments.name,
+                metavar="NODE",
+                help="Affect only workers with this NODE_NAME. Defaults to all.",
             )
 
     def _add_subcommand(self, actions: Any, name: str, text: str) -> CommandParser:
@@ -66,6 +79,9 @@ class Command(PrintingCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         with output.command_errors():
+            if options["action"] != "list":
+                existing = {info.name for info in queues.list()}
+                options["name"] = arguments.get_one_queue("QUEUE", options["name"], existing)
             getattr(self, f"_{options['action']}")(options)
 
     def _list(self, options: dict[str, Any]) -> None:
@@ -81,8 +97,10 @@ class Command(PrintingCommand):
 
     def _put(self, options: dict[str, Any]) -> None:
         stored = queues.check(options["name"], _parse_options(options))
-        if warning := get_override_warning(options["name"]):
-            self.stderr.write(f"Warning: {warning}")
+        known = queues.get_known_names()
+        if suggest(options["name"], known):  # Any other unknown name is a new queue.
+            arguments.warn(self.stderr, queues.get_spelling_warning(options["name"], known))
+        arguments.warn(self.stderr, get_override_warning(options["name"]))
         if not options["dry_run"]:
             # queues.put() would repeat the warning in the log.
             storage_for_client().storage.put_queue(options["name"], stored, now=conf.clock().now())
@@ -91,28 +109,35 @@ class Command(PrintingCommand):
     def _delete(self, options: dict[str, Any]) -> None:
         before = queues.get(options["name"])
         if before.opts is None:
-            raise CommandError(f"Queue {options['name']!r} has no overrides to delete.")
+            hint = queues.get_spelling_warning(before.name)
+            raise CommandError(f"Queue {before.name!r} has no overrides to delete. {hint}".rstrip())
         if not options["dry_run"]:
             queues.delete(options["name"])
         self._report(options, "deleted", opts=before.opts)
 
     def _pause(self, options: dict[str, Any]) -> None:
         name, node = options["name"], options["node"]
-        info = queues.get(name)
         if name in find_elixir_queues():
-            self.stderr.write(
-                f"Warning: queue {name!r} contains Elixir jobs, and Elixir nodes ignore pauses."
+            arguments.warn(
+                self.stderr, f"queue {name!r} contains Elixir jobs, and Elixir nodes ignore pauses."
             )
-        elif not info.in_settings and info.opts is None:
-            # Probably a typo, but not an error, because a worker may serve the queue with --queue.
-            self.stderr.write(f"Warning: unknown queue {name!r}. Check the spelling.")
+        else:
+            arguments.warn(self.stderr, queues.get_spelling_warning(name))
+        if node is not None and (nodes := {row.node for row in storage_for_client().storage.list_nodes()}):
+            arguments.warn_unknown(self.stderr, f"No worker was seen on node {node!r}.", node, nodes)
         if not options["dry_run"]:
             queues.pause(name, node=node)
         self._report(options, "paused" if node is None else f"paused on node {node}")
 
     def _resume(self, options: dict[str, Any]) -> None:
         name, node = options["name"], options["node"]
-        info = queues.get(name) if options["dry_run"] else queues.resume(name, node=node)
+        before = queues.get(name)
+        if before.opts is None:
+            arguments.warn(self.stderr, queues.get_spelling_warning(name))
+        if node is not None and before.paused_nodes:
+            problem = f"The queue is not paused on node {node!r}."
+            arguments.warn_unknown(self.stderr, problem, node, before.paused_nodes)
+        info = before if options["dry_run"] else queues.resume(name, node=node)
         if info.is_paused and not options["dry_run"]:
             where = 'in BELAY["QUEUES"]' if node is None else "on all nodes"
             raise CommandError(f"Queue {info.name!r} is still paused {where}.")
@@ -134,56 +159,23 @@ class Command(PrintingCommand):
 
 def _parse_options(options: dict[str, Any]) -> dict[str, Any]:
     """Convert the command-line flags to keyword arguments for ``queues.put()``."""
-    flags = {
-        "limit": _parse_limit(options["limit"]),
-        "global_limit": options["global_limit"],
-        "rate": _parse_rate(options),
-        "partition": _parse_partition(options["partition"]),
+    opts = {
+        key: arguments.parse(f"--{key.replace('_', '-')}", partial(parse_queue_option, key), options[key])
+        for key in queue_opts.KEYS
+        if options[key] is not None
     }
-    opts = {key: value for key, value in flags.items() if value is not None}
+    if extra := {key: options[key] for key in ("resource", "estimate") if options[key] is not None}:
+        if "rate" not in opts:
+            raise CommandError("--resource and --estimate require --rate.")
+        opts["rate"] |= extra
     if options["opts"] is None:
         return opts
     if opts:
         raise CommandError("Specify either --opts or individual option flags, not both.")
-    return output.parse_object("--opts", options["opts"])
-
-
-def _parse_int(flag: str, text: str) -> int:
-    try:
-        return int(text)
-    except ValueError:
-        raise CommandError(f"{flag} expects an integer, got {text!r}.") from None
-
-
-def _parse_limit(text: str | None) -> object:
-    if text is None:
-        return None
-    minimum, dash, maximum = text.partition("-")
-    if not dash or not minimum:
-        return _parse_int("--limit", text)
-    return {"min": _parse_int("--limit", minimum), "max": _parse_int("--limit", maximum)}
-
-
-def _parse_rate(options: dict[str, Any]) -> object:
-    if options["rate"] is None:
-        if options["resource"] is not None or options["estimate"] is not None:
-            raise CommandError("--resource and --estimate require --rate.")
-        return None
-    allowed, slash, period = options["rate"].partition("/")
-    if not slash or period[-1:].isalpha():
-        raise CommandError(f"--rate must be ALLOWED/SECONDS, such as 100/60, got {options['rate']!r}.")
-    rate = {"allowed": _parse_int("--rate", allowed), "period": _parse_int("--rate", period)}
-    extra = {key: options[key] for key in ("resource", "estimate") if options[key] is not None}
-    return {**rate, **extra}
-
-
-def _parse_partition(text: str | None) -> object:
-    if text is None:
-        return None
-    column, colon, key = text.partition(":")
-    if not colon:
-        raise CommandError(f"--partition must be input:KEY or meta:KEY, got {text!r}.")
-    return [column, key]
+    return {
+        key: arguments.parse(f"{key} in --opts", partial(parse_queue_option, key), value)
+        for key, value in arguments.get_object("--opts", options["opts"]).items()
+    }
 
 
 def _as_json(info: QueueInfo) -> dict[str, Any]:
@@ -192,11 +184,11 @@ def _as_json(info: QueueInfo) -> dict[str, Any]:
 
 def _row(info: QueueInfo) -> tuple[Any, ...]:
     effective = queue_opts.to_json(info.effective)
-    sources = {"settings": info.in_settings, "override": info.opts is not None}
+    sources = {"settings": info.in_settings, "override": queues.has_overrides(info)}
     return (
         info.name,
         "yes" if info.is_paused else ", ".join(info.paused_nodes) or "no",
         *(effective.get(key) for key in queue_opts.KEYS),
-        " + ".join(name for name, applies in sources.items() if applies),
+        " + ".join(name for name, applies in sources.items() if applies) or None,
         "; ".join(info.problems) or None,
     )

@@ -8,7 +8,7 @@ from django.core.management.base import CommandParser
 
 from django_belay import client
 from django_belay.engine.replay import Replay, display_text, replay_to_json
-from django_belay.management import output
+from django_belay.management import arguments, output
 from django_belay.management.output import PrintingCommand
 
 EXIT_MISMATCH = 3
@@ -22,7 +22,7 @@ class Command(PrintingCommand):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("id", type=int, help="The ID of the job to replay.")
+        parser.add_argument("id", type=arguments.job_id, help="The ID of the job to replay.")
         output.add_format(parser, jsonl=False)
 
     def handle(self, *args: Any, **options: Any) -> None:

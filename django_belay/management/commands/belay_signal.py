@@ -6,7 +6,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from django_belay import client
 from django_belay.contract.job import Signal
-from django_belay.management import output
+from django_belay.management import arguments, output
 from django_belay.management.delivery import add_payload, deliver, parse_target
 from django_belay.management.output import PrintingCommand
 
@@ -20,13 +20,13 @@ class Command(PrintingCommand):
         actions = parser.add_subparsers(dest="action", required=True)
         send_parser = actions.add_parser("send", help="Send a signal and wake the jobs waiting for it.")
         self._add_target(send_parser)
-        send_parser.add_argument("name", help="The name of the signal.")
+        send_parser.add_argument("name", type=arguments.name, help="The name of the signal.")
         add_payload(send_parser)
         list_parser = actions.add_parser("list", help="List the signals stored for a target.")
         self._add_target(list_parser)
         clear_parser = actions.add_parser("clear", help="Delete a stored signal.")
         self._add_target(clear_parser)
-        clear_parser.add_argument("name", help="The name of the signal.")
+        clear_parser.add_argument("name", type=arguments.name, help="The name of the signal.")
         output.add_dry_run(clear_parser)
         for action in (send_parser, list_parser, clear_parser):
             output.add_format(action)

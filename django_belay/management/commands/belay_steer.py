@@ -5,7 +5,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_belay import client
-from django_belay.management import output
+from django_belay.management import arguments, output
 from django_belay.management.delivery import add_payload, deliver
 from django_belay.management.output import PrintingCommand
 
@@ -17,7 +17,7 @@ class Command(PrintingCommand):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("id", type=int, help="The ID of the job.")
+        parser.add_argument("id", type=arguments.job_id, help="The ID of the job.")
         add_payload(parser)
         output.add_format(parser)
 

@@ -4,22 +4,23 @@ import signal
 from dataclasses import replace
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
 from django_belay import conf, db
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contrib.sentry import report_worker_errors
 from django_belay.engine.loop import Loop
+from django_belay.engine.rollups import StoringRecorder
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.engine.telemetry import sweeper_log
 from django_belay.exceptions import SchemaError, Unavailable
-from django_belay.management import output
+from django_belay.management import arguments, output
 from django_belay.registry import registry
 
 
-class Command(BaseCommand):
+class Command(output.PrintingCommand):
     help = (
         "Reclaims jobs with expired leases, repairs missed wake-ups and prunes old jobs. Runs once unless "
         "--loop is given. Every worker also does this, and it is safe to run several sweepers at once."
@@ -29,7 +30,10 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--loop", action="store_true", help="Keep sweeping until SIGTERM or Ctrl-C.")
         parser.add_argument(
-            "--interval", type=float, metavar="S", help="Seconds between sweeps. Defaults to SWEEP_INTERVAL."
+            "--interval",
+            type=arguments.seconds,
+            metavar="DURATION",
+            help="The time between sweeps, such as 30s. Defaults to SWEEP_INTERVAL.",
         )
         output.add_format(parser)
 
@@ -43,7 +47,14 @@ class Command(BaseCommand):
         report_worker_errors()
         hooks = replace(signal_hooks(), thread_ended=connections.close_all if flags["loop"] else None)
         sweeper = Sweeper(
-            Services(storage=storage, clock=conf.clock(), registry=registry, options=options, hooks=hooks)
+            Services(
+                storage=storage,
+                clock=conf.clock(),
+                registry=registry,
+                options=options,
+                hooks=hooks,
+                rollups=StoringRecorder(db.rollup_store(storage), conf.clock()),
+            )
         )
         try:
             if flags["loop"]:

@@ -2,22 +2,26 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
-from django_belay import conf, db, schedules
+from django_belay import conf, db, queues, schedules
+from django_belay.contract.parsing import parse_integer, parse_name, parse_size
 from django_belay.contrib import sentry
 from django_belay.engine.launcher import set_up_service_process, spawn
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.queue_table import QueueTable
+from django_belay.engine.rollups import StoringRecorder
 from django_belay.engine.services import Services
 from django_belay.engine.supervisor.main import Supervisor, SupervisorOptions
 from django_belay.exceptions import BelayError
-from django_belay.management.output import to_command_error
+from django_belay.management import arguments
+from django_belay.management.output import command_errors, to_command_error
 from django_belay.management.processes.hooks import supervisor_hooks
 from django_belay.management.processes.worker import Overrides
 from django_belay.management.worker_logging import configure_logging
@@ -29,7 +33,7 @@ MAX_QUEUES_SHOWN = 10
 MAX_KINDS_SHOWN = 50
 
 
-class Command(BaseCommand):
+class Command(arguments.ParsingCommand):
     help = (
         "Starts a worker that runs jobs. On SIGTERM or Ctrl-C, it stops claiming jobs, waits up to "
         "SHUTDOWN_GRACE for running jobs and releases the rest. A second signal stops it immediately. "
@@ -38,24 +42,29 @@ class Command(BaseCommand):
     requires_system_checks = ["belay"]
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument(
+        arguments.add_list(
+            parser,
             "--queue",
-            action="append",
-            default=[],
             metavar="NAME[=LIMIT]",
             help="Run jobs from this queue only, optionally with its concurrency per process. "
-            "Can be used multiple times. Defaults to all configured queues.",
+            "Defaults to all configured queues.",
         )
         for flag, metavar, text in (
             ("--processes", "N", "The number of worker processes. Defaults to the PROCESSES setting."),
             ("--concurrency", "N", "Maximum running jobs per worker process. Defaults to CONCURRENCY."),
             ("--max-jobs", "N", "Restart a worker process after it has run this many jobs."),
-            ("--max-rss", "MB", "Restart a worker process when its resident memory exceeds this many MiB."),
         ):
-            parser.add_argument(flag, type=int, metavar=metavar, help=text)
+            parser.add_argument(flag, type=arguments.integer, metavar=metavar, help=text)
+        parser.add_argument(
+            "--max-rss",
+            type=arguments.typed(lambda text: parse_size(text, unit=MIB) // MIB),
+            metavar="SIZE",
+            help="Restart a worker process when its resident memory exceeds this size, such as 2GB. "
+            "A number without a unit is in MiB.",
+        )
         parser.add_argument(
             "--alive-file",
-            type=Path,
+            type=lambda text: Path(arguments.name(text)),
             metavar="FILE",
             help="A file for liveness probes. Its modification time is the last time that the slowest "
             "worker process polled for jobs.",
@@ -81,7 +90,7 @@ class Command(BaseCommand):
         if flags["alive_file"] is not None:
             create_alive_file(flags["alive_file"])
         overrides = Overrides(
-            queues=dict(parse_queue(text) for text in flags["queue"]),
+            queues=self._get_queues(flags["queue"]),
             concurrency=flags["concurrency"],
             processes=flags["processes"],
             once=flags["once"],
@@ -106,6 +115,19 @@ class Command(BaseCommand):
         if code:
             sys.exit(code)
 
+    def _get_queues(self, texts: Sequence[str] | None) -> dict[str, int | None]:
+        if not texts:
+            return {}
+        # Do not read the storage, which may be unavailable while the worker starts.
+        with command_errors():
+            known = queues.get_configured_names()
+        limits = parse_queues(texts, known)
+        for name in limits:
+            arguments.warn_unknown(
+                self.stderr, f"Queue {name!r} is not in the settings or in a job definition.", name, known
+            )
+        return limits
+
     def _log(self, text: str) -> None:
         with suppress(OSError):  # Keep running if the terminal has been closed.
             self.stderr.write(text, str)  # str replaces the red error style.
@@ -114,13 +136,13 @@ class Command(BaseCommand):
 def startup_message(options: WorkerOptions) -> str:
     """Return the startup message, which lists the worker's queues and explains how to stop it."""
     served = [f"{name} (concurrency {queue.limit})" for name, queue in sorted(options.queues.items())]
-    queues = ", ".join(served[:MAX_QUEUES_SHOWN]) + (
+    names = ", ".join(served[:MAX_QUEUES_SHOWN]) + (
         f" and {len(served) - MAX_QUEUES_SHOWN} more" if len(served) > MAX_QUEUES_SHOWN else ""
     )
     added = ", plus any added with belay_queue" if options.serves_dynamic_queues else ""
     processes = "1 process" if options.processes == 1 else f"{options.processes} processes"
     return (
-        f"Starting worker with {processes}. Queues: {queues}{added}.\n"
+        f"Starting worker with {processes}. Queues: {names}{added}.\n"
         f"Press Ctrl-C to stop (running jobs get {options.shutdown_grace_s:g} s to finish), "
         "or twice to stop immediately."
     )
@@ -151,6 +173,7 @@ def supervise(
             registry=registry,
             options=options,
             hooks=supervisor_hooks(),
+            rollups=StoringRecorder(db.rollup_store(storage), conf.clock()),
             queues=QueueTable(options, reports=True),
         )
         arguments = ("-m", "django_belay.management.processes.worker", overrides.dumps())
@@ -166,13 +189,16 @@ def create_alive_file(path: Path) -> None:
         raise CommandError(f"Cannot write to --alive-file {path}: {error.strerror}.") from error
 
 
-def parse_queue(text: str) -> tuple[str, int | None]:
-    """Parse a ``--queue`` value of the form ``NAME`` or ``NAME=LIMIT``."""
-    name, has_limit, limit = text.partition("=")
-    if not name:
-        raise CommandError(f"--queue must be NAME or NAME=LIMIT, got {text!r}.")
-    if not has_limit:
-        return name, None
-    if not (limit.isascii() and limit.isdigit() and int(limit) >= 1):
-        raise CommandError(f"The limit in --queue {text!r} must be a positive integer.")
-    return name, int(limit)
+def parse_queues(texts: Sequence[str], known: Collection[str] = ()) -> dict[str, int | None]:
+    """Parse ``--queue`` values, which are lists of ``NAME`` or ``NAME=LIMIT``."""
+    limits: dict[str, int | None] = {}
+    for item in arguments.get_names("--queue", texts, lambda text: text.rsplit("=", 1)[0] in known):
+        text, has_limit, number = item.partition("=")
+        name = text if text in known else arguments.parse(f"name in --queue {item!r}", parse_name, text)
+        previous = limits.setdefault(name, None)
+        if has_limit:
+            limit = arguments.parse(f"limit in --queue {item!r}", partial(parse_integer, minimum=1), number)
+            if previous not in (None, limit):
+                raise CommandError(f"--queue gives {name!r} two limits, {previous} and {limit}.")
+            limits[name] = limit
+    return limits

@@ -317,11 +317,33 @@ def test_command_reads_booleans(text, value):
 
 @pytest.mark.parametrize(
     ("field", "message"),
-    [("urgnt=yes", "no field 'urgnt'. Choose from urgent, checked"), ("urgent=maybe", "true or false")],
+    [("urgnt=yes", "no field 'urgnt'. Did you mean 'urgent'"), ("urgent=maybe", "neither true nor false")],
 )
 def test_command_rejects_fields_that_the_form_would_misread(field, message):
     with pytest.raises(CommandError, match=message):
         call_command("belay_approvals", "approve", job_id := start(urgent), "--by=manager", "--field", field)
+    assert approvals.pending(job_id)
+
+
+def test_command_lists_field_names():
+    start(urgent)
+    call_command("belay_approvals", "list", stdout=(out := StringIO()))
+    assert "urgent, checked" in out.getvalue()
+
+
+def test_command_rejects_a_repeated_field():
+    with pytest.raises(CommandError, match="more than once"):
+        call_command(
+            "belay_approvals", "approve", start(refund), "--by=a", "--field=amount=1", "--field=amount=2"
+        )
+
+
+def test_command_does_not_drop_fields_for_a_request_that_it_has_not_read(monkeypatch):
+    job_id = start(urgent)
+    monkeypatch.setattr(approvals, "pending", lambda job_id: [])  # The job asks just after this read.
+    with pytest.raises(CommandError, match="no pending approval"):
+        call_command("belay_approvals", "approve", job_id, "--by=manager", "--field=urgent=yes")
+    monkeypatch.undo()
     assert approvals.pending(job_id)
 
 

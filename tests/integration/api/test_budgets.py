@@ -114,7 +114,7 @@ def test_invalid_budgets_are_rejected() -> None:
     for budget in (5, Budget()):
         with pytest.raises(InvalidInput, match="must be a Budget"):
             client.retry(handle.id, budget=budget)
-    with pytest.raises(CommandError, match="Invalid budget: usd must be a number"):
+    with pytest.raises(CommandError, match="--budget-usd: 'lots' is not a number"):
         retry_command(handle.id, "--budget-usd", "lots")
     with pytest.raises(ValueError, match="requires a limit"):
         Budget(include_children=True)

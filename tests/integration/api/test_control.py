@@ -268,7 +268,7 @@ def test_command_erases_by_filter() -> None:
     assert "Jane" not in str(client.get_row(handle.id))
 
 
-@pytest.mark.parametrize("at", ["soon", "+5y", "2026-13-01", "-2h"])
+@pytest.mark.parametrize("at", ["soon", "+5y", "2026-13-01", "5"])
 def test_command_rejects_invalid_timestamp(at: str) -> None:
     handle = jobs.echo.enqueue(1)
     with pytest.raises(CommandError, match="--at"):

@@ -497,7 +497,10 @@ def test_command_put_and_list() -> None:
         "--meta",
         '{"team": "a"}',
     )
-    assert put_echo(*flags) == "Schedule 'echo' saved. Next run: 2030-01-02T07:00:00Z\n"
+    assert (
+        put_echo(*flags)
+        == "Schedule 'echo' saved. Next run: 2030-01-02T07:00:00Z (Wed 08:00 Europe/Berlin)\n"
+    )
     [schedule] = belay_cron_json("list")["schedules"]
     assert schedule == {
         "name": "echo", "expression": "0 8 * * *", "kind": ECHO, "options": {"priority": -3, "meta": {"team": "a"}},
@@ -509,6 +512,31 @@ def test_command_put_and_list() -> None:
     assert heading.split()[:2] == ["name", "expression"]
     assert "echo  0 8 * * *   Europe/Berlin" in line
     assert json.loads(belay_cron("list", "--format", "jsonl")) == schedule
+
+
+def test_command_stores_standard_spellings() -> None:
+    belay_cron(
+        "put",
+        " echo",
+        "0 9 * * sat-sun ",
+        ECHO,
+        "--input",
+        '{"value": 1}',
+        "--timezone",
+        "utc",
+        "--catch-up",
+        "All",
+    )
+    [row] = rows()
+    assert (row.name, row.expression, row.timezone, row.catch_up) == ("echo", "0 9 * * 6,0", "UTC", "all")
+    assert "1 done" in belay_cron("pause", "echo ,")
+
+
+def test_unchanged_expression_with_names_is_not_rewritten(clock: SimClock) -> None:
+    storage_for_client().storage.put_cron(
+        CronRow(name="a", expression="0 9 * * MON", kind=ECHO, input={"value": 1}, opts={}), now=clock.now()
+    )
+    assert schedules.put("a", "0 9 * * MON", ECHO, {"value": 1}).expression == "0 9 * * MON"
 
 
 def test_command_does_not_print_input() -> None:
@@ -551,13 +579,16 @@ def test_command_put_dry_run() -> None:
 
 def test_command_next() -> None:
     put_echo()
-    assert belay_cron("next", "echo", "--limit", "2") == "2030-01-02T08:00:00Z\n2030-01-03T08:00:00Z\n"
+    assert (
+        belay_cron("next", "echo", "--limit", "2")
+        == "2030-01-02T08:00:00Z (Wed 08:00 UTC)\n2030-01-03T08:00:00Z (Thu 08:00 UTC)\n"
+    )
     schedules.pause("echo")
     assert belay_cron("next", "echo", "--limit", "1").startswith(
         "Schedule 'echo' is paused. If resumed, it will run at:\n2030-"
     )
     assert belay_cron_json("next", "echo", "--limit", "1") == {
-        "name": "echo", "paused": True, "next": ["2030-01-02T08:00:00Z"],
+        "name": "echo", "paused": True, "timezone": "UTC", "next": ["2030-01-02T08:00:00Z"],
     }  # fmt: skip
 
 
@@ -566,8 +597,8 @@ def test_command_next() -> None:
     [
         (("put", "e", "* * * *", ECHO), "expected 5 fields, got 4"),
         (("put", "e", "@daily", "nothing"), "Unknown job kind"),
-        (("put", "e", "@daily", ECHO, "--input", "{"), "Cannot parse --input"),
-        (("put", "e", "@daily", ECHO, "--input", "[" * 100_000), "Cannot parse --input"),
+        (("put", "e", "@daily", ECHO, "--input", "{"), "--input: The input is not valid JSON"),
+        (("put", "e", "@daily", ECHO, "--input", "[" * 100_000), "--input: The input is not valid JSON"),
         (("put", "e", "@daily", ECHO, "--input", "[]"), "--input must be a JSON object"),
         (("put", "e", "@daily", ECHO, "--meta", "1"), "--meta must be a JSON object"),
         (("pause", "e"), "e: Unknown schedule 'e'"),

@@ -161,11 +161,11 @@ def test_command_put() -> None:
     ("args", "message"),
     [
         (["--limit=-1"], "limit cannot be -1"),
-        (["--limit", "few"], "--limit expects an integer"),
-        (["--rate", "100"], "--rate must be ALLOWED/SECONDS, such as 100/60, got '100'"),
+        (["--limit", "few"], "--limit: 'few' is not an integer"),
+        (["--rate", "100"], "--rate: '100' is not a rate"),
         (["--resource", "llm"], "require --rate"),
-        (["--partition", "tenant"], "--partition must be input:KEY or meta:KEY, got 'tenant'"),
-        (["--opts", "{"], "Cannot parse --opts"),
+        (["--partition", "tenant"], "--partition: 'tenant' must be input:KEY or meta:KEY"),
+        (["--opts", "{"], "--opts: The input is not valid JSON"),
         (["--opts", "[]"], "--opts must be a JSON object"),
         (["--opts", "{}", "--limit", "1"], "not both"),
         (["--opts", '{"colour": 1}'], "colour is not a valid option"),
@@ -207,7 +207,7 @@ def test_command_pause_resume_and_delete() -> None:
 def test_pausing_unknown_queue_warns() -> None:
     stderr = StringIO()
     call_command("belay_queue", "pause", "defualt", stdout=StringIO(), stderr=stderr)
-    assert "unknown queue 'defualt'" in stderr.getvalue()
+    assert "Unknown queue “defualt”. Did you mean “default”?" in stderr.getvalue()
     call_command("belay_queue", "pause", "default", stdout=StringIO(), stderr=(stderr := StringIO()))
     call_command("belay_queue", "resume", "defualt", stdout=StringIO(), stderr=stderr)
     assert stderr.getvalue() == ""

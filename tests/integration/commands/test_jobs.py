@@ -76,7 +76,7 @@ def test_list_filters() -> None:
 
 @pytest.mark.parametrize(
     "since",
-    ["yesterday", "2026-13-01", "5y", "999999w", "9999-12-31T23:59:59-12:00", "0001-01-01T00:00:00+14:00"],
+    ["last week", "2026-13-01", "5y", "999999w", "9999-12-31T23:59:59-12:00", "0001-01-01T00:00:00+14:00"],
 )
 def test_invalid_since_is_rejected(since: str) -> None:
     with pytest.raises(CommandError, match="--since"):
@@ -123,7 +123,7 @@ def test_retry_by_filter() -> None:
 
 
 def test_cancel_by_filter_spans_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_belay.management.commands.belay_jobs.PAGE", 2)
+    monkeypatch.setattr("django_belay.management.job_filters.PAGE", 2)
     monkeypatch.setattr("django_belay.bulk.BATCH", 2)
     jobs.echo.enqueue_many([{"value": n} for n in range(5)])
     assert len(as_json("belay_jobs", "cancel", "--queue", "default", "--dry-run")["jobs"]) == 5
@@ -234,7 +234,7 @@ def test_enqueue_applies_options_and_prints_id() -> None:
     row = client.get(result["id"]).job
     assert (row.input, row.priority, row.unique_key, row.meta) == ({"order_id": 5}, -3, "k", {"by": "me"})
     assert (row.queue, row.max_attempts) == ("slow", 2)
-    assert is_close_to(row.ready_at, row.inserted_at + timedelta(hours=1))
+    assert timedelta(minutes=59) < row.ready_at - row.inserted_at < timedelta(minutes=61)
     again = command("belay_enqueue", "belay_testapp.echo", "--input", '{"value": 1}', "--unique", "k")
     assert again.split() == [str(row.id), "ready", "duplicate"]
 

@@ -83,7 +83,7 @@ def test_steer() -> None:
         (["belay_signal", "send", "987654", "go"], "987654 does not exist"),
         (["belay_signal", "send", "orders", "$children"], "are reserved"),
         (["belay_signal", "send", "orders", "go", "yes"], "payload"),
-        (["belay_signal", "send", "", "go"], "scope: must not be empty"),
+        (["belay_signal", "send", "", "go"], "TARGET: The value is empty"),
         (["belay_signal", "list", "0"], "job id"),
         (["belay_steer", "987654", "1"], "987654 does not exist"),
     ],

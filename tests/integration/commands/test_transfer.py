@@ -223,13 +223,22 @@ CORRUPTIONS: dict[str, tuple[Callable[[bytes], bytes], str]] = {
     "partial line": (lambda data: data[: len(data) // 2], "is corrupt"),
     "changed value": (lambda data: data.replace(b'"value":1', b'"value":7', 1), "is corrupt"),
     "unknown table": (lambda data: data.replace(b'"table":"jobs"', b'"table":"users"', 1), "known table"),
-    "extra line": (lambda data: data + b"\n", "is corrupt"),
+    "extra line": (lambda data: data + b"{}\n", "is corrupt"),
     "deep nesting": (lambda data: b"[" * 100_000 + b"\n" + data, "not a django_belay export"),
     "invalid counts": (
         lambda data: data.splitlines()[0].replace(b'"jobs":2', b'"jobs":"x"') + b"\n",
         "not a django_belay export",
     ),
 }
+
+
+def test_file_saved_on_windows_is_imported(tmp_path: Path) -> None:
+    job = jobs.echo.enqueue("a\r\nb")
+    transfer("export", str(file := tmp_path / "file"))
+    empty_tables()
+    file.write_bytes(b"\xef\xbb\xbf" + file.read_bytes().replace(b"\n", b"\r\n") + b"\r\n")
+    transfer("import", str(file))
+    assert client.get_row(job.id).input == {"value": "a\r\nb"}
 
 
 def test_corrupt_file_is_rejected(tmp_path: Path) -> None:

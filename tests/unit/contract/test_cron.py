@@ -14,7 +14,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from django_belay.contract.cron import CRON_ALIASES, MAX_EXPRESSION, Schedule, parse_schedule
+from django_belay.contract.cron import CRON_ALIASES, MAX_EXPRESSION, Schedule, parse_schedule, to_portable
 from django_belay.contract.cron.interval import Interval, to_expression
 from django_belay.exceptions import InvalidCron
 
@@ -310,7 +310,7 @@ def test_after_is_exclusive_and_until_is_inclusive(expression: str) -> None:
         ("* * ? * *", "day of the month"),
         ("* * * * 5#2", "day of the week field '5#2'"),
         ("* * * * 5L", "day of the week field '5L'"),
-        ("* * * * MONDAY", "day of the week field 'MONDAY'"),
+        ("* * * * MO", "day of the week field 'MO'"),
         ("* * * * JAN", "day of the week field 'JAN'"),
         ("MON * * * *", "minute field 'MON'"),
         ("* * JAN * *", "day of the month field 'JAN'"),
@@ -320,7 +320,7 @@ def test_after_is_exclusive_and_until_is_inclusive(expression: str) -> None:
         ("-1 * * * *", "minute field '-1'"),
         ("1,,2 * * * *", "minute field '1,,2'"),
         ("5-1 * * * *", "the range 5-1 starts after it ends"),
-        ("* * * * FRI-MON", "starts after it ends"),
+        ("* * * * 5-1", "starts after it ends"),
         ("*/0 * * * *", "the step '0' is not in the range 1-60"),
         ("*/61 * * * *", "the step '61' is not in the range 1-60"),
         ("*/-1 * * * *", "the step '-1'"),
@@ -345,6 +345,28 @@ def test_invalid_expression_is_rejected(expression: str, message: str) -> None:
     with pytest.raises(InvalidCron, match=message) as caught:
         parse_schedule(expression)
     assert len(str(caught.value)) < 600
+
+
+@pytest.mark.parametrize(
+    ("typed", "stored"),
+    [
+        ("0 9 * * sat-sun", "0 9 * * 6,0"),
+        ("0 9 * * 6-0", "0 9 * * 6,0"),
+        ("0 9 * * 5-7", "0 9 * * 5,6,0"),
+        ("0 9 * * 0-7", "0 9 * * 0,1,2,3,4,5,6"),
+        ("0 9 * * Fri-Tues/2", "0 9 * * 5,0,2"),
+        ("0 9 * nov-feb Monday-Friday", "0 9 * 11,12,1,2 1-5"),
+        ("0 9 1-7 * &MON", "0 9 1-7 * &1"),
+        ("\ufeff 0  9 1, 15 * */2\r\n", "0 9 1,15 * */2"),
+        ("*/5 8-18 * 1-7/2 1-5,7", "*/5 8-18 * 1-7/2 1-5,7"),
+        ("@Daily", "@daily"),
+        ("@yearly", "0 0 1 1 *"),
+        ("@every 1.5 hours\n", "@every 1.5 hours"),
+    ],
+)
+def test_typed_expression_has_a_portable_equivalent(typed: str, stored: str) -> None:
+    assert to_portable(typed) == stored
+    assert next_texts(typed, "2030-01-01", 40) == next_texts(stored, "2030-01-01", 40)
 
 
 def test_error_describes_valid_syntax() -> None:
@@ -379,7 +401,7 @@ def test_interval_slots_are_multiples_since_the_epoch() -> None:
 
 @pytest.mark.parametrize(
     "duration",
-    ["", "5", "0s", "99ms", "3651d", "-5s", "1.5s", "5s1m", "1w", "٥s", "5s\n", "9" * 5000 + "s"],
+    ["", "5", "0s", "99ms", "3651d", "-5s", "1M", "1y", "9" * 5000 + "s"],
     ids=lambda text: text[:8],
 )
 def test_invalid_interval_is_rejected(duration: str) -> None:

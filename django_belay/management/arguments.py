@@ -1,0 +1,211 @@
+"""Connect the arguments of the management commands to ``contract.parsing``.
+
+``call_command()`` passes keyword arguments without applying an argument's ``type``. Options that callers pass
+as text are therefore converted in ``handle()``, with ``parse()``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, TypeVar
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
+from django.utils.timezone import get_current_timezone
+
+from django_belay import conf
+from django_belay.contract import parsing
+from django_belay.contract.printable import printable
+
+ValueT = TypeVar("ValueT")
+
+#: Indentation, escapes and UTF-16 can make a file this many times larger than the stored JSON.
+MAX_EXPANSION = 16
+
+
+class ParsingCommand(BaseCommand):
+    """A command that accepts choices in any case, and rejects conflicting values for an option."""
+
+    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
+        parser = super().create_parser(prog_name, subcommand, **kwargs)
+        inherited = {action.dest for action in BaseCommand().create_parser(prog_name, subcommand)._actions}
+        for action in _all_actions(parser):
+            if type(action) is argparse._StoreAction and action.dest not in inherited:
+                action.__class__ = _StoreOnce
+                if action.choices is not None and action.type is None:
+                    action.type = typed(partial(parsing.parse_choice, choices=tuple(action.choices)))
+        return parser
+
+
+def _all_actions(parser: argparse.ArgumentParser) -> Iterator[argparse.Action]:
+    for action in parser._actions:
+        yield action
+        if isinstance(action, argparse._SubParsersAction):
+            for subparser in action.choices.values():
+                yield from _all_actions(subparser)
+
+
+class _StoreOnce(argparse.Action):
+    """Stores an option's value. argparse's own action would keep only the last of several values."""
+
+    stored_in: argparse.Namespace | None = None
+
+    def __call__(
+        self, parser: Any, namespace: argparse.Namespace, values: Any, option_string: str | None = None
+    ) -> None:
+        if self.stored_in is namespace and getattr(namespace, self.dest) != values:
+            raise argparse.ArgumentError(self, "was given more than once, with different values")
+        self.stored_in = namespace
+        setattr(namespace, self.dest, values)
+
+
+class _ChoiceLists(tuple[str, ...]):
+    """Choices for the help text. The argument's ``type`` validates them and returns a list."""
+
+    def __contains__(self, value: object) -> bool:
+        return isinstance(value, list)
+
+
+def typed(parse_text: Callable[[str], ValueT]) -> Callable[[str], ValueT]:
+    """Adapt a parsing function for the ``type`` parameter of ``add_argument()``."""
+
+    def convert(text: str) -> ValueT:
+        try:
+            return parse_text(text)
+        except parsing.ParseError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
+
+    return convert
+
+
+name = typed(parsing.parse_name)
+integer = typed(parsing.parse_integer)
+positive_int = typed(partial(parsing.parse_integer, minimum=1))
+job_id = typed(parsing.parse_id)
+seconds = typed(lambda text: parsing.parse_duration(text).total_seconds())
+
+
+def add_list(parser: CommandParser, flag: str, *, help: str, **options: Any) -> None:
+    """Add an option that can be repeated and takes values separated by commas.
+
+    Without ``choices``, pass the option's value to ``get_names()``.
+    """
+    if choices := options.pop("choices", None):
+        options |= {
+            "action": "extend",
+            "choices": _ChoiceLists(choices),
+            "type": typed(
+                lambda text: [parsing.parse_choice(item, choices) for item in parsing.parse_list(text)]
+            ),
+        }
+    text = f"{help} Separate several with commas, or repeat the option."
+    parser.add_argument(flag, help=text, **{"action": "append", **options})
+
+
+def parse(label: str, parse_text: Callable[[Any], ValueT], text: str | bytes) -> ValueT:
+    """Apply a parsing function, and raise a ``CommandError`` that names the argument if it fails."""
+    try:
+        return parse_text(text)
+    except parsing.ParseError as error:
+        raise CommandError(printable(f"Invalid {label}: {error}")) from None
+
+
+def get_names(
+    label: str, texts: str | Sequence[str] | None, exists: Callable[[str], bool] = lambda text: False
+) -> list[str]:
+    """Return the names in a list option. An existing name is kept whole, even if it contains a comma."""
+    names: list[str] = []
+    for text in [texts] if isinstance(texts, str) else texts or ():
+        items = parse(label, parsing.parse_list, text)
+        names += [text] if items != [text] and exists(text) else items
+    return list(dict.fromkeys(names))
+
+
+def get_queues(texts: str | Sequence[str] | None) -> list[str]:
+    """Return the queues in a ``--queue`` filter."""
+    return get_names("--queue", texts, lambda text: _has_jobs(queue=text))
+
+
+def get_kinds(texts: str | Sequence[str] | None) -> list[str]:
+    """Return the job kinds in a ``--kind`` filter."""
+    return get_names("--kind", texts, lambda text: _has_jobs(kind=text))
+
+
+def get_target_queue(err: OutputWrapper, label: str, text: str | None) -> str | None:
+    """Return the queue that a job is put in, with a warning if the queue is unknown."""
+    from django_belay import queues
+
+    if text is None:
+        return None
+    known = queues.get_known_names()
+    queue = get_one_queue(label, text, known)
+    warn(err, queues.get_spelling_warning(queue, known))
+    return queue
+
+
+def get_one_queue(label: str, text: str, known: Collection[str]) -> str:
+    """Return the name in an argument that takes a single queue."""
+    queue, *others = get_names(label, text, known.__contains__)
+    if others:
+        raise CommandError(f"{label} takes one queue, but {text!r} lists several.")
+    return queue
+
+
+def warn_unknown_queues(err: OutputWrapper, names: Iterable[str]) -> None:
+    """Warn about each queue in a filter that is unknown and has no jobs."""
+    from django_belay import queues
+
+    for queue in names:
+        if not _has_jobs(queue=queue):
+            warn(err, queues.get_spelling_warning(queue))
+
+
+def _has_jobs(**criteria: Any) -> bool:
+    from django_belay import client
+
+    return bool(client.list_jobs(**criteria, limit=1))
+
+
+def warn(err: OutputWrapper, text: str | None) -> None:
+    """Write a warning, unless it is empty. A closed standard error does not stop the command."""
+    if text:
+        with suppress(OSError):
+            err.write(printable(f"Warning: {text}"))
+
+
+def warn_unknown(err: OutputWrapper, problem: str, name: str, known: Collection[str]) -> None:
+    """Warn about ``problem`` and suggest a correction if ``name`` is not known."""
+    if name not in known:
+        match = parsing.suggest(name, known)
+        warn(err, f"{problem} {'Check the spelling.' if match is None else f'Did you mean {match!r}?'}")
+
+
+def get_timestamp(label: str, text: str, *, past: bool = False, unit: timedelta | None = None) -> datetime:
+    """Parse an absolute or relative time in the project's time zone."""
+    now, zone = conf.clock().now(), get_current_timezone()
+    return parse(label, partial(parsing.parse_timestamp, now=now, zone=zone, past=past, unit=unit), text)
+
+
+def get_json(label: str, text: str, *, max_bytes: int | None = None) -> Any:
+    """Parse JSON. If the value has a size limit, ``-`` reads it from standard input."""
+    if max_bytes is None or text != "-":
+        return parse(label, parsing.parse_json, text)
+    limit = max(max_bytes * MAX_EXPANSION, 2**20)
+    data = getattr(sys.stdin, "buffer", sys.stdin).read(limit + 1)
+    if len(data) > limit:
+        raise CommandError(f"Standard input is too large. The limit for {label} is {max_bytes:,} bytes.")
+    return parse(label, parsing.parse_json, data)
+
+
+def get_object(label: str, text: str, *, max_bytes: int | None = None) -> dict[str, Any]:
+    """Parse a JSON object, as ``get_json()`` does."""
+    value = get_json(label, text, max_bytes=max_bytes)
+    if not isinstance(value, dict):
+        raise CommandError(
+            f'{label} must be a JSON object such as {{"order_id": 42}}, got {type(value).__name__}.'
+        )
+    return value
