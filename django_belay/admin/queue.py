@@ -116,7 +116,7 @@ class QueueAdmin(NamedObjectAdmin):
         form = QueueForm(request.POST) if request.method == "POST" else QueueForm.from_options(obj.opts or {})
         if form.is_bound and form.is_valid() and self._save(request, obj.name, form):
             return HttpResponseRedirect(self.change_url(obj.name))
-        has_overrides = obj.opts is not None
+        has_overrides = queues.has_overrides(obj)
         paused = obj.is_paused or bool(obj.paused_nodes)
         available = {"pause": True, "resume": paused, "forget": has_overrides or paused}
         action_names = [name for name in available if available[name]]
@@ -128,6 +128,7 @@ class QueueAdmin(NamedObjectAdmin):
             status=_status_badge(obj),
             limits=list(_describe_limits(obj.effective)),
             problems=obj.problems,
+            spelling_warning=queues.get_spelling_warning(obj.name),
             has_elixir_jobs=bool(find_elixir_queues()),
             updated=format_relative(obj.updated_at, conf.clock().now()) if obj.updated_at else "",
             action_buttons=self.get_action_buttons(request, obj.name, action_names),
@@ -155,7 +156,7 @@ def _summary(info: QueueInfo) -> dict[str, str]:
         _("Effective limits"): with_problem(
             "; ".join(_describe_limits(info.effective)), "; ".join(info.problems)
         ),
-        _("Source"): _("settings") if info.opts is None else _("runtime"),
+        _("Source"): _("runtime") if queues.has_overrides(info) else _("settings"),
     }
 
 
