@@ -42,7 +42,6 @@ os.environ.setdefault("BELAY_NO_VENV", "1")
 def pytest_addoption(parser: pytest.Parser) -> None:
     add = parser.getgroup("belay", "django_belay").addoption
     add("--postgres", choices=SOURCES, help="the PostgreSQL server to use (default: the first available)")
-    add("--belay-pictures", action="store_true", help="regenerate the manual's screenshots in tests/browser")
     add("--stress", "--run-slow", action="store_true", help="also run the stress tests, which take minutes")
     add("--require-vectors", action="store_true", help="fail if the contracts' test vectors are missing")
     add("--require-tools", action="store_true", help="fail tests that need a missing program or package")

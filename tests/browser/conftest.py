@@ -7,6 +7,7 @@ skipped, or fail under ``--require-tools``.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +24,6 @@ from tests.prerequisites import ROOT, missing_tool
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 AXE = Path(os.environ.get("BELAY_AXE") or ROOT / ".venv/npm/node_modules/axe-core/axe.min.js")
-PICTURES = ROOT / "docs/pictures"
 #: The axe-core impact levels that fail a test.
 SERIOUS = ("serious", "critical")
 TIMEOUT_MS = 60_000
@@ -50,12 +50,12 @@ def browser(pytestconfig: pytest.Config) -> Iterator[Any]:
             chromium.close()
 
 
-def drain_in_thread() -> None:
+def drain_in_thread(*, with_scheduled: bool = True) -> None:
     """Run ``drain()`` outside Playwright's event loop, where each job would open a new connection."""
 
     def run() -> None:
         try:
-            drain(with_scheduled=True)
+            drain(with_scheduled=with_scheduled)
         finally:
             connections.close_all()
 
@@ -73,11 +73,13 @@ class AdminTab:
         self.errors: list[str] = []
         self._config = config
         self.page.on("console", self._record_console_error)
-        self.page.on("pageerror", lambda error: self.errors.append(str(error)))
+        self.page.on("pageerror", lambda error: self.errors.append(error.stack or str(error)))
 
     def _record_console_error(self, message: Any) -> None:
-        # Browsers request a favicon, which the test site doesn't have.
-        if message.type == "error" and not message.location["url"].endswith("/favicon.ico"):
+        # Browsers request a favicon, which the test site doesn't have. Other hosts are blocked.
+        url = message.location["url"]
+        is_blocked = url.startswith("http") and not url.startswith(self.url)
+        if message.type == "error" and not url.endswith("/favicon.ico") and not is_blocked:
             self.errors.append(message.text)
 
     def open(self, path: str) -> Any:
@@ -87,23 +89,18 @@ class AdminTab:
         assert response.status < 400, f"{path}: {response.status}"
         return self.page
 
-    def assert_accessible(self) -> None:
-        """Assert that axe-core finds no serious accessibility violations."""
+    def assert_accessible(self, selector: str = "html") -> None:
+        """Assert that axe-core finds no serious accessibility violations within an element."""
         if not AXE.is_file():
             missing_tool(self._config, f"{AXE} is missing. Run: npm install --prefix .venv/npm axe-core@4")
         self.page.add_script_tag(path=str(AXE))
-        results = self.page.evaluate("axe.run(document, {resultTypes: ['violations']})")
+        results = self.page.evaluate("root => axe.run(root, {resultTypes: ['violations']})", selector)
         serious = [
             f"{violation['id']} ({violation['impact']}): {violation['help']}: {[node['target'] for node in violation['nodes']][:5]}"
             for violation in results["violations"]
             if violation["impact"] in SERIOUS
         ]
         assert serious == [], self.page.url
-
-    def save_screenshot(self, name: str) -> None:
-        """Save a screenshot for the manual if ``--belay-pictures`` is set."""
-        if self._config.getoption("--belay-pictures"):
-            self.page.screenshot(path=str(PICTURES / f"admin-{name}.png"), full_page=True)
 
 
 @pytest.fixture
@@ -124,6 +121,8 @@ def open_tab(
         context.add_cookies(
             [{"name": "sessionid", "value": client.cookies["sessionid"].value, "url": live_server.url}]
         )
+        # Some themes load fonts from other hosts.
+        context.route(re.compile(f"^(?!{re.escape(live_server.url)}/)"), lambda route: route.abort())
         tab = AdminTab(context, live_server.url, request.config)
         opened.append((context, tab))
         return tab

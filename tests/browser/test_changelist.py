@@ -31,7 +31,7 @@ def many_jobs() -> None:
 
 @pytest.fixture
 def mixed_jobs() -> None:
-    """Jobs in a variety of states, also used for the manual's screenshot."""
+    """Jobs in a variety of states."""
     now = timezone.now()
     connection_error = {"error": "connection refused by mail.example.org", "type": "ConnectionRefusedError"}
     value_error = {"error": "Unknown currency 'EURO'\nHINT: EUR", "type": "ValueError"}
@@ -91,8 +91,6 @@ def test_job_list_is_accessible(
         page = tab.open(f"/admin/belay/job/{query}")
         tab.assert_accessible()
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
-        if not display and not query:
-            tab.save_screenshot("jobs")
 
 
 def test_checkboxes_do_not_overlap_jobs_in_rtl_layout(

@@ -109,9 +109,7 @@ def test_detail_pages_are_accessible(open_tab: Any, display: dict[str, Any]) -> 
     }
     # drain() skipped a ten-minute sleep, so view the pages at a time after it.
     with simulated_time(conf.clock().now() + timedelta(minutes=15)):
-        for name, path in pages.items():
+        for path in pages.values():
             page = tab.open(f"/admin/belay/job/{path}")
             tab.assert_accessible()
             assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
-            if not display and name != "tree":
-                tab.save_screenshot(name)

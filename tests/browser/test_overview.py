@@ -86,8 +86,6 @@ def test_overview_is_accessible(belay_clock: SimClock, open_tab: Callable[..., A
         assert page.get_by_role("heading", name="4 problems need attention").is_visible()
         tab.assert_accessible()
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), display
-        if not display:
-            tab.save_screenshot("overview")
 
 
 def create_activity(now: datetime) -> None:

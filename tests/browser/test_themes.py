@@ -1,0 +1,46 @@
+"""An operator's session under each third-party theme, on a second admin site."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from django_belay.inspection.waiting import wait_for_index
+from django_belay.models import Job
+from tests.admin.themes import use_theme
+from tests.app import jobs
+from tests.browser.conftest import AdminTab
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.mark.parametrize("theme", ["unfold", "jazzmin"])
+def test_find_and_cancel_jobs(open_tab: Callable[..., AdminTab], theme: str) -> None:
+    receipt = jobs.send_receipt.enqueue(7)
+    jobs.echo.enqueue_many([{"value": number} for number in range(55)])
+    wait_for_index()
+    with use_theme(theme, ("admin", "ops")):
+        tab = open_tab(color_scheme="dark", viewport={"width": 390, "height": 800})
+        page = tab.open("/ops/belay/job/")
+        content = page.locator("#content-main")
+        content.get_by_role("link", name="default", exact=True).click()
+        content.get_by_label("Find").fill("belay_testapp")
+        content.get_by_role("button", name="Search").click()
+        page.wait_for_url("**q=belay_testapp*")
+        content.get_by_role("link", name="Older jobs").click()
+        page.wait_for_url("**older*")
+        content.get_by_label("Select all objects on this page for an action").check()
+        content.get_by_role("button", name="Select all matching jobs on all pages").click()
+        content.get_by_label("Action:").select_option(label="Cancel")
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        tab.assert_accessible("#content-main")
+        content.get_by_role("button", name="Go").click()
+        content.get_by_role("button", name="Cancel 55 jobs").click()
+        page.get_by_text("55 jobs were cancelled.").wait_for()
+        assert Job.objects.cancelled().count() == 55
+
+        tab.open(f"/ops/belay/job/{receipt.id}/change/")
+        receipt.cancel()
+        content.locator(".belay-why .belay-cancelled").wait_for()
+        assert content.get_by_role("link", name="mail").get_attribute("href").startswith("/ops/")
