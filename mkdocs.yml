@@ -28,6 +28,9 @@ nav:
       - how-to/forks.md
       - how-to/queues.md
       - how-to/admin.md
+      - how-to/history.md
+      - how-to/admin-themes.md
+      - how-to/mcp.md
       - how-to/monitoring.md
       - how-to/postgresql.md
       - how-to/elixir.md

@@ -24,7 +24,7 @@ from .formatting import DisplayCount, format_number, format_relative, get_now, t
 from .payload import sanitize
 from .urls import jobs_url, page_url
 
-MAX_GROUPS: Final = 100
+MAX_GROUPS: Final = 50
 _SAMPLE_KEYS: Final = ("error", "detail", "traceback")
 
 

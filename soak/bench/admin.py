@@ -1,6 +1,7 @@
-"""Measure the response times of the admin's job list and overview with three million jobs.
+"""Measure the response times of the admin with three million jobs.
 
-The target is 300 ms per page. A run takes one or two minutes, mostly to create the jobs.
+The target is 300 ms for the job list and 500 ms for other pages. A run takes a few minutes, mostly to create
+the jobs.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ from typing import Any
 
 import psycopg
 
+from soak.bench.rollups import PAGE_QUERIES, fill_rollups
 from soak.bench.site import add_postgres_option, bench_site
 
-LIMIT_MS = 300
+LIST_LIMIT_MS = 300
+PAGE_LIMIT_MS = 500
 REPEATS = 7
 
 # A week of jobs. One kind and one stuck queue occur only among the oldest jobs.
@@ -88,6 +91,38 @@ SELECT j.id, 1, 'ask', 'x', 1234, 100, j.finished_at FROM belay_jobs AS j
  WHERE j.finished_at > %(now)s::timestamptz - interval '1 day' AND j.id %% 5 = 0
 """
 
+# The last day's ready jobs back off after five attempts, and its failed jobs used all twenty.
+ERRORS = """
+UPDATE belay_jobs AS j
+   SET attempt = a.attempts,
+       ready_at = CASE WHEN j.state = 'ready' THEN %(now)s::timestamptz + interval '1 h' ELSE j.ready_at END,
+       errors = (
+         SELECT jsonb_agg(jsonb_build_object(
+                  'attempt', n, 'type', (ARRAY['TimeoutError', 'KeyError', 'OSError'])[1 + j.id %% 3],
+                  'error', 'no answer for order ' || j.id, 'location', 'shop.jobs:42 in send',
+                  'at', to_char(j.inserted_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'),
+                  'traceback', %(traceback)s::text))
+           FROM generate_series(1, a.attempts) AS n)
+  FROM (VALUES ('ready', 5), ('failed', 20)) AS a (state, attempts)
+ WHERE j.state = a.state AND j.inserted_at > %(now)s::timestamptz - interval '1 day'
+"""
+TRACEBACK = "".join(
+    f'  File "/srv/shop/venv/lib/python3.13/site-packages/bank/module_{n}.py", line {n * 37}, in call_{n}\n'
+    f"    return self.transport_{n}.send(request, timeout=timeout, retries={n})\n"
+    for n in range(12)
+)
+# A third of the awaiting jobs wait for an approval.
+APPROVALS = """
+WITH asked AS (
+  UPDATE belay_jobs SET await_name = 'approval#1', ready_at = NULL
+   WHERE state = 'awaiting' AND mod(id, 3) = 0 RETURNING id, inserted_at)
+INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)
+SELECT id, 2, '$approval:approval#1',
+       convert_to('{"$call":{"in":["approval#1"]},"value":{"prompt":"Refund?","until":null,"form":null}}', 'UTF8'),
+       0, 0, inserted_at
+  FROM asked
+"""
+
 
 def queries(now: datetime, rows: int) -> list[tuple[str, str]]:
     """Return a label and query string per page. ``{older}`` follows the preceding page's "next" link."""
@@ -130,7 +165,15 @@ def queries(now: datetime, rows: int) -> list[tuple[str, str]]:
         ("search: unique key", f"q=receipt:{rows // 30 * 10 + 3}"),
         ("search: workflow", "q=wf-77"),
         ("search: kind prefix", "q=shop.job_1"),
-        ("search: no match", "q=nothing"),
+        ("search: part of a kind", "q=yearly"),
+        ("retrying", "state=retrying"),
+        ("failed or retrying", "state=failing"),
+        (
+            "a failure group (bounded scan)",
+            "state=failing&kind=shop.job_0&failure=KeyError@shop.jobs:42+in+send",
+        ),
+        ("search: error (bounded scan)", "q=KeyError"),
+        ("search: no match (bounded scan)", "q=nothing"),
         ("scheduled for later (bounded scan)", "state=scheduled"),
         ("with errors (bounded scan)", "errors=yes"),
         ("value in the input, new (bounded scan)", f"q=order_id%3D{rows - 5000}"),
@@ -146,7 +189,9 @@ def fill(dsn: str, rows: int, now: datetime) -> None:
         before = time.perf_counter()
         step = timedelta(days=7) / rows
         connection.execute(ROWS.encode(), {"rows": rows, "now": now, "step": step})
-        connection.execute("VACUUM ANALYZE belay_jobs")
+        connection.execute(ERRORS.encode(), {"now": now, "traceback": TRACEBACK})
+        connection.execute(APPROVALS.encode())
+        connection.execute("VACUUM ANALYZE belay_jobs, belay_steps")
         print(f"Created {rows:,} jobs in {time.perf_counter() - before:.0f} s.", flush=True)
 
 
@@ -216,11 +261,18 @@ def main() -> None:
         browser = Client()
         browser.force_login(User.objects.create_superuser("admin", password="admin"))
         slow = report(browser, now, args.rows)
+        fill_rollups()
+        pages = [
+            ("failure", ""),
+            ("failure", "queue=mail"),
+            ("failure", "kind=shop.yearly"),
+            ("approval", ""),
+        ]
+        for name, query in (*pages, *(("history", query) for query in PAGE_QUERIES), ("overview", "")):
+            slow += report_page(browser, name, query, f"{name} {query}")
         fill_queues(dsn, datetime.now(UTC))
-        overview = measure(browser, "/admin/belay/overview/", "")
-        slow += statistics.median(overview.durations) > LIMIT_MS
-        print_line("the overview of 200 queues", overview)
-        print(f"Pages slower than {LIMIT_MS} ms: {slow}")
+        slow += report_page(browser, "overview", "", "overview of 200 queues")
+        print(f"Pages slower than their target: {slow}")
         if args.serve:
             from django.core.management import call_command
 
@@ -235,9 +287,16 @@ def report(browser: Any, now: datetime, rows: int) -> int:
         next_link = re.search(r'href="\?([^"]+)" rel="next"', page.text)
         older = html.unescape(next_link[1]) if next_link else ""
         job_count = len(re.findall(r"/\d+/change/", page.text))
-        slow += statistics.median(page.durations) > LIMIT_MS
+        slow += statistics.median(page.durations) > LIST_LIMIT_MS
         print_line(name, page, f", jobs: {job_count:2}")
     return slow
+
+
+def report_page(browser: Any, name: str, query: str, label: str) -> bool:
+    """Measure and print a page other than the job list, and return whether it missed the target."""
+    page = measure(browser, f"/admin/belay/{name}/", query)
+    print_line(label, page)
+    return statistics.median(page.durations) > PAGE_LIMIT_MS
 
 
 def print_line(name: str, page: Page, suffix: str = "") -> None:

@@ -123,3 +123,18 @@ def test_is_storable_distinguishes_nul_from_escaped_backslash() -> None:
     assert is_storable({"a": r"b'\u0000'"})
     assert not is_storable({"a": "\0"})
     assert not is_storable({"a": "\\\0"})
+
+
+@pytest.mark.parametrize(
+    ("shop_file", "location"),
+    [("/srv/shop/jobs.py", "shop.jobs:1 in send"), ("/venv/site-packages/shop/jobs.py", "bank:1 in pay")],
+)
+def test_location_prefers_project_code_to_installed_packages(shop_file: str, location: str) -> None:
+    bank = {"__name__": "bank", "json": json}
+    exec(compile("def pay(): json.loads('')", "/venv/site-packages/bank.py", "exec"), bank)
+    shop = {"__name__": "shop.jobs", "pay": bank["pay"]}
+    exec(compile("def send(): pay()", shop_file, "exec"), shop)
+    with pytest.raises(json.JSONDecodeError) as raised:
+        shop["send"]()
+    error = raised.value.with_traceback(raised.tb.tb_next)  # Leaves out this test's frame.
+    assert error_entry(error, attempt=1, at=datetime.now(UTC))["location"] == location
