@@ -331,8 +331,9 @@ def _answer(
         record = NewStep(name=ANSWER + call, value=value)
         stored = storage_for_client().storage.put_step(job_id, record, now=conf.clock().now())
         if stored.value != value:
+            outcome = _describe_answer(stored.value)
             raise ApprovalNotPending(
-                f"Request {call!r} of job {job_id} has already been decided: it {_describe_answer(stored)}."
+                f"Request {call!r} of job {job_id} has already been decided: it {outcome}."
             )
         # A job with concurrent requests parks on only one of them, and a running job may choose any.
         for name in dict.fromkeys([call, job.await_name] if job.state == "awaiting" else requests):
@@ -357,7 +358,7 @@ def _explain_not_pending(job: Job, steps: Sequence[Step], request_id: str | None
     if job.input == ERASED:
         return f": it is {job.state} and its payload was erased"
     if answer := records.get(ANSWER + call):
-        return f": {call!r} {_describe_answer(answer)}"
+        return f": {call!r} {_describe_answer(answer.value)}"
     if is_terminal(job.state):
         return f": it finished ({job.state}) before {call!r} was answered"
     if call in open_requests(steps):
@@ -365,8 +366,8 @@ def _explain_not_pending(job: Job, steps: Sequence[Step], request_id: str | None
     return f": it stopped waiting for {call!r}"
 
 
-def _describe_answer(record: Step) -> str:
-    answer = read_value(record)
+def _describe_answer(value: bytes | None) -> str:
+    answer = unwrap(envelope.decode(value))
     if answer["timed_out"]:
         return f"timed out at {answer['at']}"
     return f"was {'approved' if answer['approved'] else 'rejected'} by {answer['by']} at {answer['at']}"

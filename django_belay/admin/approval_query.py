@@ -30,12 +30,13 @@ def unanswered_requests() -> QuerySet[Any]:
     names = Q()
     for prefix in (ANSWER, FAILED):
         names |= Q(name=Concat(Value(prefix), OuterRef("call"), output_field=TextField()))
-    return (
+    requests: QuerySet[Any] = (
         Step.objects.filter(name__startswith=REQUEST)
         .annotate(call=Substr("name", len(REQUEST) + 1, output_field=TextField()))
         .filter(~Exists(Step.objects.filter(names, job_id=OuterRef("job_id"))))
         .order_by()
     )
+    return requests
 
 
 def find_waiting(*, after: int = 0, limit: int) -> ScanResult:

@@ -167,7 +167,7 @@ def _build_forms(
         form_class, problem = approval.form, ""
     except ConfigurationError as error:
         form_class, problem = None, str(error)
-    shown: list[forms.BaseForm] = [form_class(data=answer and answer.data)] if form_class else []
+    shown: list[forms.BaseForm] = [form_class(data=answer.data if answer else None)] if form_class else []
     shown.append(answer or AnswerForm(initial={"job": approval.job_id, "request": approval.id}))
     for form in shown:
         form.auto_id = auto_id

@@ -45,7 +45,7 @@ class RetryForm(ActionForm):
     def __init__(self, data: Any = None, **options: Any) -> None:
         super().__init__(data, **options)
         selected = self.jobs.scan(IdRange(), MAX_SCANNED_JOBS)
-        workflow_ids = _find_workflows(selected.ids)
+        workflow_ids = [] if selected.has_more else _find_workflows(selected.ids)
         names = [
             sanitize(row.wf_name)
             for workflow_id in workflow_ids[:MAX_WORKFLOWS]

@@ -71,16 +71,27 @@ def to_change(action: Action, jobs: JobListQuerySet) -> JobListQuerySet:
     """Return the jobs that the action applies to."""
     states = action.effects.keys()
     for state, get_condition in action.conditions.items():
-        jobs = jobs.filter(~Q(state=state) | get_condition())
+        if _may_include(jobs, state):
+            jobs = jobs.filter(~Q(state=state) | get_condition())
     return jobs.filter_groups(Q(state__in=sorted(states)), lambda group: group.state in states)
 
 
 def to_skip(action: Action, jobs: JobListQuerySet) -> JobListQuerySet:
     """Return the jobs that the action skips, including those in states known only to other SDKs."""
-    states = action.effects.keys() - action.conditions.keys()
+    states = set(action.effects)
     for state, get_condition in action.conditions.items():
-        jobs = jobs.exclude(Q(state=state) & get_condition())
+        if _may_include(jobs, state):
+            states.remove(state)
+            jobs = jobs.exclude(Q(state=state) & get_condition())
     return jobs.filter_groups(~Q(state__in=sorted(states)), lambda group: group.state not in states)
+
+
+def _may_include(jobs: JobListQuerySet, state: str) -> bool:
+    """Return false if an index shows that no job has this state. A needless condition would cause a scan."""
+    if jobs.plan.has_unindexed or jobs.plan.is_selective:
+        return True
+    result = jobs.filter_groups(Q(state=state), lambda group: group.state == state).scan(IdRange(), 1)
+    return bool(result.ids) or result.end is not None
 
 
 def count_by_state(jobs: JobListQuerySet, run: ActionRun, *, limit: int) -> StateCounts:

@@ -83,7 +83,7 @@ class JobButtons:
     def _other_pages(self) -> list[Button]:
         """Return a button for a job that needs an approval, or an action on its workflow or ancestor."""
         job = self.job
-        last_error = next(reversed(get_errors(job)), {})
+        last_error: dict[str, Any] = next(reversed(get_errors(job)), {})
         if job.needs_approval and has_perm(self.request, "view_job_payload"):
             return [Button(_("Review approval request"), url=page_url("approval_changelist", job=job.pk))]
         if job.state == "cancelled" and job.workflow_id and last_error.get("reason") == DOOMED:

@@ -171,11 +171,11 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
     if job_id >= 2**63:
         return None
     queryset = Job.objects.select_related("parent").defer("result", *_PARENT_PAYLOADS)
-    is_waiting = Q(state="awaiting") & ~Q(ready_at__lte=get_now())
+    has_request = Exists(unanswered_requests().filter(job_id=OuterRef("pk")))
     queryset = queryset.annotate(
         is_erased=Q(input=ERASED),
         is_retrying=retrying_condition(),
-        needs_approval=is_waiting & Exists(unanswered_requests().filter(job_id=OuterRef("pk"))),
+        needs_approval=Q(has_request, ~Q(ready_at__lte=get_now()), state="awaiting"),
     )
     if with_payloads:
         is_short = When(result_size__lte=MAX_RESULT_BYTES, then=F("result"))
@@ -188,7 +188,9 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
 
 
 def _badge(job: Any) -> str:
-    return tone_badge("bad", pgettext("jobs", "retrying")) if job.is_retrying else state_badge(job.state)
+    return (
+        tone_badge("wait", pgettext("job state", "retrying")) if job.is_retrying else state_badge(job.state)
+    )
 
 
 def _payloads(job: Any, urls: JobUrls) -> list[tuple[str, Payload]]:
