@@ -35,10 +35,14 @@ class ParsingCommand(BaseCommand):
         inherited = {action.dest for action in BaseCommand().create_parser(prog_name, subcommand)._actions}
         for action in _all_actions(parser):
             if type(action) is argparse._StoreAction and action.dest not in inherited:
-                action.__class__ = _StoreOnce
+                action.__class__ = _StoreOnce  # type: ignore[assignment]
                 if action.choices is not None and action.type is None:
                     action.type = typed(partial(parsing.parse_choice, choices=tuple(action.choices)))
         return parser
+
+    def check(self, *args: Any, **options: Any) -> None:
+        with suppress(BrokenPipeError):  # Only warnings are written here. Errors are raised.
+            super().check(*args, **options)
 
 
 def _all_actions(parser: argparse.ArgumentParser) -> Iterator[argparse.Action]:

@@ -52,9 +52,12 @@ def get_filters(err: OutputWrapper, options: Mapping[str, Any]) -> list[dict[str
         "workflow_id": options["workflow"],
         "since": None if since is None else arguments.get_timestamp("--since", since, past=True),
     }
+    any_value: Sequence[str | None] = [None]
     groups = (
         {**shared, "queue": queue, "kind": kind, "states": states}
-        for queue, kind, states in product(queues or [None], kinds or [None], _group_states(options["state"]))
+        for queue, kind, states in product(
+            queues or any_value, kinds or any_value, _group_states(options["state"])
+        )
     )
     return [{name: value for name, value in group.items() if value is not None} for group in groups]
 

@@ -8,8 +8,10 @@ import shlex
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from django.core import checks
 from django.core.management import CommandError, call_command, get_commands, load_command_class
 from django.utils import timezone
 
@@ -213,6 +215,14 @@ def test_oversized_standard_input_is_not_read_to_its_end(line: str, monkeypatch:
 @pytest.mark.django_db(transaction=True)
 def test_sweeper_exits_quietly_on_broken_pipe() -> None:
     run_with_closed_pipe("belay_sweeper")
+
+
+def test_warnings_on_a_closed_pipe_do_not_stop_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checks, "run_checks", lambda **options: [checks.Warning("Careful.")])
+    err = Mock(**{"write.side_effect": BrokenPipeError})
+    line = shlex.split(f"belay_enqueue {ECHO} --queue mial")
+    call_command(*line, stdout=io.StringIO(), stderr=err, skip_checks=False)
+    assert (len(client.list_jobs()), err.write.call_count) == (1, 2)
 
 
 def test_retry_that_the_workflow_cancels_again_is_reported_as_skipped() -> None:
