@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from bisect import bisect
-from collections.abc import Mapping
+from bisect import bisect, bisect_left
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import accumulate, repeat
 from typing import Final
 
 #: The seconds that each bucket stands for: zero, then ten per power of ten from 1 ms to about 12 days.
@@ -22,15 +23,14 @@ class Histogram:
         """Return the name of the counter for a duration."""
         return self._names[bisect(_LOWER_BOUNDS, seconds)]
 
+    def buckets(self, durations: Iterable[float]) -> Iterator[str]:
+        """Like ``bucket()``, but faster for many durations."""
+        return map(self._names.__getitem__, map(bisect, repeat(_LOWER_BOUNDS), durations))
+
     def percentile(self, counts: Mapping[str, int], percent: int) -> float | None:
         """Return a percentile in seconds, to within 13%, or ``None`` if there are no durations."""
-        sizes = [counts.get(name, 0) for name in self._names]
-        remaining = sum(sizes) * percent
-        for value, size in zip(_VALUES, sizes, strict=True):
-            remaining -= 100 * size
-            if size and remaining <= 0:
-                return value
-        return None
+        totals = list(accumulate(map(counts.get, self._names, repeat(0))))
+        return _VALUES[bisect_left(totals, totals[-1] * percent / 100)] if totals[-1] else None
 
 
 WAIT_TIME: Final = Histogram("w")

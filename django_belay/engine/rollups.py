@@ -6,6 +6,7 @@ import secrets
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
+from datetime import timedelta
 from typing import Final, TypeAlias
 
 from django_belay.contract.job import Job
@@ -19,6 +20,8 @@ from django_belay.storage.base import NewStep
 from django_belay.storage.base.rollups import HOUR, MINUTE, RETENTION_S, TOTAL, Rollup, RollupStore
 
 FLUSH_S = 10.0
+#: Runs are counted this many at a time, which costs a fraction of counting each in its own thread.
+RUN_BATCH: Final = 500
 #: A batch that could not be written for this long is dropped.
 RETRY_S: Final = HOUR
 #: A process counts this many combinations of queue and kind separately, and any further ones as ``OTHER``.
@@ -27,14 +30,22 @@ OTHER: Final = "(other)"
 
 _OUTCOMES: Final[dict[type, str]] = {Succeeded: "succeeded", Retried: "retried", Failed: "failed"}
 
+#: A run's queue, kind, outcome, whether its wait time is known, its wait time and its run time in seconds.
+FinishedRun: TypeAlias = tuple[str, str, type, bool, timedelta, float]
 #: Counters by the Unix time of their minute, their queue and their kind.
 Minutes: TypeAlias = Mapping[tuple[int, str, str], Mapping[str, int]]
 
 
 class Recorder:
-    """Turns events into counter names. This base class discards them, as tests and replays require."""
+    """Turns runs and steps into events for ``add_run()`` and ``add()``.
+
+    This base class discards them, as tests and replays require.
+    """
 
     is_enabled = False
+
+    def add_run(self, run: FinishedRun) -> None:
+        """Count a run that has just finished."""
 
     def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
         """Increase the named counters for the current minute."""
@@ -51,13 +62,10 @@ class Recorder:
         if outcome is None or type(outcome) is Cancelled:
             return
         job = run.job
-        names = [RUN_TIME.bucket(duration_s)]
-        if name := _OUTCOMES.get(type(outcome)):
-            names.append(name)
-        if not (job.wf_deps and run.is_first):  # The time at which dependencies finished is not stored.
-            due = job.ready_at if job.ready_at and job.ready_at > job.inserted_at else job.inserted_at
-            names.append(WAIT_TIME.bucket((run.claimed_at - due).total_seconds()))
-        self.add(job.queue, job.kind, names)
+        due = job.ready_at if job.ready_at and job.ready_at > job.inserted_at else job.inserted_at
+        # The time at which a workflow member's dependencies finished is not stored.
+        has_wait = not (job.wf_deps and run.is_first)
+        self.add_run((job.queue, job.kind, type(outcome), has_wait, run.claimed_at - due, duration_s))
 
     def count_failure(self, job: Job, *, is_final: bool) -> None:
         """Count a failed attempt whose run time is unknown."""
@@ -78,8 +86,10 @@ class StoringRecorder(Recorder):
     def __init__(self, store: RollupStore, clock: Clock) -> None:
         self._store = store
         self._clock = clock
+        self._runs: list[FinishedRun] = []
+        self._runs_minute = self._minute()
         self._lock = threading.Lock()
-        self._minutes: dict[tuple[int, str, str], dict[str, int]] = {}
+        self._minutes: dict[tuple[int, str, str], defaultdict[str, int]] = {}
         self._series: set[tuple[str, str]] = set()
         self._flush_lock = threading.Lock()
         self._writer = secrets.token_hex(16)
@@ -88,21 +98,45 @@ class StoringRecorder(Recorder):
         self._give_up_at = 0
         self._has_warned = False
 
-    def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
-        minute = int(self._clock.now().timestamp()) // MINUTE * MINUTE
-        with self._lock:
-            counts = self._minutes.get((minute, queue, kind))
-            if counts is None:
-                counts = self._minutes.setdefault((minute, *self._admit(queue, kind)), {})
-            for name in names:
-                counts[name] = counts.get(name, 0) + amount
+    def add_run(self, run: FinishedRun) -> None:
+        self._runs.append(run)
+        if len(self._runs) >= RUN_BATCH:
+            self._count_runs()
 
-    def _admit(self, queue: str, kind: str) -> tuple[str, str]:
+    def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
+        with self._lock:
+            counts = self._get_counts(self._minute(), queue, kind)
+            for name in names:
+                counts[name] += amount
+
+    def _count_runs(self) -> None:
+        """Count the collected runs in the minute of the previous call, at most ``FLUSH_S`` too early."""
+        with self._lock:
+            minute, self._runs_minute = self._runs_minute, self._minute()
+            runs = self._runs[:]
+            if not runs:
+                return
+            del self._runs[: len(runs)]  # Other threads append without the lock.
+            # Work by column, so that no Python code runs per job.
+            *labels, waits, durations = zip(*runs, strict=True)
+            buckets = WAIT_TIME.buckets(map(timedelta.total_seconds, waits)), RUN_TIME.buckets(durations)
+            groups = Counter(zip(*labels, *buckets, strict=True))
+            for (queue, kind, outcome, has_wait, wait, duration), count in groups.items():
+                counts = self._minutes.get((minute, queue, kind)) or self._get_counts(minute, queue, kind)
+                counts[duration] += count
+                if has_wait:
+                    counts[wait] += count
+                if outcome in _OUTCOMES:
+                    counts[_OUTCOMES[outcome]] += count
+
+    def _get_counts(self, minute: int, queue: str, kind: str) -> defaultdict[str, int]:
         if queue and kind and len(self._series) < MAX_SERIES:
             self._series.add((queue, kind))
-        return (queue, kind) if (queue, kind) in self._series else (OTHER, OTHER)
+        key = (minute, queue, kind) if (queue, kind) in self._series else (minute, OTHER, OTHER)
+        return self._minutes.setdefault(key, defaultdict(int))
 
     def flush(self) -> None:
+        self._count_runs()
         with self._flush_lock:
             if self._write():
                 with self._lock:
@@ -135,15 +169,21 @@ class StoringRecorder(Recorder):
         except (SchemaMissing, Unavailable):  # The sweeper must not mistake a busy file for an outage.
             return 0
 
+    def _minute(self) -> int:
+        return self._now() // MINUTE * MINUTE
+
     def _now(self) -> int:
         return int(self._clock.now().timestamp())
 
 
 def roll_up(minutes: Minutes) -> list[Rollup]:
     """Return the roll-ups of each resolution, with totals per queue and for all queues."""
-    merged: defaultdict[tuple[int, int, str, str], Counter[str]] = defaultdict(Counter)
+    with_totals: defaultdict[tuple[int, str, str], Counter[str]] = defaultdict(Counter)
     for (minute, queue, kind), counts in minutes.items():
+        for series in ((queue, kind), (queue, TOTAL), (TOTAL, TOTAL)):
+            with_totals[minute, *series].update(counts)
+    merged: defaultdict[tuple[int, int, str, str], Counter[str]] = defaultdict(Counter)
+    for (minute, queue, kind), counts in with_totals.items():
         for resolution in RETENTION_S:
-            for series in ((queue, kind), (queue, TOTAL), (TOTAL, TOTAL)):
-                merged[resolution, minute - minute % resolution, *series].update(counts)
+            merged[resolution, minute - minute % resolution, queue, kind].update(counts)
     return [Rollup(*key, counts) for key, counts in merged.items()]

@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import TypeAlias
 
 from django_belay import db
-from django_belay.storage.base.rollups import DAY, HOUR, RETENTION_S, TOTAL, Rollup
+from django_belay.storage.base.rollups import HOUR, RETENTION_S, TOTAL, Rollup
 
 #: Counters by name. ``engine.rollups`` and ``engine.histogram`` define the names.
 Counts: TypeAlias = dict[str, int]
@@ -64,7 +64,7 @@ def cover(start: datetime, end: datetime, *, now: datetime) -> list[tuple[int, i
 def _round_down(timestamp: int, now_s: int) -> int:
     # A range that ends here also needs the small periods just before, back to the previous full hour.
     kept = (size for size, kept_s in RETENTION_S.items() if timestamp - timestamp % HOUR >= now_s - kept_s)
-    return timestamp - timestamp % min(kept, default=DAY)
+    return timestamp - timestamp % min(kept, default=HOUR)
 
 
 def _read(

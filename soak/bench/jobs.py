@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import random
 import time
 
 from django_belay import Cost, job, step
@@ -69,10 +70,10 @@ _marks: list[tuple[bool, float, float]] = []
 
 @job(queue="bench")
 def alternates_recording(block: int) -> None:
-    """Turn the recording of history on or off after every ``block`` jobs, in the order on, off, off, on."""
+    """Turn the recording of history on or off after every ``block`` jobs, in random order per pair of blocks."""
     number, remainder = divmod(next(_numbers), block)
     if not remainder:
-        is_on = number % 4 in (0, 3)
+        is_on = not _marks[-1][0] if number % 2 else random.random() < 0.5
         Recorder.count_run = _count_run if is_on else lambda *_: None
         _marks.append((is_on, time.perf_counter(), time.process_time()))
 

@@ -51,7 +51,9 @@ def fill_rollups(*, kinds: int = 60, queues: int = 5) -> int:
     """Store every roll-up that is kept if each kind runs in each queue all the time. Return the row count."""
     from django_belay import db
 
-    store, now = db.rollup_store(db.storage_for_client().storage), int(time.time())
+    storage = db.storage_for_client().storage
+    storage.check_schema()  # This creates a journal that does not exist yet.
+    store, now = db.rollup_store(storage), int(time.time())
     series = list_series(kinds, queues)
     series += [(queue, TOTAL) for queue in {queue for queue, _ in series}] + [(TOTAL, TOTAL)]
     samples = [sample_counts(seed) for seed in range(101)]
@@ -89,7 +91,9 @@ def measure_flush(series: list[tuple[str, str]]) -> None:
     """Time the periodic write, which falls into too few blocks to affect their median."""
     from django_belay import conf, db
 
-    recorder = StoringRecorder(db.rollup_store(db.storage_for_client().storage), conf.clock())
+    storage = db.storage_for_worker()
+    storage.check_schema()
+    recorder = StoringRecorder(db.rollup_store(storage), conf.clock())
     counts, times = sample_counts(0), []
     for _ in range(7):
         for key in series:
@@ -97,6 +101,7 @@ def measure_flush(series: list[tuple[str, str]]) -> None:
         started = time.perf_counter()
         recorder.flush()
         times.append(time.perf_counter() - started)
+    storage.close()
     median_s = statistics.median(times)
     print(
         f"write for {len(series)} series: {1000 * median_s:.1f} ms, {median_s / FLUSH_S:.2%} of its interval"
@@ -114,14 +119,15 @@ def measure_pages() -> None:
     client.force_login(User.objects.create_superuser("operator"))
     for zone in ("UTC", "Asia/Kathmandu"):
         for query in PAGE_QUERIES:
-            times = []
+            times, cpu_started = [], time.process_time()
             for _ in range(5):
                 with timezone.override(zone):
                     started = time.perf_counter()
                     page = client.get(f"{reverse('admin:belay_history_changelist')}?{query}")
                     times.append(time.perf_counter() - started)
                 assert b"belay-plot" in page.content, page.status_code
-            print(f"  {zone}, {query}: {1000 * statistics.median(times):.0f} ms")
+            cpu_ms = 1000 * (time.process_time() - cpu_started) / len(times)
+            print(f"  {zone}, {query}: {1000 * statistics.median(times):.0f} ms ({cpu_ms:.0f} ms CPU)")
 
 
 @contextmanager
@@ -138,7 +144,7 @@ def journal_site(options: dict[str, object]) -> Iterator[None]:
         os.environ["DJANGO_SETTINGS_MODULE"] = SETTINGS
         os.environ["BELAY_BENCH_DATABASE"] = json.dumps(database)
         os.environ["BELAY_BENCH_OPTIONS"] = json.dumps(
-            {**options, "STORAGE": {"BACKEND": "journal", "OPTIONS": journal}}
+            {**options, "STORAGE": {"BACKEND": "django_belay.storage.journal", "OPTIONS": journal}}
         )
         django.setup()
         call_command("migrate", verbosity=0)

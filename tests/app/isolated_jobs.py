@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 
-from django_belay import Chunk, Isolation, job
+from django_belay import Chunk, Cost, Isolation, job
 from tests.app.worker_jobs import await_file, note
 
 MIB = 1024 * 1024
@@ -37,6 +37,14 @@ def crashes_isolated(ctx, name: str, how: str) -> str:
             os.kill(os.getpid(), signal.SIGKILL)
         os._exit(3)
     return how
+
+
+@job(queue="work", isolation="process", backoff=[0.1], max_attempts=2)
+def pays_and_crashes(ctx) -> None:
+    """Record a step with a cost, then kill the process on the first attempt."""
+    ctx.step("pay", int, cost=Cost(usd="0.25"))
+    if ctx.attempt == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 @job(queue="work", isolation="process", timeout=0.5, max_attempts=1)

@@ -51,7 +51,7 @@ def test_yesterdays_spend_is_one_click_from_the_overview(tab: AdminTab) -> None:
     page.locator(f'#content-main a[href^="{URL}"]').first.click()
     assert page.locator("#belay-spend-yesterday").inner_text() == "$6.00"
     page.get_by_role("link", name="$6.00").click()
-    page.get_by_label("Queue", exact=True).select_option("ai")
+    page.get_by_role("combobox", name="Queue").select_option("ai")
     page.get_by_role("button", name="Filter").click()
     page.wait_for_url("**queue=ai*")
     [row] = page.get_by_role("region", name="By kind").locator("tbody tr").all_inner_texts()

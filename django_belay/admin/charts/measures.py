@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final
 
+from django.utils.translation import get_language, gettext_lazy
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy
 
 from django_belay.admin.formatting import format_dollars, format_number, format_seconds
 from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
@@ -31,7 +31,12 @@ class Measure:
 
     def display(self, counts: Counts) -> str:
         value = self.compute(counts)
-        return NO_VALUE if value is None else self.format(value)
+        return NO_VALUE if value is None else _format(self.format, value, get_language())
+
+
+@lru_cache(maxsize=2048)  # A page has about 2,000 values, and most of them repeat.
+def _format(format_: Callable[[float], str], value: float, _language: str) -> str:
+    return format_(value)
 
 
 def _counter(name: str) -> Callable[[Counts], int]:

@@ -16,10 +16,11 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import datetime
 from multiprocessing.connection import Connection
+from operator import methodcaller
 from typing import Any
 
 from django_belay.contract.job import Job
@@ -55,16 +56,6 @@ class Assignment:
     claimed_at: datetime
     memory_bytes: int | None
     queues: QueueState
-
-
-@dataclass(frozen=True, slots=True)
-class Counted:
-    """The arguments of ``Recorder.add()``, which a job's process sends to the worker process."""
-
-    queue: str
-    kind: str
-    names: Iterable[str]
-    amount: int
 
 
 class IsolatedExecutor:
@@ -210,9 +201,9 @@ class _JobProcess:
             self._token = server.fork(job_socket)
 
     def receive(self) -> Any:
-        """Return the next message, or raise ``EOFError`` if the process exits first."""
-        while isinstance(message := self._read(), Counted):
-            self._rollups.add(message.queue, message.kind, message.names, message.amount)
+        """Return the next message other than a count, or raise ``EOFError`` if the process exits first."""
+        while isinstance(message := self._read(), methodcaller):
+            message(self._rollups)
         return message
 
     def _read(self) -> Any:

@@ -12,7 +12,14 @@ QUARTER: Final = 15 * MINUTE
 HOUR: Final = 60 * MINUTE
 DAY: Final = 24 * HOUR
 #: How many seconds roll-ups are kept, by resolution. In every time zone, a day starts at a full quarter hour.
-RETENTION_S: Final = {MINUTE: 3 * HOUR, QUARTER: 3 * DAY, HOUR: 32 * DAY, DAY: 32 * DAY}
+#: The two coarsest resolutions only reduce the number of rows to read for a long period.
+RETENTION_S: Final = {
+    MINUTE: 3 * HOUR,
+    QUARTER: 3 * DAY,
+    HOUR: 32 * DAY,
+    6 * HOUR: 32 * DAY,
+    3 * DAY: 32 * DAY,
+}
 #: How long a writer's last batch number is kept.
 WRITER_TTL_S: Final = DAY
 #: The queue or kind of a roll-up that holds the total of all queues or kinds.

@@ -16,15 +16,16 @@ from unittest import mock
 import pytest
 
 from django_belay import Chunk, Cost
+from django_belay.contract.outcome import Succeeded
 from django_belay.engine import rollups as rollups_module
 from django_belay.engine.clock import SystemClock
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
-from django_belay.engine.rollups import OTHER, RETRY_S, StoringRecorder
+from django_belay.engine.rollups import OTHER, RETRY_S, RUN_BATCH, StoringRecorder
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.exceptions import StorageError, Unavailable
 from django_belay.storage.base import NewStep
-from django_belay.storage.base.rollups import DAY, HOUR, MINUTE, QUARTER, TOTAL, Rollup
+from django_belay.storage.base.rollups import HOUR, MINUTE, QUARTER, RETENTION_S, TOTAL, Rollup
 from django_belay.storage.journal.rollups import FILE_NAME, JournalRollups
 from django_belay.storage.postgres.rollups import PostgresRollups
 from django_belay.testing.clock import START
@@ -59,9 +60,9 @@ def bench(journal_store, rollup_file, clock):
 
 
 def stored(rollups, now=NOON, **series):
-    """Return the sum of the counters from the day before ``now`` to the day after."""
-    days = [(DAY, now - now % DAY + offset) for offset in (-DAY, 0, DAY)]
-    return sum((Counter(rollup.counts) for rollup in rollups.read(days, **series)), Counter())
+    """Return the sum of the counters within a few hours of ``now``."""
+    hours = [(HOUR, now - now % HOUR + offset * HOUR) for offset in range(-1, 4)]
+    return sum((Counter(rollup.counts) for rollup in rollups.read(hours, **series)), Counter())
 
 
 @pytest.fixture
@@ -144,19 +145,31 @@ def test_batch_is_dropped_after_a_long_outage(rollup_file, clock):
 
 
 def test_sweeper_prunes_each_resolution_after_its_own_period(rollups, journal_store, clock):
-    periods = [(size, NOON) for size in (MINUTE, QUARTER, HOUR, DAY)]
+    periods = [(size, NOON) for size in RETENTION_S]
     rollups.add(
         [Rollup(*period, "q", "k", {"failed": 1}) for period in periods], writer="w", batch=1, now=NOON
     )
     services = recording_bench(journal_store, rollups, clock).services
-    for hours, kept in [(2, 4), (4, 3), (71, 3), (73, 2), (31 * 24, 2), (33 * 24, 0)]:
+    for hours, kept in [(2, 5), (4, 4), (71, 4), (73, 3), (31 * 24, 3), (33 * 24, 0)]:
         clock.set(START + timedelta(hours=hours))
         with mock.patch.object(journal_store, "read_clock", clock.now):
             Sweeper(services).run_once()
         assert len(rollups.read(periods)) == kept, hours
     # The writer has been pruned too, so its batch number is no longer known.
-    rollups.add([Rollup(DAY, NOON, "q", "k", {"failed": 1})], writer="w", batch=1, now=NOON)
+    rollups.add([Rollup(HOUR, NOON, "q", "k", {"failed": 1})], writer="w", batch=1, now=NOON)
     assert len(rollups.read(periods)) == 1
+
+
+def test_runs_are_counted_once_across_batches_and_minutes(bench, clock, rollup_file, counted):
+    recorder, run = bench.services.rollups, ("q", "k", Succeeded, True, timedelta(0), 1.0)
+    for _ in range(RUN_BATCH + 1):
+        recorder.add_run(run)
+    clock.advance(60)
+    counted()
+    recorder.add_run(run)
+    counted()
+    minutes = [rollup_file.read([(MINUTE, NOON + offset)])[0].counts for offset in (0, 60)]
+    assert minutes == [{"succeeded": count, "w0": count, "r31": count} for count in (RUN_BATCH + 1, 1)]
 
 
 def test_series_beyond_the_limit_are_combined(bench, rollup_file, counted, monkeypatch):
@@ -272,11 +285,12 @@ def chunk_job(ctx, items: list[dict]) -> None:
 @pytest.mark.parametrize(
     ("function", "options"), [(async_job, {}), (chunk_job, {"chunk": Chunk(size=3, gather=5)})]
 )
-def test_worker_process_stores_its_counts_at_exit(journal_store, rollup_file, function, options):
+@pytest.mark.parametrize("once", [False, True])
+def test_worker_process_stores_its_counts_at_exit(journal_store, rollup_file, function, options, once):
     bench = recording_bench(journal_store, rollup_file, SystemClock())
     bench.define(function, **options)
     bench.hook(wants_start=lambda: False)
-    worker = Supervised(bench)
+    worker = Supervised(bench, once=once)
     ids = [worker.add(input={"n": n}, max_attempts=1) for n in range(3)]
     worker.start()
     eventually(lambda: all(worker.state(job_id) in ("succeeded", "failed") for job_id in ids))

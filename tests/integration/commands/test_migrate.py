@@ -78,6 +78,18 @@ def test_sqlmigrate_prints_the_whole_schema_without_applying_it(postgres_server:
         assert schema.pending(empty, conf.partitions()) == []
 
 
+@pytest.mark.django_db(transaction=True)
+def test_migration_adds_the_rollup_tables_to_an_existing_database() -> None:
+    call_command("migrate", "belay", "0003", verbosity=0)
+    with connection.cursor() as cursor:
+        cursor.execute("DROP TABLE belay_x_rollups, belay_x_rollup_writers")
+    script = call_command("sqlmigrate", "belay", "0004", stdout=io.StringIO())
+    assert "belay_x_rollups" in belay_migrate("--plan")
+    call_command("migrate", "belay", verbosity=0)
+    assert "belay_x_rollups" not in belay_migrate("--plan")
+    assert (script.count("CREATE TABLE"), "belay_jobs" in script) == (2, False)
+
+
 def test_unknown_alias_is_rejected() -> None:
     with pytest.raises(CommandError, match=r"Unknown database 'other'\. Use one of: default"):
         belay_migrate("--database", "other")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.contrib.auth.models import Group
@@ -41,6 +42,12 @@ def test_writes_and_step_commit_together(bench: Workbench) -> None:
     row = bench.run_once(lambda ctx: ctx.step("a", create, "x", atomic=True, cost=Cost(tokens=3)))
     assert (row.state, row.spent_tokens, groups()) == ("succeeded", 3, ["x"])
     assert [record.name for record in bench.storage.get_steps(row.id)] == ["a"]
+
+
+def test_cost_is_counted_for_the_history(bench: Workbench) -> None:
+    with mock.patch.object(bench.services.rollups, "add") as add:
+        bench.run_once(lambda ctx: ctx.step("a", create, "x", atomic=True, cost=Cost(tokens=3)))
+    add.assert_called_once_with("default", "k", ["tokens"], 3)
 
 
 def test_exception_rolls_back_writes_and_step(bench: Workbench) -> None:
