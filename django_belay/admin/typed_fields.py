@@ -29,7 +29,7 @@ class ParsedField(forms.Field):
 class TypedIntegerField(forms.IntegerField):
     """An integer field with a text input, because browsers submit a number input as blank if it is invalid."""
 
-    widget = forms.TextInput(attrs={"class": "vIntegerField"})
+    widget = forms.TextInput
 
     def __init__(self, parse: Callable[[str], int] = parse_integer, **options: Any) -> None:
         super().__init__(**options)
