@@ -15,7 +15,8 @@ from typing import Any
 
 import pytest
 
-PICTURES = Path(__file__).parents[2] / "docs/pictures"
+ROOT = Path(__file__).parents[2]
+PICTURES = ROOT / "docs/pictures"
 #: The pages that appear in the manual.
 MANUAL = ("overview", "failures", "approvals", "history", "jobs", "job", "workflow")
 DISPLAYS = {
@@ -46,6 +47,8 @@ def visit_pages(tab: Any, ids: dict[str, object]) -> Iterator[str]:
         page = tab.open(f"/admin/belay/{path.format(**ids)}")
         if name == "failures":
             page.locator(".belay-failures summary").first.click()
+            shorten = "(pre, root) => pre.textContent = pre.textContent.replaceAll(root, '')"
+            page.locator(".belay-failures pre").first.evaluate(shorten, f"{ROOT}/")
         yield name
     tab.open("/admin/belay/cron/add/").get_by_role("button", name="Preview next runs").click()
     yield "schedule-errors"

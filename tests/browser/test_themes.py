@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from django_belay.admin import JobAdmin
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
 from tests.admin.themes import use_theme
@@ -16,9 +17,12 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.parametrize("theme", ["unfold", "jazzmin"])
-def test_find_and_cancel_jobs(open_tab: Callable[..., AdminTab], theme: str) -> None:
+def test_find_and_cancel_jobs(
+    open_tab: Callable[..., AdminTab], monkeypatch: pytest.MonkeyPatch, theme: str
+) -> None:
+    monkeypatch.setattr(JobAdmin, "list_per_page", 3)
     receipt = jobs.send_receipt.enqueue(7)
-    jobs.echo.enqueue_many([{"value": number} for number in range(55)])
+    jobs.echo.enqueue_many([{"value": number} for number in range(5)])
     wait_for_index()
     with use_theme(theme, ("admin", "ops")):
         tab = open_tab(color_scheme="dark", viewport={"width": 390, "height": 800})
@@ -30,15 +34,17 @@ def test_find_and_cancel_jobs(open_tab: Callable[..., AdminTab], theme: str) -> 
         page.wait_for_url("**q=belay_testapp*")
         content.get_by_role("link", name="Older jobs").click()
         page.wait_for_url("**older*")
+        content.locator(".action-select").first.check()
+        content.get_by_text("1 of 2 selected").wait_for()
         content.get_by_label("Select all objects on this page for an action").check()
         content.get_by_role("button", name="Select all matching jobs on all pages").click()
         content.get_by_label("Action:").select_option(label="Cancel")
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
         tab.assert_accessible("#content-main")
         content.get_by_role("button", name="Go").click()
-        content.get_by_role("button", name="Cancel 55 jobs").click()
-        page.get_by_text("55 jobs were cancelled.").wait_for()
-        assert Job.objects.cancelled().count() == 55
+        content.get_by_role("button", name="Cancel 5 jobs").click()
+        page.get_by_text("5 jobs were cancelled.").wait_for()
+        assert Job.objects.cancelled().count() == 5
 
         tab.open(f"/ops/belay/job/{receipt.id}/change/")
         receipt.cancel()
