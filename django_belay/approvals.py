@@ -237,11 +237,20 @@ def pending(job_id: int | None = None) -> list[PendingApproval]:
     storage, before_id = storage_for_client().storage, None
     found: list[PendingApproval] = []
     while jobs := storage.list_jobs(JobFilter(states=["awaiting"], before_id=before_id), limit=200):
-        histories = storage.get_short_histories([job.id for job in jobs])
-        for job in jobs:
-            found += _list_pending(job, histories.get(job.id) or storage.get_steps(job.id))
+        found += _list_pending_of(jobs)
         before_id = jobs[-1].id
     return sorted(found, key=lambda approval: approval.job_id)
+
+
+def _list_pending_of(jobs: Sequence[Job]) -> list[PendingApproval]:
+    """Return the unanswered requests of several jobs, reading their step histories together."""
+    storage = storage_for_client().storage
+    histories = storage.get_short_histories([job.id for job in jobs])
+    return [
+        approval
+        for job in jobs
+        for approval in _list_pending(job, histories.get(job.id) or storage.get_steps(job.id))
+    ]
 
 
 def _list_pending(job: Job, steps: Sequence[Step]) -> list[PendingApproval]:

@@ -19,6 +19,7 @@ from django.utils.translation import gettext_lazy, gettext_noop
 from django_belay import approvals
 from django_belay._api.control import MAX_TEXT
 from django_belay._api.timezones import to_project_time
+from django_belay.db import storage_for_client
 from django_belay.exceptions import (
     ApprovalNotPending,
     BelayError,
@@ -28,6 +29,7 @@ from django_belay.exceptions import (
 )
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.models import Job
+from django_belay.storage.base import JobFilter
 
 from .approval_query import find_waiting
 from .arguments import format_arguments
@@ -135,28 +137,22 @@ def _build_cards(
     request: HttpRequest, ids: Sequence[int], answer: AnswerForm | None
 ) -> Iterator[dict[str, Any]]:
     """Yield the template context of each pending request of the jobs."""
-    now = get_now()
-    for job in Job.objects.filter(pk__in=ids).only("kind", "input").order_by("pk"):
-        try:
-            pending = approvals.pending(job.pk)
-        except JobNotFound:
-            continue
-        for number, approval in enumerate(pending):
-            times = ((_("Requested"), approval.requested_at), (_("Deadline"), approval.deadline))
-            card = {
-                "job": link(job, page_url("job_change", job.pk)),
-                "id": sanitize(approval.id),
-                "times": [(label, format_timestamp(to_project_time(at), now)) for label, at in times if at],
-            }
-            if has_perm(request, "view_job_payload"):
-                card |= {
-                    "prompt": sanitize(approval.prompt),
-                    "arguments": format_arguments(job.kind, job.input),
-                }
-            if _can_answer(request):
-                is_submitted = answer is not None and answer.cleaned_data["request"] == approval.id
-                card |= _build_forms(approval, answer if is_submitted else None, f"id_{job.pk}_{number}_%s")
-            yield card
+    rows = storage_for_client().storage.list_jobs(JobFilter(ids=ids), limit=len(ids)) if ids else []
+    jobs, now = {row.id: row for row in reversed(rows)}, get_now()
+    for number, approval in enumerate(approvals._list_pending_of(list(jobs.values()))):
+        job = jobs[approval.job_id]
+        times = ((_("Requested"), approval.requested_at), (_("Deadline"), approval.deadline))
+        card = {
+            "job": link(f"{job.kind} {job.id}", page_url("job_change", job.id)),
+            "id": sanitize(approval.id),
+            "times": [(label, format_timestamp(to_project_time(at), now)) for label, at in times if at],
+        }
+        if has_perm(request, "view_job_payload"):
+            card |= {"prompt": sanitize(approval.prompt), "arguments": format_arguments(job.kind, job.input)}
+        if _can_answer(request):
+            is_submitted = answer is not None and answer.cleaned_data["request"] == approval.id
+            card |= _build_forms(approval, answer if is_submitted else None, f"id_{number}_%s")
+        yield card
 
 
 def _build_forms(

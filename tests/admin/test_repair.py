@@ -183,7 +183,7 @@ def test_rejected_fork_is_explained_in_the_form(admin_client: Client) -> None:
     assert fork_points(admin_client, root) == ["%24spawn%3Achild"]
     [child] = client.list_jobs(parent_id=root)
     page = act(admin_client, "fork", run=signed_state(act(admin_client, "fork", ids=child.id)), step="ask#1")
-    assert "Give the fork a budget." in page_text(page)
+    assert "Give the fork a budget." in page.context["form"].non_field_errors()[0]
     assert confirm(admin_client, "fork", page, step="ask#1", usd="1") == ["1 job was forked."]
 
 
