@@ -29,7 +29,7 @@ from django_belay._api.cron_job import (
 )
 from django_belay._api.timezones import MUST_BE_AWARE, to_aware
 from django_belay._options import check_name
-from django_belay.contract.cron import find_zone, parse_schedule, to_portable
+from django_belay.contract.cron import find_zone, parse_schedule
 from django_belay.contract.cron.due import CATCH_UP, CatchUp
 from django_belay.contract.cron.interval import to_expression
 from django_belay.contract.encryption import decrypt_if_needed, is_encrypted
@@ -148,7 +148,7 @@ def put(
     Args:
         name: The schedule's unique name.
         expression: A five-field cron expression, an alias such as ``@daily``, or an interval, given as a
-            ``timedelta`` or as in ``@every 90s``. Names of months and weekdays are stored as numbers.
+            ``timedelta`` or as in ``@every 90s``.
         kind: The job function to enqueue, or its kind.
         input: The job's arguments, as Python values for a job function or as JSON for a kind.
         timezone: The name of the expression's time zone. Defaults to the time zone that ``BELAY["CRONS"]``
@@ -340,9 +340,6 @@ def _build_row(
         raise InvalidCron(f"catch_up must be one of {', '.join(map(repr, CATCH_UP))}, got {catch_up!r:.40}.")
     existing = _Schedules.read().merged.get(name)
     _reject_external(existing)
-    # Rewriting an unchanged expression would count as an edit, which cancels catching up.
-    if existing is None or existing.expression != expression:
-        expression = to_portable(expression)
     if paused is None:
         paused = existing is not None and existing.paused
     row = CronRow(

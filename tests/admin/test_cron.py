@@ -92,7 +92,7 @@ def test_page_shows_runs_in_the_zone_of_the_schedule(admin_client: Client) -> No
     )
     schedule = schedules.get("digest")
     assert (schedule.expression, schedule.timezone, schedule.options["unique"]) == (
-        "0 8 * * 6,0",
+        "0 8 * * Sat-Sun",
         "Asia/Tokyo",
         "k",
     )

@@ -138,34 +138,6 @@ def parse_schedule(expression: str, timezone: str | None = None) -> Schedule | i
     )
 
 
-def to_portable(expression: str) -> str:
-    """Rewrite a valid expression with only the syntax that the Elixir SDK reads, where possible.
-
-    That SDK has no names, no ranges that wrap around or end in weekday 7, and no alias for a year.
-    """
-    text = clean(expression)
-    if text.lower() in ("@hourly", "@daily", "@midnight", "@weekly", "@monthly"):
-        return text.lower()
-    if text.lower().startswith(interval.PREFIX):
-        return text
-    *fields, months, weekdays = _split(expression)
-    prefix = wall_clock.BOTH_DAYS if weekdays.startswith(wall_clock.BOTH_DAYS) else ""
-    months, weekdays = (
-        ",".join(_to_portable_item(field, item) for item in items.removeprefix(prefix).split(","))
-        for field, items in zip(_FIELDS[3:], (months, weekdays), strict=True)
-    )
-    return " ".join([*fields, months, prefix + weekdays])
-
-
-def _to_portable_item(field: _Field, item: str) -> str:
-    is_weekday = field.names is _DAYS
-    if not re.search("[A-Z]|-0?[07]" if is_weekday else "[A-Z]", item):
-        return item
-    values = [value % 7 if is_weekday else value for value in _parse_item(field, item)]
-    is_range = len(values) > 1 and values == list(range(values[0], values[-1] + 1))
-    return f"{values[0]}-{values[-1]}" if is_range else ",".join(map(str, dict.fromkeys(values)))
-
-
 def find_zone(timezone: str | None) -> tzinfo:
     """Return the named time zone, or UTC for ``None``. Raise ``InvalidCron`` if the name is unknown."""
     if timezone is None:

@@ -188,6 +188,7 @@ def _add_put_arguments(parser: CommandParser) -> None:
     parser.add_argument("name", type=arguments.name, metavar="NAME", help="The name of the schedule.")
     parser.add_argument(
         "expression",
+        type=arguments.name,
         metavar="EXPRESSION",
         help='A five-field cron expression, an alias such as @daily, or an interval such as "@every 90s".',
     )

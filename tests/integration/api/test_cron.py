@@ -528,15 +528,8 @@ def test_command_stores_standard_spellings() -> None:
         "All",
     )
     [row] = rows()
-    assert (row.name, row.expression, row.timezone, row.catch_up) == ("echo", "0 9 * * 6,0", "UTC", "all")
+    assert (row.name, row.expression, row.timezone, row.catch_up) == ("echo", "0 9 * * sat-sun", "UTC", "all")
     assert "1 done" in belay_cron("pause", "echo ,")
-
-
-def test_unchanged_expression_with_names_is_not_rewritten(clock: SimClock) -> None:
-    storage_for_client().storage.put_cron(
-        CronRow(name="a", expression="0 9 * * MON", kind=ECHO, input={"value": 1}, opts={}), now=clock.now()
-    )
-    assert schedules.put("a", "0 9 * * MON", ECHO, {"value": 1}).expression == "0 9 * * MON"
 
 
 def test_command_does_not_print_input() -> None:

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from django_belay.contract.cron import CRON_ALIASES, MAX_EXPRESSION, Schedule, parse_schedule, to_portable
+from django_belay.contract.cron import CRON_ALIASES, MAX_EXPRESSION, Schedule, parse_schedule
 from django_belay.contract.cron.interval import Interval, to_expression
 from django_belay.exceptions import InvalidCron
 
@@ -348,7 +348,7 @@ def test_invalid_expression_is_rejected(expression: str, message: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("typed", "stored"),
+    ("typed", "plain"),
     [
         ("0 9 * * sat-sun", "0 9 * * 6,0"),
         ("0 9 * * 6-0", "0 9 * * 6,0"),
@@ -358,15 +358,13 @@ def test_invalid_expression_is_rejected(expression: str, message: str) -> None:
         ("0 9 * nov-feb Monday-Friday", "0 9 * 11,12,1,2 1-5"),
         ("0 9 1-7 * &MON", "0 9 1-7 * &1"),
         ("\ufeff 0  9 1, 15 * */2\r\n", "0 9 1,15 * */2"),
-        ("*/5 8-18 * 1-7/2 1-5,7", "*/5 8-18 * 1-7/2 1-5,7"),
         ("@Daily", "@daily"),
         ("@yearly", "0 0 1 1 *"),
-        ("@every 1.5 hours\n", "@every 1.5 hours"),
+        ("@every 1.5 hours\n", "@every 90m"),
     ],
 )
-def test_typed_expression_has_a_portable_equivalent(typed: str, stored: str) -> None:
-    assert to_portable(typed) == stored
-    assert next_texts(typed, "2030-01-01", 40) == next_texts(stored, "2030-01-01", 40)
+def test_typed_expression_matches_its_plain_form(typed: str, plain: str) -> None:
+    assert next_texts(typed, "2030-01-01", 40) == next_texts(plain, "2030-01-01", 40)
 
 
 def test_error_describes_valid_syntax() -> None:
