@@ -139,4 +139,4 @@ def count_retrying() -> Counter[str]:
 
     These jobs are also included in ``QueueStats.scheduled``.
     """
-    return Counter(Job.objects.retrying().order_by().values_list("queue", flat=True)[:MAX_RETRYING])  # type: ignore[attr-defined]
+    return Counter(Job.objects.retrying().order_by().values_list("queue", flat=True)[:MAX_RETRYING])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -22,6 +23,11 @@ _ENGINE_ERRORS: Final[dict[str, Callable[[], str]]] = {
     "the end of the job could not be stored": lambda: _("The outcome could not be stored"),
     "cancelled": lambda: _("Job cancelled"),
 }
+
+#: The engine's frames at the start of a traceback, if a frame of other code follows them.
+_ENGINE_FRAMES: Final = re.compile(
+    r'(?<=\(most recent call last\):\n)(?:  File "(?:[^"\n]*/)?django_belay/.*\n(?:    .*\n)*)++(?=  File )'
+)
 
 
 def get_errors(job: Job) -> list[dict[str, Any]]:
@@ -69,7 +75,8 @@ def get_error_message(entry: dict[str, Any]) -> Payload | None:
 
 
 def get_traceback(entry: dict[str, Any]) -> str:
-    return sanitize(str(entry.get("traceback") or ""))
+    """Return the error's traceback, starting at the job's own code."""
+    return _ENGINE_FRAMES.sub("", sanitize(str(entry.get("traceback") or "")))
 
 
 def summarize_last_error(job: Job, *, with_payloads: bool) -> str:

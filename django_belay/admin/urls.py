@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from datetime import datetime
 from functools import wraps
 from typing import Any, Final
 
@@ -17,7 +16,6 @@ from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.http import urlencode
 from django.utils.safestring import SafeString
-from django.utils.timezone import localtime
 
 from django_belay.models import Job
 
@@ -61,11 +59,8 @@ def page_url(page: str, /, *args: Any, **query: Any) -> str:
     return f"{url}?{urlencode(params)}" if params else url
 
 
-def jobs_url(*, finished_since: datetime | None = None, **filters: Any) -> str:
+def jobs_url(**filters: Any) -> str:
     """Return the URL of the job changelist with filters or field lookups, such as ``state="failed"``."""
-    if finished_since is not None:
-        date, time = f"{localtime(finished_since):%Y-%m-%d %H:%M:%S}".split()
-        filters |= {"finished_at__range__gte_0": date, "finished_at__range__gte_1": time}
     return page_url("job_changelist", **filters)
 
 

@@ -62,7 +62,8 @@ def error_entry(error: BaseException, *, attempt: int, at: datetime) -> dict[str
 
 def _location_field(error: BaseException) -> dict[str, JSON]:
     """Return an entry's ``location``: the innermost frame in project code, or else in a third-party package."""
-    project, packages = [], []
+    project: list[str] = []
+    packages: list[str] = []
     for frame, line in traceback.walk_tb(error.__traceback__):
         module, code = str(frame.f_globals.get("__name__", "")), frame.f_code
         if module.partition(".")[0] not in _NOT_A_LOCATION:

@@ -158,7 +158,7 @@ class Tools:
 
     def retry_jobs(self, job_ids: JobIds) -> str:
         """Run failed, cancelled or retrying jobs again now. Their recorded steps are kept."""
-        retrying = {job.pk for job in Job.objects.filter(pk__in=job_ids).retrying().only("pk")}  # type: ignore[attr-defined]
+        retrying = {job.pk for job in Job.objects.filter(pk__in=job_ids).retrying().only("pk")}
         results = [
             *bulk.reschedule(bulk.where(ids=retrying), timedelta(0)),
             *bulk.retry(bulk.where(ids=set(job_ids) - retrying)),

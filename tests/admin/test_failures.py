@@ -141,6 +141,8 @@ def test_each_group_selects_exactly_its_jobs(admin_client: Client) -> None:
     )
     for text in ("Worker lost (lease expired)", "Other errors", "no address", "Traceback (most recent call"):
         assert text in page_text(page)
+    assert re.search(r"most recent call last\): File \S+test_failures.py", page_text(page))
+    assert "runner.py" not in page_text(page)
 
 
 def test_retry_and_cancel_change_only_the_group(admin_client: Client) -> None:
