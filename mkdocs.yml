@@ -54,6 +54,7 @@ nav:
           - reference/api/integrations.md
       - reference/settings.md
       - reference/commands.md
+      - reference/input.md
       - reference/errors.md
       - reference/signals.md
       - reference/checks.md
