@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from bisect import bisect, bisect_left
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
 from itertools import accumulate, repeat
-from typing import Final
+from typing import Any, Final
 
 #: The seconds that each bucket stands for: zero, then ten per power of ten from 1 ms to about 12 days.
 #: Stored roll-ups depend on these values.
 _VALUES: Final = (0.0, *(10 ** (step / 10) for step in range(-30, 61)))
 _LOWER_BOUNDS: Final = tuple(value / 10**0.05 for value in _VALUES[1:])
+_LOWER_TIMEDELTAS: Final = tuple(timedelta(seconds=bound) for bound in _LOWER_BOUNDS)
 
 
 class Histogram:
@@ -23,9 +25,21 @@ class Histogram:
         """Return the name of the counter for a duration."""
         return self._names[bisect(_LOWER_BOUNDS, seconds)]
 
-    def buckets(self, durations: Iterable[float]) -> Iterator[str]:
-        """Like ``bucket()``, but faster for many durations."""
-        return map(self._names.__getitem__, map(bisect, repeat(_LOWER_BOUNDS), durations))
+    def count_seconds(self, durations: list[float]) -> dict[str, int]:
+        """Return the counters for many durations."""
+        return self._count(durations, _LOWER_BOUNDS)
+
+    def count_timedeltas(self, durations: list[timedelta]) -> dict[str, int]:
+        return self._count(durations, _LOWER_TIMEDELTAS)
+
+    def _count(self, durations: list[Any], bounds: Sequence[Any]) -> dict[str, int]:
+        """Sort the durations and find the end of each bucket, so that no Python code runs per duration."""
+        ordered, counts, start = sorted(durations), {}, 0
+        while start < len(ordered):
+            number = bisect(bounds, ordered[start])
+            end = bisect_left(ordered, bounds[number], start) if number < len(bounds) else len(ordered)
+            counts[self._names[number]], start = end - start, end
+        return counts
 
     def percentile(self, counts: Mapping[str, int], percent: int) -> float | None:
         """Return a percentile in seconds, to within 13%, or ``None`` if there are no durations."""

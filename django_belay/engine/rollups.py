@@ -7,7 +7,8 @@ import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from typing import Final, TypeAlias
+from types import NoneType
+from typing import Final, TypeAlias, TypeVar
 
 from django_belay.contract.job import Job
 from django_belay.contract.outcome import Cancelled, Failed, Outcome, Retried, Succeeded
@@ -19,9 +20,9 @@ from django_belay.exceptions import SchemaMissing, Unavailable
 from django_belay.storage.base import NewStep
 from django_belay.storage.base.rollups import HOUR, MINUTE, RETENTION_S, TOTAL, Rollup, RollupStore
 
+T = TypeVar("T")
+
 FLUSH_S = 10.0
-#: Runs are counted this many at a time, which costs a fraction of counting each in its own thread.
-RUN_BATCH: Final = 500
 #: A batch that could not be written for this long is dropped.
 RETRY_S: Final = HOUR
 #: A process counts this many combinations of queue and kind separately, and any further ones as ``OTHER``.
@@ -30,22 +31,14 @@ OTHER: Final = "(other)"
 
 _OUTCOMES: Final[dict[type, str]] = {Succeeded: "succeeded", Retried: "retried", Failed: "failed"}
 
-#: A run's queue, kind, outcome, whether its wait time is known, its wait time and its run time in seconds.
-FinishedRun: TypeAlias = tuple[str, str, type, bool, timedelta, float]
 #: Counters by the Unix time of their minute, their queue and their kind.
 Minutes: TypeAlias = Mapping[tuple[int, str, str], Mapping[str, int]]
 
 
 class Recorder:
-    """Turns runs and steps into events for ``add_run()`` and ``add()``.
-
-    This base class discards them, as tests and replays require.
-    """
+    """The interface for counting. This base class discards the counts, as tests and replays require."""
 
     is_enabled = False
-
-    def add_run(self, run: FinishedRun) -> None:
-        """Count a run that has just finished."""
 
     def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
         """Increase the named counters for the current minute."""
@@ -59,13 +52,6 @@ class Recorder:
 
     def count_run(self, run: Run, outcome: Outcome | None, duration_s: float) -> None:
         """Count the outcome, run time and wait time of a run, unless it was cancelled or lost its lease."""
-        if outcome is None or type(outcome) is Cancelled:
-            return
-        job = run.job
-        due = job.ready_at if job.ready_at and job.ready_at > job.inserted_at else job.inserted_at
-        # The time at which a workflow member's dependencies finished is not stored.
-        has_wait = not (job.wf_deps and run.is_first)
-        self.add_run((job.queue, job.kind, type(outcome), has_wait, run.claimed_at - due, duration_s))
 
     def count_failure(self, job: Job, *, is_final: bool) -> None:
         """Count a failed attempt whose run time is unknown."""
@@ -86,10 +72,13 @@ class StoringRecorder(Recorder):
     def __init__(self, store: RollupStore, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        self._runs: list[FinishedRun] = []
+        # The wait times and run times since the last flush, by queue, kind and type of outcome.
+        self._runs: defaultdict[tuple[str, str, type], tuple[list[timedelta], list[float]]] = defaultdict(
+            lambda: ([], [])
+        )
         self._runs_minute = self._minute()
         self._lock = threading.Lock()
-        self._minutes: dict[tuple[int, str, str], defaultdict[str, int]] = {}
+        self._minutes: dict[tuple[int, str, str], Counter[str]] = {}
         self._series: set[tuple[str, str]] = set()
         self._flush_lock = threading.Lock()
         self._writer = secrets.token_hex(16)
@@ -98,10 +87,15 @@ class StoringRecorder(Recorder):
         self._give_up_at = 0
         self._has_warned = False
 
-    def add_run(self, run: FinishedRun) -> None:
-        self._runs.append(run)
-        if len(self._runs) >= RUN_BATCH:
-            self._count_runs()
+    def count_run(self, run: Run, outcome: Outcome | None, duration_s: float) -> None:
+        # This runs for every job, so it takes no lock and leaves the counting to flush().
+        job = run.job
+        waits, durations = self._runs[job.queue, job.kind, type(outcome)]
+        durations.append(duration_s)
+        # The time at which a workflow member's dependencies finished is not stored.
+        if not (job.wf_deps and run.is_first):
+            due = job.ready_at if job.ready_at and job.ready_at > job.inserted_at else job.inserted_at
+            waits.append(run.claimed_at - due)
 
     def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
         with self._lock:
@@ -113,27 +107,20 @@ class StoringRecorder(Recorder):
         """Count the collected runs in the minute of the previous call, at most ``FLUSH_S`` too early."""
         with self._lock:
             minute, self._runs_minute = self._runs_minute, self._minute()
-            runs = self._runs[:]
-            if not runs:
-                return
-            del self._runs[: len(runs)]  # Other threads append without the lock.
-            # Work by column, so that no Python code runs per job.
-            *labels, waits, durations = zip(*runs, strict=True)
-            buckets = WAIT_TIME.buckets(map(timedelta.total_seconds, waits)), RUN_TIME.buckets(durations)
-            groups = Counter(zip(*labels, *buckets, strict=True))
-            for (queue, kind, outcome, has_wait, wait, duration), count in groups.items():
-                counts = self._minutes.get((minute, queue, kind)) or self._get_counts(minute, queue, kind)
-                counts[duration] += count
-                if has_wait:
-                    counts[wait] += count
-                if outcome in _OUTCOMES:
-                    counts[_OUTCOMES[outcome]] += count
+            for (queue, kind, outcome), lists in self._runs.copy().items():
+                waits, durations = _take(lists[0]), _take(lists[1])
+                if (waits or durations) and outcome not in (Cancelled, NoneType):
+                    counts = self._get_counts(minute, queue, kind)
+                    counts.update(WAIT_TIME.count_timedeltas(waits))
+                    counts.update(RUN_TIME.count_seconds(durations))
+                    if outcome in _OUTCOMES:
+                        counts[_OUTCOMES[outcome]] += len(durations)
 
-    def _get_counts(self, minute: int, queue: str, kind: str) -> defaultdict[str, int]:
+    def _get_counts(self, minute: int, queue: str, kind: str) -> Counter[str]:
         if queue and kind and len(self._series) < MAX_SERIES:
             self._series.add((queue, kind))
         key = (minute, queue, kind) if (queue, kind) in self._series else (minute, OTHER, OTHER)
-        return self._minutes.setdefault(key, defaultdict(int))
+        return self._minutes.setdefault(key, Counter())
 
     def flush(self) -> None:
         self._count_runs()
@@ -174,6 +161,13 @@ class StoringRecorder(Recorder):
 
     def _now(self) -> int:
         return int(self._clock.now().timestamp())
+
+
+def _take(items: list[T]) -> list[T]:
+    """Remove and return the items of a list to which other threads may be appending."""
+    taken = items[:]
+    del items[: len(taken)]
+    return taken
 
 
 def roll_up(minutes: Minutes) -> list[Rollup]:

@@ -7,7 +7,7 @@ import random
 import time
 
 from django_belay import Cost, job, step
-from django_belay.engine.rollups import Recorder
+from django_belay.engine.rollups import Recorder, StoringRecorder
 
 
 @job(queue="bench")
@@ -64,7 +64,7 @@ def awaits(ctx) -> int:
 
 
 _numbers = itertools.count()
-_count_run = Recorder.count_run
+_count_run = StoringRecorder.count_run
 _marks: list[tuple[bool, float, float]] = []
 
 
@@ -74,7 +74,7 @@ def alternates_recording(block: int) -> None:
     number, remainder = divmod(next(_numbers), block)
     if not remainder:
         is_on = not _marks[-1][0] if number % 2 else random.random() < 0.5
-        Recorder.count_run = _count_run if is_on else lambda *_: None
+        StoringRecorder.count_run = _count_run if is_on else Recorder.count_run
         _marks.append((is_on, time.perf_counter(), time.process_time()))
 
 

@@ -17,9 +17,13 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
+from django_belay.contract.outcome import Succeeded
 from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
 from django_belay.engine.rollups import FLUSH_S, StoringRecorder
 from django_belay.storage.base.rollups import RETENTION_S, TOTAL, Rollup
@@ -27,6 +31,7 @@ from soak.bench.site import add_postgres_option, bench_site, start_worker
 
 SETTINGS = "soak.bench.admin_settings"
 BLOCK = 500
+RUNS_PER_FLUSH = 80_000
 #: The query strings of the history page to time.
 PAGE_QUERIES = (
     "period=hour", "period=day", "period=yesterday", "period=month",
@@ -88,23 +93,31 @@ def measure_drain(jobs: int) -> None:
 
 
 def measure_flush(series: list[tuple[str, str]]) -> None:
-    """Time the periodic write, which falls into too few blocks to affect their median."""
+    """Time the periodic flush, which falls into too few blocks to affect their median."""
     from django_belay import conf, db
 
     storage = db.storage_for_worker()
     storage.check_schema()
     recorder = StoringRecorder(db.rollup_store(storage), conf.clock())
-    counts, times = sample_counts(0), []
+    times = []
+    now = conf.clock().now()
+    runs: list[Any] = [
+        SimpleNamespace(
+            job=SimpleNamespace(queue=queue, kind=kind, wf_deps=(), ready_at=now, inserted_at=now),
+            claimed_at=now + timedelta(seconds=random.lognormvariate(-2, 1.5)),
+        )
+        for queue, kind in random.choices(series, k=RUNS_PER_FLUSH)
+    ]
     for _ in range(7):
-        for key in series:
-            recorder.add(*key, counts)
+        for run in runs:
+            recorder.count_run(run, Succeeded(), random.lognormvariate(0, 1))
         started = time.perf_counter()
         recorder.flush()
         times.append(time.perf_counter() - started)
     storage.close()
     median_s = statistics.median(times)
     print(
-        f"write for {len(series)} series: {1000 * median_s:.1f} ms, {median_s / FLUSH_S:.2%} of its interval"
+        f"flush of {RUNS_PER_FLUSH:,} runs in {len(series)} series: {1000 * median_s:.1f} ms, {median_s / FLUSH_S:.2%} of its interval"
     )
 
 

@@ -16,11 +16,10 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime
 from multiprocessing.connection import Connection
-from operator import methodcaller
 from typing import Any
 
 from django_belay.contract.job import Job
@@ -56,6 +55,16 @@ class Assignment:
     claimed_at: datetime
     memory_bytes: int | None
     queues: QueueState
+
+
+@dataclass(frozen=True, slots=True)
+class Counted:
+    """The arguments of ``Recorder.add()``, which a job's process sends to the worker process."""
+
+    queue: str
+    kind: str
+    names: Iterable[str]
+    amount: int
 
 
 class IsolatedExecutor:
@@ -124,9 +133,12 @@ class IsolatedExecutor:
                 )
             )
             self._await_start(run, connection)
+            started = time.perf_counter()
             acks: list[Ack]
             acks, wants_reply = process.receive()
             run.end()
+            for ack in acks:
+                self._services.rollups.count_run(run, ack.outcome, time.perf_counter() - started)
             stored = self._runner.finisher.submit(acks, True) if wants_reply else None
             with contextlib.suppress(EOFError, OSError):
                 connection.send(stored)
@@ -202,8 +214,8 @@ class _JobProcess:
 
     def receive(self) -> Any:
         """Return the next message other than a count, or raise ``EOFError`` if the process exits first."""
-        while isinstance(message := self._read(), methodcaller):
-            message(self._rollups)
+        while isinstance(message := self._read(), Counted):
+            self._rollups.add(message.queue, message.kind, message.names, message.amount)
         return message
 
     def _read(self) -> Any:

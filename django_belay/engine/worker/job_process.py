@@ -11,7 +11,6 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from multiprocessing.connection import Connection
-from operator import methodcaller
 from pathlib import Path
 from queue import SimpleQueue
 from typing import TypeAlias
@@ -19,11 +18,11 @@ from typing import TypeAlias
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.launcher import reset_signals_in_forks
-from django_belay.engine.rollups import FinishedRun, Recorder
+from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import StoredOutcome
-from django_belay.engine.worker.isolated_executor import Assignment
+from django_belay.engine.worker.isolated_executor import Assignment, Counted
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack, Storage
 
@@ -37,21 +36,15 @@ Reply: TypeAlias = Sequence[StoredOutcome | None] | None
 
 
 class _ForwardingRecorder(Recorder):
-    """Sends each count to the worker process at once, because this process may be killed."""
+    """Sends costs at once, because this process may be killed. The worker process counts the run itself."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._lock = threading.Lock()
 
-    def add_run(self, run: FinishedRun) -> None:
-        self._send(methodcaller("add_run", run))
-
     def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
-        self._send(methodcaller("add", queue, kind, names, amount))
-
-    def _send(self, call: methodcaller) -> None:
         with self._lock, contextlib.suppress(OSError):
-            self._connection.send(call)
+            self._connection.send(Counted(queue, kind, names, amount))
 
 
 def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callable[[], Storage]) -> int:

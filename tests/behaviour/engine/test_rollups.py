@@ -21,7 +21,7 @@ from django_belay.engine import rollups as rollups_module
 from django_belay.engine.clock import SystemClock
 from django_belay.engine.execution.runner import Runner
 from django_belay.engine.histogram import RUN_TIME, WAIT_TIME
-from django_belay.engine.rollups import OTHER, RETRY_S, RUN_BATCH, StoringRecorder
+from django_belay.engine.rollups import OTHER, RETRY_S, StoringRecorder
 from django_belay.engine.supervisor.sweeper import Sweeper
 from django_belay.exceptions import StorageError, Unavailable
 from django_belay.storage.base import NewStep
@@ -160,16 +160,21 @@ def test_sweeper_prunes_each_resolution_after_its_own_period(rollups, journal_st
     assert len(rollups.read(periods)) == 1
 
 
-def test_runs_are_counted_once_across_batches_and_minutes(bench, clock, rollup_file, counted):
-    recorder, run = bench.services.rollups, ("q", "k", Succeeded, True, timedelta(0), 1.0)
-    for _ in range(RUN_BATCH + 1):
-        recorder.add_run(run)
+def test_runs_are_counted_once_in_the_minute_of_the_previous_flush(bench, clock, rollup_file, counted):
+    bench.define(lambda: None)
+    bench.add()
+    recorder, run = bench.services.rollups, bench.prepare()
+    for duration_s in (1.0, 0.0, 1e9, 1.1, 10.0):
+        recorder.count_run(run, Succeeded(), duration_s)
+    recorder.count_run(run, None, 1.0)
     clock.advance(60)
     counted()
-    recorder.add_run(run)
+    recorder.count_run(run, Succeeded(), 1.0)
     counted()
-    minutes = [rollup_file.read([(MINUTE, NOON + offset)])[0].counts for offset in (0, 60)]
-    assert minutes == [{"succeeded": count, "w0": count, "r31": count} for count in (RUN_BATCH + 1, 1)]
+    assert [rollup_file.read([(MINUTE, NOON + offset)])[0].counts for offset in (0, 60)] == [
+        {"succeeded": 5, "w0": 5, "r0": 1, "r31": 2, "r41": 1, "r91": 1},
+        {"succeeded": 1, "w0": 1, "r31": 1},
+    ]
 
 
 def test_series_beyond_the_limit_are_combined(bench, rollup_file, counted, monkeypatch):
