@@ -153,3 +153,15 @@ def test_malformed_queue_can_be_viewed_and_fixed(admin_client: Client) -> None:
     assert admin_client.post(url, {"limit_max": "3"}).url == url
     assert queues.get(name).opts == {"limit": 3}
     assert admin_client.get(reverse("admin:belay_queue_change", args=["x" * 300])).status_code == 302
+
+
+def test_misspelt_queue_shows_a_warning(admin_client: Client) -> None:
+    assert "Did you mean “mail”?" in page_text(admin_client.get("/admin/belay/queue/mial/change/"))
+    assert "Unknown queue" not in page_text(admin_client.get(PAGE))
+
+
+def test_pausing_does_not_change_the_source(admin_client: Client) -> None:
+    queues.pause("mail")
+    assert 'data-label="Source">runtime' not in admin_client.get("/admin/belay/queue/").content.decode()
+    queues.put("mail", limit=2)
+    assert 'data-label="Source">runtime' in admin_client.get("/admin/belay/queue/").content.decode()
