@@ -237,12 +237,12 @@ def pending(job_id: int | None = None) -> list[PendingApproval]:
     storage, before_id = storage_for_client().storage, None
     found: list[PendingApproval] = []
     while jobs := storage.list_jobs(JobFilter(states=["awaiting"], before_id=before_id), limit=200):
-        found += _list_pending_of(jobs)
+        found += list_pending_of(jobs)
         before_id = jobs[-1].id
     return sorted(found, key=lambda approval: approval.job_id)
 
 
-def _list_pending_of(jobs: Sequence[Job]) -> list[PendingApproval]:
+def list_pending_of(jobs: Sequence[Job]) -> list[PendingApproval]:
     """Return the unanswered requests of several jobs, reading their step histories together."""
     storage = storage_for_client().storage
     histories = storage.get_short_histories([job.id for job in jobs])

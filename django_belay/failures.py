@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import asdict, dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 import orjson
 from django.db.models import Q
 from django.db.models.lookups import Exact, In
 
-from django_belay import client
+from django_belay import bulk, client
 from django_belay._api.timezones import to_aware, to_project_time
+from django_belay.contract.erasure import ERASED
+from django_belay.contract.money import Budget
 from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.inspection.last_error import ErrorSummary, LastError
 from django_belay.models import Job
+from django_belay.storage.base import Controlled
 
 __all__ = ["FailureGroup", "Failures", "count_retrying", "group_failures"]
 
@@ -25,6 +29,8 @@ MAX_JOBS: Final = 3_000
 MAX_RETRYING: Final = 100_000
 #: The failures that the engine records without an exception.
 ERROR_CODES: Final = ("budget_exceeded", "lease_expired")
+#: The reason that ``retry_now()`` gives for skipping an erased job.
+PAYLOAD_ERASED: Final = "the payload was erased"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -86,8 +92,8 @@ def group_failures(
     filters = {name: value for name, value in {"queue": queue, "kind": kind}.items() if value is not None}
     jobs: Any = Job.objects.filter(**filters).annotate(summary=ErrorSummary("errors"))
     jobs = jobs.values_list("pk", "kind", "state", "finished_at", "inserted_at", "summary")
-    ended = Q(finished_at__isnull=False) if before is None else Q(finished_at__lte=to_project_time(before))
-    failed = list(jobs.failed().filter(ended).order_by("-finished_at")[: MAX_JOBS + 1])
+    finished = Q(finished_at__isnull=False) if before is None else Q(finished_at__lte=to_project_time(before))
+    failed = list(jobs.failed().filter(finished).order_by("-finished_at")[: MAX_JOBS + 1])
     retrying = list(jobs.retrying().order_by("-pk")[: MAX_JOBS + 1]) if before is None else []
 
     groups: dict[tuple[str, str, str], FailureGroup] = {}
@@ -126,6 +132,21 @@ def error_condition(exception: str, location: str) -> Q:
         return Q(Exact(error_type, ""), Exact(message, exception))
     condition = Q(Exact(error_type, exception), Exact(LastError("errors", part="location"), location))
     return condition if exception else condition & ~Q(In(message, ERROR_CODES))
+
+
+def retry_now(ids: Collection[int], *, budget: Budget | None = None) -> list[Controlled]:
+    """Retry failed and cancelled jobs, except erased ones. Without a new budget, also make retrying jobs due."""
+    ids, retrying, erased = list(ids), set[int](), []
+    for start in range(0, len(ids), bulk.BATCH):
+        jobs: Any = Job.objects.filter(pk__in=ids[start : start + bulk.BATCH]).order_by()
+        erased += jobs.filter(input=ERASED).values_list("pk", "state")
+        retrying.update(() if budget else jobs.retrying().values_list("pk", flat=True))
+    results = [Controlled(job_id=job_id, state=state, reason=PAYLOAD_ERASED) for job_id, state in erased]
+    if retrying:
+        results += bulk.reschedule(bulk.where(ids=retrying), timedelta(0))
+    if others := set(ids).difference(dict(erased), retrying):
+        results += bulk.retry(bulk.where(ids=others), budget=budget)
+    return results
 
 
 def stats_with_retrying() -> list[dict[str, Any]]:

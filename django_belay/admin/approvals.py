@@ -139,7 +139,7 @@ def _build_cards(
     """Yield the template context of each pending request of the jobs."""
     rows = storage_for_client().storage.list_jobs(JobFilter(ids=ids), limit=len(ids)) if ids else []
     jobs, now = {row.id: row for row in reversed(rows)}, get_now()
-    for number, approval in enumerate(approvals._list_pending_of(list(jobs.values()))):
+    for number, approval in enumerate(approvals.list_pending_of(list(jobs.values()))):
         job = jobs[approval.job_id]
         times = ((_("Requested"), approval.requested_at), (_("Deadline"), approval.deadline))
         card = {

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 from decimal import Decimal
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from django.utils import formats, timezone
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import gettext_lazy, ngettext, pgettext
 
 from django_belay import conf
 from django_belay._api.timezones import to_project_time
@@ -162,6 +162,13 @@ def state_badge(state: str) -> SafeString:
     known = state in JobState.values
     label = JobState(state).label if known else state
     return format_html('<span class="belay-state belay-{}">{}</span>', state if known else "unknown", label)
+
+
+def job_badge(job: Any) -> SafeString:
+    """Render the state of a job that may have the annotation ``is_retrying``."""
+    if getattr(job, "is_retrying", False):
+        return tone_badge("wait", pgettext("job state", "retrying"))
+    return state_badge(job.state)
 
 
 def tone_badge(tone: str, label: str) -> SafeString:

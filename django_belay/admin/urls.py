@@ -12,7 +12,7 @@ from django.contrib.admin.utils import quote
 from django.core.signals import request_finished
 from django.dispatch import receiver
 from django.http import HttpRequest
-from django.urls import reverse
+from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
 from django.utils.http import urlencode
 from django.utils.safestring import SafeString
@@ -24,6 +24,12 @@ from .payload import sanitize
 
 #: Names that cannot be a URL path segment, because browsers resolve dots as relative paths.
 UNROUTABLE_NAMES: Final = frozenset({"", ".", ".."})
+
+#: Filters for the job list that stand in for a page that a custom admin site has not registered.
+_JOB_LIST_INSTEAD: Final = {
+    "failure_changelist": {"state": "failing"},
+    "approval_changelist": {"state": "awaiting"},
+}
 
 #: The name of the admin site that serves the current request.
 _site_name: ContextVar[str | None] = ContextVar("belay_admin_site", default=None)
@@ -54,7 +60,12 @@ def page_url(page: str, /, *args: Any, **query: Any) -> str:
         args
     ):  # No SDK creates such IDs, but rows can reference them.
         page, args = f"{page.partition('_')[0]}_changelist", ()
-    url = reverse(f"admin:belay_{page}", args=[quote(arg) for arg in args], current_app=_site_name.get())
+    try:
+        url = reverse(f"admin:belay_{page}", args=[quote(arg) for arg in args], current_app=_site_name.get())
+    except NoReverseMatch:
+        if page not in _JOB_LIST_INSTEAD:
+            raise
+        return jobs_url(**_JOB_LIST_INSTEAD[page], queue=query.get("queue"))
     params = {key: value for key, value in query.items() if value is not None}
     return f"{url}?{urlencode(params)}" if params else url
 

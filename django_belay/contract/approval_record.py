@@ -6,16 +6,24 @@ step keeps its first value, whereas a signal keeps its last.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Final
 
-from django_belay.contract.job import Step
+from django_belay.contract.job import JSON, Step
 from django_belay.contract.step_history import FAILED, read_header
 
 #: A request's ``prompt``, its deadline (``until``) and the name of its ``form``.
 REQUEST: Final = "$approval:"
 #: The fields of the decision. The sender records it, or the job does after a timeout or a raw signal.
 ANSWER: Final = "$answer:"
+
+
+def is_raw_answer(name: str, payload: JSON) -> bool:
+    """Return whether a signal would answer a request, possibly a later one, in the name given as ``by``."""
+    return (
+        bool(re.search(r"#\d+$", name)) and isinstance(payload, dict) and payload.keys() >= {"approved", "by"}
+    )
 
 
 def open_requests(steps: Sequence[Step]) -> dict[str, Step]:

@@ -75,7 +75,7 @@ class BelayCollector(Collector):
                 *_worker_metrics(storage.list_nodes(), now),
                 *_storage_metrics(storage.stats()),
             ]
-        except (BelayError, DatabaseError):
+        except BelayError:
             families = []
         yield GaugeMetricFamily("belay_up", "Whether the storage is available.", value=float(bool(families)))
         yield from families
@@ -91,9 +91,13 @@ def _queue_metrics(queues: Iterable[QueueStats], now: datetime) -> Iterator[Metr
     retrying = GaugeMetricFamily(
         "belay_retrying_jobs", "Number of scheduled jobs that wait for a retry.", labels=("queue",)
     )
-    counts = count_retrying()
+    try:
+        counts = count_retrying()
+    except DatabaseError:  # The journal's index can be unreadable while the storage works.
+        counts = None
     for queue in queues:
-        retrying.add_metric((queue.queue,), counts[queue.queue])
+        if counts is not None:
+            retrying.add_metric((queue.queue,), counts[queue.queue])
         for state in STATES:
             jobs.add_metric((queue.queue, state), getattr(queue, state))
         waited = now - queue.oldest_ready_at if queue.oldest_ready_at else None

@@ -23,7 +23,8 @@ class Histogram:
 
     def bucket(self, seconds: float) -> str:
         """Return the name of the counter for a duration."""
-        return self._names[bisect(_LOWER_BOUNDS, seconds)]
+        [name] = self.count_seconds([seconds])
+        return name
 
     def count_seconds(self, durations: list[float]) -> dict[str, int]:
         """Return the counters for many durations."""

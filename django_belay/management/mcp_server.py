@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Collection
-from datetime import timedelta
 from functools import wraps
 from typing import Annotated, Any, Final, Literal
 
@@ -18,6 +17,7 @@ from pydantic import Field
 
 from django_belay import approvals, bulk, client, failures
 from django_belay._version import __version__
+from django_belay.contract.approval_record import is_raw_answer
 from django_belay.contract.encryption import is_encrypted
 from django_belay.contract.state import State
 from django_belay.exceptions import BelayError
@@ -81,8 +81,8 @@ class Tools:
         def call(*args: Any, **kwargs: Any) -> str:
             try:
                 for permission in permissions:
-                    self._require(permission)
-                wait_for_index()
+                    self.require(permission)
+                wait_for_index(0.5)
                 return tool(*args, **kwargs)
             except BelayError as error:
                 raise ToolError(str(error)) from error
@@ -122,7 +122,7 @@ class Tools:
         if state == "retrying":
             jobs, state = jobs.retrying(), None
         if exception is not None or location is not None:
-            self._require("view_job_payload")
+            self.require("view_job_payload")
             if exception is None or location is None:
                 raise ToolError("Pass both exception and location, as returned by list_failures.")
             jobs = jobs.filter(failures.error_condition(exception, location))
@@ -158,10 +158,11 @@ class Tools:
 
     def retry_jobs(self, job_ids: JobIds) -> str:
         """Run failed, cancelled or retrying jobs again now. Their recorded steps are kept."""
-        retrying = {job.pk for job in Job.objects.filter(pk__in=job_ids).retrying().only("pk")}
         results = [
-            *bulk.reschedule(bulk.where(ids=retrying), timedelta(0)),
-            *bulk.retry(bulk.where(ids=set(job_ids) - retrying)),
+            dataclasses.replace(result, reason="a dependency is still failed or cancelled")
+            if result.done and result.state == "cancelled"
+            else result
+            for result in failures.retry_now(job_ids)
         ]
         return self._report(job_ids, results, "Retried through MCP.")
 
@@ -173,7 +174,7 @@ class Tools:
 
     def signal_job(self, job_id: JobId, name: str, payload: Any) -> str:
         """Send a signal with a JSON payload to a job. An awaiting job's await_name is the name it waits for."""
-        if any(request.id == name for request in approvals.pending(job_id)):
+        if is_raw_answer(name, payload) or any(request.id == name for request in approvals.pending(job_id)):
             raise ToolError("This is an approval request. A person must answer it in the admin.")
         woken = client.signal(job_id, name, payload)
         self._log([job_id], f"Signal {name} sent through MCP.")
@@ -195,7 +196,10 @@ class Tools:
     def _has_perm(self, codename: str) -> bool:
         return bool(self._get_user().has_perm(f"belay.{codename}"))
 
-    def _require(self, codename: str) -> None:
+    def require(self, codename: str) -> None:
+        """Raise ``ToolError`` unless the user exists, is active and has the permission."""
+        if not self._get_user().is_active:
+            raise ToolError(f"User {self.username!r} is inactive.")
         if not self._has_perm(codename):
             raise ToolError(f"User {self.username!r} does not have the permission belay.{codename}.")
 

@@ -22,7 +22,7 @@ class MigrateSchema(Operation):
 
     Args:
         index: The index that the migration adds. ``sqlmigrate`` then prints only that index.
-        table: The same for a table.
+        table: The table that the migration adds. ``sqlmigrate`` then prints only that table.
     """
 
     reversible = True

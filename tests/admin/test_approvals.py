@@ -17,7 +17,7 @@ from django_belay.admin import approval_query, job_query
 from django_belay.admin import approvals as inbox
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.testing import drain
-from tests.admin.helpers import act, page_text, signed_state, user_with
+from tests.admin.helpers import act, insert, page_text, signed_state, user_with
 from tests.app import jobs
 from tests.integration.manual_worker import park
 
@@ -164,4 +164,13 @@ def test_signal_form_sends_approvals_to_the_inbox(admin_client: Client) -> None:
     assert "approval#1" not in page.content.decode()
     page = act(admin_client, "signal", run=signed_state(page), name="approval#1", payload="true")
     assert f'This is an approval request. <a href="{URL}">' in page.content.decode()
+    assert client.signals(job_id) == []
+
+
+def test_signal_form_cannot_answer_a_later_request(admin_client: Client) -> None:
+    job_id = insert()
+    page = act(admin_client, "signal", ids=job_id)
+    answer = '{"approved": true, "by": "finance"}'
+    page = act(admin_client, "signal", run=signed_state(page), name="approval#1", payload=answer)
+    assert "This is an approval request." in page.content.decode()
     assert client.signals(job_id) == []

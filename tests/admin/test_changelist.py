@@ -136,6 +136,8 @@ def sample_jobs() -> dict[str, int]:
         ("q=TimeoutError&state=ready", ""),
         ('q="x+y"', "retried"),
         ("q=nightly", "nightly"),
+        ("q=b+answer", ""),
+        ("q=first+answer", "failed"),
         ("q=%25", ""),
         ("inserted_at__range__lte_0={yesterday}", "old"),
         ("inserted_at__range__gte_0={yesterday}&kind=b_send", ""),
@@ -259,6 +261,12 @@ def test_errors_and_input_search_require_payload_permission(get_list: GetList, v
     for text in ("n%3D1", "TimeoutError", "bank", "Zoë"):
         assert len(ids(get_list(f"?q={text}"))) == 1
         assert ids(get_list(f"?q={text}", browser=viewer)) == []
+
+
+def test_word_of_an_error_is_not_taken_as_a_kind(get_list: GetList) -> None:
+    [failed, _] = insert({}, {"kind": "notify.send"})
+    run(Failed(error={"error": "no address"}), "mail")
+    assert ids(get_list("?q=no+address")) == [failed]
 
 
 def test_arguments_are_listed_with_payload_permission(get_list: GetList, viewer: Client) -> None:

@@ -156,6 +156,14 @@ def test_retry_and_cancel_change_only_the_group(admin_client: Client) -> None:
     assert {int(entry.object_id) for entry in LogEntry.objects.all()} == {*smtp, retrying}
 
 
+def test_command_retries_retrying_jobs() -> None:
+    [retrying] = fail("smtp", for_good=False)
+    fail("key")
+    call_command("belay_jobs", "retry", "--state", "retrying", stdout=StringIO())
+    wait_for_index()
+    assert [job.pk for job in Job.objects.ready()] == [retrying]
+
+
 def test_errors_require_the_payload_permission(viewer: Client) -> None:
     fail("key")
     fail("smtp")

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+from types import ModuleType
 from typing import Any
 
 import pytest
+from django import urls as django_urls
 from django.contrib import admin
 from django.test import Client
 
@@ -14,7 +16,7 @@ from django_belay.admin import register
 from django_belay.admin.job import JobAdmin
 from django_belay.admin.urls import page_url
 from django_belay.inspection.waiting import wait_for_index
-from django_belay.models import Job, Queue
+from django_belay.models import Cron, Job, Overview, Queue
 from tests.admin.helpers import make_failed_job, signed_state, user_with
 from tests.admin.themes import THEMES, use_theme
 from tests.app import jobs
@@ -89,3 +91,18 @@ def test_register_keeps_a_custom_model_admin() -> None:
     register(site)
     assert isinstance(site.get_model_admin(Job), CustomJobAdmin)
     assert site.is_registered(Queue)
+
+
+def test_site_with_only_the_pages_of_the_first_release(admin_client: Client, settings: Any) -> None:
+    site = admin.AdminSite(name="ops")
+    for model in (Overview, Job, Queue, Cron):
+        site.register(model, type(admin.site.get_model_admin(model)))
+    urls = ModuleType("urls")
+    urls.urlpatterns = [django_urls.path("ops/", site.urls)]
+    settings.ROOT_URLCONF = urls
+    for _ in range(3):
+        make_failed_job()
+    wait_for_index()
+    page = admin_client.get("/ops/belay/overview/")
+    assert navigation(page) == ["Overview", "Jobs", "Queues", "Schedules"]
+    assert '"/ops/belay/job/?state=failing&amp;queue=default">View failures' in page.content.decode()

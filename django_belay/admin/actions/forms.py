@@ -23,6 +23,7 @@ from django_belay.admin.base import has_perm
 from django_belay.admin.job_query import IdRange, JobListQuerySet
 from django_belay.admin.typed_fields import ParsedField
 from django_belay.admin.urls import link, page_url
+from django_belay.contract.approval_record import is_raw_answer
 from django_belay.contract.job import JSON
 from django_belay.contract.names import STEER_SIGNAL, check_signal_key, is_reserved, job_scope
 from django_belay.contract.parsing import clean, parse_integer, parse_json, parse_name
@@ -162,12 +163,12 @@ class SignalForm(_SignalNameForm, PayloadForm):
         )
         return {name: jobs for name, jobs in counts if name and not is_reserved(name)}
 
-    def clean_name(self) -> str:
-        """Reject an approval's ID, because only the inbox validates the answer and records who gave it."""
-        if (name := super().clean_name()) in self._approvals:
+    def clean(self) -> None:
+        """Reject answers to approvals, because only the inbox validates them and records who gave them."""
+        name = self.cleaned_data.get("name", "")
+        if name in self._approvals or is_raw_answer(name, self.cleaned_data.get("payload")):
             inbox = link(gettext("Open the approvals page."), page_url("approval_changelist"))
-            raise forms.ValidationError(format_html("{} {}", gettext("This is an approval request."), inbox))
-        return name
+            self.add_error("name", format_html("{} {}", gettext("This is an approval request."), inbox))
 
 
 class ClearSignalForm(_SignalNameForm):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from datetime import timedelta
 from functools import partial
 from typing import Any, Final
 from urllib.parse import unquote
@@ -13,20 +12,20 @@ from django.http import Http404
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from django_belay import bulk, client
+from django_belay import client
 from django_belay._api.fork import prepare_fork
 from django_belay.admin.formatting import format_dollars, format_number, format_tokens
 from django_belay.admin.job_query import IdRange
 from django_belay.admin.payload import sanitize
 from django_belay.admin.typed_fields import ParsedField
-from django_belay.contract.erasure import ERASED
 from django_belay.contract.fork import list_points
 from django_belay.contract.job import Job as JobRow
-from django_belay.contract.money import Budget, to_dollars, to_micros
+from django_belay.contract.money import Budget, format_amount, to_dollars, to_micros
 from django_belay.contract.parsing import parse_integer, parse_money
 from django_belay.contract.shared_budget import get_ancestors
 from django_belay.exceptions import BelayError, JobNotFound
-from django_belay.models import Job, retrying_condition
+from django_belay.failures import PAYLOAD_ERASED, retry_now
+from django_belay.models import Job
 from django_belay.storage.base import Controlled
 from django_belay.workflows._handle import find_doomed_dependents
 
@@ -67,7 +66,7 @@ class _BudgetForm(ActionForm):
     """A base form for one job, with a field for each limit that the job has."""
 
     usd = ParsedField(parse_money, label=_("Budget in dollars"))
-    tokens = ParsedField(partial(parse_integer, minimum=0, maximum=2**63 - 1), label=_("Budget in tokens"))
+    tokens = ParsedField(partial(parse_integer, minimum=0), label=_("Budget in tokens"))
 
     def __init__(self, data: Any = None, **options: Any) -> None:
         super().__init__(data, **options)
@@ -77,10 +76,10 @@ class _BudgetForm(ActionForm):
         except (ValueError, JobNotFound) as error:
             raise Http404(gettext("Job not found.")) from error
         for name, limit in (("usd", self.job.budget_usd_micros), ("tokens", self.job.budget_tokens)):
-            if limit is None and not self.needs_limit(self.job):
+            if limit is None and not self.offers_all_limits(self.job):
                 del self.fields[name]
 
-    def needs_limit(self, job: JobRow) -> bool:
+    def offers_all_limits(self, job: JobRow) -> bool:
         """Return whether to offer limits that the job does not have."""
         raise NotImplementedError
 
@@ -99,7 +98,7 @@ class RetryBudgetForm(_BudgetForm, RetryForm):
         text = gettext("Spent so far: %(spent)s of %(limit)s. The new budget includes this amount.")
         if job.budget_usd_micros is not None:
             spent, limit = job.spent_usd_micros, job.budget_usd_micros
-            self.initial["usd"] = _format_usd(max(limit, 2 * spent))
+            self.initial["usd"] = format_amount(to_dollars(max(limit, 2 * spent)))
             self.fields["usd"].help_text = text % {
                 "spent": format_dollars(spent),
                 "limit": format_dollars(limit),
@@ -112,7 +111,7 @@ class RetryBudgetForm(_BudgetForm, RetryForm):
                 "limit": format_number(limit),
             }
 
-    def needs_limit(self, job: JobRow) -> bool:
+    def offers_all_limits(self, job: JobRow) -> bool:
         return job.budget_usd_micros is None and job.budget_tokens is None
 
     def clean(self) -> dict[str, Any]:
@@ -141,13 +140,13 @@ class ForkForm(_BudgetForm):
         ]
         self.initial["step"] = unquote(self.request.POST.get("step", ""))
         if self.job.budget_usd_micros is not None:
-            self.initial["usd"] = _format_usd(self.job.budget_usd_micros)
+            self.initial["usd"] = format_amount(to_dollars(self.job.budget_usd_micros))
         self.initial["tokens"] = self.job.budget_tokens
         for name in self.fields.keys() - {"step"}:
             self.fields[name].required = False
             self.fields[name].help_text = _("The budget covers only the steps that the fork runs.")
 
-    def needs_limit(self, job: JobRow) -> bool:
+    def offers_all_limits(self, job: JobRow) -> bool:
         return bool(get_ancestors(job))
 
     def clean(self) -> dict[str, Any]:
@@ -158,12 +157,6 @@ class ForkForm(_BudgetForm):
             except BelayError as error:
                 raise forms.ValidationError(sanitize(str(error))) from error
         return data
-
-
-def _format_usd(micros: int) -> str:
-    """Format an amount for a text field, without localization or rounding."""
-    amount = to_dollars(micros)
-    return f"{amount:f}" if micros % 10_000 else f"{amount:.2f}"
 
 
 def _to_budget(params: ActionParams) -> Budget | None:
@@ -187,15 +180,8 @@ def retry(ids: Sequence[int], params: ActionParams) -> list[Result]:
 
 
 def _retry(ids: Sequence[int], budget: Budget | None) -> Iterator[Result]:
-    """Retry finished jobs, except erased ones, which could only fail. Make jobs that are backing off due."""
-    rows = Job.objects.filter(pk__in=ids).order_by()
-    erased = set(rows.filter(input=ERASED).values_list("pk", flat=True))
-    yield from (Skip(job_id, "erased") for job_id in sorted(erased))
-    retrying = [] if budget else list(rows.filter(retrying_condition()).values_list("pk", flat=True))
-    if retrying:
-        yield from bulk.reschedule(bulk.where(ids=retrying), timedelta(0))
-    if remaining := set(ids).difference(erased, retrying):
-        yield from bulk.retry(bulk.where(ids=remaining), budget=budget)
+    for result in retry_now(ids, budget=budget):
+        yield Skip(result.job_id, "erased") if result.reason == PAYLOAD_ERASED else result
 
 
 def describe_retry(params: ActionParams) -> str:

@@ -47,10 +47,13 @@ def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQ
     terms = list(smart_split(text))
     if len(terms) > MAX_TERMS:
         return jobs.filter_selective(Q(pk__in=()))
+    plain_words = sum("=" not in term for term in terms)
     for number, term in enumerate(terms):
         name, equals, value = term.partition("=")
         if not (name and equals) or term[0] in "'\"":
-            jobs = _filter_text(jobs, _unquote(term), with_payloads=with_payloads)
+            # A plain word in a longer search is more likely to be part of an error message.
+            kinds = _match_kinds(jobs, term) if "." in term or plain_words == 1 else None
+            jobs = _filter_kinds(jobs, kinds) if kinds else _filter_text(jobs, _unquote(term), with_payloads)
         elif with_payloads:
             jobs = _filter_value(jobs, name, _parse_values(value), number)
         else:
@@ -65,11 +68,17 @@ def _match_identifier(text: str) -> Q:
     return condition | Q(pk=int(digits)) if is_id else condition
 
 
-def _filter_text(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQuerySet:
-    """Filter by the kinds that ``text`` names, which uses an index, or else by any text in a row."""
-    kinds = {kind for kind in _list_kinds(jobs) if kind.startswith(text) or f".{text}." in f"{kind}."}
-    if kinds:
-        return jobs.filter_groups(Q(kind__in=kinds), lambda group: group.kind in kinds)
+def _match_kinds(jobs: JobListQuerySet, text: str) -> set[str]:
+    """Return the kinds that start with ``text`` or have it as a dotted part."""
+    return {kind for kind in _list_kinds(jobs) if kind.startswith(text) or f".{text}." in f"{kind}."}
+
+
+def _filter_kinds(jobs: JobListQuerySet, kinds: set[str]) -> JobListQuerySet:
+    return jobs.filter_groups(Q(kind__in=kinds), lambda group: group.kind in kinds)
+
+
+def _filter_text(jobs: JobListQuerySet, text: str, with_payloads: bool) -> JobListQuerySet:
+    """Filter by any text that a row of the list shows. No index can serve this."""
     condition = Q(*((f"{name}__icontains", text) for name in _NAMES), _connector=Q.OR)
     if with_payloads:
         parts = [part for key in ERROR_KEYS for part in (LastError("errors", part=key), Value(": "))]

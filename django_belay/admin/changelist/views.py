@@ -17,7 +17,7 @@ from django.http import HttpRequest, HttpResponse, QueryDict
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.text import capfirst
-from django.utils.translation import gettext, pgettext, pgettext_lazy
+from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from django_belay.admin.arguments import format_arguments, is_celery_task
@@ -30,9 +30,8 @@ from django_belay.admin.formatting import (
     format_tokens,
     get_now,
     is_infinite,
-    state_badge,
+    job_badge,
     time_tag,
-    tone_badge,
 )
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import MAX_BYTES, sanitize
@@ -142,9 +141,7 @@ class JobListAdmin(BelayModelAdmin):
 
     @admin.display(description=_("state"))
     def standing(self, job: Job) -> SafeString:
-        if getattr(job, "is_retrying", False):
-            return tone_badge("wait", pgettext("job state", "retrying"))
-        return state_badge(job.state)
+        return job_badge(job)
 
     @admin.display(description=_("kind and queue"))
     def what(self, job: Job) -> SafeString:

@@ -1,4 +1,4 @@
-"""The geometry of a chart, which ``chart.html`` draws.
+"""The geometry of a chart, which ``history_chart.html`` draws.
 
 Coordinates are percentages of the plot area, so that a chart fills any width without scaling its text.
 """

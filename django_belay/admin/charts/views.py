@@ -88,8 +88,8 @@ def _get_context(selection: Selection) -> dict[str, Any]:
         "charts": _build_charts(slots, counts, total) if total else [],
         "columns": [measure.label for measure in measures.MEASURES],
         "breakdowns": [
-            _break_down(selected, 0, "queue", _("By queue"), _("Queue"), selection),
-            _break_down(selected, 1, "kind", _("By kind"), _("Kind"), selection),
+            _break_down(selected, "queue", _("By queue"), _("Queue"), selection),
+            _break_down(selected, "kind", _("By kind"), _("Kind"), selection),
         ],
         "slot_rows": [
             _row(_("Total"), total),
@@ -109,7 +109,12 @@ def _build_charts(slots: Slots, counts: Sequence[Counts], total: Counts) -> list
     unit = {"per_unit": slots.unit}
     charts = [
         # Translators: The placeholder is "per minute", "per hour" or "per day".
-        chart(_("Throughput (attempts %(per_unit)s)") % unit, *measures.MEASURES[:3]),
+        chart(
+            _("Throughput (attempts %(per_unit)s)") % unit,
+            measures.SUCCEEDED,
+            measures.RETRIED,
+            measures.FAILED,
+        ),
         chart(_("Failure rate"), measures.FAILURE_RATE, steps=PERCENT_STEPS, has_lines=True),
         chart(_("Wait time"), measures.WAIT_P50, measures.WAIT_P95, steps=TIME_STEPS, has_lines=True),
         chart(_("Run time"), measures.RUN_P50, measures.RUN_P95, steps=TIME_STEPS, has_lines=True),
@@ -122,7 +127,6 @@ def _build_charts(slots: Slots, counts: Sequence[Counts], total: Counts) -> list
 
 def _break_down(
     series: Mapping[tuple[str, str], Counts],
-    position: int,
     parameter: str,
     title: str,
     heading: str,
@@ -130,8 +134,8 @@ def _break_down(
 ) -> dict[str, Any]:
     """Return a table with one row per queue or kind, ordered by spend and then by attempts."""
     groups: defaultdict[str, list[Counts]] = defaultdict(list)
-    for key, counts in series.items():
-        groups[key[position]].append(counts)
+    for (queue, kind), counts in series.items():
+        groups[queue if parameter == "queue" else kind].append(counts)
     totals = {name: add_up(items) for name, items in groups.items()}
 
     def rank(name: str) -> tuple[int, int, str]:

@@ -15,7 +15,6 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils.translation import gettext as _
-from django.utils.translation import pgettext
 
 from django_belay import queues
 from django_belay.admin.actions.definitions import ACTIONS
@@ -24,7 +23,7 @@ from django_belay.admin.arguments import get_arguments
 from django_belay.admin.base import has_perm
 from django_belay.admin.changelist.views import JobListAdmin
 from django_belay.admin.error_display import summarize_last_error
-from django_belay.admin.formatting import format_number, get_now, state_badge, tone_badge
+from django_belay.admin.formatting import format_number, get_now, job_badge
 from django_belay.admin.history import entries_since
 from django_belay.admin.job_query import JobListQuerySet
 from django_belay.admin.payload import Payload, build_payload, decode, sanitize
@@ -146,7 +145,7 @@ class JobDetailAdmin(JobListAdmin):
         leading, other = buttons.build()
         return {
             "job": job,
-            "badge": _badge(job),
+            "badge": job_badge(job),
             "status": status.get_messages(),
             "dependencies": [
                 urls.job_link(member, member.wf_name or member.kind) for member in dependencies.pending
@@ -185,12 +184,6 @@ def _load_job(job_id: int, with_payloads: bool) -> Job | None:
         queryset = queryset.defer("result", "input", "meta", *_PARENT_PAYLOADS)
     job: Job | None = queryset.filter(pk=job_id).first()
     return job
-
-
-def _badge(job: Any) -> str:
-    return (
-        tone_badge("wait", pgettext("job state", "retrying")) if job.is_retrying else state_badge(job.state)
-    )
 
 
 def _payloads(job: Any, urls: JobUrls) -> list[tuple[str, Payload]]:

@@ -145,10 +145,8 @@ def _workflow_buttons(request: HttpRequest, graph: JobGraph) -> Iterator[dict[st
         buttons.append(("cancel", "unfinished", _("Cancel workflow")))
     for action, state, label in buttons:
         if ACTIONS[action].is_allowed(request):
-            query, origin = (
-                urlencode({"workflow": workflow_id, "state": state}),
-                urlencode({"id": workflow_id}),
-            )
+            query = urlencode({"workflow": workflow_id, "state": state})
+            origin = urlencode({"id": workflow_id})
             yield {"action": action, "label": label, "query": query, "from_query": origin}
 
 

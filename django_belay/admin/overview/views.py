@@ -85,6 +85,7 @@ class OverviewAdmin(PageAdmin):
             "more_alerts": alerts[VISIBLE_ALERTS:],
             "metrics": metrics,
             "approvals": count_waiting(),
+            "approvals_url": page_url("approval_changelist"),
             "can_view_queues": has_perm(request, "view_queue"),
             "tiles": tiles[:VISIBLE_TILES],
             "more_tiles": tiles[VISIBLE_TILES:],

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any
 
@@ -14,6 +14,7 @@ from django_belay.contract.parsing import parse_ids, parse_money
 from django_belay.contract.state import INCOMPLETE, MOVABLE, RESCHEDULABLE, TERMINAL, State, source_states
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
+from django_belay.failures import retry_now
 from django_belay.handles import JobHandle
 from django_belay.management import arguments, job_filters, output
 from django_belay.management.output import PrintingCommand
@@ -87,10 +88,8 @@ class Command(PrintingCommand):
                 getattr(self, f"_{options['action']}")(options)
 
     def _list(self, options: dict[str, Any]) -> None:
-        filters, limit = (
-            job_filters.get_filters(self.stderr, options),
-            min(options["limit"], client.MAX_LISTED),
-        )
+        filters = job_filters.get_filters(self.stderr, options)
+        limit = min(options["limit"], client.MAX_LISTED)
         jobs = [handle.job for handle in job_filters.find(filters, limit=limit, before_id=options["before"])]
         cursor = jobs[-1].id if len(jobs) == limit else None
         output.write_items(
@@ -170,6 +169,12 @@ class Command(PrintingCommand):
         self, options: dict[str, Any], action: Action, filters: list[dict[str, Any]]
     ) -> Iterator[_Result]:
         filters = [{"states": sorted(action.states), **criteria} for criteria in filters]
+        if options["action"] == "retry" and any(map(job_filters.is_retrying, filters)):
+            action = replace(
+                action,
+                states=action.states | {"ready"},
+                apply_bulk=lambda jobs, options: iter(retry_now(jobs.ids or (), budget=options["budget"])),
+            )
         matches = job_filters.find(filters, limit=options["limit"])
         if options["dry_run"]:
             yield from (_preview(handle, action) for handle in matches)

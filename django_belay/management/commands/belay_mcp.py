@@ -3,7 +3,6 @@ from __future__ import annotations
 from typing import Any
 
 from django.apps import apps
-from django.contrib.auth import get_user_model
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay.management import arguments
@@ -27,7 +26,9 @@ class Command(arguments.ParsingCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         try:
-            from django_belay.management.mcp_server import build_server
+            from mcp.server.mcpserver.exceptions import ToolError
+
+            from django_belay.management.mcp_server import Tools, build_server
         except ModuleNotFoundError as error:
             raise CommandError(f'{error}. Install "django-belay[mcp]" to use this command.') from error
         username, allowed = options["user"], options["allow"] or ()
@@ -35,14 +36,9 @@ class Command(arguments.ParsingCommand):
             raise CommandError("--allow requires django.contrib.admin, whose log records the actions.")
         if not apps.is_installed("django.contrib.auth"):
             raise CommandError("This command requires django.contrib.auth.")
-        model = get_user_model()
         try:
-            user = model._default_manager.get_by_natural_key(username)
-        except model.DoesNotExist:
-            raise CommandError(f"User {username!r} does not exist.") from None
-        if not user.is_active:
-            raise CommandError(f"User {username!r} is inactive.")
-        for name in ("view", *allowed):
-            if not user.has_perm(f"belay.{name}_job"):
-                raise CommandError(f"User {username!r} does not have the permission belay.{name}_job.")
+            for name in ("view", *allowed):
+                Tools(username).require(f"{name}_job")
+        except ToolError as error:
+            raise CommandError(str(error)) from None
         build_server(username, allowed).run()

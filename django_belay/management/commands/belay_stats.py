@@ -42,7 +42,7 @@ class Command(PrintingCommand):
         with output.command_errors():
             names = arguments.get_queues(options["queue"])
             arguments.warn_unknown_queues(self.stderr, names)
-            wait_for_index()
+            wait_for_index(0.5)
             queues = [queue for queue in stats_with_retrying() if not names or queue["queue"] in names]
             storage, now = storage_for_client().storage, conf.clock().now()
             nodes = [(node, get_worker_status(node, now=now)) for node in storage.list_nodes()]

@@ -88,6 +88,21 @@ def test_reads_workflow() -> None:
     assert "does not exist" in call("get_workflow", workflow_id="nothing")
 
 
+def test_retry_skips_erased_jobs_and_those_that_are_cancelled_again() -> None:
+    create_user("view_job", "retry_job")
+    flow = Workflow("order")
+    flow.add("second", jobs.echo, 2, deps=[flow.add("first", jobs.echo, 1)])
+    flow.enqueue()
+    first = run(Failed(error=ERROR)).id
+    client.erase_payload(first)
+    results = call("retry_jobs", job_ids=[first, first + 1])["jobs"]
+    assert [result["reason"] for result in results] == [
+        "the payload was erased",
+        "a dependency is still failed or cancelled",
+    ]
+    assert not LogEntry.objects.exists()
+
+
 def test_payloads_require_permission() -> None:
     user = create_user("view_job")
     failed, _ = make_failures()
@@ -100,7 +115,7 @@ def test_payloads_require_permission() -> None:
     assert "belay.view_job_payload" in call("list_jobs", exception="KeyError", location="")
     user.is_active = False
     user.save()
-    assert "belay.view_job" in call("get_stats")
+    assert "is inactive" in call("get_stats")
 
 
 def test_encrypted_and_long_payloads_are_not_returned_whole() -> None:
@@ -145,6 +160,8 @@ def test_actions_change_jobs_and_are_logged() -> None:
 def test_signal_needs_a_payload_and_cannot_answer_an_approval() -> None:
     create_user("view_job", "signal_job")
     waiting = refund.enqueue("order 7").id
+    answer = {"approved": True, "by": "finance"}
+    assert "approval request" in call("signal_job", job_id=waiting, name="approval#1", payload=answer)
     drain(with_scheduled=False)
     [request] = approvals.pending(waiting)
     assert "Field required" in call("signal_job", job_id=waiting, name="paid")
