@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final
@@ -15,11 +15,13 @@ from django.db.models.lookups import Exact, In
 from django_belay import bulk, client
 from django_belay._api.timezones import to_aware, to_project_time
 from django_belay.contract.erasure import ERASED
+from django_belay.contract.job import Job as JobRow
 from django_belay.contract.money import Budget
 from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.inspection.last_error import ErrorSummary, LastError
 from django_belay.models import Job
 from django_belay.storage.base import Controlled
+from django_belay.workflows._handle import find_doomed_dependents
 
 __all__ = ["FailureGroup", "Failures", "count_retrying", "group_failures"]
 
@@ -147,6 +149,20 @@ def retry_now(ids: Collection[int], *, budget: Budget | None = None) -> list[Con
     if others := set(ids).difference(dict(erased), retrying):
         results += bulk.retry(bulk.where(ids=others), budget=budget)
     return results
+
+
+def find_cancelled_dependents(ids: Sequence[int]) -> list[JobRow]:
+    """Return the workflow members that were cancelled because of these jobs, and could run after them."""
+    return [row for workflow_id in find_workflows(ids) for row in find_doomed_dependents(workflow_id, ids)]
+
+
+def find_workflows(ids: Sequence[int]) -> list[str]:
+    """Return the IDs of the workflows that these jobs belong to."""
+    workflow_ids: set[Any] = set()
+    for start in range(0, len(ids), bulk.BATCH):
+        members = Job.objects.filter(pk__in=ids[start : start + bulk.BATCH], workflow_id__isnull=False)
+        workflow_ids.update(members.order_by().values_list("workflow_id", flat=True))
+    return sorted(workflow_ids)
 
 
 def stats_with_retrying() -> list[dict[str, Any]]:

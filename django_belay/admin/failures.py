@@ -92,6 +92,7 @@ def _describe_groups(
             "last_seen": time_tag(format_relative(group.last_seen, now), group.last_seen),
             "sample_id": str(group.sample_id),
             "sample_url": page_url("job_change", group.sample_id),
+            "is_over_budget": group.exception == "budget_exceeded",
             "query": urlencode(query),
         }
 

@@ -44,12 +44,21 @@ JobId = Annotated[int, Field(ge=0, lt=2**63)]
 JobIds = Annotated[list[JobId], Field(min_length=1, max_length=MAX_ROWS)]
 
 
+class StrictServer(MCPServer[Any]):
+    """A server that rejects unknown arguments. Ignoring a misspelled filter would return the wrong jobs."""
+
+    async def call_tool(self, name: str, arguments: dict[str, Any], context: Any = None) -> Any:
+        for tool in await self.list_tools():
+            known = tool.input_schema["properties"]
+            if tool.name == name and (unknown := sorted(arguments.keys() - known)):
+                raise ToolError(f"Unknown argument {unknown[0]!r}. The arguments are: {', '.join(known)}.")
+        return await super().call_tool(name, arguments, context)
+
+
 def build_server(username: str, allowed_actions: Collection[str]) -> MCPServer[Any]:
     """Return a server with the tools that read jobs and those for ``allowed_actions``."""
     tools = Tools(username)
-    server: MCPServer[Any] = MCPServer(
-        "django-belay", version=__version__, instructions=INSTRUCTIONS, log_level="WARNING"
-    )
+    server = StrictServer("django-belay", version=__version__, instructions=INSTRUCTIONS, log_level="WARNING")
     for tool in (tools.get_stats, tools.list_failures, tools.list_jobs, tools.get_job, tools.get_workflow):
         server.add_tool(
             tools.wrap(tool, "view_job"),
@@ -157,14 +166,20 @@ class Tools:
         return output.dump({"counts": counts, "members": members[:MAX_ROWS]})
 
     def retry_jobs(self, job_ids: JobIds) -> str:
-        """Run failed, cancelled or retrying jobs again now. Their recorded steps are kept."""
+        """Run failed, cancelled or retrying jobs again now. Their recorded steps are kept.
+
+        Workflow members that were cancelled because of them are listed in cancelled_dependents. Retry those too.
+        """
         results = [
             dataclasses.replace(result, reason="a dependency is still failed or cancelled")
             if result.done and result.state == "cancelled"
             else result
             for result in failures.retry_now(job_ids)
         ]
-        return self._report(job_ids, results, "Retried through MCP.")
+        dependents = failures.find_cancelled_dependents([result.job_id for result in results if result.done])
+        return self._report(
+            job_ids, results, "Retried through MCP.", cancelled_dependents=[row.id for row in dependents]
+        )
 
     def cancel_jobs(self, job_ids: JobIds, reason: str = "") -> str:
         """Cancel unfinished jobs. A running job stops at its next step."""
@@ -203,13 +218,12 @@ class Tools:
         if not self._has_perm(codename):
             raise ToolError(f"User {self.username!r} does not have the permission belay.{codename}.")
 
-    def _report(self, job_ids: list[int], results: list[Controlled], message: str) -> str:
+    def _report(self, job_ids: list[int], results: list[Controlled], message: str, **extra: Any) -> str:
         self._log([result.job_id for result in results if result.done], message)
         by_id = {result.job_id: result for result in results}
         results = [by_id.get(job_id) or Controlled.missing(job_id) for job_id in dict.fromkeys(job_ids)]
-        return output.dump(
-            {"jobs": [{**dataclasses.asdict(result), "done": result.done} for result in results]}
-        )
+        jobs = [{**dataclasses.asdict(result), "done": result.done} for result in results]
+        return output.dump({"jobs": jobs, **extra})
 
     def _log(self, job_ids: list[int], message: str) -> None:
         from django.contrib.admin.models import CHANGE, LogEntry  # Reading works without the admin.

@@ -136,7 +136,7 @@ def sample_jobs() -> dict[str, int]:
         ("q=TimeoutError&state=ready", ""),
         ('q="x+y"', "retried"),
         ("q=nightly", "nightly"),
-        ("q=b+answer", ""),
+        ("q=tenant+%3D+7", "running"),
         ("q=first+answer", "failed"),
         ("q=%25", ""),
         ("inserted_at__range__lte_0={yesterday}", "old"),
@@ -261,6 +261,7 @@ def test_errors_and_input_search_require_payload_permission(get_list: GetList, v
     for text in ("n%3D1", "TimeoutError", "bank", "Zoë"):
         assert len(ids(get_list(f"?q={text}"))) == 1
         assert ids(get_list(f"?q={text}", browser=viewer)) == []
+    assert "Inputs and errors were not searched" in get_list("?q=bank", browser=viewer)
 
 
 def test_word_of_an_error_is_not_taken_as_a_kind(get_list: GetList) -> None:

@@ -133,13 +133,21 @@ def test_each_group_selects_exactly_its_jobs(admin_client: Client) -> None:
     for error in ({"error": "lease_expired"}, {"error": "budget_exceeded"}, {"error": "** (RuntimeError)"}):
         expected.append({insert(kind="Shop.Worker")})
         run(Failed(error=error))
+    over_budget = expected.pop(-2)
     wait_for_index()
     page = admin_client.get(reverse(PAGE))
     queries = [query for query in group_queries(page) if query.startswith("state=failing")]
     assert sorted(sorted(listed(admin_client, jobs_url(query))) for query in queries) == list(
         map(sorted, expected)
     )
-    for text in ("Worker lost (lease expired)", "Other errors", "no address", "Traceback (most recent call"):
+    assert listed(admin_client, jobs_url("failure=budget_exceeded@")) == over_budget
+    for text in (
+        "with a higher budget",
+        "Worker lost (lease expired)",
+        "Other errors",
+        "no address",
+        "Traceback (most recent call",
+    ):
         assert text in page_text(page)
     assert re.search(r"most recent call last\): File \S+test_failures.py", page_text(page))
     assert "runner.py" not in page_text(page)

@@ -24,8 +24,7 @@ from django_belay.contract.money import Budget, format_amount, to_dollars, to_mi
 from django_belay.contract.parsing import parse_integer, parse_money
 from django_belay.contract.shared_budget import get_ancestors
 from django_belay.exceptions import BelayError, JobNotFound
-from django_belay.failures import PAYLOAD_ERASED, retry_now
-from django_belay.models import Job
+from django_belay.failures import PAYLOAD_ERASED, find_cancelled_dependents, find_workflows, retry_now
 from django_belay.storage.base import Controlled
 from django_belay.workflows._handle import find_doomed_dependents
 
@@ -44,7 +43,7 @@ class RetryForm(ActionForm):
     def __init__(self, data: Any = None, **options: Any) -> None:
         super().__init__(data, **options)
         selected = self.jobs.scan(IdRange(), MAX_SCANNED_JOBS)
-        workflow_ids = [] if selected.has_more else _find_workflows(selected.ids)
+        workflow_ids = [] if selected.has_more else find_workflows(selected.ids)
         names = [
             sanitize(row.wf_name)
             for workflow_id in workflow_ids[:MAX_WORKFLOWS]
@@ -164,18 +163,12 @@ def _to_budget(params: ActionParams) -> Budget | None:
     return None if budget == Budget() else budget
 
 
-def _find_workflows(ids: Sequence[int]) -> list[str]:
-    rows = Job.objects.filter(pk__in=ids, workflow_id__isnull=False).order_by()
-    return list(rows.values_list("workflow_id", flat=True).distinct())
-
-
 def retry(ids: Sequence[int], params: ActionParams) -> list[Result]:
     """Retry the jobs and, if requested, the dependents that were cancelled because of them."""
     results = list(_retry(ids, _to_budget(params)))
     if params.get("dependents"):
         retried = [result.job_id for result in results if isinstance(result, Controlled) and result.done]
-        for workflow_id in _find_workflows(retried):
-            results += _retry([row.id for row in find_doomed_dependents(workflow_id, retried)], None)
+        results += _retry([row.id for row in find_cancelled_dependents(retried)], None)
     return results
 
 

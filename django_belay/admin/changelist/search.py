@@ -8,6 +8,7 @@ kind, or any text that the list shows.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -44,7 +45,7 @@ def search(jobs: JobListQuerySet, text: str, *, with_payloads: bool) -> JobListQ
     by_identifier = _match_identifier(text)
     if JobListQuerySet.all_jobs().filter_selective(by_identifier).exists():
         return jobs.filter_selective(by_identifier)
-    terms = list(smart_split(text))
+    terms = list(smart_split(text if '"' in text else re.sub(r" *= *", "=", text)))
     if len(terms) > MAX_TERMS:
         return jobs.filter_selective(Q(pk__in=()))
     plain_words = sum("=" not in term for term in terms)

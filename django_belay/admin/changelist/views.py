@@ -121,6 +121,11 @@ class JobListAdmin(BelayModelAdmin):
         if ERROR_FLAG in request.GET:
             warning = gettext("The filters are invalid. Showing all jobs.")
             self.message_user(request, warning, messages.WARNING, fail_silently=True)
+        if request.method == "GET" and request.GET.get("q") and not has_perm(request, "view_job_payload"):
+            note = gettext(
+                "Inputs and errors were not searched, because you don’t have permission to view them."
+            )
+            self.message_user(request, note, messages.INFO, fail_silently=True)
         title = capfirst(self.opts.verbose_name_plural)
         return super().changelist_view(request, {"title": title, **(extra_context or {})})
 
@@ -176,7 +181,7 @@ def _describe_time(job: Job, now: datetime) -> tuple[str, datetime, str]:
         return (
             format_relative(job.finished_at, now),
             job.finished_at,
-            gettext("took %(duration)s") % {"duration": duration} if duration else "",
+            gettext("%(duration)s start to finish") % {"duration": duration} if duration else "",
         )
     if job.state == "running":
         since = job.started_at or job.inserted_at

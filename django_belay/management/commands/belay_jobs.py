@@ -9,12 +9,13 @@ from django.core.management.base import CommandError, CommandParser, OutputWrapp
 
 from django_belay import bulk, client
 from django_belay._api.control import check_move
+from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.money import Budget, format_amount
 from django_belay.contract.parsing import parse_ids, parse_money
 from django_belay.contract.state import INCOMPLETE, MOVABLE, RESCHEDULABLE, TERMINAL, State, source_states
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
-from django_belay.failures import retry_now
+from django_belay.failures import find_cancelled_dependents, retry_now
 from django_belay.handles import JobHandle
 from django_belay.management import arguments, job_filters, output
 from django_belay.management.output import PrintingCommand
@@ -145,9 +146,18 @@ class Command(PrintingCommand):
             as_json=_Result.as_json,
             as_text=lambda result: result.as_text(options["action"]),
         )
+        if options["action"] == "retry":
+            self._warn_about_dependents([result.id for result in written if result.status == "done"])
         missing = [result.id for result in written if result.state is None]
         if missing:
             raise CommandError(f"No such job: {', '.join(map(str, missing))}")
+
+    def _warn_about_dependents(self, retried: list[int]) -> None:
+        if ids := [str(row.id) for row in find_cancelled_dependents(retried)]:
+            text = (
+                f"Dependent workflow jobs stay cancelled. To run them, use: belay_jobs retry {' '.join(ids)}"
+            )
+            arguments.warn(self.stderr, text)
 
     def _by_id(self, options: dict[str, Any], action: Action) -> Iterator[_Result]:
         # call_command() can pass a flat list.
@@ -363,4 +373,4 @@ def _last_error(errors: Any) -> str | None:
     last = errors[-1] if isinstance(errors, list) and errors else None
     if not isinstance(last, dict):
         return None
-    return str(last.get("error", last.get("reason", "")))[:60]
+    return (format_error_entry(last) or str(last.get("reason", "")))[:80]

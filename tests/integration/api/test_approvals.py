@@ -207,7 +207,7 @@ def test_not_pending_says_why(happen, reason, belay_clock):
 
 
 def test_not_pending_names_a_request_that_was_never_made():
-    with pytest.raises(ApprovalNotPending, match="'approval#9'. Its latest request is 'approval#1'"):
+    with pytest.raises(ApprovalNotPending, match=r"'approval#9'\. Its latest request is 'approval#1'"):
         approvals.reject(start(refund), by="manager", request_id="approval#9")
     with pytest.raises(ApprovalNotPending, match="has not asked for one, and its state is ready"):
         approvals.reject(refund.enqueue().id, by="manager")

@@ -103,6 +103,26 @@ def test_retry_skips_erased_jobs_and_those_that_are_cancelled_again() -> None:
     assert not LogEntry.objects.exists()
 
 
+def test_retry_names_the_dependents_that_stay_cancelled(capsys: pytest.CaptureFixture[str]) -> None:
+    create_user("view_job", "retry_job")
+    flow = Workflow("order")
+    flow.add("second", jobs.echo, 2, deps=[flow.add("first", jobs.echo, 1)])
+    flow.enqueue()
+    first = run(Failed(error=ERROR)).id
+    assert call("retry_jobs", job_ids=[first])["cancelled_dependents"] == [first + 1]
+    run(Failed(error=ERROR))
+    call_command("belay_jobs", "list")
+    call_command("belay_jobs", "retry", first)
+    printed = capsys.readouterr()
+    assert "KeyError: private message" in printed.out
+    assert f"stay cancelled. To run them, use: belay_jobs retry {first + 1}" in printed.err
+
+
+def test_misspelled_argument_is_rejected() -> None:
+    create_user("view_job")
+    assert "Unknown argument 'states'" in call("list_jobs", states=["failed"])
+
+
 def test_payloads_require_permission() -> None:
     user = create_user("view_job")
     failed, _ = make_failures()
