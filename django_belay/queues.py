@@ -7,25 +7,22 @@ variant with an ``a`` prefix. Invalid names and options raise ``InvalidQueue``.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from django.utils.translation import gettext as _
-
 from django_belay import conf
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.elixir import get_override_warning
+from django_belay._api.queue_names import get_spelling_warning as get_spelling_warning
 from django_belay._options import check_name
 from django_belay.contract import queue_opts
 from django_belay.contract.job import JSON
-from django_belay.contract.parsing import suggest
 from django_belay.contract.queue_opts import QueueOpts
 from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidQueue
 from django_belay.logs import get_logger
-from django_belay.registry import registry
 from django_belay.storage.base import QueueRow
 
 __all__ = [
@@ -132,32 +129,9 @@ def get(name: str) -> QueueInfo:
     return matches[0] if matches else QueueInfo(name=name, effective=QueueOpts(limit=conf.DEFAULT_LIMIT))
 
 
-def get_configured_names() -> set[str]:
-    """Return the names of the queues in the settings and in job definitions."""
-    return {*conf.served_queues(conf.get()), *(definition.options.queue for definition in registry)}
-
-
-def get_known_names() -> set[str]:
-    """Return the configured names, and those of the queues that were added at runtime."""
-    return get_configured_names() | {info.name for info in list() if has_overrides(info)}
-
-
 def has_overrides(info: QueueInfo) -> bool:
     """Return whether a queue has runtime options. A queue that is only paused has empty ``opts``."""
     return info.opts is not None and (info.opts != {} or not (info.is_paused or info.paused_nodes))
-
-
-def get_spelling_warning(name: str, known: Collection[str] | None = None) -> str:
-    """Return a warning if a typed queue name is unknown, or an empty string.
-
-    An unknown queue is not an error, because ``belay_worker --queue`` can serve any queue.
-    """
-    known = get_known_names() if known is None else known
-    if name in known:
-        return ""
-    if (match := suggest(name, known)) is not None:
-        return _("Unknown queue “%(name)s”. Did you mean “%(match)s”?") % {"name": name, "match": match}
-    return _("Unknown queue “%(name)s”. Check the spelling.") % {"name": name}
 
 
 def _check_name(name: str) -> str:

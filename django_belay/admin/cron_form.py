@@ -11,7 +11,8 @@ from django.http import HttpRequest
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from django_belay import queues, schedules
+from django_belay import schedules
+from django_belay._api import queue_names
 from django_belay._options import MAX_INT4
 from django_belay.contract.cron import find_zone, parse_schedule
 from django_belay.contract.cron.due import CATCH_UP
@@ -82,7 +83,7 @@ class CronForm(forms.Form):
             del self.fields["name"]
         self.fields["kind"].choices = [("", "—"), *_kind_choices()]  # type: ignore[attr-defined]
         self.fields["timezone"].widget.suggestions = sorted(available_timezones())
-        self.known_queues = queues.get_known_names()
+        self.known_queues = queue_names.get_known_names()
         self.fields["queue"].widget.suggestions = sorted(self.known_queues)
         for name in self.hidden_values:
             self.fields[name].help_text = _("The current value is hidden. Leave blank to keep it.")
@@ -127,7 +128,7 @@ class CronForm(forms.Form):
     def get_queue_warning(self) -> str:
         """Return a warning if the valid form names an unknown queue, or an empty string."""
         queue = self.cleaned_data["queue"]
-        return queues.get_spelling_warning(queue, self.known_queues) if queue else ""
+        return queue_names.get_spelling_warning(queue, self.known_queues) if queue else ""
 
     def clean_unique(self) -> str | dict[str, Any]:
         """Keep the stored window or scope, for which the form has no fields."""

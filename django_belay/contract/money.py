@@ -9,7 +9,7 @@ from django_belay.contract.job import MICROS_PER_DOLLAR
 
 Dollars = Decimal | int | str
 
-_MAX_BIGINT = 2**63 - 1
+MAX_BIGINT = 2**63 - 1
 
 
 def to_micros(usd: Dollars) -> int:
@@ -29,8 +29,8 @@ def to_micros(usd: Dollars) -> int:
         raise ValueError(f"usd must be a number, got {usd!r}.") from error
     if not micros.is_finite() or micros != micros.to_integral_value():
         raise ValueError(f"usd must be a finite number with at most six decimal places, got {usd!r}.")
-    if not 0 <= micros <= _MAX_BIGINT:
-        raise ValueError(f"usd must be between 0 and {_MAX_BIGINT // MICROS_PER_DOLLAR}, got {usd!r}.")
+    if not 0 <= micros <= MAX_BIGINT:
+        raise ValueError(f"usd must be between 0 and {MAX_BIGINT // MICROS_PER_DOLLAR}, got {usd!r}.")
     return int(micros)
 
 
@@ -103,5 +103,5 @@ class Budget:
 
 
 def _check_tokens(tokens: int) -> None:
-    if type(tokens) is not int or not 0 <= tokens <= _MAX_BIGINT:
-        raise ValueError(f"tokens must be an integer between 0 and {_MAX_BIGINT}, got {tokens!r}.")
+    if type(tokens) is not int or not 0 <= tokens <= MAX_BIGINT:
+        raise ValueError(f"tokens must be an integer between 0 and {MAX_BIGINT}, got {tokens!r}.")

@@ -7,9 +7,11 @@ as text are therefore converted in ``handle()``, with ``parse()``.
 from __future__ import annotations
 
 import argparse
+import math
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -18,6 +20,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.utils.timezone import get_current_timezone
 
 from django_belay import conf
+from django_belay._api import queue_names
 from django_belay.contract import parsing
 from django_belay.contract.printable import printable
 
@@ -26,19 +29,31 @@ ValueT = TypeVar("ValueT")
 #: Indentation, escapes and UTF-16 can make a file this many times larger than the stored JSON.
 MAX_EXPANSION = 16
 
+_REPEATED = "_repeated_"
+_stderr: ContextVar[OutputWrapper] = ContextVar("stderr")
+
 
 class ParsingCommand(BaseCommand):
-    """A command that accepts choices in any case, and rejects conflicting values for an option."""
+    """A command that accepts choices in any case, and warns about ambiguous arguments."""
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         parser = super().create_parser(prog_name, subcommand, **kwargs)
         inherited = {action.dest for action in BaseCommand().create_parser(prog_name, subcommand)._actions}
         for action in _all_actions(parser):
             if type(action) is argparse._StoreAction and action.dest not in inherited:
-                action.__class__ = _StoreOnce  # type: ignore[assignment]
+                action.__class__ = _StoreLast  # type: ignore[assignment]
                 if action.choices is not None and action.type is None:
                     action.type = typed(partial(parsing.parse_choice, choices=tuple(action.choices)))
         return parser
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        token = _stderr.set(OutputWrapper(options["stderr"]) if options.get("stderr") else self.stderr)
+        try:
+            for key in [key for key in options if key.startswith(_REPEATED)]:
+                warn_ambiguous(f"{options.pop(key)} was given different values. Using the last value.")
+            return super().execute(*args, **options)
+        finally:
+            _stderr.reset(token)
 
     def check(self, *args: Any, **options: Any) -> None:
         with suppress(BrokenPipeError):  # Only warnings are written here. Errors are raised.
@@ -53,8 +68,8 @@ def _all_actions(parser: argparse.ArgumentParser) -> Iterator[argparse.Action]:
                 yield from _all_actions(subparser)
 
 
-class _StoreOnce(argparse.Action):
-    """Stores an option's value. argparse's own action would keep only the last of several values."""
+class _StoreLast(argparse.Action):
+    """Stores an option's last value, and records a conflict for ``ParsingCommand.execute()`` to report."""
 
     stored_in: argparse.Namespace | None = None
 
@@ -62,7 +77,7 @@ class _StoreOnce(argparse.Action):
         self, parser: Any, namespace: argparse.Namespace, values: Any, option_string: str | None = None
     ) -> None:
         if self.stored_in is namespace and getattr(namespace, self.dest) != values:
-            raise argparse.ArgumentError(self, "was given more than once, with different values")
+            setattr(namespace, _REPEATED + self.dest, option_string)
         self.stored_in = namespace
         setattr(namespace, self.dest, values)
 
@@ -90,7 +105,15 @@ name = typed(parsing.parse_name)
 integer = typed(parsing.parse_integer)
 positive_int = typed(partial(parsing.parse_integer, minimum=1))
 job_id = typed(parsing.parse_id)
-seconds = typed(lambda text: parsing.parse_duration(text).total_seconds())
+
+
+@typed
+def seconds(text: str) -> float:
+    """Parse a duration or any number of seconds, including ``inf``."""
+    with suppress(ValueError):
+        if not math.isnan(number := float(text)):
+            return number
+    return parsing.parse_duration(text).total_seconds()
 
 
 def add_list(parser: CommandParser, flag: str, *, help: str, **options: Any) -> None:
@@ -129,43 +152,50 @@ def get_names(
     return list(dict.fromkeys(names))
 
 
+def _get_filter(label: str, texts: str | Sequence[str] | None, field: str) -> list[str]:
+    """Return the names in a filter. A blank value is kept, because dropping it would select every job."""
+    names: list[str] = []
+    for text in [texts] if isinstance(texts, str) else texts or ():
+        if parsing.clean(text.replace(",", "")):
+            names += get_names(label, text, lambda name: _has_jobs(**{field: name}))
+        else:
+            names.append(text)
+    return list(dict.fromkeys(names))
+
+
 def get_queues(texts: str | Sequence[str] | None) -> list[str]:
     """Return the queues in a ``--queue`` filter."""
-    return get_names("--queue", texts, lambda text: _has_jobs(queue=text))
+    return _get_filter("--queue", texts, "queue")
 
 
 def get_kinds(texts: str | Sequence[str] | None) -> list[str]:
     """Return the job kinds in a ``--kind`` filter."""
-    return get_names("--kind", texts, lambda text: _has_jobs(kind=text))
+    return _get_filter("--kind", texts, "kind")
 
 
 def get_target_queue(err: OutputWrapper, label: str, text: str | None) -> str | None:
     """Return the queue that a job is put in, with a warning if the queue is unknown."""
-    from django_belay import queues
-
     if text is None:
         return None
-    known = queues.get_known_names()
+    known = queue_names.get_known_names()
     queue = get_one_queue(label, text, known)
-    warn(err, queues.get_spelling_warning(queue, known))
+    warn(err, queue_names.get_spelling_warning(queue, known))
     return queue
 
 
 def get_one_queue(label: str, text: str, known: Collection[str]) -> str:
     """Return the name in an argument that takes a single queue."""
-    queue, *others = get_names(label, text, known.__contains__)
-    if others:
-        raise CommandError(f"{label} takes one queue, but {text!r} lists several.")
+    queue = text if text in known else parse(label, parsing.parse_name, text)
+    if "," in queue and queue not in known:
+        warn_ambiguous(f"{label} takes one queue. Using {queue!r} as a single name.")
     return queue
 
 
 def warn_unknown_queues(err: OutputWrapper, names: Iterable[str]) -> None:
     """Warn about each queue in a filter that is unknown and has no jobs."""
-    from django_belay import queues
-
     for queue in names:
         if not _has_jobs(queue=queue):
-            warn(err, queues.get_spelling_warning(queue))
+            warn(err, queue_names.get_spelling_warning(queue))
 
 
 def _has_jobs(**criteria: Any) -> bool:
@@ -181,28 +211,37 @@ def warn(err: OutputWrapper, text: str | None) -> None:
             err.write(printable(f"Warning: {text}"))
 
 
+def warn_ambiguous(text: str) -> None:
+    """Write a warning to the standard error of the running command."""
+    warn(_stderr.get(OutputWrapper(sys.stderr)), text)
+
+
 def warn_unknown(err: OutputWrapper, problem: str, name: str, known: Collection[str]) -> None:
     """Warn about ``problem`` and suggest a correction if ``name`` is not known."""
     if name not in known:
-        match = parsing.suggest(name, known)
-        warn(err, f"{problem} {'Check the spelling.' if match is None else f'Did you mean {match!r}?'}")
+        warn(err, f"{problem} {parsing.hint_for(name, known, 'Check the spelling.')}")
 
 
 def get_timestamp(label: str, text: str, *, past: bool = False, unit: timedelta | None = None) -> datetime:
     """Parse an absolute or relative time in the project's time zone."""
     now, zone = conf.clock().now(), get_current_timezone()
-    return parse(label, partial(parsing.parse_timestamp, now=now, zone=zone, past=past, unit=unit), text)
+    return parse(
+        label,
+        partial(parsing.parse_timestamp, now=now, zone=zone, past=past, unit=unit, warn=warn_ambiguous),
+        text,
+    )
 
 
 def get_json(label: str, text: str, *, max_bytes: int | None = None) -> Any:
     """Parse JSON. If the value has a size limit, ``-`` reads it from standard input."""
+    parse_json = partial(parsing.parse_json, warn=warn_ambiguous)
     if max_bytes is None or text != "-":
-        return parse(label, parsing.parse_json, text)
+        return parse(label, parse_json, text)
     limit = max(max_bytes * MAX_EXPANSION, 2**20)
     data = getattr(sys.stdin, "buffer", sys.stdin).read(limit + 1)
     if len(data) > limit:
         raise CommandError(f"Standard input is too large. The limit for {label} is {max_bytes:,} bytes.")
-    return parse(label, parsing.parse_json, data)
+    return parse(label, parse_json, data)
 
 
 def get_object(label: str, text: str, *, max_bytes: int | None = None) -> dict[str, Any]:

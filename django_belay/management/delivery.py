@@ -27,8 +27,10 @@ def add_payload(parser: CommandParser) -> None:
 def parse_target(text: str) -> int | str:
     """Return a numeric target as a job ID, and any other target as a scope name."""
     target = arguments.parse("TARGET", parse_name, text)
-    if re.fullmatch(r"[0-9]{1,19}(\s*,\s*[0-9]+)*", target):
+    if re.fullmatch(r"[0-9]{1,19}", target):
         return arguments.parse("TARGET", parse_id, target)
+    if re.fullmatch(r"[0-9]+(\s*,\s*[0-9]+)+", target):
+        arguments.warn_ambiguous(f"TARGET takes one job ID. Using {target!r} as the name of a scope.")
     return target
 
 

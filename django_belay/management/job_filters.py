@@ -10,6 +10,7 @@ from typing import Any
 from django.core.management.base import CommandParser, OutputWrapper
 
 from django_belay import client
+from django_belay.contract.parsing import clean
 from django_belay.contract.state import STATES
 from django_belay.handles import JobHandle
 from django_belay.inspection.waiting import wait_for_index
@@ -31,7 +32,7 @@ def add_filters(parser: CommandParser) -> None:
     )
     arguments.add_list(parser, "--queue", help="Only jobs in this queue.")
     arguments.add_list(parser, "--kind", help="Only jobs of this kind.")
-    parser.add_argument("--workflow", type=arguments.name, metavar="ID", help="Only jobs in this workflow.")
+    parser.add_argument("--workflow", type=clean, metavar="ID", help="Only jobs in this workflow.")
     parser.add_argument(
         "--since",
         metavar="WHEN",

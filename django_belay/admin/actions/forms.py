@@ -15,7 +15,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from django_belay import queues
+from django_belay._api import queue_names
 from django_belay._api.control import MAX_TEXT, check_move, check_payload
 from django_belay._options import MAX_INT4
 from django_belay.admin.approval_query import unanswered_requests
@@ -212,9 +212,9 @@ class MoveForm(ActionForm):
 
     def __init__(self, data: Any = None, **options: Any) -> None:
         super().__init__(data, **options)
-        known = self.fields["queue"].widget.suggestions = sorted(queues.get_known_names())
+        known = self.fields["queue"].widget.suggestions = sorted(queue_names.get_known_names())
         typed = clean(self.data.get("queue", ""))
-        self._warning = queues.get_spelling_warning(typed, known) if typed else ""
+        self._warning = queue_names.get_spelling_warning(typed, known) if typed else ""
         if not self._warning:
             del self.fields["allow_unknown"]
 

@@ -1,7 +1,8 @@
 """Parse the text that people type into commands, admin forms and settings.
 
 Each function ignores surrounding whitespace and letter case. It raises ``ParseError`` for text that is
-invalid or has more than one plausible meaning.
+invalid or has more than one plausible meaning. Given a ``warn`` callback, a function reports some
+ambiguities to it and continues.
 """
 
 from django_belay.contract.parsing.documents import decode_text, parse_json

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from django_belay.contract.json_value import JsonError, loads
-from django_belay.contract.parsing.words import ParseError, clean, quote
+from django_belay.contract.parsing.words import ParseError, Warn, ambiguous, clean, quote
 
 
 def decode_text(data: bytes) -> str:
@@ -17,8 +17,8 @@ def decode_text(data: bytes) -> str:
         raise ParseError(f"The text is not valid UTF-8 at byte {error.start:,}. Save it as UTF-8.") from None
 
 
-def parse_json(data: str | bytes) -> Any:
-    """Parse one JSON value. Reject an object that repeats a key, because one of its values would be lost."""
+def parse_json(data: str | bytes, *, warn: Warn | None = None) -> Any:
+    """Parse one JSON value. A repeated key is ambiguous, because only its last value is kept."""
     text = data if isinstance(data, str) else decode_text(data)
     if not clean(text):
         raise ParseError("Expected JSON, but the input is empty.")
@@ -29,15 +29,16 @@ def parse_json(data: str | bytes) -> Any:
     except JsonError as error:
         problem = error.message.removeprefix("not valid JSON: ")
         raise ParseError(f"The input is not valid JSON: {problem}.{_hint(text)}") from None
-    json.loads(text, object_pairs_hook=_reject_repeated_keys)
+    json.loads(text, object_pairs_hook=lambda pairs: _check_keys(pairs, warn))
     return value
 
 
-def _reject_repeated_keys(pairs: list[tuple[str, Any]]) -> None:
+def _check_keys(pairs: list[tuple[str, Any]], warn: Warn | None) -> None:
     seen = set()
     for key, _ in pairs:
         if key in seen:
-            raise ParseError(f"The JSON key {quote(key)} appears more than once in an object.")
+            problem = f"The JSON key {quote(key)} appears more than once in an object."
+            ambiguous(warn, problem, reading="Using the last value.")
         seen.add(key)
 
 

@@ -5,10 +5,8 @@ from __future__ import annotations
 import re
 from decimal import Decimal
 
-from django_belay.contract.money import to_micros
+from django_belay.contract.money import MAX_BIGINT, to_micros
 from django_belay.contract.parsing.words import clean, invalid, parse_list
-
-MAX_INT64 = 2**63 - 1
 
 _NUMBER = re.compile(r"[+-]?(\d{1,30}(_\d{1,30}){0,9}(\.\d{0,30})?|\.\d{1,30})(e[+-]?\d{1,2})?", re.I)
 _GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}([, \u00a0\u202f]\d{3})+(\.\d+)?")
@@ -31,7 +29,7 @@ def parse_number(text: str) -> Decimal:
     return Decimal(number)
 
 
-def parse_integer(text: str, *, minimum: int = -MAX_INT64 - 1, maximum: int = MAX_INT64) -> int:
+def parse_integer(text: str, *, minimum: int = -MAX_BIGINT - 1, maximum: int = MAX_BIGINT) -> int:
     """Parse an integer, which can have thousands separators."""
     digits = clean(text)
     if (match := _ONE_GROUP.fullmatch(digits)) and match[1] == ".":
@@ -57,7 +55,7 @@ def parse_id(text: str) -> int:
 
 def parse_ids(text: str) -> list[int]:
     """Parse job IDs that are separated by commas or whitespace."""
-    if "," in text and _GROUPED.fullmatch(clean(text)):
+    if re.fullmatch(r"[1-9]\d?,\d{3}", clean(text)):
         raise invalid(text, "could be one job ID or several. Omit the commas, or replace them with spaces.")
     return [parse_integer(item.removeprefix("#")) for item in parse_list(",".join(text.split()))]
 

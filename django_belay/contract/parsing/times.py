@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from django_belay.contract import json_encoding
 from django_belay.contract.parsing.numbers import parse_integer, parse_number
-from django_belay.contract.parsing.words import ParseError, clean, invalid, quote, suggest
+from django_belay.contract.parsing.words import ParseError, Warn, ambiguous, clean, invalid, quote, suggest
 
 SECOND = timedelta(seconds=1)
 
@@ -33,7 +33,9 @@ _DAYS = {"yesterday": -1, "today": 0, "tomorrow": 1}
 _RELATIVE = re.compile(
     r"(?:(?P<later>(?:now\s*)?\+|in\s)|(?P<earlier>(?:now\s*)?-))?(.*?)(\sago)?", re.I | re.S
 )
-_ISO_DATE = re.compile(r"\d{4}(?:[-/.]\d\d?[-/.]\d\d?|\d{4}|-?W\d\d(?:-?\d)?)(?=$|[T\s])", re.I)
+_ISO_DATE = re.compile(
+    r"\d{4}(?:[-/.]\d\d?[-/.]\d\d?|\d{4}|-?W\d\d(?:-?\d)?)(?=$|[T\s]|\D\d\d[\d:.,Z+-]*$)", re.I
+)
 _YEAR_LAST = re.compile(r"\d\d?([-/.])\d\d?\1\d\d")
 _COMPACT_DATE = re.compile(r"(19[7-9]|20\d)\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])")
 # YYYYDDMM, DDMMYYYY, MMDDYYYY, a date with a time, or a Unix timestamp.
@@ -51,7 +53,7 @@ def parse_duration(text: str, *, unit: timedelta | None = SECOND) -> timedelta:
             with suppress(ValueError):
                 return json_encoding.parse_duration(value.upper())
         try:
-            if re.fullmatch(r"\+?[\d.][\d.,_]*(e[+-]?\d+)?", value):
+            if re.fullmatch(r"\+?[\d.][\d.,_]*(e[+-]?\d+)?", value, re.I):
                 if unit is None:
                     raise invalid(text, f"needs a unit, as in {value}s, {value}m, {value}h or {value}d.")
                 return unit * float(parse_number(value))
@@ -98,7 +100,13 @@ def parse_period(text: str) -> int:
 
 
 def parse_timestamp(
-    text: str, *, now: datetime, zone: tzinfo, past: bool = False, unit: timedelta | None = None
+    text: str,
+    *,
+    now: datetime,
+    zone: tzinfo,
+    past: bool = False,
+    unit: timedelta | None = None,
+    warn: Warn | None = None,
 ) -> datetime:
     """Parse an ISO 8601 date or timestamp, or a relative time such as ``now``, ``+5m`` or ``2h ago``.
 
@@ -107,6 +115,7 @@ def parse_timestamp(
         zone: The time zone of a date or time that does not specify one.
         past: Whether a duration without a sign counts back from ``now``.
         unit: The unit of a number that cannot be a date. By default, such a number is rejected.
+        warn: Receives a warning about an ambiguous time, which is otherwise rejected.
     """
     value = clean(text)
     try:
@@ -117,11 +126,21 @@ def parse_timestamp(
             return datetime.combine(day, time(), zone).astimezone(UTC)
         if _YEAR_LAST.match(value):
             raise invalid(text, "is ambiguous. Write the date as YYYY-MM-DD.")
-        if value.isdigit() and not _COMPACT_DATE.fullmatch(value):
+        is_date = len(value) == 8 and (unit is None or _COMPACT_DATE.fullmatch(value))
+        if value.isdigit() and not is_date:
             if _DATE_LIKE.fullmatch(value):
-                raise invalid(text, f"could be a date or a duration. Write YYYY-MM-DD or {value:.20}s.")
+                ambiguous(
+                    warn if len(value) == 8 else None,
+                    f"{quote(text)} could be a date or a duration.",
+                    reading="Using it as a duration.",
+                    advice=f"Write YYYY-MM-DD or {value:.20}s.",
+                )
         elif match := _ISO_DATE.match(value):
-            return _parse_absolute(text, match[0], value[match.end() + 1 :], zone)
+            clock = value[match.end() + 1 :]
+            if value[match.end() :].startswith(("+", "-")):
+                problem = f"{quote(text)} could end with a time or a UTC offset."
+                ambiguous(warn, problem, reading="Using it as a time.", advice="Put T before a time.")
+            return _parse_absolute(text, match[0], clock, zone, warn)
         return now + _parse_offset(text, past=past, unit=unit)
     except OverflowError:
         raise invalid(text, "is out of range.") from None
@@ -139,7 +158,7 @@ def _parse_offset(text: str, *, past: bool, unit: timedelta | None) -> timedelta
     return -duration if match["earlier"] or match[4] or (past and not match["later"]) else duration
 
 
-def _parse_absolute(text: str, day: str, clock: str, zone: tzinfo) -> datetime:
+def _parse_absolute(text: str, day: str, clock: str, zone: tzinfo, warn: Warn | None) -> datetime:
     if match := re.search(r"(?:^|\s|(?<=\d)(?=UTC$))([a-z][a-z]\S*)$", clock[:_MAX_LENGTH], re.I):
         if match[1].lower() in ("am", "pm"):
             raise invalid(text, "must use the 24-hour clock.")
@@ -154,7 +173,12 @@ def _parse_absolute(text: str, day: str, clock: str, zone: tzinfo) -> datetime:
     if timestamp.tzinfo is None:
         timestamp = timestamp.replace(tzinfo=zone)
         if clock and timestamp.utcoffset() != timestamp.replace(fold=1).utcoffset():
-            raise invalid(text, f"is skipped or repeated by a clock change in {zone}. Add a UTC offset.")
+            ambiguous(
+                warn,
+                f"{quote(text)} is skipped or repeated by a clock change in {zone}.",
+                reading=f"Using {timestamp.isoformat()}.",
+                advice="Add a UTC offset.",
+            )
     return timestamp.astimezone(UTC)
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import TypeVar
 
 from django_belay.contract.masking import mask_secrets
 from django_belay.exceptions import BelayError
 
 ChoiceT = TypeVar("ChoiceT", bound=str)
+Warn = Callable[[str], None]
 
 # ASCII whitespace, no-break spaces, the zero-width space and the byte order mark.
 _BLANK = " \t\r\n\f\v\u00a0\u202f\u200b\ufeff"
@@ -27,6 +28,13 @@ class ParseError(BelayError, ValueError):
 def invalid(text: str, problem: str) -> ParseError:
     """Return an error whose message starts with the quoted text."""
     return ParseError(f"{quote(text)} {problem}")
+
+
+def ambiguous(warn: Warn | None, problem: str, *, reading: str, advice: str = "") -> None:
+    """Report the reading that is used for ambiguous text. Without ``warn``, raise an error instead."""
+    if warn is None:
+        raise ParseError(f"{problem} {advice}".rstrip())
+    warn(f"{problem} {reading} {advice}".rstrip())
 
 
 def quote(text: str) -> str:
@@ -77,8 +85,8 @@ def suggest(name: str, known: Collection[str]) -> str | None:
     return by_folded[matches[0]] if matches else None
 
 
-def hint_for(name: object, known: Collection[str]) -> str:
-    """Return a sentence that suggests the most similar known name, or lists them all."""
+def hint_for(name: object, known: Collection[str], default: str | None = None) -> str:
+    """Return a sentence that suggests the most similar known name, or else ``default`` or all the names."""
     if (match := suggest(str(name), known)) is not None:
         return f"Did you mean {match!r}?"
-    return f"Choose from {', '.join(sorted(known))}."
+    return default or f"Choose from {', '.join(sorted(known))}."

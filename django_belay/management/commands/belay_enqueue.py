@@ -28,10 +28,8 @@ class Command(PrintingCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         with output.command_errors():
-            input, overrides = (
-                job_options.get_input(options),
-                job_options.get_job_options(self.stderr, options),
-            )
+            input = job_options.get_input(options)
+            overrides = job_options.get_job_options(self.stderr, options)
             if options["run_after"] is not None:
                 overrides["run_after"] = arguments.get_timestamp(
                     "--run-after", options["run_after"], unit=timedelta(seconds=1)

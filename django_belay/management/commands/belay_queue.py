@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_belay import conf, queues
+from django_belay._api import queue_names
 from django_belay._api.elixir import find_elixir_queues, get_override_warning
 from django_belay.contract import queue_opts
 from django_belay.contract.parsing import parse_queue_option, suggest
@@ -97,9 +98,9 @@ class Command(PrintingCommand):
 
     def _put(self, options: dict[str, Any]) -> None:
         stored = queues.check(options["name"], _parse_options(options))
-        known = queues.get_known_names()
+        known = queue_names.get_known_names()
         if suggest(options["name"], known):  # Any other unknown name is a new queue.
-            arguments.warn(self.stderr, queues.get_spelling_warning(options["name"], known))
+            arguments.warn(self.stderr, queue_names.get_spelling_warning(options["name"], known))
         arguments.warn(self.stderr, get_override_warning(options["name"]))
         if not options["dry_run"]:
             # queues.put() would repeat the warning in the log.
@@ -109,7 +110,7 @@ class Command(PrintingCommand):
     def _delete(self, options: dict[str, Any]) -> None:
         before = queues.get(options["name"])
         if before.opts is None:
-            hint = queues.get_spelling_warning(before.name)
+            hint = queue_names.get_spelling_warning(before.name)
             raise CommandError(f"Queue {before.name!r} has no overrides to delete. {hint}".rstrip())
         if not options["dry_run"]:
             queues.delete(options["name"])
@@ -122,7 +123,7 @@ class Command(PrintingCommand):
                 self.stderr, f"queue {name!r} contains Elixir jobs, and Elixir nodes ignore pauses."
             )
         else:
-            arguments.warn(self.stderr, queues.get_spelling_warning(name))
+            arguments.warn(self.stderr, queue_names.get_spelling_warning(name))
         if node is not None and (nodes := {row.node for row in storage_for_client().storage.list_nodes()}):
             arguments.warn_unknown(self.stderr, f"No worker was seen on node {node!r}.", node, nodes)
         if not options["dry_run"]:
@@ -133,7 +134,7 @@ class Command(PrintingCommand):
         name, node = options["name"], options["node"]
         before = queues.get(name)
         if before.opts is None:
-            arguments.warn(self.stderr, queues.get_spelling_warning(name))
+            arguments.warn(self.stderr, queue_names.get_spelling_warning(name))
         if node is not None and before.paused_nodes:
             problem = f"The queue is not paused on node {node!r}."
             arguments.warn_unknown(self.stderr, problem, node, before.paused_nodes)

@@ -10,7 +10,8 @@ from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
 
-from django_belay import conf, db, queues, schedules
+from django_belay import conf, db, schedules
+from django_belay._api import queue_names
 from django_belay.contract.parsing import parse_integer, parse_name, parse_size
 from django_belay.contrib import sentry
 from django_belay.engine.launcher import set_up_service_process, spawn
@@ -120,7 +121,7 @@ class Command(arguments.ParsingCommand):
             return {}
         # Do not read the storage, which may be unavailable while the worker starts.
         with command_errors():
-            known = queues.get_configured_names()
+            known = queue_names.get_configured_names()
         limits = parse_queues(texts, known)
         for name in limits:
             arguments.warn_unknown(
@@ -199,6 +200,6 @@ def parse_queues(texts: Sequence[str], known: Collection[str] = ()) -> dict[str,
         if has_limit:
             limit = arguments.parse(f"limit in --queue {item!r}", partial(parse_integer, minimum=1), number)
             if previous not in (None, limit):
-                raise CommandError(f"--queue gives {name!r} two limits, {previous} and {limit}.")
+                arguments.warn_ambiguous(f"--queue gives {name!r} two limits. Using the last, {limit}.")
             limits[name] = limit
     return limits

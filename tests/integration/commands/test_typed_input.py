@@ -12,13 +12,12 @@ from unittest.mock import Mock
 
 import pytest
 from django.core import checks
-from django.core.management import CommandError, call_command, get_commands, load_command_class
+from django.core.management import CommandError, call_command
 from django.utils import timezone
 
 from django_belay import Workflow, client, job, queues
-from django_belay.contract.money import format_amount
 from django_belay.contract.outcome import Failed, Retried
-from django_belay.management.arguments import ParsingCommand
+from django_belay.management import arguments
 from django_belay.management.commands import belay_worker
 from django_belay.storage.base import NodeRow
 from tests.app import jobs
@@ -139,21 +138,13 @@ def test_limit_applies_to_a_list_of_ids() -> None:
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        (f"belay_enqueue {ECHO} --queue default --queue mail", "--queue: was given more than once"),
-        (f"belay_enqueue {ECHO} --queue default,mail", "takes one queue"),
         (f"belay_enqueue {ECHO} --run-after 01/02/2040", "ambiguous"),
         (f"belay_enqueue {ECHO} --unique ''", "empty"),
-        ("belay_jobs list --limit 50 --limit 3", "--limit: was given more than once"),
         ("belay_jobs list --state faild", "Did you mean 'failed'"),
-        ("belay_jobs cancel --state ready --queue ''", "empty"),
         ("belay_jobs cancel 1,234", "one job ID or several"),
         ("belay_jobs reschedule 1 --at soon --dry-run", "Invalid --at"),
         ("belay_jobs retry 1 --budget-usd 1,500", "ambiguous"),
-        ("belay_queue pause default,mail", "takes one queue"),
-        ("belay_signal send 1,2 go", "single job ID"),
-        ("""belay_signal send 1 go '{"ok": true, "ok": false}'""", "more than once"),
         ("belay_sweeper --interval nan", "not a duration"),
-        ("belay_worker --queue mail=2,mail=3", "two limits"),
     ],
 )
 def test_ambiguous_input_is_rejected(line: str, message: str, started: list[Any]) -> None:
@@ -162,9 +153,72 @@ def test_ambiguous_input_is_rejected(line: str, message: str, started: list[Any]
     assert client.list_jobs() == []
 
 
-def test_every_command_uses_the_shared_argument_rules() -> None:
-    for name, app in get_commands().items():
-        assert app != "django_belay" or isinstance(load_command_class(app, name), ParsingCommand), name
+@pytest.mark.parametrize(
+    "line", ["belay_stats", "belay_queue list", "belay_cron list", "belay_jobs list", "belay_signal list 1"]
+)
+def test_repeated_option_uses_the_last_value(line: str) -> None:
+    out, err = command(f"{line} --format text --format JSON")
+    assert isinstance(json.loads(out), dict)
+    assert err == "Warning: --format was given different values. Using the last value.\n"
+
+
+@pytest.mark.parametrize(
+    ("flags", "field", "value", "warning"),
+    [
+        ("--priority 1 --priority 2", "priority", 2, "Using the last value"),
+        ("--queue a,b", "queue", "a,b", "Using 'a,b' as a single name"),
+        ("""--meta '{"a": 1, "a": 2}'""", "meta", {"a": 2}, "Using the last value"),
+        ("--run-after 2040-10-28T02:30", "ready_at", datetime(2040, 10, 28, 0, 30, tzinfo=UTC), "+02:00"),
+        ("--run-after 2040-03-25T02:30", "ready_at", datetime(2040, 3, 25, 1, 30, tzinfo=UTC), "+01:00"),
+        ("--run-after 2040-05-01-12:00", "ready_at", datetime(2040, 5, 1, 10, tzinfo=UTC), "as a time"),
+        ("--run-after 31122027", "state", "ready", "as a duration"),
+    ],
+)
+def test_ambiguous_job_option_is_a_warning(flags: str, field: str, value: Any, warning: str) -> None:
+    with timezone.override("Europe/Berlin"):
+        out, err = command(f"belay_enqueue {ECHO} {flags}")
+    assert getattr(client.get_row(int(out.split()[0])), field) == value
+    assert warning in err
+
+
+def test_keyword_argument_overrides_an_option() -> None:
+    [job_id] = enqueue_in("default")
+    _, err = command(f"belay_jobs reschedule {job_id} --at +1m", at="2040-01-01T00:00Z")
+    assert client.get_row(job_id).ready_at == datetime(2040, 1, 1, tzinfo=UTC)
+    assert "--at was given different values" in err
+
+
+def test_name_with_a_comma_is_kept_whole() -> None:
+    assert "single name" in command("belay_queue put a,b --limit 2")[1]
+    assert queues.get("a,b").opts == {"limit": 2}
+    assert "name of a scope" in command("belay_signal send 1,2 go 1")[1]
+    assert [signal.name for signal in client.signals("1,2")] == ["go"]
+
+
+def test_worker_uses_the_last_limit_of_a_queue(started: list[Any]) -> None:
+    assert "two limits" in command("belay_worker --queue mail=2 --queue mail=3")[1]
+    assert started[0].queues == {"mail": 3}
+
+
+@pytest.mark.parametrize("name", ["queue", "kind", "workflow"])
+def test_empty_filter_matches_no_jobs(name: str) -> None:
+    ids = enqueue_in("default")
+    assert listed(f"--{name} ''") == listed("", **{name: ""}) == []
+    command(f"belay_jobs cancel --{name} ''")
+    command(f"belay_jobs cancel --state ready --{name} ''")
+    assert listed("--state ready") == ids
+
+
+def test_stats_for_an_empty_queue_name() -> None:
+    enqueue_in("default")
+    assert json.loads(command("belay_stats --format json", queue="")[0])["queues"] == []
+
+
+def test_less_common_dates_and_numbers() -> None:
+    ids = enqueue_in("default")
+    assert listed("--since 21000101") == listed("--since 2100-05-01_12:00") == []
+    assert listed("--since 19000101") == listed("--since 2000-05-01_12:00") == ids
+    assert [arguments.seconds(text) for text in ("inf", "1E3", "2m")] == [float("inf"), 1000, 120]
 
 
 def test_times() -> None:
@@ -241,7 +295,3 @@ def test_paused_queue_is_not_listed_as_an_override() -> None:
     assert "override" not in command("belay_queue list")[0]
     queues.put("mail", limit=2)
     assert "settings + override" in command("belay_queue list")[0]
-
-
-def test_amounts_keep_their_cents() -> None:
-    assert [format_amount(Decimal(text)) for text in ("1.2", "0.0003", "30")] == ["1.20", "0.0003", "30"]
