@@ -26,7 +26,7 @@ from django_belay.workflows._handle import find_doomed_dependents
 __all__ = ["FailureGroup", "Failures", "count_retrying", "group_failures"]
 
 #: The number of failed jobs, and of retrying jobs, whose errors one call reads.
-MAX_JOBS: Final = 3_000
+MAX_JOBS: Final = 2_000
 #: Counting stops at this number of retrying jobs in all queues.
 MAX_RETRYING: Final = 100_000
 #: The failures that the engine records without an exception.
@@ -83,7 +83,7 @@ def group_failures(
     before: datetime | None = None,
     by_error: bool = True,
 ) -> Failures:
-    """Group the 3,000 jobs that failed last and the newest 3,000 retrying jobs.
+    """Group the 2,000 jobs that failed last and the newest 2,000 retrying jobs.
 
     Args:
         queue: Only jobs in this queue.

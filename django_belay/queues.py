@@ -15,7 +15,6 @@ from typing import Any
 from django_belay import conf
 from django_belay._api.async_wrappers import make_async
 from django_belay._api.elixir import get_override_warning
-from django_belay._api.queue_names import get_spelling_warning as get_spelling_warning
 from django_belay._options import check_name
 from django_belay.contract import queue_opts
 from django_belay.contract.job import JSON

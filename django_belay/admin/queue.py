@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from django_belay import conf, queues
 from django_belay._api.elixir import find_elixir_queues
+from django_belay._api.queue_names import get_spelling_warning
 from django_belay.contract.queue_opts import QueueOpts
 from django_belay.db import storage_for_client
 from django_belay.queues import QueueInfo
@@ -128,7 +129,7 @@ class QueueAdmin(NamedObjectAdmin):
             status=_status_badge(obj),
             limits=list(_describe_limits(obj.effective)),
             problems=obj.problems,
-            spelling_warning=queues.get_spelling_warning(obj.name),
+            spelling_warning=get_spelling_warning(obj.name),
             has_elixir_jobs=bool(find_elixir_queues()),
             updated=format_relative(obj.updated_at, conf.clock().now()) if obj.updated_at else "",
             action_buttons=self.get_action_buttons(request, obj.name, action_names),
