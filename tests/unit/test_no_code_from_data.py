@@ -58,6 +58,7 @@ SQL = {
     "db/postgres.py:_run": "packaged SQL files, with positional placeholders",
     "inspection/base.py:_has_tables": "a constant string",
     "inspection/base.py:get_new_connection": "packaged SQL files",
+    "management/arguments.py:execute": "executes a management command, not SQL",
     "management/output.py:execute": "executes a management command, not SQL",
     "storage/journal/index/file.py:_set_up": "constant pragmas",
     "storage/journal/index/file.py:create_indexes": "packaged SQL files",
