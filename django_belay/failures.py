@@ -3,25 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, Final
 
 import orjson
 from django.db.models import Q
 from django.db.models.lookups import Exact, In
 
-from django_belay import bulk, client
+from django_belay import client
 from django_belay._api.timezones import to_aware, to_project_time
-from django_belay.contract.erasure import ERASED
-from django_belay.contract.job import Job as JobRow
-from django_belay.contract.money import Budget
 from django_belay.contract.wait_record import parse_utc_timestamp
 from django_belay.inspection.last_error import ErrorSummary, LastError
 from django_belay.models import Job
-from django_belay.storage.base import Controlled
-from django_belay.workflows._handle import find_doomed_dependents
+from django_belay.routers import BelayRouter
 
 __all__ = ["FailureGroup", "Failures", "count_retrying", "group_failures"]
 
@@ -31,8 +26,6 @@ MAX_JOBS: Final = 2_000
 MAX_RETRYING: Final = 100_000
 #: The failures that the engine records without an exception.
 ERROR_CODES: Final = ("budget_exceeded", "lease_expired")
-#: The reason that ``retry_now()`` gives for skipping an erased job.
-PAYLOAD_ERASED: Final = "the payload was erased"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -92,7 +85,7 @@ def group_failures(
         by_error: Whether to group by exception and location as well as by kind.
     """
     filters = {name: value for name, value in {"queue": queue, "kind": kind}.items() if value is not None}
-    jobs: Any = Job.objects.filter(**filters).annotate(summary=ErrorSummary("errors"))
+    jobs = stored_jobs().filter(**filters).annotate(summary=ErrorSummary("errors"))
     jobs = jobs.values_list("pk", "kind", "state", "finished_at", "inserted_at", "summary")
     finished = Q(finished_at__isnull=False) if before is None else Q(finished_at__lte=to_project_time(before))
     failed = list(jobs.failed().filter(finished).order_by("-finished_at")[: MAX_JOBS + 1])
@@ -136,33 +129,9 @@ def error_condition(exception: str, location: str) -> Q:
     return condition if exception else condition & ~Q(In(message, ERROR_CODES))
 
 
-def retry_now(ids: Collection[int], *, budget: Budget | None = None) -> list[Controlled]:
-    """Retry failed and cancelled jobs, except erased ones. Without a new budget, also make retrying jobs due."""
-    ids, retrying, erased = list(ids), set[int](), []
-    for start in range(0, len(ids), bulk.BATCH):
-        jobs: Any = Job.objects.filter(pk__in=ids[start : start + bulk.BATCH]).order_by()
-        erased += jobs.filter(input=ERASED).values_list("pk", "state")
-        retrying.update(() if budget else jobs.retrying().values_list("pk", flat=True))
-    results = [Controlled(job_id=job_id, state=state, reason=PAYLOAD_ERASED) for job_id, state in erased]
-    if retrying:
-        results += bulk.reschedule(bulk.where(ids=retrying), timedelta(0))
-    if others := set(ids).difference(dict(erased), retrying):
-        results += bulk.retry(bulk.where(ids=others), budget=budget)
-    return results
-
-
-def find_cancelled_dependents(ids: Sequence[int]) -> list[JobRow]:
-    """Return the workflow members that were cancelled because of these jobs, and could run after them."""
-    return [row for workflow_id in find_workflows(ids) for row in find_doomed_dependents(workflow_id, ids)]
-
-
-def find_workflows(ids: Sequence[int]) -> list[str]:
-    """Return the IDs of the workflows that these jobs belong to."""
-    workflow_ids: set[Any] = set()
-    for start in range(0, len(ids), bulk.BATCH):
-        members = Job.objects.filter(pk__in=ids[start : start + bulk.BATCH], workflow_id__isnull=False)
-        workflow_ids.update(members.order_by().values_list("workflow_id", flat=True))
-    return sorted(workflow_ids)
+def stored_jobs() -> Any:
+    """Return a queryset of all jobs that ignores the project's routers, as client calls do."""
+    return Job.objects.using(BelayRouter().db_for_read(Job))
 
 
 def stats_with_retrying() -> list[dict[str, Any]]:
@@ -176,4 +145,4 @@ def count_retrying() -> Counter[str]:
 
     These jobs are also included in ``QueueStats.scheduled``.
     """
-    return Counter(Job.objects.retrying().order_by().values_list("queue", flat=True)[:MAX_RETRYING])
+    return Counter(stored_jobs().retrying().order_by().values_list("queue", flat=True)[:MAX_RETRYING])

@@ -25,7 +25,7 @@ from .payload import sanitize
 #: Names that cannot be a URL path segment, because browsers resolve dots as relative paths.
 UNROUTABLE_NAMES: Final = frozenset({"", ".", ".."})
 
-#: Filters for the job list that stand in for a page that a custom admin site has not registered.
+#: If a custom admin site has not registered one of these pages, links lead to the job list with these filters.
 _JOB_LIST_INSTEAD: Final = {
     "failure_changelist": {"state": "failing"},
     "approval_changelist": {"state": "awaiting"},

@@ -12,10 +12,10 @@ from django.core.management.base import CommandParser, OutputWrapper
 from django_belay import client
 from django_belay.contract.parsing import clean
 from django_belay.contract.state import STATES
+from django_belay.failures import stored_jobs
 from django_belay.handles import JobHandle
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import arguments
-from django_belay.models import Job
 from django_belay.registry import registry
 
 PAGE = 500
@@ -100,7 +100,7 @@ def _find_stored(criteria: Mapping[str, Any], before_id: int | None, size: int) 
 
 def _find_retrying(criteria: Mapping[str, Any], before_id: int | None) -> Iterator[JobHandle]:
     wait_for_index()
-    ids = Job.objects.retrying().order_by("-id").values_list("id", flat=True)
+    ids = stored_jobs().retrying().order_by("-id").values_list("id", flat=True)
     while page := list((ids if before_id is None else ids.filter(id__lt=before_id))[:PAGE]):
         yield from client.list_jobs(**{**criteria, "states": ["ready"]}, ids=page, limit=PAGE)
         before_id = page[-1]

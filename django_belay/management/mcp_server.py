@@ -16,6 +16,7 @@ from mcp.types import ToolAnnotations
 from pydantic import Field
 
 from django_belay import approvals, bulk, client, failures
+from django_belay._retry import CANCELLED_AGAIN, find_cancelled_dependents, retry_now
 from django_belay._version import __version__
 from django_belay.contract.approval_record import is_raw_answer
 from django_belay.contract.encryption import is_encrypted
@@ -23,7 +24,6 @@ from django_belay.contract.state import State
 from django_belay.exceptions import BelayError
 from django_belay.inspection.waiting import wait_for_index
 from django_belay.management import output
-from django_belay.models import Job
 from django_belay.storage.base import Controlled
 
 #: Longer payloads are truncated, so that one job cannot fill the model's context.
@@ -127,7 +127,7 @@ class Tools:
 
         To list a failure group, pass its kind, exception and location, and the state failed or retrying.
         """
-        jobs: Any = Job.objects.all()
+        jobs = failures.stored_jobs()
         if state == "retrying":
             jobs, state = jobs.retrying(), None
         if exception is not None or location is not None:
@@ -157,7 +157,7 @@ class Tools:
     def get_workflow(self, workflow_id: str) -> str:
         """Return a workflow's job counts by state, and up to 200 members, those that did not succeed first."""
         client.job_filter(workflow_id=workflow_id)  # Validates the ID.
-        jobs = Job.objects.filter(workflow_id=workflow_id).order_by("pk")
+        jobs = failures.stored_jobs().filter(workflow_id=workflow_id).order_by("pk")
         members = list(jobs.values("id", "kind", "state", "wf_name", "wf_deps"))
         if not members:
             raise ToolError(f"Workflow {workflow_id!r} does not exist.")
@@ -171,12 +171,12 @@ class Tools:
         Workflow members that were cancelled because of them are listed in cancelled_dependents. Retry those too.
         """
         results = [
-            dataclasses.replace(result, reason="a dependency is still failed or cancelled")
+            dataclasses.replace(result, reason=CANCELLED_AGAIN)
             if result.done and result.state == "cancelled"
             else result
-            for result in failures.retry_now(job_ids)
+            for result in retry_now(job_ids)
         ]
-        dependents = failures.find_cancelled_dependents([result.job_id for result in results if result.done])
+        dependents = find_cancelled_dependents([result.job_id for result in results if result.done])
         return self._report(
             job_ids, results, "Retried through MCP.", cancelled_dependents=[row.id for row in dependents]
         )
@@ -229,7 +229,7 @@ class Tools:
         from django.contrib.admin.models import CHANGE, LogEntry  # Reading works without the admin.
 
         if job_ids:
-            jobs = Job.objects.filter(pk__in=job_ids).only("kind")
+            jobs = failures.stored_jobs().filter(pk__in=job_ids).only("kind")
             LogEntry.objects.log_actions(self._get_user().pk, jobs, CHANGE, message)
 
 

@@ -9,10 +9,12 @@ from datetime import timedelta
 from html import unescape
 from io import StringIO
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.contrib.admin.models import LogEntry
 from django.core.management import call_command
+from django.db import OperationalError
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
@@ -203,3 +205,29 @@ def test_errors_are_escaped(admin_client: Client) -> None:
         page = admin_client.get(reverse(PAGE), query)
         assert page.status_code == 200
         assert b"<script>alert" not in page.content
+
+
+class ElsewhereRouter:
+    def db_for_read(self, model: Any, **hints: Any) -> str | None:
+        return "elsewhere" if model._meta.app_label == "belay" else None
+
+
+def test_commands_and_metrics_ignore_routers(settings: Any) -> None:
+    [failed], _ = fail("key"), fail("key", for_good=False)
+    settings.DATABASE_ROUTERS = [ElsewhereRouter()]
+    call_command("belay_stats", format="jsonl", stdout=(line := StringIO()))
+    assert json.loads(line.getvalue())["retrying"] == 1
+    registry = CollectorRegistry()
+    registry.register(BelayCollector())
+    assert registry.get_sample_value("belay_retrying_jobs", {"queue": "default"}) == 1
+    call_command("belay_jobs", "retry", failed, stdout=StringIO())
+    assert belay.get(failed).state == "ready"
+
+
+def test_unreadable_models_hide_only_the_retrying_metric(monkeypatch: pytest.MonkeyPatch) -> None:
+    fail("key")
+    monkeypatch.setattr("django_belay.contrib.prometheus.count_retrying", Mock(side_effect=OperationalError))
+    registry = CollectorRegistry()
+    registry.register(BelayCollector())
+    assert registry.get_sample_value("belay_jobs", {"queue": "default", "state": "failed"}) == 1
+    assert registry.get_sample_value("belay_retrying_jobs", {"queue": "default"}) is None

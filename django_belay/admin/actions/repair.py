@@ -14,6 +14,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_belay import client
 from django_belay._api.fork import prepare_fork
+from django_belay._retry import PAYLOAD_ERASED, find_cancelled_dependents, find_workflows, retry_now
 from django_belay.admin.formatting import format_dollars, format_number, format_tokens
 from django_belay.admin.job_query import IdRange
 from django_belay.admin.payload import sanitize
@@ -24,7 +25,6 @@ from django_belay.contract.money import Budget, format_amount, to_dollars, to_mi
 from django_belay.contract.parsing import parse_integer, parse_money
 from django_belay.contract.shared_budget import get_ancestors
 from django_belay.exceptions import BelayError, JobNotFound
-from django_belay.failures import PAYLOAD_ERASED, find_cancelled_dependents, find_workflows, retry_now
 from django_belay.storage.base import Controlled
 from django_belay.workflows._handle import find_doomed_dependents
 

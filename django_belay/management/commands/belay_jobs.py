@@ -9,13 +9,13 @@ from django.core.management.base import CommandError, CommandParser, OutputWrapp
 
 from django_belay import bulk, client
 from django_belay._api.control import check_move
+from django_belay._retry import CANCELLED_AGAIN, find_cancelled_dependents, retry_now
 from django_belay.contract.error_entry import format_error_entry
 from django_belay.contract.money import Budget, format_amount
 from django_belay.contract.parsing import parse_ids, parse_money
 from django_belay.contract.state import INCOMPLETE, MOVABLE, RESCHEDULABLE, TERMINAL, State, source_states
 from django_belay.deferred import Deferred
 from django_belay.exceptions import JobNotFound
-from django_belay.failures import find_cancelled_dependents, retry_now
 from django_belay.handles import JobHandle
 from django_belay.management import arguments, job_filters, output
 from django_belay.management.output import PrintingCommand
@@ -235,7 +235,7 @@ def _report_cancelled_again(result: _Result) -> _Result:
     """Report a retry as skipped if the job's workflow cancelled it again immediately."""
     if (result.status, result.state) != ("done", "cancelled"):
         return result
-    return _Result(result.id, "skipped", "a dependency is still failed or cancelled", result.state)
+    return _Result(result.id, "skipped", CANCELLED_AGAIN, result.state)
 
 
 @dataclass(frozen=True, kw_only=True)
