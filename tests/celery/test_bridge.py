@@ -101,6 +101,30 @@ def test_rollback_enqueues_nothing(project):
     assert summary(project) == [("add", "ready", 0)]
 
 
+def test_task_sent_while_another_thread_sends_the_first_one_is_enqueued(project):
+    create(project, settings="CELERY_TASK_PUBLISH_RETRY = False")
+    sent = call(
+        project,
+        """
+        import sys
+        from concurrent.futures import ThreadPoolExecutor, wait
+
+        def switch_threads(frame, event, argument):
+            if event == "return" and frame.f_code.co_name == "send_task_message":
+                others.append(pool.submit(add.delay, 3, 4))
+                wait(others, timeout=1)  # The other thread may be waiting for a lock that this one holds.
+
+        pool, others = ThreadPoolExecutor(), []
+        sys.setprofile(switch_threads)
+        add.delay(1, 2)
+        sys.setprofile(None)
+        print(1 + len([other.result() for other in others]))
+        """,
+    )
+    assert int(sent) > 1
+    assert summary(project) == [("add", "ready", 0)] * int(sent)
+
+
 @both_storages
 def test_chord_completes_through_a_killed_worker(project):
     tasks = """

@@ -1,6 +1,6 @@
 """The calls to Celery's private APIs.
 
-The other modules only override methods: the sender of ``app.amqp``, and those that a result backend implements.
+The other modules only override methods: ``AMQP._create_task_sender()``, and those of a result backend.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 from celery import Celery
@@ -30,9 +30,9 @@ class SenderMixin:
 
     app: Celery
 
-    @cached_property
-    def send_task_message(self) -> Callable[..., Any]:
-        return partial(self._send, super().send_task_message)  # type: ignore[misc]
+    def _create_task_sender(self) -> Callable[..., Any]:
+        # Wrapping the cached send_task_message would briefly expose the broker's sender to other threads.
+        return partial(self._send, super()._create_task_sender())  # type: ignore[misc]
 
     def _send(self, send: Callable[..., Any], producer: Any, name: str, message: Any, **options: Any) -> Any:
         if is_bridged(name, find_queue(self.app, options)):
