@@ -26,7 +26,7 @@ _ENGINE_ERRORS: Final[dict[str, Callable[[], str]]] = {
 
 #: The engine's frames at the start of a traceback, if a frame of other code follows them.
 _ENGINE_FRAMES: Final = re.compile(
-    r'(?<=\(most recent call last\):\n)(?:  File "(?:[^"\n]*/)?django_belay/.*\n(?:    .*\n)*)++(?=  File )'
+    r'(?<=\(most recent call last\):\n)(?>(?:  File "(?:[^"\n]*/)?django_belay/.*\n(?:    .*\n)*)+)(?=  File )'
 )
 
 

@@ -20,8 +20,9 @@ _KEY: Final = (
     r"|(?<=[?&])(?:key|sig|pass)(?==))"
 )
 # The closing quote is optional because the text may be truncated. Possessive quantifiers avoid backtracking.
-_QUOTED: Final = r"""(?:"(?:[^"\\]++|\\[\s\S])*+"?|'(?:[^'\\]++|\\[\s\S])*+'?)"""
-_INNER: Final = rf"""[\[({{] (?: {_QUOTED} | [^"'\])}}] )*+ [\])}}]?"""
+# Groups use the atomic form, (?>(?:…)*), because (?:…)*+ can match too much before Python 3.11.5.
+_QUOTED: Final = r"""(?:"(?>(?:[^"\\]++|\\[\s\S])*)"?|'(?>(?:[^'\\]++|\\[\s\S])*)'?)"""
+_INNER: Final = rf"""[\[({{] (?>(?: {_QUOTED} | [^"'\])}}] )*) [\])}}]?"""
 _PAIR: Final = re.compile(
     rf"""
     (   {_KEY} [\w-]{{0,32}} \\{{0,4}} ["']? \]? \s{{0,4}} (?:=>|%3D|[=:!]=|[=:]) [ \t]{{0,4}} \\{{0,4}}  # password=…
@@ -29,9 +30,9 @@ _PAIR: Final = re.compile(
     |   \( b?["'] [\w-]{{0,32}} {_KEY} [\w-]{{0,32}} ["'] , \s{{0,4}}                  # ('password', …)
     )
     (?: [bfru]{{0,2}} {_QUOTED}                                                       # "…", b"…"
-    |   [\[({{] (?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}] )*+ [\])}}]?                 # ["…", ("…", …)]
+    |   [\[({{] (?>(?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}] )*) [\])}}]?              # ["…", ("…", …)]
     # The closing parenthesis is optional because a traceback may show only the first line of a call.
-    |   [\w.]{{1,64}}+ \( (?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}\n] )*+ \)?          # Secret(value="…")
+    |   [\w.]{{1,64}}+ \( (?>(?: {_QUOTED} | {_INNER} | [^"'\[({{\])}}\n] )*) \)?       # Secret(value="…")
     |   (?:(?:bearer|basic|token)\s{{1,4}})? [^\s,;&)\]}}"']++
     )
     """,
@@ -41,7 +42,7 @@ _HEADER: Final = re.compile(r"((?:authorization|cookie):[ \t]{0,4})[^\r\n\"']++"
 _ELEMENT: Final = re.compile(
     rf"(<[\w:.-]{{0,32}}{_KEY}[\w.-]{{0,32}}(?:\s[^<>]{{0,128}})?>)[^<]++(?=</)", re.IGNORECASE
 )
-_PEM: Final = re.compile(r"(-----BEGIN [A-Z ]{0,32}PRIVATE KEY-----)(?:[^-]++|-(?!----))*+")
+_PEM: Final = re.compile(r"(-----BEGIN [A-Z ]{0,32}PRIVATE KEY-----)(?>(?:[^-]++|-(?!----))*)")
 # Secrets without a key name: a bare Authorization header value, and a token used as a URL's user name.
 _BEARER: Final = re.compile(
     r"(\b(?:bearer|basic)\s{1,4})(?=[^\s\"',;]{0,64}[\d=])[^\s\"',;\\]{8,}+", re.IGNORECASE

@@ -80,6 +80,11 @@ def test_secrets_are_masked_in_common_formats(text: str) -> None:
     assert SECRET not in mask_secrets(text)
 
 
+def test_masking_a_private_key_keeps_its_delimiters() -> None:
+    template = "-----BEGIN PRIVATE KEY-----{}-----END PRIVATE KEY-----"
+    assert mask_secrets(template.format(f"\n{SECRET}\n")) == template.format("***")
+
+
 @pytest.mark.parametrize(
     "text",
     [
