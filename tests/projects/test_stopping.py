@@ -310,3 +310,20 @@ def test_an_isolated_process_exits_like_an_interpreter(project):
     assert (log.count("from Python"), log.count("from C")) == (2, 2)
     assert project.notes() == ["thread", "atexit"] * 2
     assert (project.path / "unclosed").read_text() == "xx"
+
+
+def test_timeout_that_an_event_loop_turns_into_a_cancellation_is_a_timeout(project):
+    project.create("""
+        import asyncio
+
+        @job(timeout=0.3, max_attempts=1)
+        def runs_a_loop():
+            try:
+                wait_for("never")
+            except BaseException:
+                raise asyncio.CancelledError from None
+    """)
+    project.python("runs_a_loop.enqueue()")
+    project.work()
+    [error] = project.jobs()[0]["errors"]
+    assert error.startswith("django_belay.exceptions.Timeout ")
