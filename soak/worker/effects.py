@@ -37,7 +37,8 @@ def record_effect(job_id: int, step: str, attempt: int) -> None:
                 cursor.execute(_INSERT, {"job_id": job_id, "step": step, "attempt": attempt, "tag": tag})
             return
         except OperationalError:
-            if time.monotonic() > deadline:
+            # A transaction cannot continue on a new connection.
+            if connection.in_atomic_block or time.monotonic() > deadline:
                 raise
             time.sleep(0.1)
             close_old_connections()
