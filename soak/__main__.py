@@ -29,6 +29,7 @@ from soak.workers import WorkerPool
 
 #: How long to wait for unfinished jobs after the faults stop.
 DRAIN_TIMEOUT_S = 180.0
+FIRST_SLOT_TIMEOUT_S = 90.0
 DEFAULT_WORKER = f"{sys.executable} -m soak.worker"
 
 
@@ -37,6 +38,7 @@ class Driver(Protocol):
 
     def insert(self, jobs: list[NewJob]) -> list[int]: ...
     def signal(self, job_id: int, name: str, payload: Any) -> None: ...
+    def has_schedule_fired(self) -> bool: ...
     def stop_schedule(self) -> None: ...
     def count_unfinished(self) -> int: ...
     def load(self) -> Snapshot: ...
@@ -119,11 +121,19 @@ class Soak:
                 self._backend.driver.signal(job_id, SIGNAL, signal_payload(number))
                 self._signals.remove((due_at, job_id, number))
 
+    def _await_first_slot(self) -> None:
+        """Wait until the schedule has fired. It does not catch up before then, so kills can skip its slots."""
+        deadline = time.monotonic() + FIRST_SLOT_TIMEOUT_S
+        while not self._backend.driver.has_schedule_fired() and time.monotonic() < deadline:
+            self._workers.restart_exited()
+            time.sleep(0.2)
+
     def _drain(self) -> float:
         """Wait for all jobs to finish, without injecting faults, and return the elapsed seconds."""
+        self._send_signals(include_future=True)
+        self._await_first_slot()
         start = time.monotonic()
         self._backend.driver.stop_schedule()
-        self._send_signals(include_future=True)
         while (
             left := self._backend.driver.count_unfinished()
         ) and time.monotonic() - start < DRAIN_TIMEOUT_S:

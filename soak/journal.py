@@ -120,6 +120,9 @@ class JournalDriver:
         """Deliver a signal to a job's own scope."""
         self._retry(lambda store: store.put_signal(f"job:{job_id}", name, payload, to_job=True, now=_now()))
 
+    def has_schedule_fired(self) -> bool:
+        return CRON_NAME in self._retry(lambda store: store.last_cron_slots())
+
     def stop_schedule(self) -> None:
         self._retry(lambda store: store.pause_cron(CRON_NAME, now=_now()))
 

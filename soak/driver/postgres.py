@@ -130,6 +130,10 @@ class PostgresDriver:
 
         self._retry(work)
 
+    def has_schedule_fired(self) -> bool:
+        query = "SELECT 1 FROM belay_jobs WHERE cron_name = %s LIMIT 1"
+        return self._retry(lambda connection: connection.execute(query, (CRON_NAME,)).fetchone()) is not None
+
     def stop_schedule(self) -> None:
         self._retry(
             lambda connection: connection.execute(

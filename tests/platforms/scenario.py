@@ -126,7 +126,7 @@ class Scenario:
         """Assert that all jobs finish correctly, no step runs twice and no worker process restarts."""
         for job_id, number in self._awaiting.items():
             self._driver.signal(job_id, SIGNAL, signal_payload(number))
-        eventually(self._has_fired, what="the missed slot")
+        eventually(self._driver.has_schedule_fired, what="the missed slot")
         self._driver.stop_schedule()
         eventually(self._is_drained, timeout_s=timeout_s, what=self._describe)
         snapshot = self._driver.load()
@@ -135,13 +135,6 @@ class Scenario:
         for worker in self.workers:
             assert worker.process.poll() is None, worker.log
             assert worker.log.count("is ready") == 1, worker.log
-
-    def _has_fired(self) -> bool:
-        with self.connect() as connection:
-            return (
-                connection.execute("SELECT 1 FROM belay_jobs WHERE cron_name IS NOT NULL").fetchone()
-                is not None
-            )
 
     def _is_drained(self) -> bool:
         """Return whether all jobs have finished. Also assert that global concurrency is within its limit."""
