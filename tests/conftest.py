@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from django.db import connections
-from hypothesis import Phase, settings
+from hypothesis import HealthCheck, Phase, settings
 
 from django_belay.testing.postgres import SOURCES, PostgresNotFound, PostgresServer, find_postgres
 from tests.prerequisites import VECTOR_SETS, VECTORS
@@ -28,10 +28,15 @@ SLOW_PATHS = (
 SLOW_STORES = ("remote", "recovering")
 SERVER_KEY = pytest.StashKey[PostgresServer]()
 
-# Deadlines would only measure the machine's load. The "explain" phase traces a failed test, which hangs on
-# Python 3.11 while an asynchronous exception is pending for a blocked thread. Timeout tests leave such threads.
 settings.register_profile(
-    "belay", deadline=None, derandomize=True, phases=[phase for phase in Phase if phase is not Phase.explain]
+    "belay",
+    derandomize=True,
+    # These two checks would only measure the machine's load.
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    # The "explain" phase traces a failed test, which hangs on Python 3.11 while an asynchronous exception is
+    # pending for a blocked thread. Timeout tests leave such threads.
+    phases=[phase for phase in Phase if phase is not Phase.explain],
 )
 settings.load_profile("belay")
 

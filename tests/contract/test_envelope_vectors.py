@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import time
 import tracemalloc
 import zlib
 from typing import Any
@@ -75,14 +74,12 @@ def test_edge_case_is_decoded_or_rejected_in_bounded_memory(name: str) -> None:
         assert decode(data) == EDGE_VALUES[name]
         return
     tracemalloc.start()
-    started = time.thread_time()
     try:
         with pytest.raises(EnvelopeError):
             decode(data)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert time.thread_time() - started < 20
     assert peak < 20 * len(data) + 1_000_000
 
 

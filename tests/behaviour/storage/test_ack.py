@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import psycopg
 import pytest
@@ -26,9 +26,10 @@ from django_belay.contract.outcome import (
 from django_belay.contract.state import State
 from django_belay.exceptions import Contended, StorageError
 from django_belay.storage.base import Ack, AckGroupError, Applied, JobFilter, Stale, Storage
-from django_belay.storage.postgres.grouping import MAX_WAIT_MS
+from django_belay.storage.postgres.grouping import MAX_WAIT_MS, MIN_WAIT_MS
 from django_belay.storage.postgres.pool import PoolSession
 from django_belay.storage.postgres.store import PostgresStore
+from django_belay.storage.postgres.transitions import apply_transition
 from django_belay.testing.clock import START, SimClock
 from tests.behaviour.operations import (
     LEASE_TTL,
@@ -471,11 +472,15 @@ def test_locked_rows_share_one_lock_timeout(
     acks = [make_ack(job, Snoozed(until=clock.now())) for job in (*held, *others)]
     with psycopg.connect(**behaviour_params) as blocker:
         blocker.execute("SELECT FROM belay_jobs WHERE queue = 'held' FOR UPDATE")
-        started_at = time.monotonic()
-        with pytest.raises(AckGroupError) as caught:
+        with (
+            mock.patch("django_belay.storage.postgres.acks.apply_transition", wraps=apply_transition) as spy,
+            pytest.raises(AckGroupError) as caught,
+        ):
             store.ack_group(acks, now=clock.now())
-        assert time.monotonic() - started_at < len(held) * MAX_WAIT_MS / 1000
     assert list(caught.value.failures) == list(range(12))
+    first, *retries = [call.kwargs["wait_ms"] for call in spy.call_args_list]
+    assert first <= MAX_WAIT_MS
+    assert retries == [MIN_WAIT_MS] * len(acks)
 
 
 @pytest.mark.parametrize("outcome", OUTCOMES, ids=lambda outcome: type(outcome).__name__)

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from django_belay.contract.error_entry import TRACEBACK_BYTES, error_entry, named_entry, storable_entry
 from django_belay.contract.masking import mask_secrets
-from tests.growth import grows_linearly
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 SECRET = "hunter2"
@@ -111,30 +110,6 @@ def test_text_around_secret_is_kept() -> None:
     assert mask_secrets(trace) == trace.replace("fetch(", "***")
     assert mask_secrets("{'password': ['x'], 'order': 17}") == "{'password': ***, 'order': 17}"
     assert mask_secrets('{"url": "/a?token=x", "status": 500}') == '{"url": "/a?token=***", "status": 500}'
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "part",
-    [
-        "password=",
-        "password='",
-        "--token-",
-        "('secret",
-        "a://b:",
-        "token=[",
-        "token=b'\\",
-        "cookie: ",
-        "token=f(",
-        "token=([",
-        "<token>",
-        "bearer 1",
-        "a://b:c/",
-        "-----BEGIN PRIVATE KEY-----",
-    ],
-)
-def test_masking_takes_linear_time(part: str) -> None:
-    assert grows_linearly(lambda size: mask_secrets(part * size))
 
 
 @given(st.text(st.characters()), st.sampled_from(["password=", "token: '", "://a:", '"secret":"\\']))

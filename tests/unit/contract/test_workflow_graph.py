@@ -7,7 +7,6 @@ import pytest
 from django_belay.contract.settlement import Member
 from django_belay.contract.workflow_graph import check_ignore, retriable, topological_order
 from django_belay.exceptions import InvalidWorkflow
-from tests.growth import grows_linearly
 
 
 def test_dependencies_come_first_and_ties_keep_input_order() -> None:
@@ -42,13 +41,9 @@ def test_unknown_dependency_suggests_closest_name() -> None:
         topological_order({"fetch": [], "b": ["ferch"]})
 
 
-def test_sorting_takes_linear_time() -> None:
-    def order(size: int) -> None:
-        deps = {str(n): [str(n - 1)] if n else [] for n in range(size)}
-        deps["all"] = [str(n) for n in range(size)]
-        assert topological_order(deps)[-1] == "all"
-
-    assert grows_linearly(order)
+def test_chain_longer_than_the_recursion_limit_is_sorted() -> None:
+    deps = {str(n): [str(n - 1)] if n else [] for n in reversed(range(8000))}
+    assert topological_order(deps) == list(reversed(deps))
 
 
 def test_ignore_is_validated_and_normalized() -> None:
