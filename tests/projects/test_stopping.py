@@ -312,18 +312,34 @@ def test_an_isolated_process_exits_like_an_interpreter(project):
     assert (project.path / "unclosed").read_text() == "xx"
 
 
-def test_timeout_that_an_event_loop_turns_into_a_cancellation_is_a_timeout(project):
-    project.create("""
+def test_cancelled_error_after_a_timeout_is_recorded_as_the_timeout(project):
+    project.create(
+        """
         import asyncio
+        from django_belay import Chunk
 
-        @job(timeout=0.3, max_attempts=1)
-        def runs_a_loop():
+        def raise_cancelled_error():
             try:
                 wait_for("never")
             except BaseException:
-                raise asyncio.CancelledError from None
-    """)
-    project.python("runs_a_loop.enqueue()")
+                raise asyncio.CancelledError from None  # An event loop in the job can do this.
+
+        @job(timeout=2, max_attempts=1)
+        def plain():
+            raise_cancelled_error()
+
+        @job(timeout=2, max_attempts=1, queue="chunks", chunk=Chunk(size=1))
+        def chunked(items):
+            raise_cancelled_error()
+
+        @job(timeout=2, max_attempts=1)
+        async def coroutine():
+            await asyncio.sleep(600)
+        """,
+        QUEUES={"default": 2, "chunks": 1},
+    )
+    project.python("plain.enqueue(); chunked.enqueue(); coroutine.enqueue()")
     project.work()
-    [error] = project.jobs()[0]["errors"]
-    assert error.startswith("django_belay.exceptions.Timeout ")
+    errors = project.sql("SELECT errors->0->>'type', errors->0->>'location' FROM belay_jobs ORDER BY id")
+    assert [kind for kind, _ in errors] == ["django_belay.exceptions.Timeout"] * 3
+    assert [location.split()[-1] for _, location in errors] == [*["raise_cancelled_error"] * 2, "coroutine"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from asyncio import CancelledError
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -60,6 +61,10 @@ class Finisher:
             call_hook(self._hooks.after_job)
             return []
         duration_s = time.perf_counter() - started
+        for result in results:
+            # An event loop reports a timeout, a shutdown or a lost lease as a cancellation.
+            if isinstance(result.error, CancelledError) and run.pending is not None:
+                result.error = _replace_error(result.error, run.pending())
         if run.resources and (run.is_interrupted or any(isinstance(item.error, _STOPS) for item in results)):
             run.stop_resources()
         optional_acks = [self._build_ack(result, duration_s) for result in results]
@@ -133,6 +138,13 @@ class Finisher:
         except BaseException:  # Receivers read the job's exception from sys.exception().
             result.error.__traceback__ = traceback
             call_hook(self._hooks.job_finished, result.run.job, stored, duration_s)
+
+
+def _replace_error(error: BaseException, replacement: BaseException) -> BaseException:
+    """Return ``replacement`` with the traceback of ``error``."""
+    # The error entry takes the step's name from the context.
+    replacement.__context__, replacement.__suppress_context__ = error, True
+    return replacement.with_traceback(error.__traceback__)
 
 
 def _success(value: Any) -> Succeeded:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from asyncio import CancelledError
 from contextvars import Context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -144,9 +143,6 @@ class Runner:
                 # Outside the worker's event loop, as in a project's tests. ORM calls return to this thread.
                 return async_to_sync(self.call_async)(context, AsyncJobContext(context, call_sync))
             return self._call(context)
-        except CancelledError:
-            run.check()  # The job's own event loop can turn an interrupt into a cancellation.
-            raise
         finally:
             run.end()
             run.exit_if_forked()

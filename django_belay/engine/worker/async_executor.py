@@ -161,9 +161,6 @@ class AsyncExecutor:
         run.begin()
         try:
             return await self._runner.call_async(context, async_context)
-        except asyncio.CancelledError:
-            run.check()  # Raise the interrupt that caused the cancellation.
-            raise
         finally:
             run.leave()
             _forget_cancellations()
