@@ -121,8 +121,8 @@ class Soak:
                 self._backend.driver.signal(job_id, SIGNAL, signal_payload(number))
                 self._signals.remove((due_at, job_id, number))
 
-    def _await_first_slot(self) -> None:
-        """Wait until the schedule has fired. It does not catch up before then, so kills can skip its slots."""
+    def _wait_for_first_slot(self) -> None:
+        """Wait for the schedule's first job. Until then, slots are skipped while the workers are down."""
         deadline = time.monotonic() + FIRST_SLOT_TIMEOUT_S
         while not self._backend.driver.has_schedule_fired() and time.monotonic() < deadline:
             self._workers.restart_exited()
@@ -131,8 +131,8 @@ class Soak:
     def _drain(self) -> float:
         """Wait for all jobs to finish, without injecting faults, and return the elapsed seconds."""
         self._send_signals(include_future=True)
-        self._await_first_slot()
         start = time.monotonic()
+        self._wait_for_first_slot()
         self._backend.driver.stop_schedule()
         while (
             left := self._backend.driver.count_unfinished()
