@@ -1,7 +1,7 @@
-"""Check that the time to mask secrets grows linearly with the length of an error message.
+"""Measure how the time to mask secrets grows with the length of an error message.
 
-Each message repeats the start of a secret, which would make a careless pattern backtrack. The larger message
-is 8 times as long, so linear time gives a ratio near 8 and quadratic time gives 64. The target is below 24.
+Each message repeats a prefix such as ``password=``, which can make a pattern backtrack. With 8 times the
+text, linear time gives a ratio near 8 and quadratic time gives 64. The target is below 24.
 """
 
 from __future__ import annotations

@@ -109,6 +109,7 @@ def test_task_sent_while_another_thread_sends_the_first_one_is_enqueued(project)
         import sys
         from concurrent.futures import ThreadPoolExecutor, wait
 
+        # Send from another thread when the send_task_message property returns, before its value is cached.
         def switch_threads(frame, event, argument):
             if event == "return" and frame.f_code.co_name == "send_task_message":
                 others.append(pool.submit(add.delay, 3, 4))

@@ -31,7 +31,8 @@ class SenderMixin:
     app: Celery
 
     def _create_task_sender(self) -> Callable[..., Any]:
-        # Wrapping the cached send_task_message would briefly expose the broker's sender to other threads.
+        # Celery caches the result as send_task_message. Overriding that property instead would briefly
+        # cache Celery's own sender, which another thread could use.
         return partial(self._send, super()._create_task_sender())  # type: ignore[misc]
 
     def _send(self, send: Callable[..., Any], producer: Any, name: str, message: Any, **options: Any) -> Any:
