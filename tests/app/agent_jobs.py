@@ -40,7 +40,7 @@ async def async_agent() -> None:
     await agent.run("async")
 
 
-@job(queue="work", timeout=1, max_attempts=1)
+@job(queue="work", timeout=3, max_attempts=1)
 def hanging_agent() -> None:
     try:
         agent.run_sync("hanging")

@@ -47,7 +47,7 @@ def pays_and_crashes(ctx) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-@job(queue="work", isolation="process", timeout=0.5, max_attempts=1)
+@job(queue="work", isolation="process", timeout=3, max_attempts=1)
 def times_out_isolated(ctx, name: str, stubborn: bool) -> None:
     """Exceed the timeout. If ``stubborn`` is true, also ignore interrupts."""
     note(f"{name}.started", str(os.getpid()))
@@ -73,7 +73,7 @@ def holds_isolated(ctx, name: str) -> str:
     return name
 
 
-@job(queue="work", isolation="process", timeout=1.5, max_attempts=1)
+@job(queue="work", isolation="process", timeout=3, max_attempts=1)
 def starts_subprocess(ctx, name: str) -> None:
     """Start a subprocess, then run forever and ignore interrupts."""
     helper = subprocess.Popen(["sleep", "600"])

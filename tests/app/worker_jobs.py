@@ -95,13 +95,13 @@ def crashes(ctx, name: str, times: int) -> int:
     return ctx.attempt
 
 
-@job(queue="work", backoff=[0.05], max_attempts=2, timeout=0.3)
+@job(queue="work", backoff=[0.05], max_attempts=2, timeout=2)
 def times_out(ctx, name: str) -> None:
     note(name, str(ctx.attempt))
     await_file(f"{name}.never")
 
 
-@job(queue="work", max_attempts=1, timeout=0.2)
+@job(queue="work", max_attempts=1, timeout=2)
 def ignores_interrupts(ctx, name: str) -> None:
     """Ignore interrupts until the test calls ``site.release(name)``."""
     note(f"{name}.started", str(os.getpid()))

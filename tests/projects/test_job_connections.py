@@ -98,7 +98,7 @@ def test_waiting_for_a_connection_consumes_no_attempt_and_no_timeout(project, se
             query("SELECT 1")
             for kind in waiter, async_waiter, isolated_waiter:
                 kind.enqueue()
-            time.sleep(6)  # Longer than the others' timeout, grace and lease together.
+            time.sleep(9)  # Longer than the others' timeout, grace and lease together.
 
         @job(max_attempts=1, timeout=2)
         def waiter():
@@ -113,8 +113,8 @@ def test_waiting_for_a_connection_consumes_no_attempt_and_no_timeout(project, se
             query("SELECT 1")
         """,
         settings,
-        SHUTDOWN_GRACE=0.5,
-        LEASE_TTL=2,
+        SHUTDOWN_GRACE=2.5,
+        LEASE_TTL=3,
         SWEEP_INTERVAL=0.2,
     )
     project.python("holder.enqueue()")

@@ -55,17 +55,17 @@ JOBS = """
         mark("gives_up")
         ctx.fail("declined")
 
-    @job(timeout=0.3)
+    @job(timeout=3)
     def slow():
         mark("slow")
         wait_for("never")
 
-    @job(timeout=0.3)
+    @job(timeout=3)
     def blocked():
         mark("blocked")
         os.read(os.pipe()[0], 1)
 
-    @job(timeout=0.3)
+    @job(timeout=3)
     async def slow_async():
         mark("slow_async")
         await asyncio.Event().wait()

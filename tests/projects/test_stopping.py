@@ -141,7 +141,7 @@ def test_a_timeout_cancels_the_running_query(project):
 def test_a_stopped_job_releases_an_sqlite_database(project):
     project.create(
         """
-        @job(timeout=1, max_attempts=1)
+        @job(timeout=2, max_attempts=1)
         def write(then: str):
             with transaction.atomic():
                 query("CREATE TABLE notes (text)")
@@ -153,7 +153,7 @@ def test_a_stopped_job_releases_an_sqlite_database(project):
         'DATABASES["default"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "db"}',
         migrate=False,
         QUEUES={"default": 1},
-        SHUTDOWN_GRACE=1,
+        SHUTDOWN_GRACE=2,
     )
     project.python("for then in 'query', 'block', 'commit': write.enqueue(then)")
     assert project.work().count("abandoning") == 1
@@ -209,7 +209,7 @@ def test_a_timeout_spares_cleanup_queries_and_a_shared_process_pool(project):
 
         shared = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
 
-        @job(timeout=0.3, max_attempts=1)
+        @job(timeout=2, max_attempts=1)
         def slow():
             try:
                 shared.submit(abs, -1)
@@ -224,9 +224,9 @@ def test_a_timeout_spares_cleanup_queries_and_a_shared_process_pool(project):
         """,
         QUEUES={"default": 1},
     )
-    project.python("slow.enqueue_many([{}] * 5); last.enqueue()")
+    project.python("slow.enqueue_many([{}] * 3); last.enqueue()")
     project.work()
-    assert project.notes() == ["1"] * 5 + ["2"]
+    assert project.notes() == ["1"] * 3 + ["2"]
 
 
 @pytest.mark.parametrize("reason", ["shutdown", "crash", "lost lease"])

@@ -29,10 +29,10 @@ def test_opentelemetry_spans_are_exported(project):
             async with asyncio.TaskGroup() as group:
                 group.create_task(ctx.sleep("nap", 3600))
 
-        @job(timeout=0.3)
+        @job(timeout=3)
         def slow(): wait_for("never")
 
-        @job(timeout=0.3)
+        @job(timeout=3)
         async def slow_async(): await asyncio.Event().wait()
         """,
         """

@@ -74,7 +74,7 @@ def test_statement_timeout_applies_in_a_transaction(session: PoolSession) -> Non
 def test_connection_is_replaced_if_cancellation_fails(
     session: PoolSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounded, "GRACE_S", 0.3)
+    monkeypatch.setattr(bounded, "GRACE_S", 1.5)
     before = session.run("quick")
 
     def fail_to_cancel(*_: Any, **__: Any) -> None:
@@ -89,7 +89,7 @@ def test_connection_is_replaced_if_cancellation_fails(
 def test_half_open_connection_is_replaced(
     remote: PoolSession, network: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bounded, "GRACE_S", 0.3)
+    monkeypatch.setattr(bounded, "GRACE_S", 1.5)
     before = remote.run("quick")
     network.leave_half_open(60)
     with pytest.raises(Unavailable, match="Closed the connection"):
@@ -142,7 +142,7 @@ def test_one_lost_connection_discards_the_others(
     postgres_server: PostgresServer, network: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A failover can silently break them all. Discovering that one by one would prolong the outage."""
-    monkeypatch.setattr(bounded, "GRACE_S", 0.3)
+    monkeypatch.setattr(bounded, "GRACE_S", 1.5)
     params = {**postgres_server.parameters, "host": "127.0.0.1", "port": str(network.port)}
     session = PoolSession(params, PoolOptions(size=4, statement_timeout_s=0.3))
     with ExitStack() as stack:

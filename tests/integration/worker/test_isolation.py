@@ -44,7 +44,9 @@ def test_dead_process_consumes_an_attempt_and_stores_the_cause(start_worker: Sta
 @pytest.mark.parametrize("stubborn", [False, True])
 def test_timeout_stops_the_process(site: Site, start_worker: StartWorker, stubborn: bool) -> None:
     handle = jobs.times_out_isolated.enqueue(name="o", stubborn=stubborn)
-    assert start_worker("--until-empty", SHUTDOWN_GRACE=1 if stubborn else 60, LEASE_TTL=60).wait() == 0
+    # The second interrupt kills the process.
+    constants = {"engine.worker.timeouts.RESEND_S": 2 if stubborn else 60}
+    assert start_worker("--until-empty", constants=constants, SHUTDOWN_GRACE=60, LEASE_TTL=60).wait() == 0
     [pid] = site.started("o")
     row = get_row(handle.id)
     assert (row.state, [e["type"] for e in row.errors]) == ("failed", ["django_belay.exceptions.Timeout"])

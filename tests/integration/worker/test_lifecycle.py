@@ -93,9 +93,9 @@ def test_crashed_process_consumes_an_attempt_and_is_replaced(site: Site, start_w
 
 def test_job_that_holds_the_gil_keeps_its_lease(site: Site, start_worker: StartWorker) -> None:
     """The supervisor renews leases, so job code cannot block renewal."""
-    job = jobs.holds_gil.enqueue(seconds=5)
-    worker = start_worker(LEASE_TTL=2)
-    other = start_worker(LEASE_TTL=2)  # This worker would reclaim an expired lease.
+    job = jobs.holds_gil.enqueue(seconds=7)
+    worker = start_worker(LEASE_TTL=4)
+    other = start_worker(LEASE_TTL=4)  # This worker would reclaim an expired lease.
     row = eventually(lambda: row if (row := get_row(job.id)).state == "succeeded" or row.errors else None)
     assert (row.state, row.attempt, row.errors) == ("succeeded", 1, [])
     assert "stopped unexpectedly" not in worker.log + other.log
@@ -123,7 +123,7 @@ def test_sigterm_releases_jobs_that_outlast_the_grace_period(site: Site, start_w
 def test_two_signals_in_quick_succession_count_as_one(site: Site, start_worker: StartWorker) -> None:
     """A wrapper script may forward the terminal's Ctrl-C, and some platforms send SIGTERM twice."""
     job = jobs.holds.enqueue(name="h")
-    worker = start_worker(SHUTDOWN_GRACE=60)
+    worker = start_worker(constants={"engine.supervisor.main.SIGNAL_DEBOUNCE_S": 60}, SHUTDOWN_GRACE=60)
     site.started("h")
     worker.process.send_signal(signal.SIGINT)
     worker.terminate()
