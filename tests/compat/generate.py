@@ -1,7 +1,7 @@
 """Record a release for the compatibility tests: ``python -m tests.compat.generate COMMIT``.
 
 Everything in ``releases/COMMIT`` is written by the code of that commit. Never edit or regenerate those
-files to make a test pass. Needs git, GNU tar and a ``pg_dump`` at least as new as the test server.
+files to make a test pass. Needs git, GNU tar and a ``pg_dump`` at least as new as the embedded server.
 """
 
 import json
@@ -12,18 +12,19 @@ import subprocess
 import sys
 import time
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import celery
+
 from django_belay.testing.postgres import find_postgres
 from tests.compat import scenario
+from tests.compat.scenario import WRITTEN_AT
 from tests.integration.workers import ROOT
 from tests.projects.project import Project
 
-# In the past, so that every lease, sleep and backoff has expired whenever the tests run.
-WRITTEN_AT = datetime(2025, 1, 6, 12, 30, tzinfo=UTC)
 CLOCK = """
     import os
     from datetime import UTC, datetime, timedelta
@@ -36,13 +37,13 @@ CLOCK = """
 RECLAIM = """
     from django_belay import conf, db
     from django_belay.engine.services import Services
-    from django_belay.engine.sweeper import Sweeper
+    from django_belay.engine.supervisor.sweeper import Sweeper
     from django_belay.registry import registry
     storage, options = db.storage_for_worker(), conf.worker_options()
     assert Sweeper(Services(storage=storage, clock=conf.clock(), registry=registry, options=options)).reconcile()
     storage.close()
 """
-DESCRIBE = "import django, json; django.setup(); import surface; print(json.dumps(surface.describe()))"
+DESCRIBE = "import django, json; django.setup(); import surface; print(json.dumps(surface.{}()))"
 ENQUEUE = """
     sleeping.enqueue()
     awaiting.enqueue().signal("first", version())
@@ -61,6 +62,41 @@ ENQUEUE = """
     queues.put("reports", limit=3)
     queues.pause("reports")
     schedules.put("hourly", "0 * * * *", hourly, {"label": "stock"}, timezone="Europe/Berlin")
+
+    from studio.jobs import *
+    for function in (threaded, nested, recovering, refund, draft, sponsor, agent):
+        function.enqueue()
+    day = date(2025, 2, 1)
+    (checkout.s(day).set(task_id="checkout") | confirm.s().set(task_id="confirm")).delay()
+    confirm.apply_async([[]], task_id="finished")
+"""
+INTERVENE = """
+    from django_belay import approvals
+    stored = {handle.job.kind: handle for handle in client.list_jobs()}
+    stored["studio.nested"].signal("answer", version())
+    stored["studio.draft"].fork("stamp#2")
+    approvals.approve(stored["studio.refund"].id, by=version(), data={"amount": "9.90"})
+"""
+ENQUEUE_INTERRUPTED = """
+    from studio.jobs import concurrent
+    running.using(budget=Budget(usd=1)).enqueue()
+    concurrent.enqueue()
+"""
+# Only Tay creates these schedules, so no command writes their records.
+ADD_TAY_SCHEDULE = """
+    from django_belay.storage.journal.files.journal import JournalOptions, open_journal
+    from django_belay.storage.journal.format.event_v2 import OccurrenceDelivered, ScheduleDefinition, ScheduleState
+    definition = ScheduleDefinition(
+        args={{"label": "stock"}}, catch_up="latest", expression=60_000, kind="every", options={{}},
+        overlap="skip", task="report", timezone=None,
+    )
+    common = dict(schedule_id={name!r}, active_job_id=None)
+    with open_journal("journal/store", JournalOptions(durability="write", writer="inline")) as journal:
+        journal.append([ScheduleState(
+            **common, active_job_ids=(), at=1_000, cancelled_at=None, definition=definition, expected_revision=0,
+            last_at=None, membership_complete=True, next_at=61_000, registered_at=1_000, revision=1,
+        )])
+        journal.append([OccurrenceDelivered(**common, at=61_000, due_at=61_000, expected_revision=1, next_at=121_000)])
 """
 
 
@@ -75,13 +111,16 @@ def set_clock(project: Project, now: datetime) -> None:
 def write_surface(source: Path, target: Path) -> None:
     shutil.copy(Path(__file__).with_name("surface.py"), source)
     environment = {**os.environ, "PYTHONPATH": str(source), "DJANGO_SETTINGS_MODULE": "tests.settings"}
-    surface = json.loads(run(sys.executable, "-c", DESCRIBE, cwd=source, env=environment))
-    lines = ",\n".join(json.dumps({key: value})[1:-1] for key, value in surface.items())
-    (target / "surface.json").write_text(f"{{\n{lines}\n}}\n")
+    for name, function in (("surface.json", "describe"), ("integrations.json", "describe_integrations")):
+        surface = json.loads(
+            run(sys.executable, "-c", DESCRIBE.format(function), cwd=source, env=environment)
+        )
+        lines = ",\n".join(json.dumps({key: value})[1:-1] for key, value in surface.items())
+        (target / name).write_text(f"{{\n{lines}\n}}\n")
 
 
 def leave_unfinished(project: Project, source: Path) -> None:
-    """Run the jobs as far as they can go, then kill the worker in the middle of one."""
+    """Run the jobs as far as they can go, then kill the worker in the middle of two."""
     scenario.create(project, "old", CLOCK="clock.ShiftedClock")
     project.write("clock.py", CLOCK)
     project.environment["PYTHONPATH"] = str(source)
@@ -91,13 +130,17 @@ def leave_unfinished(project: Project, source: Path) -> None:
     project.python(ENQUEUE)
     for _ in range(3):  # --until-empty would wait for the retry
         project.manage("belay_worker", "--once")
+    project.python(INTERVENE)
+    project.manage("belay_worker", "--once")
     project.close()
     if project.storage == "journal":  # so that it has both a snapshot and later records
+        project.python(ADD_TAY_SCHEDULE.format(name="in the base"))
         project.manage("belay_journal", "compact", "--retention=infinity", "--durability=write")
-    project.python("running.using(budget=Budget(usd=1)).enqueue()")
+        project.python(ADD_TAY_SCHEDULE.format(name="in the tail"))
+    project.python(ENQUEUE_INTERRUPTED)
     set_clock(project, WRITTEN_AT.replace(minute=59, second=45))  # shortly before the schedule is due
     worker = project.start_worker()
-    project.until(lambda: {"running", "hourly"} <= set(project.notes()))
+    project.until(lambda: {"running", "hourly", "processed b", "processed c"} <= set(project.notes()))
     project.until(lambda: ["stock", "old"] in [job["result"] for job in project.jobs()])
     os.killpg(worker.pid, signal.SIGKILL)
     worker.wait()
@@ -121,12 +164,16 @@ def main(commit: str) -> None:
     with TemporaryDirectory() as temporary, find_postgres("embedded") as server:
         source = Path(temporary)
         run("tar", "-x", input=run("git", "archive", commit, cwd=ROOT), cwd=source)
+        # Keeps the path of this environment out of the stored tracebacks.
+        (source / "celery").symlink_to(Path(celery.__file__).parent)
         write_surface(source, target)
         with closing(Project(source / "on_postgres", server.django_settings())) as project:
             leave_unfinished(project, source)
             write_postgres(project, server.url, target)
         with closing(Project(source / "on_journal", server.django_settings(), "journal")) as project:
             leave_unfinished(project, source)
+        # The indexer outlives the owner briefly, and SQLite deletes this file when it closes the index.
+        project.until(lambda: not (project.path / "journal/index.sqlite3-wal").exists())
         options = ("--owner=0", "--group=0", "--exclude=*.log", "--exclude=*.sock")
         run("tar", "-czf", target / "journal.tar.gz", *options, "journal", cwd=project.path)
 

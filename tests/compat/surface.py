@@ -5,13 +5,14 @@ is ``None`` for everything else. Keys do not mention where an object is defined,
 """
 
 import argparse
+import asyncio
 import inspect
 import re
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Any
+from typing import Any, get_overloads
 
 from django.apps import apps
 from django.contrib import admin
@@ -19,24 +20,31 @@ from django.core.management import BaseCommand, get_commands, load_command_class
 
 import django_belay
 from django_belay import _options, conf
+from django_belay.conf import _celery
 
 Parameters = list[str] | None
 Entries = Iterator[tuple[str, Parameters]]
 
 EXPORTING = ("", ".client", ".bulk", ".batches", ".workflows", ".queues", ".schedules", ".streams",
-             ".tasks_backend", ".testing")  # fmt: skip
+             ".tasks_backend", ".testing", ".steps", ".approvals", ".failures")  # fmt: skip
 DOCUMENTED = (
     "databases:with_belay_index", "inspection.waiting:wait_for_index", "contrib.health:health",
     "contrib.prometheus:metrics", "contrib.sse:event_stream", "contrib.opentelemetry:carry",
     "contrib.opentelemetry:trace", "testing.postgres:find_postgres", "testing.postgres:parse_url",
     "testing.postgres:PostgresNotFound", "jobs:_restore", "registry:JobOptions",
+    "admin:register", "engine.isolation:ProcessDied",
 )  # fmt: skip
 # Named in settings, migrations or package metadata. Only the path is public.
 REFERENCED = (
     "storage.postgres", "storage.journal", "routers:BelayRouter", "inspection.base:DatabaseWrapper",
     "apps:BelayConfig", "fields:InstantField", "fields:StoredJSONField", "fields:TextArrayField",
     "migrations._operation", "migrations.0001_initial", "testing.plugin", "_version",
+    "migrations.0002_step_sequence_index", "migrations.0003_admin_pages", "migrations.0004_rollups",
+    "admin:ApprovalAdmin", "admin:CronAdmin", "admin:FailureAdmin", "admin:HistoryAdmin", "admin:JobAdmin",
+    "admin:OverviewAdmin", "admin:QueueAdmin",
 )  # fmt: skip
+# Every function and class of these modules is public, unless its name starts with an underscore.
+CONTRIB = ("celery", "health", "opentelemetry", "prometheus", "pydantic_ai", "sentry", "sse")
 # Returned by public functions. Only the members are public: update these paths when a class moves.
 RETURNED = (
     "storage.base:Controlled", "storage.base:QueueStats", "storage.base:JobFilter", "engine.replay:Replay",
@@ -52,8 +60,13 @@ INTERNAL = re.compile(
 
 def describe() -> dict[str, Parameters]:
     """Describe the imported version of the package. Django must be set up, with the admin."""
-    names = dict.fromkeys([*_commands(), *_settings(), *_models_and_admin()])
-    return dict(sorted({**dict(_python()), **names}.items()))
+    names = dict.fromkeys([*_commands(), *_settings(), *_models_and_admin(), *_fixtures()])
+    return dict(sorted({**dict(_python()), **dict(_model_members()), **names}.items()))
+
+
+def describe_integrations() -> dict[str, Parameters]:
+    """Describe the parts that need optional packages, which take seconds to import."""
+    return dict(sorted(dict([*_contrib(), *_mcp_tools()]).items()))
 
 
 def breaking_changes(released: dict[str, Parameters], current: dict[str, Parameters]) -> list[str]:
@@ -105,25 +118,63 @@ def _python() -> Entries:
     for name, value in vars(django_belay.exceptions).items():
         if inspect.isclass(value) and issubclass(value, BaseException):
             paths.append(f"django_belay.exceptions:{name}")
-            yield f"stored error {value.__module__}.{name}", None
-            yield from ((f"{name} is a {base.__name__}", None) for base in value.__mro__[1:-2])
     for name, value in vars(import_module("django_belay.signals")).items():
         if hasattr(value, "receivers"):
             paths.append(f"django_belay.signals:{name}")
     for path in paths:
-        value = resolve_name(path)
-        if inspect.isclass(value):
-            is_public = _is_ours(value.__init__) and not INTERNAL.fullmatch(f"{value.__name__}.__init__")
-            yield path, parameters(value.__init__) if is_public else None
-            yield from _members(value)
-        else:
-            yield _entry(path, value)
+        yield from _object(path)
+    yield "options @step", parameters(get_overloads(django_belay.step)[-1])
     for path in REFERENCED:
         module, _, name = path.partition(":")
         if hasattr(import_module(f"django_belay.{module}"), name or "__name__"):
             yield f"django_belay.{path}", None
     for path in RETURNED:
         yield from _members(resolve_name(f"django_belay.{path}"))
+
+
+def _object(path: str) -> Entries:
+    value = resolve_name(path)
+    if not inspect.isclass(value):
+        yield _entry(path, value)
+        return
+    is_public = _is_ours(value.__init__) and not INTERNAL.fullmatch(f"{value.__name__}.__init__")
+    yield path, parameters(value.__init__) if is_public else None
+    yield from _members(value)
+    if issubclass(value, BaseException):
+        name = path.partition(":")[2]
+        yield f"stored error {value.__module__}.{name}", None
+        yield from ((f"{name} is a {base.__name__}", None) for base in value.__mro__[1:-2])
+
+
+def _definitions(module_name: str) -> Iterator[tuple[str, Any]]:
+    """Yield the public functions and classes that a module or its submodules define."""
+    for name, value in vars(import_module(module_name)).items():
+        if not name.startswith("_") and callable(value) and value.__module__.startswith(module_name):
+            yield name, value
+
+
+def _contrib() -> Entries:
+    for module in (f"django_belay.contrib.{name}" for name in CONTRIB):
+        for name, _ in _definitions(module):
+            yield from _object(f"{module}:{name}")
+    backend = "django_belay.contrib.celery.results:ResultBackend"
+    yield _entry(backend, resolve_name(backend))
+    source = inspect.getsource(import_module("django_belay.contrib.prometheus"))
+    yield from ((f"metric {name}", None) for name in set(re.findall(r'"(belay_\w+)"', source)))
+
+
+def _mcp_tools() -> Entries:
+    from django_belay.management.mcp_server import build_server
+
+    for action in ("", "retry", "cancel", "signal", "steer"):
+        for tool in asyncio.run(build_server("", [action]).list_tools()):
+            if bool(action) == bool(tool.annotations and tool.annotations.read_only_hint):
+                continue
+            arguments = [
+                f"{name}={schema['default']!r}" if "default" in schema else name
+                for name, schema in tool.input_schema["properties"].items()
+            ]
+            yield f"mcp tool {tool.name} {action and '--allow'} {action}".strip(), ["*", *arguments]
 
 
 def _is_ours(value: Any) -> bool:
@@ -171,12 +222,27 @@ def _settings() -> Iterator[str]:
         "setting": conf.KEYS,
         "setting QUEUES": conf.QUEUE_KEYS,
         "setting CRONS": conf.CRON_KEYS,
+        "setting CELERY": _celery.KEYS,
         "setting STORAGE postgres": conf.PostgresOptions.__slots__,
         "setting STORAGE journal": conf.JournalOptions.__slots__,
         "option @job": (*_options.OF_THE_ROW, *_options.OF_THE_CODE),
         "option using": _options.OF_THE_ROW,
     }
     return (f"{group} {key}" for group, keys in groups.items() for key in keys)
+
+
+def _fixtures() -> Iterator[str]:
+    names = vars(import_module("django_belay.testing.plugin"))
+    return (f"fixture {name}" for name in names if name.startswith("belay_"))
+
+
+def _model_members() -> Entries:
+    """Describe the methods and properties that the models and querysets add to Django's."""
+    for name, cls in _definitions("django_belay.models"):
+        if inspect.isclass(cls) and not name.startswith("ReadOnly"):
+            for member, value in vars(cls).items():
+                if not member.startswith("_") and (isinstance(value, property) or inspect.isfunction(value)):
+                    yield _entry(f"django_belay.models:{name}.{member}", value)
 
 
 def _models_and_admin() -> Iterator[str]:

@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from django_belay.storage.journal.files.journal import JournalOptions, open_journal
 from tests.compat import scenario
 
 RESUME = """
@@ -31,6 +32,7 @@ REPORT = """
     [interrupted] = client.list_jobs(kind="shop.running")
     interrupted.result(timeout=60)
     handles = sorted(client.list_jobs(), key=lambda handle: handle.id)
+    handles = [handle for handle in handles if handle.job.kind.startswith("shop.")]
     results = {}
     for handle in handles:
         results.setdefault(handle.job.kind.removeprefix("shop."), []).append(handle.result(timeout=60))
@@ -41,6 +43,45 @@ REPORT = """
         "events": [event.payload["by"] for event in interrupted.events()],
         "errors": [error["error"] for one in client.list_jobs(kind="shop.flaky") for error in one.job.errors],
         "models": Job.objects.filter(state="succeeded").count() >= len(handles),
+    }))
+"""
+RESUME_STUDIO = f"""
+    import datetime, json
+    from django_belay import approvals
+    from django_belay.inspection.history import read_series
+    from studio.jobs import app
+    [nested] = client.list_jobs(kind="studio.nested")
+    nested.signal("answer", version())
+    [request] = approvals.pending()
+    approvals.approve(request.job_id, by=version(), request_id=request.id, data={{"amount": "0.10"}})
+    start, hour = {scenario.WRITTEN_AT.replace(minute=0)!r}, datetime.timedelta(hours=1)
+    history = read_series(start, start + hour, now=start + hour)
+    print(json.dumps({{
+        "approval": [request.id, request.prompt, request.form.__name__],
+        "tasks": [app.AsyncResult(name).state for name in ("checkout", "confirm", "finished")],
+        "history": history.get(("default", "studio.spender"), {{}}).get("usd_micros"),
+    }}))
+"""
+REPORT_STUDIO = """
+    import json
+    from django_belay.exceptions import BudgetExceeded
+    from studio.jobs import app
+    [sponsor] = client.list_jobs(kind="studio.sponsor")
+    try:
+        sponsor.result(timeout=60)
+    except BudgetExceeded:
+        stopped_at = sponsor.refresh().job.spent_usd_micros
+        sponsor.retry(budget=Budget(usd=1))
+    results = {}
+    for handle in sorted(client.list_jobs(), key=lambda handle: handle.id):
+        if handle.job.kind.startswith("studio."):
+            results.setdefault(handle.job.kind.removeprefix("studio."), []).append(handle.result(timeout=60))
+    [recovering] = client.list_jobs(kind="studio.recovering")
+    print(json.dumps({
+        "results": results,
+        "spent": [stopped_at, sponsor.refresh().job.spent_usd_micros],
+        "keys": [event.payload for event in recovering.events()],
+        "tasks": [app.AsyncResult(name).get(timeout=60) for name in ("confirm", "finished")],
     }))
 """
 
@@ -56,7 +97,9 @@ REPORT = """
     ],
 )
 def test_unfinished_jobs_resume(project, release, name):
-    scenario.create(project, "new", LEASE_TTL=4)  # a reopened journal waits this long before reclaiming
+    with_studio = release in scenario.SINCE_STEPS
+    # A reopened journal waits for LEASE_TTL before reclaiming.
+    scenario.create(project, "new", with_studio=with_studio, LEASE_TTL=4)
     if name == "postgres.sql":
         project.sql((release / name).read_text())
     elif name == "journal.tar.gz":
@@ -70,6 +113,12 @@ def test_unfinished_jobs_resume(project, release, name):
         "new id is highest": True,
         "paused": ["reports"],
     }
+    if with_studio:
+        assert json.loads(project.python(RESUME_STUDIO)) == {
+            "approval": ["approval#2", "Refund order 2?", "RefundForm"],
+            "tasks": ["RETRY", "PENDING", "SUCCESS"],
+            "history": None if name == "export.belay" else 250_000,
+        }
     project.start_worker()
     project.until(lambda: "hourly" in project.notes())
     report = json.loads(project.python(REPORT))
@@ -90,3 +139,46 @@ def test_unfinished_jobs_resume(project, release, name):
     }
     assert ["out of stock" in error for error in report.pop("errors")] == [True, True]
     assert report == {"interrupted": [2, 250_000], "events": ["old", "new"], "models": True}
+    if with_studio:
+        check_studio(project)
+    if with_studio and name == "journal.tar.gz":
+        check_tay_schedules(project)
+
+
+def check_studio(project):
+    report = json.loads(project.python(REPORT_STUDIO))
+    [idempotency_key] = report.pop("keys")
+    assert report.pop("results") == {
+        "concurrent": [[["a", "old", "new"], ["b", "old", "old"], ["c", "old", "old"]]],
+        "threaded": [["old", "old", "new"]],
+        "nested": [[["old", "old"], ["old", "new"]]],
+        "recovering": [
+            [
+                "Quote(amount=Decimal('9.90'), due=datetime.date(2025, 2, 1))",
+                False,
+                "LookupError('old')",
+                idempotency_key,
+            ]
+        ],
+        "refund": [[[True, "old", "Decimal('9.90')"], [True, "new", "Decimal('0.10')"]]],
+        "draft": [["old", "old"], ["old", "new"]],  # the original and its fork
+        "sponsor": [[["old", "new", "new", "new"]]],
+        "spender": [["old", "new", "new", "new"]],
+        "agent": ["old/old old/new"],
+    }
+    assert report == {
+        "spent": [750_000, 1_000_000],
+        "tasks": [["datetime.date(2025, 2, 1)", "old", 1, "new"], ["old"]],
+    }
+    assert sorted(note.removeprefix("ran ") for note in project.notes() if note.startswith("ran ")) == [
+        "after threads", "charge", "confirm", "model 2", "payment 2", "payment 3", "payment 4", "text", "tool 1",
+        "translate a",
+    ]  # fmt: skip
+
+
+def check_tay_schedules(project):
+    project.close()
+    options = JournalOptions(durability="write", writer="inline", lock_wait_s=30)
+    with open_journal(str(project.path / "journal/store"), options) as journal:
+        schedules = {name: (one.revision, one.next_at) for name, one in journal.state.schedules.items()}
+    assert schedules == {"in the base": (2, 121_000), "in the tail": (2, 121_000)}

@@ -4,14 +4,21 @@ import json
 
 import pytest
 
-from tests.compat.scenario import RELEASES
-from tests.compat.surface import breaking_changes, describe, parameters
+from tests.compat.scenario import RELEASES, SINCE_STEPS
+from tests.compat.surface import breaking_changes, describe, describe_integrations, parameters
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 def test_public_api_has_only_additions(release):
     released = json.loads((release / "surface.json").read_text())
     assert breaking_changes(released, describe()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", SINCE_STEPS, ids=lambda path: path.name)
+def test_integrations_have_only_additions(release):
+    released = json.loads((release / "integrations.json").read_text())
+    assert breaking_changes(released, describe_integrations()) == []
 
 
 @pytest.mark.parametrize(

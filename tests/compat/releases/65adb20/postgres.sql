@@ -1,0 +1,441 @@
+SET statement_timeout = 0;
+SET lock_timeout = 0;
+SET idle_in_transaction_session_timeout = 0;
+SET client_encoding = 'UTF8';
+SET standard_conforming_strings = on;
+SELECT pg_catalog.set_config('search_path', '', false);
+SET check_function_bodies = false;
+SET xmloption = content;
+SET client_min_messages = warning;
+SET row_security = off;
+SET default_tablespace = '';
+SET default_table_access_method = heap;
+CREATE TABLE public.belay_crons (
+    name text NOT NULL,
+    expression text NOT NULL,
+    worker text NOT NULL,
+    input jsonb DEFAULT '{}'::jsonb NOT NULL,
+    opts jsonb DEFAULT '{}'::jsonb NOT NULL,
+    paused boolean DEFAULT false NOT NULL,
+    updated_at timestamp with time zone
+);
+CREATE TABLE public.belay_events (
+    job_id bigint NOT NULL,
+    seq integer NOT NULL,
+    payload jsonb,
+    inserted_at timestamp with time zone
+);
+CREATE TABLE public.belay_jobs (
+    id bigint NOT NULL,
+    kind text NOT NULL,
+    queue text NOT NULL,
+    state text DEFAULT 'ready'::text NOT NULL,
+    input jsonb DEFAULT '{}'::jsonb NOT NULL,
+    meta jsonb DEFAULT '{}'::jsonb NOT NULL,
+    priority integer DEFAULT 0 NOT NULL,
+    attempt integer DEFAULT 0 NOT NULL,
+    max_attempts integer DEFAULT 20 NOT NULL,
+    partition_key text,
+    ready_at timestamp with time zone,
+    lease_until timestamp with time zone,
+    leased_by text,
+    await_scope text,
+    await_name text,
+    workflow_id text,
+    wf_name text,
+    wf_deps text[] DEFAULT '{}'::text[] NOT NULL,
+    wf_ignore text[] DEFAULT '{}'::text[] NOT NULL,
+    cron_name text,
+    cron_slot timestamp with time zone,
+    unique_key text,
+    unique_mode text,
+    parent_id bigint,
+    budget_usd_micros bigint,
+    budget_tokens bigint,
+    spent_usd_micros bigint DEFAULT 0 NOT NULL,
+    spent_tokens bigint DEFAULT 0 NOT NULL,
+    result bytea,
+    errors jsonb DEFAULT '[]'::jsonb NOT NULL,
+    cancel_requested boolean DEFAULT false NOT NULL,
+    inserted_at timestamp with time zone NOT NULL,
+    started_at timestamp with time zone,
+    finished_at timestamp with time zone
+)
+WITH (autovacuum_vacuum_scale_factor='0.01', autovacuum_vacuum_threshold='1000', autovacuum_vacuum_cost_delay='0', autovacuum_analyze_scale_factor='0.02', autovacuum_analyze_threshold='1000', fillfactor='90');
+CREATE SEQUENCE public.belay_jobs_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1;
+ALTER SEQUENCE public.belay_jobs_id_seq OWNED BY public.belay_jobs.id;
+CREATE TABLE public.belay_meta (
+    version integer NOT NULL,
+    contract_major integer DEFAULT 1 NOT NULL
+);
+CREATE TABLE public.belay_queues (
+    name text NOT NULL,
+    opts jsonb DEFAULT '{}'::jsonb NOT NULL,
+    updated_at timestamp with time zone
+);
+CREATE TABLE public.belay_rate (
+    bucket text NOT NULL,
+    window_start bigint NOT NULL,
+    count integer DEFAULT 0 NOT NULL
+)
+WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='500', fillfactor='50');
+CREATE TABLE public.belay_signals (
+    scope text NOT NULL,
+    name text NOT NULL,
+    payload jsonb,
+    inserted_at timestamp with time zone
+);
+CREATE TABLE public.belay_steps (
+    job_id bigint NOT NULL,
+    seq integer NOT NULL,
+    name text NOT NULL,
+    value bytea,
+    usd_micros bigint DEFAULT 0 NOT NULL,
+    tokens bigint DEFAULT 0 NOT NULL,
+    inserted_at timestamp with time zone
+);
+CREATE TABLE public.belay_x_cron_slots (
+    name text NOT NULL,
+    slot timestamp with time zone NOT NULL,
+    fired_at timestamp with time zone NOT NULL
+);
+CREATE TABLE public.belay_x_crons (
+    name text NOT NULL,
+    timezone text,
+    catch_up text
+);
+CREATE TABLE public.belay_x_nodes (
+    incarnation text NOT NULL,
+    node text NOT NULL,
+    started_at timestamp with time zone NOT NULL,
+    beat_at timestamp with time zone NOT NULL,
+    claimed_at timestamp with time zone,
+    facts jsonb DEFAULT '{}'::jsonb NOT NULL
+);
+CREATE TABLE public.belay_x_queue_pauses (
+    name text NOT NULL,
+    node text NOT NULL,
+    updated_at timestamp with time zone NOT NULL
+);
+CREATE TABLE public.belay_x_queues (
+    name text NOT NULL,
+    paused boolean DEFAULT false NOT NULL,
+    updated_at timestamp with time zone NOT NULL
+);
+CREATE TABLE public.belay_x_rollup_writers (
+    writer text NOT NULL,
+    batch bigint NOT NULL,
+    written_at bigint NOT NULL
+);
+CREATE TABLE public.belay_x_rollups (
+    resolution integer NOT NULL,
+    start bigint NOT NULL,
+    queue text NOT NULL COLLATE pg_catalog."C",
+    kind text NOT NULL COLLATE pg_catalog."C",
+    counts json NOT NULL
+);
+CREATE TABLE public.belay_x_waiters (
+    job_id bigint NOT NULL,
+    wait_until timestamp with time zone NOT NULL
+);
+CREATE TABLE public.django_migrations (
+    id bigint NOT NULL,
+    app character varying(255) NOT NULL,
+    name character varying(255) NOT NULL,
+    applied timestamp with time zone NOT NULL
+);
+ALTER TABLE public.django_migrations ALTER COLUMN id ADD GENERATED BY DEFAULT AS IDENTITY (
+    SEQUENCE NAME public.django_migrations_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+ALTER TABLE ONLY public.belay_jobs ALTER COLUMN id SET DEFAULT nextval('public.belay_jobs_id_seq'::regclass);
+INSERT INTO public.belay_crons VALUES ('hourly', '0 * * * *', 'shop.hourly', '{"label": "stock"}', '{}', false, '2025-01-06 12:30:02.720719+00');
+INSERT INTO public.belay_events VALUES (21, 1, '{"celery": "started", "attempt": 1}', '2025-01-06 12:30:04.623966+00');
+INSERT INTO public.belay_events VALUES (20, 1, '{"celery": "started", "attempt": 1}', '2025-01-06 12:30:04.62357+00');
+INSERT INTO public.belay_events VALUES (20, 2, '{"celery": "retrying", "attempt": 1, "message": {"body": "[[{\"__type__\": \"date\", \"__value__\": \"2025-02-01\"}], {}, {\"callbacks\": null, \"errbacks\": null, \"chain\": [{\"task\": \"tasks.confirm\", \"args\": [], \"kwargs\": {}, \"options\": {\"task_id\": \"confirm\", \"reply_to\": \"0e1004e0-fd4e-347c-a625-dd49ceda8ad3\"}, \"subtask_type\": null, \"immutable\": false}], \"chord\": null}]", "headers": "{\"lang\": \"py\", \"task\": \"tasks.checkout\", \"id\": \"checkout\", \"shadow\": null, \"eta\": \"2025-01-06T13:30:04.649430+00:00\", \"expires\": null, \"group\": null, \"group_index\": null, \"retries\": 1, \"timelimit\": [null, null], \"root_id\": \"checkout\", \"parent_id\": \"checkout\", \"argsrepr\": \"(datetime.date(2025, 2, 1),)\", \"kwargsrepr\": \"{}\", \"origin\": \"gen4552@vm\", \"ignore_result\": false, \"replaced_task_nesting\": 0, \"stamped_headers\": null, \"stamps\": {}}", "is_base64": false, "properties": {"origin": "gen4552@vm", "reply_to": "0e1004e0-fd4e-347c-a625-dd49ceda8ad3", "delivery_mode": 2, "correlation_id": "checkout"}, "content_type": "application/json", "content_encoding": "utf-8"}}', '2025-01-06 12:30:04.677921+00');
+INSERT INTO public.belay_events VALUES (15, 1, '"belay-15-b972b36fb00b0a80"', '2025-01-06 12:30:07.083301+00');
+INSERT INTO public.belay_events VALUES (26, 1, '{"by": "old"}', '2025-01-06 12:59:46.37048+00');
+INSERT INTO public.belay_jobs VALUES (6, 'shop.encrypted', 'default', 'ready', '{"$enc": "Kk7LRYvWdDOGkGntjHk/6np3RrXh3EZFnRjZSJ1SfEULr/kuNJli2bGT3Xs/V7WD9fJhTaFwSsuXf8UE5N8/bQ=="}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:02.657145+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, 'invoice-7', 'incomplete', NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.657145+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (9, 'shop.part', 'default', 'held', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 12:30:02.683473+00', NULL, NULL, NULL, NULL, 'import-503907f44d2b440892961c082c77c699', 'publish', '{clean}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.683473+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (12, 'shop.summary', 'default', 'held', '{"batch_id": "0a31f4fee592400d962cdb764c2f9bb9"}', '{}', 0, 0, 20, NULL, '2025-01-06 12:30:02.693232+00', NULL, NULL, NULL, NULL, '0a31f4fee592400d962cdb764c2f9bb9', 'on_complete', '{0,1}', '{failed,cancelled}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.693232+00', NULL, NULL);
+INSERT INTO public.belay_jobs VALUES (4, 'shop.flaky', 'default', 'ready', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 13:30:04.579552+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[{"at": "2025-01-06T12:30:04.579552Z", "type": "ValueError", "error": "out of stock", "attempt": 1, "location": "shop.jobs:62 in flaky", "traceback": "Traceback (most recent call last):\n  File \"/tmp/tmpuxhevy76/django_belay/engine/execution/runner.py\", line 120, in _run_and_finish\n    value = self._run_user_code(run, context)\n            ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/engine/execution/runner.py\", line 145, in _run_user_code\n    return self._call(context)\n           ^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/engine/execution/runner.py\", line 154, in _call_function\n    return CurrentJob(context).call(function)\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/engine/context/current.py\", line 52, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/on_postgres/shop/jobs.py\", line 62, in flaky\n    raise ValueError(\"out of stock\")\nValueError: out of stock\n"}]', false, '2025-01-06 12:30:02.6543+00', '2025-01-06 12:30:04.539399+00', NULL);
+INSERT INTO public.belay_jobs VALUES (7, 'shop.part', 'default', 'succeeded', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:02.683473+00', NULL, NULL, NULL, NULL, 'import-503907f44d2b440892961c082c77c699', 'fetch', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x226f6c6422', '[]', false, '2025-01-06 12:30:02.683473+00', '2025-01-06 12:30:04.539399+00', '2025-01-06 12:30:04.616995+00');
+INSERT INTO public.belay_jobs VALUES (10, 'shop.part', 'default', 'succeeded', '{"slow": false}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:02.693232+00', NULL, NULL, NULL, NULL, '0a31f4fee592400d962cdb764c2f9bb9', '0', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x226f6c6422', '[]', false, '2025-01-06 12:30:02.693232+00', '2025-01-06 12:30:04.539399+00', '2025-01-06 12:30:04.616995+00');
+INSERT INTO public.belay_jobs VALUES (11, 'shop.part', 'default', 'ready', '{"slow": true}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:04.585452+00', NULL, NULL, NULL, NULL, '0a31f4fee592400d962cdb764c2f9bb9', '1', '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.693232+00', '2025-01-06 12:30:04.539399+00', NULL);
+INSERT INTO public.belay_jobs VALUES (5, 'shop.flaky', 'default', 'failed', '{}', '{}', 0, 1, 1, NULL, '2025-01-06 12:30:02.656184+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[{"at": "2025-01-06T12:30:04.583825Z", "type": "ValueError", "error": "out of stock", "attempt": 1, "location": "shop.jobs:62 in flaky", "traceback": "Traceback (most recent call last):\n  File \"/tmp/tmpuxhevy76/django_belay/engine/execution/runner.py\", line 120, in _run_and_finish\n    value = self._run_user_code(run, context)\n            ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/engine/execution/runner.py\", line 145, in _run_user_code\n    return self._call(context)\n           ^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/engine/execution/runner.py\", line 154, in _call_function\n    return CurrentJob(context).call(function)\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/engine/context/current.py\", line 52, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/on_postgres/shop/jobs.py\", line 62, in flaky\n    raise ValueError(\"out of stock\")\nValueError: out of stock\n"}]', false, '2025-01-06 12:30:02.656184+00', '2025-01-06 12:30:04.539399+00', '2025-01-06 12:30:04.616995+00');
+INSERT INTO public.belay_jobs VALUES (1, 'shop.sleeping', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:04.607116+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.610512+00', '2025-01-06 12:30:04.539399+00', NULL);
+INSERT INTO public.belay_jobs VALUES (2, 'shop.awaiting', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:2', 'second', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.642094+00', '2025-01-06 12:30:04.539399+00', NULL);
+INSERT INTO public.belay_jobs VALUES (13, 'studio.threaded', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:04.641441+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.731669+00', '2025-01-06 12:30:04.539399+00', NULL);
+INSERT INTO public.belay_jobs VALUES (15, 'studio.recovering', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:07.08481+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.734746+00', '2025-01-06 12:30:07.016418+00', NULL);
+INSERT INTO public.belay_jobs VALUES (17, 'studio.draft', 'default', 'succeeded', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:02.737266+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, '\x5b226f6c64222c226f6c64225d', '[]', false, '2025-01-06 12:30:02.737266+00', '2025-01-06 12:30:07.016418+00', '2025-01-06 12:30:07.115744+00');
+INSERT INTO public.belay_jobs VALUES (18, 'studio.sponsor', 'default', 'awaiting', '{}', '{"$budget_shared": true}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:18', '$children', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, 600000, NULL, 250000, 0, NULL, '[]', false, '2025-01-06 12:30:02.738703+00', '2025-01-06 12:30:07.016418+00', NULL);
+INSERT INTO public.belay_jobs VALUES (19, 'studio.agent', 'default', 'ready', '{}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:07.962352+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 130, NULL, '[]', false, '2025-01-06 12:30:02.739878+00', '2025-01-06 12:30:07.016418+00', NULL);
+INSERT INTO public.belay_jobs VALUES (3, 'shop.parent', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:3', '$children', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.648113+00', '2025-01-06 12:30:04.539399+00', NULL);
+INSERT INTO public.belay_jobs VALUES (14, 'studio.nested', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:14', 'answer', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.733198+00', '2025-01-06 12:30:04.539399+00', NULL);
+INSERT INTO public.belay_jobs VALUES (16, 'studio.refund', 'default', 'awaiting', '{}', '{}', 0, 0, 20, NULL, NULL, NULL, NULL, 'job:16', 'approval#2', NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.73563+00', '2025-01-06 12:30:07.016418+00', NULL);
+INSERT INTO public.belay_jobs VALUES (20, 'tasks.checkout', 'celery', 'ready', '{"args": "(datetime.date(2025, 2, 1),)", "kwargs": "{}", "message": {"body": "[[{\"__type__\": \"date\", \"__value__\": \"2025-02-01\"}], {}, {\"callbacks\": null, \"errbacks\": null, \"chain\": [{\"task\": \"tasks.confirm\", \"args\": [], \"kwargs\": {}, \"options\": {\"task_id\": \"confirm\", \"reply_to\": \"0e1004e0-fd4e-347c-a625-dd49ceda8ad3\"}, \"subtask_type\": null, \"immutable\": false}], \"chord\": null}]", "headers": "{\"lang\": \"py\", \"task\": \"tasks.checkout\", \"id\": \"checkout\", \"shadow\": null, \"eta\": null, \"expires\": null, \"group\": null, \"group_index\": null, \"retries\": 0, \"timelimit\": [null, null], \"root_id\": \"checkout\", \"parent_id\": null, \"argsrepr\": \"(datetime.date(2025, 2, 1),)\", \"kwargsrepr\": \"{}\", \"origin\": \"gen4552@vm\", \"ignore_result\": false, \"replaced_task_nesting\": 0, \"stamped_headers\": null, \"stamps\": {}}", "is_base64": false, "properties": {"reply_to": "0e1004e0-fd4e-347c-a625-dd49ceda8ad3", "delivery_mode": 2, "correlation_id": "checkout"}, "content_type": "application/json", "content_encoding": "utf-8"}}', '{}', 0, 1, 20, NULL, '2025-01-06 13:30:04.64943+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, 'celery:checkout', 'always', NULL, NULL, NULL, 0, 0, NULL, '[{"at": "2025-01-06T12:30:04.680148Z", "type": "OSError", "error": "mail is down", "attempt": 1, "traceback": "Traceback (most recent call last):\n  File \"/tmp/tmpuxhevy76/django_belay/engine/execution/runner.py\", line 120, in _run_and_finish\n    value = self._run_user_code(run, context)\n            ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/engine/execution/runner.py\", line 145, in _run_user_code\n    return self._call(context)\n           ^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/engine/execution/runner.py\", line 154, in _call_function\n    return CurrentJob(context).call(function)\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/engine/context/current.py\", line 52, in call\n    value = function()\n            ^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/contrib/celery/bridge.py\", line 119, in run_task\n    return self._worker.run(task, ctx, message, call)\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/contrib/celery/worker.py\", line 65, in run\n    return runner.run(Message.from_json(message), call)\n           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\n  File \"/tmp/tmpuxhevy76/django_belay/contrib/celery/runner.py\", line 77, in run\n    self._run_message(message, last_event)\n  File \"/tmp/tmpuxhevy76/django_belay/contrib/celery/runner.py\", line 134, in _run_message\n    self._finish(request, state, error)\n  File \"/tmp/tmpuxhevy76/django_belay/contrib/celery/runner.py\", line 145, in _finish\n    self._retry(message, options, retry_at, (error.exc or error) if state == states.RETRY else error)\n  File \"/tmp/tmpuxhevy76/django_belay/contrib/celery/runner.py\", line 169, in _retry\n    raise set_retry_time(error, retry_at)\nOSError: mail is down\n"}]', false, '2025-01-06 12:30:02.746213+00', '2025-01-06 12:30:04.539399+00', NULL);
+INSERT INTO public.belay_jobs VALUES (21, 'tasks.confirm', 'celery', 'succeeded', '{"args": "[[]]", "kwargs": "{}", "message": {"body": "[[[]], {}, {\"callbacks\": null, \"errbacks\": null, \"chain\": null, \"chord\": null}]", "headers": "{\"lang\": \"py\", \"task\": \"tasks.confirm\", \"id\": \"finished\", \"shadow\": null, \"eta\": null, \"expires\": null, \"group\": null, \"group_index\": null, \"retries\": 0, \"timelimit\": [null, null], \"root_id\": \"finished\", \"parent_id\": null, \"argsrepr\": \"[[]]\", \"kwargsrepr\": \"{}\", \"origin\": \"gen4552@vm\", \"ignore_result\": false, \"replaced_task_nesting\": 0, \"stamped_headers\": null, \"stamps\": {}}", "is_base64": false, "properties": {"reply_to": "0e1004e0-fd4e-347c-a625-dd49ceda8ad3", "delivery_mode": 2, "correlation_id": "finished"}, "content_type": "application/json", "content_encoding": "utf-8"}}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:02.750246+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, 'celery:finished', 'always', NULL, NULL, NULL, 0, 0, '\x7b22737461747573223a2253554343455353222c22726573756c74223a5b226f6c64225d2c2274726163656261636b223a6e756c6c2c226368696c6472656e223a5b5d2c22646174655f646f6e65223a22323032362d31322d32365431313a31383a32322e3230313634332b30303a3030222c227461736b5f6964223a2266696e6973686564227d', '[]', false, '2025-01-06 12:30:02.750246+00', '2025-01-06 12:30:04.539399+00', '2025-01-06 12:30:04.683993+00');
+INSERT INTO public.belay_jobs VALUES (8, 'shop.part', 'default', 'ready', '{"slow": true}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:07.030336+00', NULL, NULL, NULL, NULL, 'import-503907f44d2b440892961c082c77c699', 'clean', '{fetch}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:02.683473+00', '2025-01-06 12:30:07.016418+00', NULL);
+INSERT INTO public.belay_jobs VALUES (22, 'shop.part', 'default', 'succeeded', '{"slow": false}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:04.596452+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$spawn:3:parts:0', 'always', 3, NULL, NULL, 0, 0, '\x226f6c6422', '[]', false, '2025-01-06 12:30:04.596452+00', '2025-01-06 12:30:07.016418+00', '2025-01-06 12:30:07.048522+00');
+INSERT INTO public.belay_jobs VALUES (23, 'shop.part', 'default', 'ready', '{"slow": true}', '{}', 0, 0, 20, NULL, '2025-01-06 13:30:07.046074+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$spawn:3:parts:1', 'always', 3, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:04.596452+00', '2025-01-06 12:30:07.016418+00', NULL);
+INSERT INTO public.belay_jobs VALUES (24, 'studio.spender', 'default', 'ready', '{}', '{"$budget_ancestors": [18]}', 0, 0, 20, NULL, '2025-01-06 13:30:10.787648+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, '$spawn:18:spenders:0', 'always', 18, NULL, NULL, 250000, 0, NULL, '[]', false, '2025-01-06 12:30:07.058534+00', '2025-01-06 12:30:10.742519+00', NULL);
+INSERT INTO public.belay_jobs VALUES (25, 'studio.draft', 'default', 'ready', '{}', '{"$forked_from": {"job": 17, "step": "stamp#2"}}', 0, 0, 20, NULL, '2025-01-06 13:30:13.700633+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:11.979087+00', '2025-01-06 12:30:11.979087+00', NULL);
+INSERT INTO public.belay_jobs VALUES (26, 'shop.running', 'default', 'running', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:15.458971+00', '2025-01-06 13:00:25.532285+00', 'old:5291-e710da9b:1', NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, 1000000, NULL, 250000, 10, NULL, '[]', false, '2025-01-06 12:30:15.458971+00', '2025-01-06 12:59:46.32961+00', NULL);
+INSERT INTO public.belay_jobs VALUES (27, 'studio.concurrent', 'default', 'running', '{}', '{}', 0, 1, 20, NULL, '2025-01-06 12:30:15.489417+00', '2025-01-06 13:00:25.532285+00', 'old:5291-e710da9b:1', NULL, NULL, NULL, NULL, '{}', '{}', NULL, NULL, NULL, NULL, NULL, NULL, NULL, 0, 0, NULL, '[]', false, '2025-01-06 12:30:15.489417+00', '2025-01-06 12:59:46.32961+00', NULL);
+INSERT INTO public.belay_jobs VALUES (28, 'shop.hourly', 'default', 'succeeded', '{"label": "stock"}', '{}', 0, 1, 20, NULL, '2025-01-06 13:00:00.019952+00', NULL, NULL, NULL, NULL, NULL, NULL, '{}', '{}', 'hourly', '2025-01-06 13:00:00+00', NULL, NULL, NULL, NULL, NULL, 0, 0, '\x5b2273746f636b222c226f6c64225d', '[]', false, '2025-01-06 13:00:00.019952+00', '2025-01-06 13:00:00.036137+00', '2025-01-06 13:00:00.050573+00');
+INSERT INTO public.belay_meta VALUES (1, 1);
+INSERT INTO public.belay_meta VALUES (2, 1);
+INSERT INTO public.belay_meta VALUES (3, 1);
+INSERT INTO public.belay_queues VALUES ('reports', '{"limit": 3}', '2025-01-06 12:30:02.700204+00');
+INSERT INTO public.belay_signals VALUES ('job:2', 'first', '"old"', '2025-01-06 12:30:02.643753+00');
+INSERT INTO public.belay_signals VALUES ('celery:checkout', 'state', '{"data": "{\"status\": \"RETRY\", \"result\": {\"exc_type\": \"OSError\", \"exc_message\": [\"mail is down\"], \"exc_module\": \"builtins\"}, \"traceback\": \"Traceback (most recent call last):\\n  File \\\"/tmp/tmpuxhevy76/celery/app/trace.py\\\", line 564, in trace_task\\n    R = retval = fun(*args, **kwargs)\\n                 ^^^^^^^^^^^^^^^^^^^^\\n  File \\\"/tmp/tmpuxhevy76/celery/app/trace.py\\\", line 883, in __protected_call__\\n    return self.run(*args, **kwargs)\\n           ^^^^^^^^^^^^^^^^^^^^^^^^^\\n  File \\\"/tmp/tmpuxhevy76/on_postgres/studio/jobs.py\\\", line 146, in checkout\\n    raise self.retry(exc=OSError(\\\"mail is down\\\"), eta=conf.clock().now() + timedelta(hours=1))\\n          ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^\\n  File \\\"/tmp/tmpuxhevy76/celery/app/task.py\\\", line 963, in retry\\n    raise ret\\ncelery.exceptions.Retry: Retry at 2025-01-06 13:30:04.649430+00:00: OSError(''mail is down'')\\n\", \"children\": [[[\"checkout\", null], null]], \"date_done\": null, \"task_id\": \"checkout\"}", "is_base64": false, "overrides_job": false}', '2025-01-06 12:30:04.669666+00');
+INSERT INTO public.belay_signals VALUES ('job:14', 'answer', '"old"', '2025-01-06 12:30:11.971122+00');
+INSERT INTO public.belay_signals VALUES ('job:16', 'approval#1', '"answered"', '2025-01-06 12:30:11.985457+00');
+INSERT INTO public.belay_steps VALUES (2, 1, '$await:first:1', '\x7b227061796c6f6164223a226f6c64222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a30322e3634333735335a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:04.577624+00');
+INSERT INTO public.belay_steps VALUES (1, 1, 'first', '\x226f6c6422', 0, 0, '2025-01-06 12:30:04.584958+00');
+INSERT INTO public.belay_steps VALUES (11, 1, '$sleep:nap', '\x22323032352d30312d30365431333a33303a30342e3538353435325a22', 0, 0, '2025-01-06 12:30:04.585486+00');
+INSERT INTO public.belay_steps VALUES (13, 1, '$started:task-f056b1f46206[1]', '\x7b222463616c6c223a7b226e616d65223a227461736b2d6630353662316634363230365b315d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:04.596658+00');
+INSERT INTO public.belay_steps VALUES (1, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33303a30342e3630373131365a22', 0, 0, '2025-01-06 12:30:04.607194+00');
+INSERT INTO public.belay_steps VALUES (13, 2, '$started:task-fbdf48ab02db[1]', '\x7b222463616c6c223a7b226e616d65223a227461736b2d6662646634386162303264625b315d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:04.599415+00');
+INSERT INTO public.belay_steps VALUES (2, 2, '$await:second:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:04.610898+00');
+INSERT INTO public.belay_steps VALUES (3, 1, '$spawn:parts', '\x5b32322c32335d', 0, 0, '2025-01-06 12:30:04.61321+00');
+INSERT INTO public.belay_steps VALUES (13, 3, 'task-f056b1f46206[1]/stamp#1', '\x7b222463616c6c223a7b226e616d65223a227461736b2d6630353662316634363230365b315d2f7374616d702331222c226174223a227461736b2d6630353662316634363230365b315d2331222c2261726773223a7b226c6162656c223a2266363939343565336437623438633635227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:04.609829+00');
+INSERT INTO public.belay_steps VALUES (14, 1, '$started:interview#1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331225d2c226e616d65223a22696e746572766965772331222c226174223a222331222c2261726773223a7b7d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:04.618491+00');
+INSERT INTO public.belay_steps VALUES (3, 2, '$await:$children:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22737061776e73223a5b227061727473225d7d', 0, 0, '2025-01-06 12:30:04.634584+00');
+INSERT INTO public.belay_steps VALUES (13, 4, 'task-fbdf48ab02db[1]/stamp#1', '\x7b222463616c6c223a7b226e616d65223a227461736b2d6662646634386162303264625b315d2f7374616d702331222c226174223a227461736b2d6662646634386162303264625b315d2331222c2261726773223a7b226c6162656c223a2232336334376638366465633932613463227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:04.621226+00');
+INSERT INTO public.belay_steps VALUES (14, 2, '$started:interview#1/ask#1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2331225d2c226e616d65223a22696e7465727669657723312f61736b2331222c226174223a22696e7465727669657723312331222c2261726773223a7b226c6162656c223a2230323434386564373035633764346365227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:04.639175+00');
+INSERT INTO public.belay_steps VALUES (20, 1, 'stamp#1', '\x7b222463616c6c223a7b226e616d65223a227374616d702331222c226174223a222331222c2261726773223a7b226c6162656c223a2261313439386636623036316533333665227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:04.637661+00');
+INSERT INTO public.belay_steps VALUES (13, 5, '$sleep:nap', '\x22323032352d30312d30365431333a33303a30342e3634313434315a22', 0, 0, '2025-01-06 12:30:04.641482+00');
+INSERT INTO public.belay_steps VALUES (14, 3, 'interview#1/ask#1/stamp#1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2331225d2c226e616d65223a22696e7465727669657723312f61736b23312f7374616d702331222c226174223a22696e7465727669657723312f61736b23312331222c2261726773223a7b226c6162656c223a2230323434386564373035633764346365227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:04.650112+00');
+INSERT INTO public.belay_steps VALUES (14, 4, '$nested:interview#1/ask#1/$await:answer:1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2331225d7d2c2276616c7565223a7b2273746570223a222461776169743a616e737765723a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:04.658361+00');
+INSERT INTO public.belay_steps VALUES (14, 5, '$await:answer:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:04.662324+00');
+INSERT INTO public.belay_steps VALUES (8, 1, '$sleep:nap', '\x22323032352d30312d30365431333a33303a30372e3033303333365a22', 0, 0, '2025-01-06 12:30:07.030402+00');
+INSERT INTO public.belay_steps VALUES (15, 1, 'quote#1', '\x7b222463616c6c223a7b226e616d65223a2271756f74652331222c226174223a222331222c2261726773223a7b22647565223a2266373935343430353963396334383431222c226c696e6573223a2236663064316161353132653430373733227d7d2c2276616c7565223a7b22616d6f756e74223a22392e3930222c22647565223a22323032352d30322d3031227d7d', 0, 0, '2025-01-06 12:30:07.036077+00');
+INSERT INTO public.belay_steps VALUES (15, 2, '$failed:decline#2', '\x7b222463616c6c223a7b22696e223a5b226465636c696e652332225d2c226e616d65223a226465636c696e652332222c226174223a222332222c2261726773223a7b7d7d2c2276616c7565223a7b226572726f72223a7b2274797065223a224c6f6f6b75704572726f72222c226d657373616765223a226f6c64222c22636c6173736573223a5b226275696c74696e733a4c6f6f6b75704572726f72222c226275696c74696e733a457863657074696f6e225d2c2261747472696275746573223a7b2261726773223a5b227475706c65222c5b5b22737472222c225c226f6c645c22225d5d5d2c225f62656c61795f7374657073223a5b226c697374222c5b5b22737472222c225c226465636c696e6523325c22225d5d5d7d7d7d7d', 0, 0, '2025-01-06 12:30:07.038458+00');
+INSERT INTO public.belay_steps VALUES (16, 1, '$started:approval#1', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2331225d2c226e616d65223a22617070726f76616c2331222c226174223a222331222c2261726773223a7b2270726f6d7074223a2263393333383362636532363534326565227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:07.053708+00');
+INSERT INTO public.belay_steps VALUES (23, 1, '$sleep:nap', '\x22323032352d30312d30365431333a33303a30372e3034363037345a22', 0, 0, '2025-01-06 12:30:07.046122+00');
+INSERT INTO public.belay_steps VALUES (16, 2, '$approval:approval#1', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2331225d7d2c2276616c7565223a7b2270726f6d7074223a22526566756e64206f7264657220313f222c22756e74696c223a6e756c6c2c22666f726d223a2273747564696f2e6a6f62732e526566756e64466f726d227d7d', 0, 0, '2025-01-06 12:30:07.077167+00');
+INSERT INTO public.belay_steps VALUES (17, 1, 'stamp#1', '\x7b222463616c6c223a7b226e616d65223a227374616d702331222c226174223a222331222c2261726773223a7b226c6162656c223a2261333232326639613032383135323139227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:07.070681+00');
+INSERT INTO public.belay_steps VALUES (15, 3, '$retry:charge#3:1', '\x7b222463616c6c223a7b22696e223a5b226368617267652333225d2c226e616d65223a226368617267652333222c226174223a222333222c2261726773223a7b2263617264223a2239346130366438353966636662663538227d7d2c2276616c7565223a7b226572726f72223a7b2274797065223a22436f6e6e656374696f6e4572726f72222c226d657373616765223a22222c22636c6173736573223a5b226275696c74696e733a436f6e6e656374696f6e4572726f72222c226275696c74696e733a4f534572726f72222c226275696c74696e733a457863657074696f6e225d2c2261747472696275746573223a7b2261726773223a5b227475706c65222c5b5d5d2c225f62656c61795f7374657073223a5b226c697374222c5b5b22737472222c225c2263686172676523335c22225d5d5d7d7d2c22756e74696c223a22323032352d30312d30365431333a33303a30372e3038343831305a227d7d', 0, 0, '2025-01-06 12:30:07.085003+00');
+INSERT INTO public.belay_steps VALUES (17, 2, 'stamp#2', '\x7b222463616c6c223a7b226e616d65223a227374616d702332222c226174223a222332222c2261726773223a7b226c6162656c223a2264643436353337646436363630393632227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:07.096915+00');
+INSERT INTO public.belay_steps VALUES (18, 1, '$spawn:spenders', '\x5b32345d', 0, 0, '2025-01-06 12:30:07.085948+00');
+INSERT INTO public.belay_steps VALUES (16, 3, '$nested:approval#1/$await:approval#1:1', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2331225d7d2c2276616c7565223a7b2273746570223a222461776169743a617070726f76616c23313a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:07.099263+00');
+INSERT INTO public.belay_steps VALUES (18, 2, '$await:$children:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22737061776e73223a5b227370656e64657273225d7d', 0, 0, '2025-01-06 12:30:07.107489+00');
+INSERT INTO public.belay_steps VALUES (16, 4, '$await:approval#1:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:07.118038+00');
+INSERT INTO public.belay_steps VALUES (19, 1, 'clerk#1', '\x7b222463616c6c223a7b226e616d65223a22636c65726b2331222c226174223a222331222c2261726773223a7b22757365725f70726f6d7074223a2265663636326230323537346432323561222c2264657073223a2264633933376235393839323630346635227d7d2c2276616c7565223a22636c65726b2331227d', 0, 0, '2025-01-06 12:30:07.861007+00');
+INSERT INTO public.belay_steps VALUES (19, 2, 'clerk#1/model#1', '\x7b222463616c6c223a7b226e616d65223a22636c65726b23312f6d6f64656c2331222c226174223a22636c65726b23312331222c2261726773223a7b7d7d2c2276616c7565223a7b227061727473223a5b7b22746f6f6c5f6e616d65223a226c6f6f6b5f7570222c2261726773223a7b227475726e223a302c226279223a226f6c64227d2c22746f6f6c5f63616c6c5f6964223a227079645f61695f6237323530643539613263383435393838616235346134633439653638306433222c22746f6f6c5f6b696e64223a6e756c6c2c2275695f7669736962696c697479223a6e756c6c2c226964223a6e756c6c2c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c22706172745f6b696e64223a22746f6f6c2d63616c6c227d5d2c227573616765223a7b22696e7075745f746f6b656e73223a35342c2263616368655f77726974655f746f6b656e73223a302c2263616368655f77726974655f31685f746f6b656e73223a302c2263616368655f726561645f746f6b656e73223a302c226f75747075745f746f6b656e73223a372c226f75747075745f726561736f6e696e675f746f6b656e73223a302c22696e7075745f617564696f5f746f6b656e73223a302c2263616368655f617564696f5f726561645f746f6b656e73223a302c226f75747075745f617564696f5f746f6b656e73223a302c22617564696f5f7365636f6e6473223a302e302c2264657461696c73223a7b7d2c22636f7374223a6e756c6c7d2c226d6f64656c5f6e616d65223a2266756e6374696f6e3a726573706f6e643a222c226d6f64656c5f6964223a6e756c6c2c2274696d657374616d70223a22323032362d31322d32365431313a31383a32352e3433383737365a222c22726571756573745f74696d657374616d70223a22323032362d31322d32365431313a31383a32352e3433383331305a222c226475726174696f6e223a225054302e30303036373753222c226b696e64223a22726573706f6e7365222c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f75726c223a6e756c6c2c2270726963696e675f70726f7669646572223a6e756c6c2c2263616e6f6e6963616c5f73797374656d223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c2270726f76696465725f726573706f6e73655f6964223a6e756c6c2c2266696e6973685f726561736f6e223a6e756c6c2c2272756e5f6964223a6e756c6c2c22636f6e766572736174696f6e5f6964223a6e756c6c2c226d65746164617461223a6e756c6c2c22776f726b73706163655f726566223a6e756c6c2c22686973746f72795f646967657374223a6e756c6c2c226661696c65645f617474656d707473223a6e756c6c2c227374617465223a22636f6d706c657465227d7d', 0, 61, '2025-01-06 12:30:07.93772+00');
+INSERT INTO public.belay_steps VALUES (19, 3, 'clerk#1/pyd_ai_b7250d59a2c845988ab54a4c49e680d3/look_up#1', '\x7b222463616c6c223a7b226e616d65223a22636c65726b23312f7079645f61695f62373235306435396132633834353938386162353461346334396536383064332f6c6f6f6b5f75702331222c226174223a22636c65726b23312f7079645f61695f62373235306435396132633834353938386162353461346334396536383064332331222c2261726773223a7b7d7d2c2276616c7565223a7b2272657475726e5f76616c7565223a226f6c642f6f6c64222c22636f6e74656e74223a6e756c6c2c226d65746164617461223a6e756c6c2c22746f6f6c73223a6e756c6c2c226b696e64223a22746f6f6c2d72657475726e222c2269735f706c61696e223a747275657d7d', 0, 0, '2025-01-06 12:30:07.946249+00');
+INSERT INTO public.belay_steps VALUES (19, 5, '$started:clerk#1/pyd_ai_95fc12dcaec145efbaa9f3bc463ab088/look_up#1', '\x7b222463616c6c223a7b22696e223a5b22636c65726b23312f7079645f61695f39356663313264636165633134356566626161396633626334363361623038382f6c6f6f6b5f75702331225d2c226e616d65223a22636c65726b23312f7079645f61695f39356663313264636165633134356566626161396633626334363361623038382f6c6f6f6b5f75702331222c226174223a22636c65726b23312f7079645f61695f39356663313264636165633134356566626161396633626334363361623038382331222c2261726773223a7b7d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:07.959321+00');
+INSERT INTO public.belay_steps VALUES (19, 4, 'clerk#1/model#2', '\x7b222463616c6c223a7b226e616d65223a22636c65726b23312f6d6f64656c2332222c226174223a22636c65726b23312332222c2261726773223a7b7d7d2c2276616c7565223a7b227061727473223a5b7b22746f6f6c5f6e616d65223a226c6f6f6b5f7570222c2261726773223a7b227475726e223a312c226279223a226f6c64227d2c22746f6f6c5f63616c6c5f6964223a227079645f61695f3935666331326463616563313435656662616139663362633436336162303838222c22746f6f6c5f6b696e64223a6e756c6c2c2275695f7669736962696c697479223a6e756c6c2c226964223a6e756c6c2c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c22706172745f6b696e64223a22746f6f6c2d63616c6c227d5d2c227573616765223a7b22696e7075745f746f6b656e73223a35352c2263616368655f77726974655f746f6b656e73223a302c2263616368655f77726974655f31685f746f6b656e73223a302c2263616368655f726561645f746f6b656e73223a302c226f75747075745f746f6b656e73223a31342c226f75747075745f726561736f6e696e675f746f6b656e73223a302c22696e7075745f617564696f5f746f6b656e73223a302c2263616368655f617564696f5f726561645f746f6b656e73223a302c226f75747075745f617564696f5f746f6b656e73223a302c22617564696f5f7365636f6e6473223a302e302c2264657461696c73223a7b7d2c22636f7374223a6e756c6c7d2c226d6f64656c5f6e616d65223a2266756e6374696f6e3a726573706f6e643a222c226d6f64656c5f6964223a6e756c6c2c2274696d657374616d70223a22323032362d31322d32365431313a31383a32352e3530383630345a222c22726571756573745f74696d657374616d70223a22323032362d31322d32365431313a31383a32352e3530383135375a222c226475726174696f6e223a225054302e30303036353453222c226b696e64223a22726573706f6e7365222c2270726f76696465725f6e616d65223a6e756c6c2c2270726f76696465725f75726c223a6e756c6c2c2270726963696e675f70726f7669646572223a6e756c6c2c2263616e6f6e6963616c5f73797374656d223a6e756c6c2c2270726f76696465725f64657461696c73223a6e756c6c2c2270726f76696465725f726573706f6e73655f6964223a6e756c6c2c2266696e6973685f726561736f6e223a6e756c6c2c2272756e5f6964223a6e756c6c2c22636f6e766572736174696f6e5f6964223a6e756c6c2c226d65746164617461223a6e756c6c2c22776f726b73706163655f726566223a6e756c6c2c22686973746f72795f646967657374223a6e756c6c2c226661696c65645f617474656d707473223a6e756c6c2c227374617465223a22636f6d706c657465227d7d', 0, 69, '2025-01-06 12:30:07.952477+00');
+INSERT INTO public.belay_steps VALUES (19, 6, '$nested:clerk#1/pyd_ai_95fc12dcaec145efbaa9f3bc463ab088/look_up#1/$sleep:nap', '\x7b222463616c6c223a7b22696e223a5b22636c65726b23312f7079645f61695f39356663313264636165633134356566626161396633626334363361623038382f6c6f6f6b5f75702331225d7d2c2276616c7565223a7b2273746570223a2224736c6565703a6e6170222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:07.960641+00');
+INSERT INTO public.belay_steps VALUES (19, 7, '$sleep:nap', '\x22323032352d30312d30365431333a33303a30372e3936323335325a22', 0, 0, '2025-01-06 12:30:07.96239+00');
+INSERT INTO public.belay_steps VALUES (24, 1, 'pay#1', '\x7b222463616c6c223a7b226e616d65223a227061792331222c226174223a222331222c2261726773223a7b226c6162656c223a2233356231323230646164663664393133227d7d2c2276616c7565223a226f6c64227d', 250000, 0, '2025-01-06 12:30:10.773685+00');
+INSERT INTO public.belay_steps VALUES (24, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31302e3738373634385a22', 0, 0, '2025-01-06 12:30:10.787733+00');
+INSERT INTO public.belay_steps VALUES (25, 1, 'stamp#1', '\x7b222463616c6c223a7b226e616d65223a227374616d702331222c226174223a222331222c2261726773223a7b226c6162656c223a2261333232326639613032383135323139227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:11.979087+00');
+INSERT INTO public.belay_steps VALUES (16, 5, '$answer:approval#1', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2331225d7d2c2276616c7565223a7b22617070726f766564223a747275652c226279223a226f6c64222c226174223a22323032352d30312d30365431323a33303a31312e3938333438335a222c22636f6d6d656e74223a22222c2264617461223a7b22616d6f756e74223a7b2224446563696d616c223a22392e3930227d7d2c2274696d65645f6f7574223a66616c73657d7d', 0, 0, '2025-01-06 12:30:11.983581+00');
+INSERT INTO public.belay_steps VALUES (25, 2, '$sleep:nap', '\x22323032352d30312d30365431333a33303a31332e3730303633335a22', 0, 0, '2025-01-06 12:30:13.700714+00');
+INSERT INTO public.belay_steps VALUES (14, 6, '$await:answer:1', '\x7b227061796c6f6164223a226f6c64222c22696e7365727465645f6174223a22323032352d30312d30365431323a33303a31312e3937313132325a222c2276657273696f6e223a327d', 0, 0, '2025-01-06 12:30:13.703876+00');
+INSERT INTO public.belay_steps VALUES (14, 7, 'interview#1/ask#1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331225d2c226e616d65223a22696e7465727669657723312f61736b2331222c226174223a22696e7465727669657723312331222c2261726773223a7b226c6162656c223a2230323434386564373035633764346365227d7d2c2276616c7565223a5b226f6c64222c226f6c64225d7d', 0, 0, '2025-01-06 12:30:13.72177+00');
+INSERT INTO public.belay_steps VALUES (14, 8, '$started:interview#1/ask#2', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2332225d2c226e616d65223a22696e7465727669657723312f61736b2332222c226174223a22696e7465727669657723312332222c2261726773223a7b226c6162656c223a2233383238653266343232633036623765227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:13.728692+00');
+INSERT INTO public.belay_steps VALUES (14, 9, 'interview#1/ask#2/stamp#1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2332225d2c226e616d65223a22696e7465727669657723312f61736b23322f7374616d702331222c226174223a22696e7465727669657723312f61736b23322331222c2261726773223a7b226c6162656c223a2233383238653266343232633036623765227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:30:13.731021+00');
+INSERT INTO public.belay_steps VALUES (14, 10, '$nested:interview#1/ask#2/$await:answer:1', '\x7b222463616c6c223a7b22696e223a5b22696e746572766965772331222c22696e7465727669657723312f61736b2332225d7d2c2276616c7565223a7b2273746570223a222461776169743a616e737765723a32222c226e756d626572223a327d7d', 0, 0, '2025-01-06 12:30:13.734368+00');
+INSERT INTO public.belay_steps VALUES (14, 11, '$await:answer:2:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a22323032352d30312d30365431323a33303a31312e3937313132325a222c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:13.738353+00');
+INSERT INTO public.belay_steps VALUES (16, 6, 'approval#1', '\x7b222463616c6c223a7b226e616d65223a22617070726f76616c2331222c226174223a222331222c2261726773223a7b2270726f6d7074223a2263393333383362636532363534326565227d7d2c2276616c7565223a7b22617070726f766564223a747275652c226279223a226f6c64222c226174223a22323032352d30312d30365431323a33303a31312e3938333438335a222c22636f6d6d656e74223a22222c2264617461223a7b22616d6f756e74223a7b2224446563696d616c223a22392e3930227d7d2c2274696d65645f6f7574223a66616c73657d7d', 0, 0, '2025-01-06 12:30:13.74149+00');
+INSERT INTO public.belay_steps VALUES (16, 7, '$started:approval#2', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2332225d2c226e616d65223a22617070726f76616c2332222c226174223a222332222c2261726773223a7b2270726f6d7074223a2238656634373138343738646162613264227d7d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:30:13.749691+00');
+INSERT INTO public.belay_steps VALUES (16, 8, '$approval:approval#2', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2332225d7d2c2276616c7565223a7b2270726f6d7074223a22526566756e64206f7264657220323f222c22756e74696c223a6e756c6c2c22666f726d223a2273747564696f2e6a6f62732e526566756e64466f726d227d7d', 0, 0, '2025-01-06 12:30:13.755336+00');
+INSERT INTO public.belay_steps VALUES (16, 9, '$nested:approval#2/$await:approval#2:1', '\x7b222463616c6c223a7b22696e223a5b22617070726f76616c2332225d7d2c2276616c7565223a7b2273746570223a222461776169743a617070726f76616c23323a31222c226e756d626572223a317d7d', 0, 0, '2025-01-06 12:30:13.759169+00');
+INSERT INTO public.belay_steps VALUES (16, 10, '$await:approval#2:1:until', '\x7b22756e74696c223a6e756c6c2c226e657765725f7468616e223a6e756c6c2c22617474656d7074223a317d', 0, 0, '2025-01-06 12:30:13.762622+00');
+INSERT INTO public.belay_steps VALUES (27, 1, '$started:process[1]', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b315d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:59:46.349864+00');
+INSERT INTO public.belay_steps VALUES (27, 2, 'process[1]/download#1', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b315d2f646f776e6c6f61642331222c226174223a2270726f636573735b315d2331222c2261726773223a7b226e616d65223a2265333464316662373766343962626236227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:46.362662+00');
+INSERT INTO public.belay_steps VALUES (26, 1, 'first', '\x226f6c6422', 250000, 10, '2025-01-06 12:59:46.364158+00');
+INSERT INTO public.belay_steps VALUES (27, 3, '$started:process[2]', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b325d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:59:46.366004+00');
+INSERT INTO public.belay_steps VALUES (27, 4, '$started:process[3]', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b335d222c226174223a222331227d2c2276616c7565223a6e756c6c7d', 0, 0, '2025-01-06 12:59:46.368949+00');
+INSERT INTO public.belay_steps VALUES (27, 5, 'process[2]/download#1', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b325d2f646f776e6c6f61642331222c226174223a2270726f636573735b325d2331222c2261726773223a7b226e616d65223a2231393865363037333131353366633366227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:46.379097+00');
+INSERT INTO public.belay_steps VALUES (27, 6, 'process[3]/download#1', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b335d2f646f776e6c6f61642331222c226174223a2270726f636573735b335d2331222c2261726773223a7b226e616d65223a2239633235666536383934366230333565227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:46.386369+00');
+INSERT INTO public.belay_steps VALUES (27, 7, 'process[2]/translate#2', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b325d2f7472616e736c6174652332222c226174223a2270726f636573735b325d2332222c2261726773223a7b226e616d65223a2231393865363037333131353366633366227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:46.389452+00');
+INSERT INTO public.belay_steps VALUES (27, 8, 'process[3]/translate#2', '\x7b222463616c6c223a7b226e616d65223a2270726f636573735b335d2f7472616e736c6174652332222c226174223a2270726f636573735b335d2332222c2261726773223a7b226e616d65223a2239633235666536383934366230333565227d7d2c2276616c7565223a226f6c64227d', 0, 0, '2025-01-06 12:59:46.39646+00');
+INSERT INTO public.belay_x_cron_slots VALUES ('hourly', '2025-01-06 13:00:00+00', '2025-01-06 13:00:00.019952+00');
+INSERT INTO public.belay_x_crons VALUES ('hourly', 'Europe/Berlin', NULL);
+INSERT INTO public.belay_x_nodes VALUES ('old:5291-e710da9b', 'old', '2025-01-06 12:59:46.32918+00', '2025-01-06 13:00:00.552616+00', '2025-01-06 13:00:00.501368+00', '{"pid": 5291, "ran": 1, "free": 98, "state": "ready", "stuck": 0, "queues": {"celery": 2, "default": 10, "reports": 3}, "running": 2}');
+INSERT INTO public.belay_x_queues VALUES ('reports', true, '2025-01-06 12:30:02.708863+00');
+INSERT INTO public.belay_x_rollup_writers VALUES ('f8a26fab3dbd058b635edbaf881efc7a', 2, 1736166604);
+INSERT INTO public.belay_x_rollup_writers VALUES ('5d5bbc36fdd1872bd9f11d197274236f', 2, 1736166607);
+INSERT INTO public.belay_x_rollup_writers VALUES ('b781145f569023dc68472cb370a70fdc', 2, 1736166610);
+INSERT INTO public.belay_x_rollup_writers VALUES ('a2d476135c701cc6f33e1d7ac786e2ca', 2, 1736166613);
+INSERT INTO public.belay_x_rollup_writers VALUES ('d9b8bf5408444d5d2cecbf012e8af4ee', 2, 1736168396);
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'celery', '', '{"r17": 1, "r20": 1, "w34": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'celery', 'tasks.checkout', '{"r20": 1, "w34": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'celery', 'tasks.confirm', '{"r17": 1, "w34": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.awaiting', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.flaky', '{"r0": 2, "w34": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.parent', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.sleeping', '{"r18": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.threaded', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'celery', '', '{"r17": 1, "r20": 1, "w34": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'celery', 'tasks.checkout', '{"r20": 1, "w34": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'celery', 'tasks.confirm', '{"r17": 1, "w34": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.awaiting', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.flaky', '{"r0": 2, "w34": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.parent', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.sleeping', '{"r18": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.threaded', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'celery', '', '{"r17": 1, "r20": 1, "w34": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'celery', 'tasks.checkout', '{"r20": 1, "w34": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'celery', 'tasks.confirm', '{"r17": 1, "w34": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.awaiting', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.flaky', '{"r0": 2, "w34": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.parent', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.sleeping', '{"r18": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.threaded', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'celery', '', '{"r17": 1, "r20": 1, "w34": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'celery', 'tasks.checkout', '{"r20": 1, "w34": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'celery', 'tasks.confirm', '{"r17": 1, "w34": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.awaiting', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.flaky', '{"r0": 2, "w34": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.parent', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.sleeping', '{"r18": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.threaded', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'celery', '', '{"r17": 1, "r20": 1, "w34": 2, "retried": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'celery', 'tasks.checkout', '{"r20": 1, "w34": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'celery', 'tasks.confirm', '{"r17": 1, "w34": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.awaiting', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.flaky', '{"r0": 2, "w34": 2, "failed": 1, "retried": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.parent', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.sleeping', '{"r18": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.threaded', '{"r19": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.draft', '{"r11": 1, "r19": 1, "w33": 1, "w37": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.nested', '{"r18": 1, "r19": 1, "w33": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'shop.part', '{"r0": 3, "r7": 1, "r14": 1, "r15": 1, "w34": 3, "w35": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.agent', '{"r31": 1, "w37": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.recovering', '{"r20": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.sponsor', '{"r20": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.refund', '{"r19": 1, "r21": 1, "w33": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'shop.part', '{"r0": 3, "r7": 1, "r14": 1, "r15": 1, "w34": 3, "w35": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, '', '', '{"r0": 5, "r7": 1, "r11": 1, "r14": 1, "r15": 2, "r17": 1, "r18": 2, "r19": 6, "r20": 3, "r21": 1, "r31": 1, "w33": 3, "w34": 12, "w35": 2, "w37": 6, "failed": 1, "tokens": 130, "retried": 2, "succeeded": 5, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', '', '{"r0": 5, "r7": 1, "r11": 1, "r14": 1, "r15": 2, "r18": 2, "r19": 6, "r20": 2, "r21": 1, "r31": 1, "w33": 3, "w34": 10, "w35": 2, "w37": 6, "failed": 1, "tokens": 130, "retried": 1, "succeeded": 4, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, '', '', '{"r0": 5, "r7": 1, "r11": 1, "r14": 1, "r15": 2, "r17": 1, "r18": 2, "r19": 6, "r20": 3, "r21": 1, "r31": 1, "w33": 3, "w34": 12, "w35": 2, "w37": 6, "failed": 1, "tokens": 130, "retried": 2, "succeeded": 5, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.nested', '{"r18": 1, "r19": 1, "w33": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.nested', '{"r18": 1, "r19": 1, "w33": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.nested', '{"r18": 1, "r19": 1, "w33": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.nested', '{"r18": 1, "r19": 1, "w33": 1, "w34": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, 'default', '', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.agent', '{"r31": 1, "w37": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.recovering', '{"r20": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.sponsor', '{"r20": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'shop.part', '{"r0": 3, "r7": 1, "r14": 1, "r15": 1, "w34": 3, "w35": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.agent', '{"r31": 1, "w37": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.recovering', '{"r20": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.sponsor', '{"r20": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.part', '{"r0": 3, "r7": 1, "r14": 1, "r15": 1, "w34": 3, "w35": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.agent', '{"r31": 1, "w37": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.recovering', '{"r20": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.sponsor', '{"r20": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.part', '{"r0": 3, "r7": 1, "r14": 1, "r15": 1, "w34": 3, "w35": 2, "succeeded": 3}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.agent', '{"r31": 1, "w37": 1, "tokens": 130}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.recovering', '{"r20": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.sponsor', '{"r20": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736166600, 'default', 'studio.spender', '{"r15": 1, "w37": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, '', '', '{"r0": 5, "r7": 1, "r11": 1, "r14": 1, "r15": 2, "r17": 1, "r18": 2, "r19": 6, "r20": 3, "r21": 1, "r31": 1, "w33": 3, "w34": 12, "w35": 2, "w37": 6, "failed": 1, "tokens": 140, "retried": 2, "succeeded": 5, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.spender', '{"r15": 1, "w37": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', '', '{"r0": 5, "r7": 1, "r11": 1, "r14": 1, "r15": 2, "r18": 2, "r19": 6, "r20": 2, "r21": 1, "r31": 1, "w33": 3, "w34": 10, "w35": 2, "w37": 6, "failed": 1, "tokens": 140, "retried": 1, "succeeded": 4, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, '', '', '{"r0": 5, "r7": 1, "r11": 1, "r14": 1, "r15": 2, "r17": 1, "r18": 2, "r19": 6, "r20": 3, "r21": 1, "r31": 1, "w33": 3, "w34": 12, "w35": 2, "w37": 6, "failed": 1, "tokens": 140, "retried": 2, "succeeded": 5, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.spender', '{"r15": 1, "w37": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', '', '{"r0": 5, "r7": 1, "r11": 1, "r14": 1, "r15": 2, "r18": 2, "r19": 6, "r20": 2, "r21": 1, "r31": 1, "w33": 3, "w34": 10, "w35": 2, "w37": 6, "failed": 1, "tokens": 140, "retried": 1, "succeeded": 4, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, '', '', '{"r0": 5, "r7": 1, "r11": 1, "r14": 1, "r15": 2, "r17": 1, "r18": 2, "r19": 6, "r20": 3, "r21": 1, "r31": 1, "w33": 3, "w34": 12, "w35": 2, "w37": 6, "failed": 1, "tokens": 140, "retried": 2, "succeeded": 5, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.spender', '{"r15": 1, "w37": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', '', '{"r0": 5, "r7": 1, "r11": 1, "r14": 1, "r15": 2, "r18": 2, "r19": 6, "r20": 2, "r21": 1, "r31": 1, "w33": 3, "w34": 10, "w35": 2, "w37": 6, "failed": 1, "tokens": 140, "retried": 1, "succeeded": 4, "usd_micros": 500000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.spender', '{"r15": 1, "w37": 1, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', '', '{"r0": 5, "r7": 1, "r11": 1, "r14": 1, "r15": 2, "r18": 2, "r19": 6, "r20": 2, "r21": 1, "r31": 1, "w33": 3, "w34": 10, "w35": 2, "w37": 6, "failed": 1, "tokens": 130, "retried": 1, "succeeded": 4, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.draft', '{"r11": 1, "r19": 1, "w33": 1, "w37": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736166600, 'default', 'studio.refund', '{"r19": 1, "r21": 1, "w33": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.draft', '{"r11": 1, "r19": 1, "w33": 1, "w37": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (3600, 1736164800, 'default', 'studio.refund', '{"r19": 1, "r21": 1, "w33": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.draft', '{"r11": 1, "r19": 1, "w33": 1, "w37": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'studio.refund', '{"r19": 1, "r21": 1, "w33": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.draft', '{"r11": 1, "r19": 1, "w33": 1, "w37": 1, "succeeded": 1}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'studio.refund', '{"r19": 1, "r21": 1, "w33": 1, "w37": 1}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, '', '', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, 'default', '', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (60, 1736168340, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (900, 1736167500, '', '', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (21600, 1736164800, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.belay_x_rollups VALUES (259200, 1736121600, 'default', 'shop.running', '{"tokens": 10, "usd_micros": 250000}');
+INSERT INTO public.django_migrations VALUES (1, 'belay', '0001_initial', '2026-12-26 11:18:18.958293+00');
+INSERT INTO public.django_migrations VALUES (2, 'belay', '0002_step_sequence_index', '2026-12-26 11:18:18.987153+00');
+INSERT INTO public.django_migrations VALUES (3, 'belay', '0003_admin_pages', '2026-12-26 11:18:19.00593+00');
+INSERT INTO public.django_migrations VALUES (4, 'belay', '0004_rollups', '2026-12-26 11:18:19.024945+00');
+SELECT pg_catalog.setval('public.belay_jobs_id_seq', 28, true);
+SELECT pg_catalog.setval('public.django_migrations_id_seq', 4, true);
+ALTER TABLE ONLY public.belay_crons
+    ADD CONSTRAINT belay_crons_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_events
+    ADD CONSTRAINT belay_events_pkey PRIMARY KEY (job_id, seq);
+ALTER TABLE ONLY public.belay_jobs
+    ADD CONSTRAINT belay_jobs_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY public.belay_queues
+    ADD CONSTRAINT belay_queues_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_rate
+    ADD CONSTRAINT belay_rate_pkey PRIMARY KEY (bucket, window_start);
+ALTER TABLE ONLY public.belay_signals
+    ADD CONSTRAINT belay_signals_pkey PRIMARY KEY (scope, name);
+ALTER TABLE ONLY public.belay_steps
+    ADD CONSTRAINT belay_steps_pkey PRIMARY KEY (job_id, name);
+ALTER TABLE ONLY public.belay_x_cron_slots
+    ADD CONSTRAINT belay_x_cron_slots_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_x_crons
+    ADD CONSTRAINT belay_x_crons_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_x_nodes
+    ADD CONSTRAINT belay_x_nodes_pkey PRIMARY KEY (incarnation);
+ALTER TABLE ONLY public.belay_x_queue_pauses
+    ADD CONSTRAINT belay_x_queue_pauses_pkey PRIMARY KEY (name, node);
+ALTER TABLE ONLY public.belay_x_queues
+    ADD CONSTRAINT belay_x_queues_pkey PRIMARY KEY (name);
+ALTER TABLE ONLY public.belay_x_rollup_writers
+    ADD CONSTRAINT belay_x_rollup_writers_pkey PRIMARY KEY (writer);
+ALTER TABLE ONLY public.belay_x_rollups
+    ADD CONSTRAINT belay_x_rollups_pkey PRIMARY KEY (resolution, start, queue, kind);
+ALTER TABLE ONLY public.belay_x_waiters
+    ADD CONSTRAINT belay_x_waiters_pkey PRIMARY KEY (job_id);
+ALTER TABLE ONLY public.django_migrations
+    ADD CONSTRAINT django_migrations_pkey PRIMARY KEY (id);
+CREATE INDEX belay_jobs_await_due_idx ON public.belay_jobs USING btree (queue, ready_at) WHERE ((state = 'awaiting'::text) AND (ready_at IS NOT NULL));
+CREATE INDEX belay_jobs_await_wake_idx ON public.belay_jobs USING btree (await_scope, await_name) WHERE (state = 'awaiting'::text);
+CREATE INDEX belay_jobs_claim_idx ON public.belay_jobs USING btree (queue, priority, ready_at, id) WHERE (state = 'ready'::text);
+CREATE UNIQUE INDEX belay_jobs_cron_slot_idx ON public.belay_jobs USING btree (cron_name, cron_slot) WHERE (cron_name IS NOT NULL);
+CREATE INDEX belay_jobs_lease_idx ON public.belay_jobs USING btree (lease_until) WHERE (state = 'running'::text);
+CREATE INDEX belay_jobs_parent_idx ON public.belay_jobs USING btree (parent_id) WHERE (parent_id IS NOT NULL);
+CREATE INDEX belay_jobs_prune_idx ON public.belay_jobs USING btree (state, finished_at) WHERE (finished_at IS NOT NULL);
+CREATE UNIQUE INDEX belay_jobs_unique_incomplete_idx ON public.belay_jobs USING btree (unique_key) WHERE ((unique_key IS NOT NULL) AND (unique_mode = 'incomplete'::text) AND (state = ANY (ARRAY['ready'::text, 'running'::text, 'awaiting'::text, 'held'::text, 'paused'::text])));
+CREATE UNIQUE INDEX belay_jobs_unique_window_idx ON public.belay_jobs USING btree (unique_key) WHERE ((unique_key IS NOT NULL) AND (unique_mode = ANY (ARRAY['window'::text, 'always'::text])));
+CREATE INDEX belay_jobs_workflow_idx ON public.belay_jobs USING btree (workflow_id) WHERE (workflow_id IS NOT NULL);
+CREATE INDEX belay_x_jobs_await_name_idx ON public.belay_jobs USING btree (await_name, id) WHERE (state = 'awaiting'::text);
+CREATE INDEX belay_x_jobs_awaiting_idx ON public.belay_jobs USING btree (queue, priority, ready_at, id) WHERE (state = 'awaiting'::text);
+CREATE INDEX belay_x_jobs_failed_idx ON public.belay_jobs USING btree (queue, id) WHERE (state = 'failed'::text);
+CREATE INDEX belay_x_jobs_failed_members_idx ON public.belay_jobs USING btree (workflow_id) WHERE ((workflow_id IS NOT NULL) AND (state = ANY (ARRAY['failed'::text, 'cancelled'::text])));
+CREATE INDEX belay_x_jobs_held_deps_idx ON public.belay_jobs USING gin ((
+CASE
+    WHEN ((cardinality(wf_deps) > 16) OR (wf_deps[1] IS NULL)) THEN ARRAY[(hashtext(workflow_id) & 1048575)]
+    ELSE array_remove(ARRAY[((hashtext(wf_deps[1]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[2]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[3]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[4]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[5]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[6]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[7]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[8]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[9]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[10]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[11]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[12]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[13]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[14]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[15]) # hashtext(workflow_id)) & 1048575), ((hashtext(wf_deps[16]) # hashtext(workflow_id)) & 1048575)], NULL::integer)
+END)) WITH (fastupdate=off) WHERE (((state || ''::text) = 'held'::text) AND (cardinality(wf_deps) > 0));
+CREATE INDEX belay_x_jobs_key_idx ON public.belay_jobs USING btree (unique_key, id) WHERE (unique_key IS NOT NULL);
+CREATE INDEX belay_x_jobs_list_idx ON public.belay_jobs USING btree (state COLLATE "C", queue COLLATE "C", kind COLLATE "C", id) WHERE (state <> 'running'::text);
+CREATE INDEX belay_x_jobs_member_idx ON public.belay_jobs USING btree (((hashtext(wf_name) # hashtext(COALESCE(workflow_id, ''::text))))) WHERE (wf_name IS NOT NULL);
+CREATE INDEX belay_x_jobs_open_children_idx ON public.belay_jobs USING btree (parent_id) WHERE ((parent_id IS NOT NULL) AND (state = ANY (ARRAY['ready'::text, 'running'::text, 'awaiting'::text, 'held'::text, 'paused'::text])));
+CREATE INDEX belay_x_jobs_open_members_idx ON public.belay_jobs USING btree (workflow_id, state) WHERE ((workflow_id IS NOT NULL) AND (state = ANY (ARRAY['ready'::text, 'running'::text, 'awaiting'::text, 'held'::text, 'paused'::text])));
+CREATE INDEX belay_x_jobs_parked_idx ON public.belay_jobs USING btree (queue, state, id) WHERE (state = ANY (ARRAY['held'::text, 'paused'::text]));
+CREATE INDEX belay_x_jobs_ready_idx ON public.belay_jobs USING btree (queue, priority, ready_at NULLS FIRST, id) WHERE (state = 'ready'::text);
+CREATE INDEX belay_x_jobs_retrying_idx ON public.belay_jobs USING btree (id) WHERE ((state = 'ready'::text) AND (attempt > 0));
+CREATE INDEX belay_x_signals_age_idx ON public.belay_signals USING btree (inserted_at);
+CREATE INDEX belay_x_steps_cost_idx ON public.belay_steps USING btree (inserted_at) INCLUDE (usd_micros, tokens) WHERE ((usd_micros <> 0) OR (tokens <> 0));
+CREATE INDEX belay_x_steps_seq_idx ON public.belay_steps USING btree (job_id, seq) WHERE (seq > 32);
