@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import atexit
+import os
 from typing import Any
 
 from django.apps import AppConfig
 from django.conf import settings
-from django.db.models.signals import pre_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules, import_string
 from django.utils.translation import gettext_lazy as _
 
@@ -22,8 +24,11 @@ class BelayConfig(AppConfig):
     def ready(self) -> None:
         from django_belay import checks, conf, routers  # noqa: F401 - importing checks registers them
         from django_belay._api import discovery
+        from django_belay.db import temporary_directories
 
         pre_migrate.connect(_create_tables, sender=self)
+        post_migrate.connect(_report_unfinished_jobs, sender=self)
+        atexit.register(temporary_directories.remove_all, os.getpid())
         # read() never raises. The system checks report invalid settings.
         config, _problems = conf.read(getattr(settings, "BELAY", {}))
         if config.journal is not None:
@@ -47,6 +52,14 @@ def _create_tables(**kwargs: Any) -> None:
     from django_belay.migrations._operation import create_tables_without_migrations
 
     create_tables_without_migrations(**kwargs)
+
+
+def _report_unfinished_jobs(verbosity: int, **kwargs: Any) -> None:
+    from django_belay.management import unfinished_jobs
+
+    is_flush = "plan" not in kwargs  # migrate sends the same signal, with its plan
+    if verbosity or not is_flush:  # TransactionTestCase flushes silently after each test.
+        unfinished_jobs.report(is_flush=is_flush)
 
 
 def _has_tasks() -> bool:

@@ -37,6 +37,13 @@ def directory() -> str:
     return f"{file}.belay"
 
 
+def database_of(journal: str, *, is_default: bool) -> str | None:
+    """Return the database file that a journal belongs to, if it is in the default location."""
+    if is_default:
+        return journal.removesuffix(".belay")  # Not sqlite_file(), which may now be the test database.
+    return sqlite_file() if os.path.realpath(journal) == os.path.realpath(directory()) else None
+
+
 def durability(path: str) -> Literal["sync", "write"]:
     """Return "sync", except on an in-memory file system, where the journal rejects it."""
     error = durability_error(path)

@@ -16,10 +16,12 @@ from typing import Any, Protocol, cast
 from django.core.signals import setting_changed
 
 from django_belay import conf
+from django_belay.conf import _default_journal
 from django_belay.contract.job import NewJob
 from django_belay.contract.workflow_graph import duplicate_workflow_error
 from django_belay.db import temporary_journal
 from django_belay.db.client_storage import InsertCallback, Insertion
+from django_belay.db.database_tie import DatabaseTie, TiedStore
 from django_belay.db.transactions import CallersTransaction
 from django_belay.deferred import JoiningDeferred
 from django_belay.exceptions import ConfigurationError
@@ -69,6 +71,7 @@ class JournalClient:
 
     def insert(self, jobs: Sequence[NewJob], *, now: datetime, then: InsertCallback) -> Insertion:
         """Insert the jobs now, or after the commit if the caller has a transaction open."""
+        check_database()
         if not self.session.is_in_callers_transaction():
             results = self.storage.insert_jobs(jobs, now=now)
             then(results)
@@ -85,6 +88,7 @@ class JournalClient:
         self, jobs: Sequence[NewJob], *, workflow_id: str, now: datetime, then: InsertCallback
     ) -> Insertion:
         """Insert a workflow like ``insert()``. A deferred workflow is also validated now, to fail early."""
+        check_database()
 
         def insert(ids: Sequence[int]) -> list[Inserted]:
             return self.storage.insert_members(jobs, ids, workflow_id=workflow_id, now=now)
@@ -104,6 +108,7 @@ class JournalClient:
         self, jobs: Sequence[NewJob], *, steps: Sequence[NewStep], now: datetime, then: InsertCallback
     ) -> Insertion:
         """Insert one job and its steps like ``insert()``."""
+        check_database()
         [job] = jobs
         check_fork_size(job, steps, now=now)
 
@@ -189,7 +194,8 @@ def storage_for_worker(*, pool_size: int, application_name: str) -> Storage:
     remote: Storage = journal_connection.remote_store(
         _options(), connections=pool_size, after_s=journal_connection.SUPERVISOR_TAKEOVER_S
     )
-    return remote
+    tie = _tie()
+    return remote if tie is None else cast(Storage, TiedStore(remote, tie))
 
 
 @contextmanager
@@ -204,9 +210,32 @@ def storage_for_supervisor(*, pool_size: int, application_name: str) -> Iterator
 
     store: Any = journal_connection.SupervisedStore(_options())
     try:
+        if tie := _tie():
+            tie.check(store)
         yield store
     finally:
         store.close()
+
+
+def check_database() -> None:
+    """Raise ``Unavailable`` if the default journal has unfinished jobs of another database."""
+    if not temporary_journal.is_active() and (tie := _tie()):
+        tie.check(_shared_store())
+
+
+def adopt_database(*, discard_jobs: bool) -> int:
+    """Tie the default journal to the current database, and return the number of jobs cancelled."""
+    if temporary_journal.is_active() or not (tie := _tie()):
+        raise ConfigurationError("Only the default journal of a SQLite project is tied to a database.")
+    return tie.adopt(_shared_store(), discard_jobs=discard_jobs)
+
+
+@lru_cache(maxsize=1)
+def _tie() -> DatabaseTie | None:
+    config = conf.get()
+    directory = config.journal.directory if config.journal else ""
+    database = _default_journal.database_of(directory, is_default=config.is_default_journal)
+    return DatabaseTie(directory, database) if database else None
 
 
 def rollup_store(_storage: Storage) -> JournalRollups:
@@ -248,6 +277,7 @@ def _clear_caches(*, setting: str, **_: Any) -> None:
     if setting not in ("BELAY", "DATABASES"):
         return
     _client_storage.cache_clear()
+    _tie.cache_clear()
     if _shared_store.cache_info().currsize:
         _shared_store().close()
         _shared_store.cache_clear()

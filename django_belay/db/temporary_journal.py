@@ -10,7 +10,6 @@ import atexit
 import os
 import shutil
 import sys
-import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -24,6 +23,7 @@ from django.db.models.signals import post_migrate
 from django_belay import conf
 from django_belay.contract.job import JSON, NewJob
 from django_belay.contract.json_value import dump_jsonb, loads
+from django_belay.db import temporary_directories
 from django_belay.deferred import JoiningDeferred
 from django_belay.storage.base import Inserted
 from django_belay.storage.journal.files.creation import create_store
@@ -95,7 +95,7 @@ class _TemporaryJournal:
             if not self._is_saving:
                 self._save_for_new_blocks()
             if self._store is None:
-                self._directory = self._directory or _temporary_directory()
+                self._directory = self._directory or temporary_directories.create()
                 self._store = _open(self._directory / "store")
             return self._store
 
@@ -125,7 +125,7 @@ class _TemporaryJournal:
             self._is_saving = False
         if self._directory is None:
             return None
-        copy = _temporary_directory()
+        copy = temporary_directories.create()
         shutil.copytree(self._directory / "store", copy / "store")
         return copy
 
@@ -212,10 +212,6 @@ def is_active() -> bool:
     utils = sys.modules.get("django.test.utils")
     is_testing = utils is not None and hasattr(getattr(utils, "_TestState", None), "saved_data")
     return is_testing and not _journal.is_disabled
-
-
-def _temporary_directory() -> Path:
-    return Path(tempfile.mkdtemp(prefix="belay-journal-"))
 
 
 def _open(root: Path) -> JournalStore:

@@ -9,6 +9,8 @@
 ``run/*.lock``         Locks for creating the store, starting an owner and reporting progress
 ``index.sqlite3``      The inspection index, which can be rebuilt
 ``history.sqlite3``    The roll-ups for the admin's history page
+``database.id``        Identifies the SQLite database that a default journal belongs to
+``.gitignore``         Keeps these files out of Git
 ====================== =====================================================================
 """
 
@@ -25,6 +27,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
+from fnmatch import fnmatch
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
@@ -48,6 +51,10 @@ _TEMP_SUFFIX: Final = ".new"
 _STATUS_FILE: Final = "owner.json"
 _STATUS_LOCK: Final = "owner.lock"
 _ID_LIMIT_FILE: Final = "ids"
+_DATABASE_FILE: Final = "database.id"
+_OWN_FILES: Final = (
+    "store", "store.*", "run", "importing", "index.sqlite3*", "history.sqlite3*", "database.id", ".gitignore"
+)  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +124,8 @@ class JournalDirectory:
     def prepare(self) -> None:
         """Create the directory and its ``run/`` subdirectory with mode 0700 if they're missing.
 
+        Also add a ``.gitignore`` if there is none, because the files contain job arguments.
+
         Raises:
             ConfigurationError: An existing path belongs to another user or isn't a directory.
         """
@@ -132,6 +141,40 @@ class JournalDirectory:
             self._check_ownership(path)
         if stat.S_IMODE(self.run.stat().st_mode) != 0o700:
             self.run.chmod(0o700)
+        with contextlib.suppress(OSError):  # The journal must open on a full disk.
+            if not os.path.lexists(self.directory / ".gitignore"):
+                self._write_lines(".gitignore", self._ignore_patterns())
+
+    def _ignore_patterns(self) -> list[str]:
+        """Return patterns for the whole directory, or only for the journal's files if it has others."""
+        is_own = (any(fnmatch(name, own) for own in _OWN_FILES) for name in os.listdir(self.directory))
+        return (
+            ["*"] if self.directory.suffix == ".belay" or all(is_own) else [f"/{own}" for own in _OWN_FILES]
+        )
+
+    def read_database_identity(self) -> frozenset[str]:
+        """Return the identity of the journal's database, which is empty if none is recorded."""
+        try:
+            return frozenset((self.directory / _DATABASE_FILE).read_text("ascii", "replace").splitlines())
+        except (FileNotFoundError, NotADirectoryError, PermissionError):  # Opening the store reports these.
+            return frozenset()
+
+    def save_database_identity(self, identity: frozenset[str]) -> None:
+        """Record the identity of the journal's database. Raise ``OSError`` if it can't be written."""
+        if identity != self.read_database_identity():
+            if not self.run.exists():
+                self.prepare()
+            self._write_lines(_DATABASE_FILE, sorted(identity))
+
+    def _write_lines(self, name: str, lines: list[str]) -> None:
+        temp_path = self.run / f"{name}.{os.urandom(8).hex()}"
+        try:
+            temp_path.touch(mode=0o600)
+            os.chown(temp_path, self.run.stat().st_uid, -1)  # Root may use another user's journal.
+            temp_path.write_text("".join(f"{line}\n" for line in lines))
+            temp_path.replace(self.directory / name)
+        finally:
+            temp_path.unlink(missing_ok=True)
 
     def create_store(
         self,

@@ -1,0 +1,121 @@
+"""Ties the default journal to its SQLite database, so that jobs never run against a different one.
+
+A database is identified by the times at which its migrations were applied. Copies and backups share some of
+them with the original, and a recreated database shares none. Nothing is written to the database.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.signals import connection_created
+
+from django_belay import conf
+from django_belay.contract.state import INCOMPLETE
+from django_belay.exceptions import Unavailable
+from django_belay.storage.base import JobFilter, Storage
+from django_belay.storage.journal.rpc.directory import JournalDirectory
+
+_UNFINISHED = JobFilter(states=INCOMPLETE)
+
+
+class DatabaseTie:
+    """Compares a database with the identity that its journal has recorded. Instances are thread-safe."""
+
+    def __init__(self, directory: str, database: str) -> None:
+        self._journal = JournalDirectory(Path(directory))
+        self._database = Path(database)
+        self._checked: tuple[object, frozenset[str]] = None, frozenset()
+
+    def check(self, storage: Storage) -> frozenset[str]:
+        """Return the database's identity. Adopt the database, unless unfinished jobs belong to another.
+
+        Raises:
+            Unavailable: The journal has unfinished jobs of another database.
+        """
+        version = None
+        with suppress(OSError):
+            info = self._database.stat()
+            version = info.st_ino, info.st_size, info.st_ctime_ns
+        checked_version, identity = self._checked
+        if identity and version == checked_version:
+            return identity
+        identity = self.read_identity()
+        # Compare again after the query: another process may have adopted the database and enqueued a job.
+        if self._differs(identity) and storage.list_jobs(_UNFINISHED, limit=1) and self._differs(identity):
+            raise Unavailable(
+                f"The journal {self._journal.directory} has unfinished jobs from before {self._database} "
+                "was deleted or replaced. They could change unrelated rows, so no jobs can be enqueued or "
+                "run. To cancel them, run 'manage.py belay_journal adopt --discard-jobs'. To run them "
+                "against this database, run 'manage.py belay_journal adopt --keep-jobs'."
+            )
+        with suppress(OSError):  # A full disk must not stop a worker. The next check tries again.
+            self._journal.save_database_identity(identity)
+            self._checked = version, identity
+        return identity
+
+    def adopt(self, storage: Storage, *, discard_jobs: bool) -> int:
+        """Adopt the database. Return the number of jobs cancelled, which is 0 if it was already adopted."""
+        identity, cancelled = self.read_identity(), 0
+        page = _UNFINISHED
+        while discard_jobs and self._differs(identity) and (jobs := storage.list_jobs(page, limit=500)):
+            ids = [job.id for job in jobs]
+            storage.cancel_many(ids, reason="the database was replaced", now=conf.clock().now())
+            cancelled += len(ids)
+            page = JobFilter(states=INCOMPLETE, before_id=ids[-1])
+        self._journal.save_database_identity(identity)
+        return cancelled
+
+    def _differs(self, identity: frozenset[str]) -> bool:
+        recorded = self._journal.read_database_identity()
+        return bool(recorded) and recorded.isdisjoint(identity)
+
+    def read_identity(self) -> frozenset[str]:
+        """Return the identity, which is empty if the database is missing, unreadable or not migrated.
+
+        Django's connection may still have a deleted file open, so this opens its own. It first reads without
+        locks, to neither wait for writers nor delay them. That fails mid-write, and skips a write-ahead log.
+        """
+        sqlite = connections[DEFAULT_DB_ALIAS].Database  # type: ignore[attr-defined]
+        for mode in ("immutable=1&mode=ro", "mode=rw"):
+            uri, timeout_s = f"{self._database.as_uri()}?{mode}", 5 if self._differs(frozenset()) else 0
+            with suppress(sqlite.Error), closing(sqlite.connect(uri, timeout=timeout_s, uri=True)) as file:
+                if rows := file.execute("SELECT applied FROM django_migrations").fetchall():
+                    return frozenset(str(applied) for (applied,) in rows)
+        return frozenset()
+
+
+class TiedStore:
+    """A worker process's storage. It checks the tie before each claim and each new database connection."""
+
+    def __init__(self, storage: Storage, tie: DatabaseTie) -> None:
+        self._storage = storage
+        self._tie = tie
+        self._identity = tie.read_identity()
+        connection_created.connect(self._check_connection)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("claim", "ack_and_claim") and self._is_replaced():
+            os.kill(os.getpid(), signal.SIGTERM)  # Its connections and running jobs belong to the old file.
+            raise Unavailable("The database was replaced, so this worker process is restarting.")
+        return getattr(self._storage, name)
+
+    def _is_replaced(self) -> bool:
+        identity = self._tie.check(self._storage)
+        if self._identity and self._identity.isdisjoint(identity):
+            return True
+        self._identity = identity
+        return False
+
+    def _check_connection(self, connection: Any, **_: Any) -> None:
+        try:
+            if connection.alias == DEFAULT_DB_ALIAS and self._is_replaced():
+                raise Unavailable("The database was replaced while this job was running.")
+        except Unavailable:
+            connection.close()
+            raise
