@@ -244,7 +244,7 @@ def pending(job_id: int | None = None) -> list[PendingApproval]:
 
 def list_pending_of(jobs: Sequence[Job]) -> list[PendingApproval]:
     """Return the unanswered requests of several jobs, reading their step histories together."""
-    storage = storage_for_client().storage
+    storage = storage_for_client().storage.pinned_to(jobs)
     histories = storage.get_short_histories([job.id for job in jobs])
     return [
         approval
@@ -338,7 +338,9 @@ def _answer(
 
     def send() -> None:
         record = NewStep(name=ANSWER + call, value=value)
-        stored = storage_for_client().storage.put_step(job_id, record, now=conf.clock().now())
+        stored = (
+            storage_for_client().storage.pinned_to([job]).put_step(job_id, record, now=conf.clock().now())
+        )
         if stored.value != value:
             outcome = _describe_answer(stored.value)
             raise ApprovalNotPending(

@@ -255,7 +255,7 @@ class ChildrenGone(BelayError, LookupError):
         id_list = ", ".join(map(str, job_ids[:10])) + (", …" if len(job_ids) > 10 else "")
         super().__init__(
             f"Job {parent_id} is waiting for child jobs that no longer exist: {id_list}. They were probably "
-            "deleted manually, because pruning keeps the child jobs of an unfinished parent."
+            "deleted manually or lost in a failover. Pruning keeps the child jobs of an unfinished parent."
         )
 
 

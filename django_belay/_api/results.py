@@ -8,7 +8,7 @@ from typing import Any
 
 from asgiref.sync import sync_to_async
 
-from django_belay._api.control import check_id, get_row
+from django_belay._api.control import check_id
 from django_belay._api.listener import AsyncResultWaiter, ResultWaiter
 from django_belay.contract import envelope
 from django_belay.contract.inputs.returns import return_codec
@@ -74,9 +74,10 @@ def poll_until_finished(job_id: int, timeout: float | None) -> Job:
     check_id(job_id)
     if timeout is None:
         reject_wait_in_transaction()
+    job = None
     with ResultWaiter(job_id, after_s=LISTEN_AFTER_S) as waiter:
         for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
-            job = _poll(job_id)
+            job = _poll(job_id, job)
             if is_terminal(job.state):
                 return job
             if index == 0:
@@ -92,9 +93,10 @@ async def apoll_until_finished(job_id: int, timeout: float | None) -> Job:
     check_id(job_id)
     if timeout is None:
         await sync_to_async(reject_wait_in_transaction)()
+    job = None
     async with AsyncResultWaiter(job_id, after_s=LISTEN_AFTER_S) as waiter:
         for index, delay in enumerate(poll_delays(timeout, first_s=FIRST_POLL_S, last_s=LAST_POLL_S)):
-            job = await sync_to_async(_poll)(job_id)
+            job = await sync_to_async(_poll)(job_id, job)
             if is_terminal(job.state):
                 return job
             if index == 0:
@@ -106,9 +108,10 @@ async def apoll_until_finished(job_id: int, timeout: float | None) -> Job:
 
 
 @releasing_connections()
-def _poll(job_id: int) -> Job:
+def _poll(job_id: int, seen: Job | None) -> Job:
+    """Read a job that is being awaited. ``seen`` is the row that the previous poll returned."""
     try:
-        return get_row(job_id)
+        return storage_for_client().storage.pinned_to([seen] if seen else []).get_job(job_id)
     except JobNotFound:
         _reject_uncommitted_job(job_id)
         raise

@@ -49,7 +49,7 @@ def _finished(job: Job, stored: StoredOutcome | None, duration_s: float) -> None
     doomed: list[Job] = []
     try:  # Read first: a receiver may retry the job.
         if job.workflow_id is not None and state in ("failed", "cancelled"):
-            storage = storage_for_client().storage
+            storage = storage_for_client().storage.pinned_to([job])
             doomed = find_doomed(storage, [storage.get_job(job.id)])
     finally:
         result = stored.outcome.result if isinstance(stored.outcome, Succeeded) else None

@@ -53,6 +53,8 @@ class AnswerForm(forms.Form):
 
     job = forms.IntegerField(min_value=1, max_value=2**63 - 1, widget=forms.HiddenInput)
     request = forms.CharField(strip=False, widget=forms.HiddenInput)
+    # After a failover, another job may have this ID and a request with this name.
+    requested_at = forms.CharField(required=False, widget=forms.HiddenInput)
     comment = forms.CharField(
         label=gettext_lazy("Comment"),
         required=False,
@@ -85,6 +87,7 @@ class ApprovalAdmin(PageAdmin):
             return self._render(request, job_only, answer)
         options = {"by": request.user, "comment": data["comment"], "request_id": data["request"]}
         try:
+            _check_same_request(data)
             if decision == "approve":
                 approvals.approve(data["job"], data=request.POST, **options)
             else:
@@ -122,6 +125,15 @@ class ApprovalAdmin(PageAdmin):
             first_url=page_url("approval_changelist") if request.GET or answer else "",
         )
         return TemplateResponse(request, "django_belay/admin/approvals.html", context)
+
+
+def _check_same_request(data: dict[str, Any]) -> None:
+    """Raise ``ApprovalNotPending`` if the pending request is not the one that the page showed."""
+    for approval in approvals.pending(data["job"]):
+        if approval.id == data["request"] and data["requested_at"] not in ("", str(approval.requested_at)):
+            raise ApprovalNotPending(
+                f"Request {approval.id!r} of job {approval.job_id} has changed since this page was loaded."
+            )
 
 
 def _can_answer(request: HttpRequest) -> bool:
@@ -164,7 +176,8 @@ def _build_forms(
     except ConfigurationError as error:
         form_class, problem = None, str(error)
     shown: list[forms.BaseForm] = [form_class(data=answer.data if answer else None)] if form_class else []
-    shown.append(answer or AnswerForm(initial={"job": approval.job_id, "request": approval.id}))
+    initial = {"job": approval.job_id, "request": approval.id, "requested_at": str(approval.requested_at)}
+    shown.append(answer or AnswerForm(initial=initial))
     for form in shown:
         form.auto_id = auto_id
     return {"forms": shown, "problem": problem}

@@ -9,6 +9,7 @@ from typing import Any
 
 from django_belay.contract.job import Lease, LeaseKey
 from django_belay.engine.run import Interruption, Run
+from django_belay.exceptions import LeaseLost
 
 
 class ChunkRun(Run):
@@ -20,6 +21,11 @@ class ChunkRun(Run):
         first = members[0]
         super().__init__(first.job, first.definition, claimed_at=first.claimed_at)
         self.members = members
+        # If an ID was claimed twice, the first claim is lost. It may even be another job's, after a failover.
+        latest = {member.job.id: member for member in members}
+        for member in members:
+            if latest[member.job.id] is not member:
+                member.interrupt(LeaseLost)
 
     @property
     def leases(self) -> list[Lease]:

@@ -6,7 +6,7 @@ A replay stops at the first operation with no recorded result, such as a new ste
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NoReturn, TypeAlias, cast
 
@@ -281,7 +281,7 @@ class ReplaySteps(Steps):
             self._stopper.stop(_describe_unrecorded(name))
         return step
 
-    def record(self, name: str, value: Any) -> Any:
+    def record_once(self, name: str, value: Any) -> Any:
         """Stop the replay instead of recording a step, unless the step is only a marker."""
         if not name.startswith((*HIDDEN, PATCH)):
             self._stopper.stop(_describe_unrecorded(name))
@@ -337,6 +337,9 @@ class _ReadOnlyStorage:
     @property
     def capabilities(self) -> Any:
         return self._storage.capabilities
+
+    def pinned_to(self, jobs: Iterable[Job]) -> _ReadOnlyStorage:
+        return _ReadOnlyStorage(self._storage.pinned_to(jobs), self._stopper)
 
     def append_event(self, job_id: int, payload: JSON, *, now: object) -> int:
         """Discard the event. Every run of a job emits its events again."""

@@ -127,7 +127,7 @@ def _task_finished(get_sender: GetSender, job: Job, state: State, value: bytes |
             result, _return_value=envelope.decode(value), finished_at=to_project_time(conf.clock().now())
         )
     else:
-        storage = storage_for_client().storage
+        storage = storage_for_client().storage.pinned_to([job])
         row = job if job.state == state else storage.get_job(job.id)
         result = build_task_result(
             row, _tasks[job.kind], steps=storage.get_steps(job.id) if row.attempt else ()

@@ -54,6 +54,20 @@ def answer(user: Client, job_id: int, decision: str, url: str = URL, comment: st
     return user.post(url, {**{f"belay-{name}": value for name, value in fields.items()}, **data}, follow=True)
 
 
+def test_answer_applies_only_to_the_request_that_the_page_showed(admin_client: Client) -> None:
+    """After a failover, another job can have the same ID and a request with the same name."""
+    shown = {}
+    for job_id in start(7, 8):
+        page = admin_client.get(URL, {"job": job_id}).content.decode()
+        [shown[job_id]] = re.findall('name="belay-requested_at" value="([^"]+)"', page)
+    lost, job_id = shown
+    refused = answer(admin_client, job_id, "reject", **{"belay-requested_at": shown[lost]})
+    assert "has changed since this page was loaded" in page_text(refused)
+    assert approvals.pending(job_id)
+    answer(admin_client, job_id, "reject", **{"belay-requested_at": shown[job_id]})
+    assert not approvals.pending(job_id)
+
+
 def test_approve_with_form(admin_client: Client) -> None:
     first, _second = start(7, 8)
     page = admin_client.get(URL)

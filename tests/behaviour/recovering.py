@@ -37,6 +37,9 @@ class RecoveringStore:
     def capabilities(self) -> Any:
         return self._owner.capabilities
 
+    def pinned_to(self, jobs: Any) -> RecoveringStore:
+        return self
+
     def __getattr__(self, name: str) -> Any:
         if name in IN_MEMORY_OPERATIONS:
             return getattr(self._owner, name)

@@ -49,6 +49,13 @@ PROTECTIONS: Final = (
         "tests/behaviour/storage/test_ack.py::test_resent_ack_is_stale_after_same_attempt_is_claimed_again[journal]",
     ),
     Protection(
+        "job identity after a failover",
+        f"{_SQL}/put_step.sql",
+        " AND {same_job}",
+        "",
+        "tests/behaviour/postgres/test_reissued_ids.py::test_lost_run_stops_without_reaching_the_new_job[cost]",
+    ),
+    Protection(
         "scope locks (§7)",
         f"{_SQL}/lock_advisory.sql",
         "count(pg_advisory_xact_lock(k.hash))",

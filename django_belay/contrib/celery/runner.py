@@ -34,7 +34,7 @@ PROCESS_DIED, TIMEOUT = "django_belay.engine.isolation.ProcessDied", "django_bel
 REQUEUE_DELAY = timedelta(seconds=1)
 
 #: The queue and priority to give each job once its retry has been stored.
-_moves: dict[int, dict[str, Any]] = {}
+_moves: dict[tuple[int, datetime], dict[str, Any]] = {}
 
 
 def get_time_limits(task: Task, job: Job) -> tuple[float | None, float | None]:
@@ -160,7 +160,7 @@ class TaskRunner:
     def _retry(self, message: Message, options: dict[str, Any], retry_at: datetime, error: Any) -> NoReturn:
         job = self._context.job
         if options["queue"] != job.queue or options["priority"] != job.priority:
-            _moves[job.id] = {"queue": options["queue"], "priority": options["priority"]}
+            _moves[job.id, job.inserted_at] = {"queue": options["queue"], "priority": options["priority"]}
             task_listeners[job.kind] = _move_job
             retry_at = max(retry_at, self._now() + REQUEUE_DELAY)
         self._record("retrying", message)
@@ -279,5 +279,5 @@ def _is_crash(entry: JSON) -> bool:
 
 
 def _move_job(job: Job, *_: object) -> None:
-    if (move := _moves.pop(job.id, None)) is not None:
-        storage_for_client().storage.move(job.id, now=conf.clock().now(), **move)
+    if (move := _moves.pop((job.id, job.inserted_at), None)) is not None:
+        storage_for_client().storage.pinned_to([job]).move(job.id, now=conf.clock().now(), **move)

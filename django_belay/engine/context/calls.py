@@ -67,12 +67,14 @@ class Calls:
         stop: The suspension or mismatch that ends the run, even if the job's code catches it.
         caught: The failures that the job has moved past and that are yet to be recorded.
         recorded_errors: The exceptions that later runs will raise again.
+        spawn_of_child: The name of the spawn that returned each child job's ID.
     """
 
     def __init__(self, run: Run, steps: Steps, root: Frame) -> None:
         self._run = run
         self._steps = steps
         self._lock = threading.RLock()
+        self.spawn_of_child: dict[int, str] = {}
         self._failures: dict[Failure, None] = {}
         self._named_frames: dict[str, Frame] = {}
         self._highest: dict[str, int] = {}

@@ -10,7 +10,7 @@ import base64
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from django_belay.contract import envelope, names
 from django_belay.contract.erasure import check_result_not_erased
@@ -35,7 +35,10 @@ from django_belay.exceptions import (
     ForeignReservedStep,
     InvalidInput,
     JobError,
+    JobNotFound,
+    LeaseLost,
     Park,
+    Snooze,
     SpawnChanged,
 )
 from django_belay.storage.base import ChildOutcome
@@ -70,10 +73,14 @@ class ChildJobs:
             step = self._steps.find(step_name)
             if step is None:
                 self._steps.check_status()
-                self._steps.record(step_name, self._insert(name, job, input_list))
+                # An outage may end in a failover that loses the children, so a retry starts with the insert.
+                self._retry(lambda: self._steps.record_once(step_name, self._insert(name, job, input_list)))
                 step = self._steps.find(step_name)
                 assert step is not None
             ids = _read_ids(step)
+            # A failover can lose the children of an earlier spawn and give their IDs to this one's.
+            if lost := [n for n in ids if self._calls.spawn_of_child.setdefault(n, name) != name]:
+                self._raise_gone(lost)
             if len(ids) != len(input_list):
                 self._warn_inputs_changed(name, len(ids), len(input_list))
             return ids
@@ -112,7 +119,10 @@ class ChildJobs:
     def _insert_chunk(self, rows: Sequence[NewJob]) -> None:
         services = self._services
         with wrap_insert(rows, services.options.meta_sources) as pending, services.gate:
-            pending.inserted = services.storage.insert_jobs(pending.jobs, now=services.clock.now())
+            try:
+                pending.inserted = services.storage.insert_jobs(pending.jobs, now=services.clock.now())
+            except JobNotFound:
+                raise LeaseLost from None
         call_hook(services.hooks.jobs_enqueued, rows, pending.inserted)
 
     def _find_child_ids(self, name: str, count: int) -> list[int]:
@@ -127,6 +137,7 @@ class ChildJobs:
             )
         missing = [key for key in keys if key not in ids_by_key]
         if missing:
+            self._steps.check_status()  # This job may have been lost together with its children.
             raise Conflict(
                 f"Spawn {name!r} of job {parent_id} is missing {format_count(len(missing), 'child job')} "
                 f"after the insert. Another job may hold the unique key {missing[0]!r}."
@@ -185,12 +196,21 @@ class ChildJobs:
         outcomes = self._retry(lambda: self._services.storage.child_outcomes(parent_id, ids))
         by_id = {outcome.job_id: outcome for outcome in outcomes}
         if missing := [job_id for job_id in ids if job_id not in by_id]:
-            raise ChildrenGone(parent_id, missing)
+            self._raise_gone(missing)
         if not all(is_terminal(outcome.state) for outcome in outcomes):
             # A child job was retried between the two queries.
             self._park_if_unfinished(spawns)
             return self._wait_for_outcomes(spawns, ids)
         return by_id
+
+    def _raise_gone(self, ids: list[int]) -> NoReturn:
+        """Raise ``ChildrenGone``, or restart the run if a failover lost a spawn that it remembers."""
+        self._steps.check_status()
+        job_id = self._run.job.id
+        stored = {step.name for step in self._retry(lambda: self._services.storage.get_steps(job_id))}
+        if not stored.issuperset(map(names.spawn_step, self._recorded_spawns())):
+            raise Snooze(self._services.clock.now())
+        raise ChildrenGone(job_id, ids)
 
     def _park_if_unfinished(self, spawns: Sequence[str]) -> None:
         if not self._has_unfinished(spawns):

@@ -152,9 +152,13 @@ class Steps:
 
     def record(self, name: str, value: Any) -> Any:
         """Record a reserved step and return its stored value. Raise ``Interrupt`` if the run must stop."""
-        data = envelope.encode(value, limit=envelope.MAX_STEP_BYTES)
-        step = NewStep(name=name, value=data)
-        written = self._write(step)
+        return retry_during_outage(self._run, lambda: self.record_once(name, value), timeout_s=self._retry_s)
+
+    def record_once(self, name: str, value: Any) -> Any:
+        """Like ``record()``, but raise ``Unavailable`` instead of retrying the write."""
+        step = NewStep(name=name, value=envelope.encode(value, limit=envelope.MAX_STEP_BYTES))
+        with self._services.gate:
+            written = self._put(self._services.storage, step)
         self._remember(step, written.value)
         self._snooze_if_foreign([self.history.steps[name]])
         self._raise_if_stopped(written.status)
@@ -378,7 +382,7 @@ class Steps:
                 after_commit.enter_context(services.gate)
                 step, decoded = self._encode(spec, value, unrecorded_cost)
                 unrecorded_cost = _FREE
-                written = self._put(storage, step)
+                written = self._put(storage.pinned_to([run.job]), step)
                 if not written.inserted:
                     raise _AlreadyRecorded
         except _AlreadyRecorded:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Generator, Iterable, Mapping, MutableMapping
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, NoReturn, TypeVar
 
@@ -41,7 +42,7 @@ class JobContext:
     """
 
     __slots__ = (
-        "_created_calls", "_debits", "_log", "_root", "_run", "_services", "_started",
+        "_created_calls", "_debits", "_log", "_pinned_services", "_process_services", "_root", "_run", "_started",
         "attempt", "id", "job", "kind",
     )  # fmt: skip
 
@@ -51,7 +52,8 @@ class JobContext:
         self.kind = run.job.kind
         self.attempt = run.job.attempt
         self._run = run
-        self._services = services
+        self._process_services = services
+        self._pinned_services: Services | None = None
         self._root = Frame()
         self._started: float | None = None  # The monotonic time at which the job's function was called.
         self._created_calls = [] if steps is None else [Calls(run, steps, self._root)]
@@ -273,6 +275,14 @@ class JobContext:
         """Raise ``BudgetStop`` again if the job's code caught it. This does no I/O. Internal."""
         if self._has_calls:
             self._steps.check_budget()
+
+    @property
+    def _services(self) -> Services:
+        """The process's services, with a storage that cannot reach another job with this job's ID."""
+        if self._pinned_services is None:
+            services = self._process_services
+            self._pinned_services = replace(services, storage=services.storage.pinned_to([self.job]))
+        return self._pinned_services
 
     @property
     def _has_calls(self) -> bool:

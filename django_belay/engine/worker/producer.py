@@ -305,7 +305,8 @@ class Producer:
             return
         self._executor.start_queued()  # Other jobs do not wait for this query.
         try:
-            histories = self._services.storage.get_short_histories([run.job.id for run in runs])
+            storage = self._services.storage.pinned_to(run.job for run in runs)
+            histories = storage.get_short_histories([run.job.id for run in runs])
         except StorageError:
             return  # Each run falls back to loading its own history.
         for run in runs:

@@ -7,12 +7,13 @@ backends never depend on their own clock (§2). Logic that the wire contract def
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Protocol
 
-from django_belay.contract.job import JSON
+from django_belay.contract.job import JSON, Job
 from django_belay.contract.notification import Notification
 from django_belay.storage.base.acks import Ack, AckGroupError, AckResult, AckStorage, Applied, Stale
 from django_belay.storage.base.claims import (
@@ -139,6 +140,14 @@ class Storage(
         """Return a new listener, or ``None`` if notifications are unavailable."""
 
     def close(self) -> None: ...
+
+    def pinned_to(self, jobs: Iterable[Job]) -> Storage:
+        """Return a view that never mistakes a later job with the same ID for one of these jobs.
+
+        If a pinned job was lost in a failover, the view finds none of its steps, events, signals or children.
+        ``get_job()`` and writes of its steps, events and children raise ``JobNotFound``. The run status is
+        not pinned, because its lease holder already tells the jobs apart.
+        """
 
     def atomic_step(self) -> AbstractContextManager[Storage]:
         """Open a transaction on this thread's Django connection and yield a backend that writes in it.

@@ -17,7 +17,8 @@ from django_belay.storage.base import Controlled
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, read_rows
 from django_belay.storage.postgres.grouping import chunks
-from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
+from django_belay.storage.postgres.pins import PinMixin
+from django_belay.storage.postgres.session import Session, Transaction, atomically
 from django_belay.storage.postgres.transitions import Intent, TransitionResult, apply_transition
 from django_belay.storage.postgres.waits import read_wait_thresholds
 
@@ -27,7 +28,7 @@ CHUNK_SIZE = 250
 MAX_TREE_SCANS = 20
 
 
-class ControlMixin(StoreMixin):
+class ControlMixin(PinMixin):
     def retry(self, job_id: int, *, now: datetime) -> Controlled:
         return self._retry_one(lambda transaction: _retry(transaction, [job_id], poke=self.poke, now=now)[0])
 
@@ -126,8 +127,8 @@ class ControlMixin(StoreMixin):
     def move(
         self, job_id: int, *, queue: str | None = None, priority: int | None = None, now: datetime
     ) -> Controlled:
-        params = {"job_id": job_id, "queue": queue, "priority": priority, "states": list(MOVABLE)}
-        return self._update_job("move", params, is_due=True, now=now)
+        params = {"queue": queue, "priority": priority, "states": list(MOVABLE)}
+        return self._update_job("move", params | self._pin(job_id).params, is_due=True, now=now)
 
     def freeze(self, job_id: int, *, now: datetime) -> Controlled:
         return self._update_job("freeze", {"job_id": job_id}, is_due=False, now=now)

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from datetime import datetime
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
 from django_belay.contract.job import NewJob
 from django_belay.contract.notification import PokePolicy
-from django_belay.exceptions import Conflict
+from django_belay.exceptions import Conflict, JobNotFound
 from django_belay.storage.base import Inserted
 from django_belay.storage.postgres import notify
+from django_belay.storage.postgres.pins import UNPINNED, Pin, PinMixin
 from django_belay.storage.postgres.rows import json_text
-from django_belay.storage.postgres.session import Run, StoreMixin, Transaction, atomically
+from django_belay.storage.postgres.session import Run, Transaction, atomically
 
 # An insert is retried when it conflicts on a unique key but the job holding the key is not visible, for
 # example because that job has just finished.
@@ -40,12 +42,13 @@ _ID_CONFLICT = (
 )
 
 
-class InsertMixin(StoreMixin):
+class InsertMixin(PinMixin):
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
         if not jobs:
             return []
         pokes = get_queues_to_poke(jobs, poke=self.poke, now=now)
-        insert = _insert_uniform if _are_uniform(jobs) else _insert
+        parent = self._find_pin([jobs[0].parent_id])
+        insert = _insert_uniform if _are_uniform(jobs) else partial(_insert, parent=parent)
         # One statement needs no transaction of its own, which saves round trips.
         if len(jobs) == 1 or (insert is _insert_uniform and not self.session.is_joined()):
             return insert(self.session.run, jobs, pokes=pokes, now=now)
@@ -91,11 +94,17 @@ def _insert_uniform(
         raise Conflict(_ID_CONFLICT) from error
 
 
-def _insert(run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime) -> list[Inserted]:
+def _insert(
+    run: Run, jobs: Sequence[NewJob], *, pokes: Sequence[str], now: datetime, parent: Pin = UNPINNED
+) -> list[Inserted]:
     results: dict[int, Inserted] = {}
     pending = list(range(len(jobs)))
     for _ in range(MAX_TRIES):
-        rows = run("insert_jobs", _build_params([jobs[n] for n in pending], pokes=pokes, now=now))
+        rows = run(
+            "insert_jobs", _build_params([jobs[n] for n in pending], pokes=pokes, now=now) | parent.params
+        )
+        if not rows:
+            raise JobNotFound(parent.job_id)
         for n, (job_id, added, holder_id, holder_state, _) in zip(pending, rows, strict=True):
             if added:
                 results[n] = Inserted(job_id=job_id, state=jobs[n].state)

@@ -10,8 +10,9 @@ from django_belay.contract.job import Job
 from django_belay.contract.names import spawn_key_prefix
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import ChildOutcome, JobFilter, MemberState, QueueStats
+from django_belay.storage.postgres.pins import PinMixin
 from django_belay.storage.postgres.rows import job_from_row
-from django_belay.storage.postgres.session import Session, StoreMixin, Transaction
+from django_belay.storage.postgres.session import Session, Transaction
 
 # The limit on each count per queue, so that a dashboard does not scan a long backlog.
 COUNT_CAP = 100_000
@@ -21,9 +22,12 @@ COUNT_TOTAL = 1_000_000
 T = TypeVar("T")
 
 
-class ReadMixin(StoreMixin):
+class ReadMixin(PinMixin):
     def get_job(self, job_id: int) -> Job:
-        return read_job(self.session, job_id)
+        job = read_job(self.session, job_id)
+        if self._pin(job_id).pinned_at not in (None, job.inserted_at):
+            raise JobNotFound(job_id)
+        return job
 
     def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
         rows = self.session.run("list_jobs", {**_filter_params(jobs), "limit": limit})
@@ -39,15 +43,15 @@ class ReadMixin(StoreMixin):
     def has_incomplete_child(self, parent_id: int, *, spawns: Sequence[str] | None = None) -> bool:
         stems = None if spawns is None else [spawn_key_prefix(parent_id, name) for name in spawns]
         statement = "has_incomplete_child" if stems is None else "has_incomplete_spawned"
-        [(exists,)] = self.session.run(statement, {"parent_id": parent_id, "stems": stems})
+        [(exists,)] = self.session.run(statement, {**self._pin(parent_id).params, "stems": stems})
         return bool(exists)
 
     def find_spawned(self, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
-        rows = self.session.run("find_spawned", {"parent_id": parent_id, "keys": list(keys)})
+        rows = self.session.run("find_spawned", {**self._pin(parent_id).params, "keys": list(keys)})
         return {key: job_id for job_id, key in rows}
 
     def child_outcomes(self, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
-        rows = self.session.run("child_outcomes", {"parent_id": parent_id, "ids": list(ids)})
+        rows = self.session.run("child_outcomes", {**self._pin(parent_id).params, "ids": list(ids)})
         return [
             ChildOutcome(
                 job_id=job_id,

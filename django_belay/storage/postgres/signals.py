@@ -15,8 +15,9 @@ from django_belay.exceptions import JobNotFound
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.coalescing import Coalescer
 from django_belay.storage.postgres.locks import lock
+from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
 from django_belay.storage.postgres.rows import json_text
-from django_belay.storage.postgres.session import Run, Session, StoreMixin, Transaction, atomically
+from django_belay.storage.postgres.session import Run, Session, Transaction, atomically
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,15 +27,18 @@ class SignalQuery:
     scopes: tuple[str, ...]
     name: str
     newer_than: datetime | None
+    pin: Pin
 
 
-class SignalMixin(StoreMixin):
+class SignalMixin(PinMixin):
     _signal_reader: Coalescer[SignalQuery, Signal | None] | None
 
     def find_signal(
         self, scopes: Sequence[str], name: str, *, newer_than: datetime | None = None
     ) -> Signal | None:
-        query = SignalQuery(tuple(scopes), name, newer_than)
+        query = SignalQuery(
+            tuple(scopes), name, newer_than, self._find_pin(map(names.parse_job_scope, scopes))
+        )
         if self._signal_reader is not None:
             return self._signal_reader.submit(query)
         return _find_signal(self.session, query)
@@ -111,21 +115,20 @@ def create_signal_reader(session: Session) -> Coalescer[SignalQuery, Signal | No
 
 def _find_signal(session: Session, query: SignalQuery) -> Signal | None:
     params = {"scopes": list(query.scopes), "name": query.name, "newer_than": query.newer_than}
-    rows = session.run("find_signal", params)
+    rows = session.run("find_signal", params | query.pin.params)
     return _parse_signal(rows[0]) if rows else None
 
 
 def _find_signals(session: Session, queries: Sequence[SignalQuery]) -> list[Signal | Exception | None]:
-    lookups = [
-        (n, scope, query.name, query.newer_than) for n, query in enumerate(queries) for scope in query.scopes
-    ]
+    lookups = [(n, scope, query) for n, query in enumerate(queries) for scope in query.scopes]
     rows = session.run(
         "find_signals",
         {
-            "ns": [n for n, _, _, _ in lookups],
-            "scopes": [scope for _, scope, _, _ in lookups],
-            "names": [name for _, _, name, _ in lookups],
-            "newer_thans": [newer_than for _, _, _, newer_than in lookups],
+            "ns": [n for n, _, _ in lookups],
+            "scopes": [scope for _, scope, _ in lookups],
+            "names": [query.name for _, _, query in lookups],
+            "newer_thans": [query.newer_than for _, _, query in lookups],
+            **array_params(query.pin for _, _, query in lookups),
         },
     )
     signals = {row[0]: _parse_signal(row[1:]) for row in rows}

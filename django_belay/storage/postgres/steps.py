@@ -12,22 +12,23 @@ from django_belay.contract.job import RunStatus, Step
 from django_belay.exceptions import JobNotFound
 from django_belay.storage.base import NewStep, StepWritten
 from django_belay.storage.postgres.coalescing import Coalescer, RunSeparately
+from django_belay.storage.postgres.pins import Pin, PinMixin, array_params
 from django_belay.storage.postgres.rows import json_text
-from django_belay.storage.postgres.session import Session, StoreMixin
+from django_belay.storage.postgres.session import Session
 
 
 @dataclass(slots=True)
 class StepWrite:
     """The arguments of one ``put_step()`` call."""
 
-    job_id: int
+    pin: Pin
     step: NewStep
     now: datetime
 
 
-class StepMixin(StoreMixin):
+class StepMixin(PinMixin):
     _status_reader: Coalescer[int, RunStatus] | None
-    _history_reader: Coalescer[int, list[Step]] | None
+    _history_reader: Coalescer[Pin, list[Step]] | None
     _step_writer: Coalescer[StepWrite, StepWritten] | None
 
     def get_run_status(self, job_id: int) -> RunStatus:
@@ -40,12 +41,12 @@ class StepMixin(StoreMixin):
 
     def get_steps(self, job_id: int) -> list[Step]:
         if self._history_reader is not None:
-            return self._history_reader.submit(job_id)
-        return _read_history(self.session, job_id)
+            return self._history_reader.submit(self._pin(job_id))
+        return _read_history(self.session, self._pin(job_id))
 
     def get_short_histories(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
         histories: dict[int, list[Step]] = {job_id: [] for job_id in job_ids}
-        for *row, is_long in self.session.run("get_short_histories", {"job_ids": list(job_ids)}):
+        for *row, is_long in self.session.run("get_short_histories", array_params(map(self._pin, histories))):
             if is_long:
                 histories.pop(row[0], None)
             elif (steps := histories.get(row[0])) is not None:
@@ -53,10 +54,10 @@ class StepMixin(StoreMixin):
         return histories
 
     def find_step(self, job_id: int, name: str) -> Step | None:
-        return _find_step(self.session, job_id, name)
+        return _find_step(self.session, self._pin(job_id), name)
 
     def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
-        write = StepWrite(job_id, step, now)
+        write = StepWrite(self._pin(job_id), step, now)
         if self._step_writer is not None and not (step.usd_micros or step.tokens):
             return self._step_writer.submit(write)
         return _put_step(self.session, write)
@@ -64,7 +65,7 @@ class StepMixin(StoreMixin):
     def put_shared_step(
         self, job_id: int, step: NewStep, ancestor_ids: Sequence[int], *, now: datetime
     ) -> StepWritten:
-        return _put_step(self.session, StepWrite(job_id, step, now), ancestor_ids)
+        return _put_step(self.session, StepWrite(self._pin(job_id), step, now), ancestor_ids)
 
 
 def _read_statuses(session: Session, job_ids: Sequence[int]) -> dict[int, RunStatus]:
@@ -79,18 +80,18 @@ def _read_status(session: Session, job_id: int) -> RunStatus:
     return _parse_status(rows[0])
 
 
-def _read_history(session: Session, job_id: int) -> list[Step]:
-    return [_parse_step(row) for row in session.run("get_steps", {"job_id": job_id})]
+def _read_history(session: Session, pin: Pin) -> list[Step]:
+    return [_parse_step(row) for row in session.run("get_steps", pin.params)]
 
 
-def _find_step(session: Session, job_id: int, name: str) -> Step | None:
-    rows = session.run("find_step", {"job_id": job_id, "name": name})
+def _find_step(session: Session, pin: Pin, name: str) -> Step | None:
+    rows = session.run("find_step", {**pin.params, "name": name})
     return _parse_step(rows[0]) if rows else None
 
 
 def _put_step(session: Session, write: StepWrite, ancestor_ids: Sequence[int] = ()) -> StepWritten:
     params = {
-        "job_id": write.job_id,
+        **write.pin.params,
         "name": write.step.name,
         "value": write.step.value,
         "usd_micros": write.step.usd_micros,
@@ -104,13 +105,13 @@ def _put_step(session: Session, write: StepWrite, ancestor_ids: Sequence[int] = 
     else:
         rows = session.run("put_step", params)
     if not rows:
-        raise JobNotFound(write.job_id)
+        raise JobNotFound(write.pin.job_id)
     inserted, value, is_visible, *status = rows[0]
     if inserted:
         value = write.step.value
     elif not is_visible:
         # Another attempt committed the step after the statement took its snapshot.
-        step = _find_step(session, write.job_id, write.step.name)
+        step = _find_step(session, write.pin, write.step.name)
         value = None if step is None else step.value
     return StepWritten(value=value, inserted=inserted, status=_parse_status(status))
 
@@ -125,32 +126,33 @@ def create_status_reader(session: Session) -> Coalescer[int, RunStatus]:
     return Coalescer(partial(_read_status, session), read_batch, key=lambda job_id: job_id)
 
 
-def create_history_reader(session: Session) -> Coalescer[int, list[Step]]:
+def create_history_reader(session: Session) -> Coalescer[Pin, list[Step]]:
     """Return a coalescer that batches step history reads from concurrent threads."""
 
-    def read_batch(job_ids: Sequence[int]) -> list[list[Step] | Exception]:
-        histories: dict[int, list[Step]] = {job_id: [] for job_id in job_ids}
-        for row in session.run("get_histories", {"job_ids": list(job_ids)}):
+    def read_batch(pins: Sequence[Pin]) -> list[list[Step] | Exception]:
+        histories: dict[int, list[Step]] = {pin.job_id: [] for pin in pins}
+        for row in session.run("get_histories", array_params(pins)):
             histories[row[0]].append(_parse_step(row))
-        return [histories[job_id] for job_id in job_ids]
+        return [histories[pin.job_id] for pin in pins]
 
-    return Coalescer(partial(_read_history, session), read_batch, key=lambda job_id: job_id)
+    return Coalescer(partial(_read_history, session), read_batch, key=lambda pin: pin.job_id)
 
 
 def create_step_writer(session: Session) -> Coalescer[StepWrite, StepWritten]:
     """Return a coalescer that batches step writes of different jobs. The steps must have no cost."""
     return Coalescer(
-        partial(_put_step, session), partial(_put_steps, session), key=lambda write: write.job_id
+        partial(_put_step, session), partial(_put_steps, session), key=lambda write: write.pin.job_id
     )
 
 
 def _put_steps(session: Session, writes: Sequence[StepWrite]) -> list[StepWritten | Exception]:
     steps, data = [], bytearray()
-    for write in sorted(writes, key=lambda write: write.job_id):  # A fixed order prevents deadlocks.
+    for write in sorted(writes, key=lambda write: write.pin.job_id):  # A fixed order prevents deadlocks.
         name, value = write.step.name, write.step.value
         steps.append(
             {
-                "id": write.job_id,
+                "id": write.pin.job_id,
+                "pinned_at": write.pin.pinned_at,
                 "name": name,
                 "start": len(data) + 1,
                 "size": len(value),
@@ -162,8 +164,8 @@ def _put_steps(session: Session, writes: Sequence[StepWrite]) -> list[StepWritte
     statuses = {row[0]: _parse_status(row[1:]) for row in rows}
     # Without a row, the job is locked or deleted, or the step exists. _put_step() handles each case.
     return [
-        StepWritten(value=write.step.value, inserted=True, status=statuses[write.job_id])
-        if write.job_id in statuses
+        StepWritten(value=write.step.value, inserted=True, status=statuses[write.pin.job_id])
+        if write.pin.job_id in statuses
         else RunSeparately()
         for write in writes
     ]

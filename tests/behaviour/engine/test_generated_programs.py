@@ -155,6 +155,9 @@ class CrashingStorage:
         if self.is_dead:
             raise LeaseLost
 
+    def pinned_to(self, jobs):
+        return self
+
     def __getattr__(self, name):
         method = getattr(self.storage, name)
         if name not in ("put_step", "insert_jobs", "clear_read_signal", "clear_signal_in_run"):

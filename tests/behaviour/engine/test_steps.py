@@ -34,6 +34,9 @@ class StorageSpy:
         self.calls: list[str] = []
         self.lost_responses: list[str] = []
 
+    def pinned_to(self, jobs: Any) -> StorageSpy:
+        return self
+
     def __getattr__(self, name: str) -> Any:
         method = getattr(self.storage, name)
         if not callable(method):

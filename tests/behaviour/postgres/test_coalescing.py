@@ -13,6 +13,7 @@ import pytest
 from django_belay.exceptions import JobNotFound, StorageError
 from django_belay.storage.base import NewStep
 from django_belay.storage.postgres import coalescing
+from django_belay.storage.postgres.pins import Pin
 from django_belay.storage.postgres.steps import StepWrite, _put_steps
 from django_belay.storage.postgres.store import PostgresStore
 from django_belay.testing.clock import SimClock
@@ -88,14 +89,14 @@ def test_steps_are_batched_and_recorded_in_order(
 def test_batch_keeps_names_and_values_apart(coalescing_store: PostgresStore, clock: SimClock) -> None:
     values = {'"a"\\': bytes(range(256)), "null": b"", "é\n😀": b"1"}
     writes = [
-        StepWrite(job_id, NewStep(name=name, value=values[name]), clock.now())
+        StepWrite(Pin(job_id, None), NewStep(name=name, value=values[name]), clock.now())
         for job_id, name in zip(reversed(add(coalescing_store, clock, 3)), values, strict=True)
     ]
     _put_steps(coalescing_store.session, writes)
     for write in writes:
-        [step] = coalescing_store.get_steps(write.job_id)
+        [step] = coalescing_store.get_steps(write.pin.job_id)
         assert (step.name, step.value, step.inserted_at) == (write.step.name, write.step.value, write.now)
-        again = coalescing_store.put_step(write.job_id, NewStep(name=step.name, value=b"2"), now=write.now)
+        again = coalescing_store.put_step(step.job_id, NewStep(name=step.name, value=b"2"), now=write.now)
         assert (again.inserted, again.value) == (False, step.value)
 
 

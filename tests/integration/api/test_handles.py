@@ -16,6 +16,7 @@ from django.utils import timezone
 from django.utils.timezone import make_aware
 
 from django_belay import client, schedules
+from django_belay._api import results
 from django_belay.contract.outcome import Cancelled, Failed, Retried, Succeeded
 from django_belay.exceptions import (
     BudgetExceeded,
@@ -129,6 +130,21 @@ def enqueue_and_disconnect() -> client.JobHandle:
         return jobs.echo.enqueue(3)
     finally:
         connection.close()
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("wait", [client.await_result, async_to_sync(client.aawait_result)])
+def test_wait_does_not_return_the_result_of_a_later_job_with_the_same_id(
+    wait: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_over(job_id: int) -> None:
+        connection.cursor().execute(
+            "UPDATE belay_jobs SET state = 'succeeded', result = '1', inserted_at = inserted_at + '5 s'"
+        )
+
+    monkeypatch.setattr(results, "_reject_uncommitted_job", fail_over)  # This follows the first poll.
+    with pytest.raises(JobNotFound):
+        wait(jobs.echo.enqueue(3).id, timeout=30)
 
 
 def test_missing_job_raises() -> None:

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 from django.contrib.auth.models import Group
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_belay import current_step, db, step
 from django_belay._api.run_signals import signal_hooks
@@ -68,6 +68,16 @@ def test_writes_roll_back_if_another_attempt_recorded_the_step(bench: Workbench)
 
     row = bench.run_once(lambda ctx: ctx.step("a", body, ctx, atomic=True))
     assert (row.state, row.result, groups()) == ("succeeded", b'"theirs"', [])
+
+
+def test_writes_roll_back_if_the_id_now_belongs_to_another_job(bench: Workbench) -> None:
+    def body() -> None:
+        create("x")
+        connection.cursor().execute("UPDATE belay_jobs SET inserted_at = inserted_at + '5 s'")
+
+    bench.define(lambda ctx: ctx.step("a", body, atomic=True))
+    job_id = bench.add()
+    assert (bench.execute(), groups(), bench.storage.get_steps(job_id)) == (None, [], [])
 
 
 def test_unserializable_value_rolls_back_writes(bench: Workbench) -> None:

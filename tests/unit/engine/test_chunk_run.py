@@ -82,3 +82,9 @@ def test_job_in_open_chunk_can_be_interrupted() -> None:
     collector.interrupt((1, "n:1:1"), LeaseLost)
     [call] = collector.pop_due(all_=True)
     assert [member.is_interrupted for member in call.members] == [True, False]
+
+
+def test_chunk_runs_only_the_latest_claim_of_an_id() -> None:
+    """Outcomes can be returned by ID, so the jobs would otherwise get the same one."""
+    call = ChunkRun([run(1), run(2), run(1)])
+    assert [member.pending for member in call.members] == [LeaseLost, None, None]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import datetime
@@ -123,6 +123,9 @@ class RemoteStore:
 
     def close(self) -> None:
         self._pool.close()
+
+    def pinned_to(self, jobs: Iterable[Job]) -> Storage:
+        return self  # The journal's IDs come from the clock, so they are never reissued.
 
     def atomic_step(self) -> AbstractContextManager[Storage]:
         raise ConfigurationError(ATOMIC_STEP_ERROR)

@@ -22,6 +22,7 @@ LOCAL: Final = frozenset(
         "insert_jobs",
         "list_jobs",
         "listener",
+        "pinned_to",
         "reclaim_expired",
     }
 )

@@ -6,7 +6,7 @@ sibling module in one transaction, under the journal's lock, and return once its
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -532,6 +532,9 @@ class JournalStore:
 
     def erase_payload(self, job_id: int, *, now: datetime) -> Controlled:
         return self._write("erase_payload", now, lambda txn: control.erase_payload(txn, job_id))
+
+    def pinned_to(self, jobs: Iterable[Job]) -> Storage:
+        return self  # The journal's IDs come from the clock, so they are never reissued.
 
     def atomic_step(self) -> AbstractContextManager[Storage]:
         raise ConfigurationError(ATOMIC_STEP_ERROR)

@@ -1,7 +1,7 @@
 -- append_event · contract §3 · belay_jobs and belay_events primary keys
 -- Returns no row if the job does not exist, and NULL if a concurrent append took the sequence number.
 WITH job AS (
-  SELECT j.id FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint FOR KEY SHARE
+  SELECT j.id FROM belay_jobs AS j WHERE j.id = %(job_id)s::bigint AND {same_job} FOR KEY SHARE
 ), written AS (
   INSERT INTO belay_events (job_id, seq, payload, inserted_at)
   SELECT job.id,

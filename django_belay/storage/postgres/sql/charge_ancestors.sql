@@ -4,7 +4,7 @@
 UPDATE belay_jobs AS j
    SET spent_usd_micros = j.spent_usd_micros + %(usd_micros)s::bigint,
        spent_tokens = j.spent_tokens + %(tokens)s::bigint
- WHERE EXISTS (SELECT FROM belay_jobs AS c WHERE c.id = %(job_id)s::bigint)
+ WHERE EXISTS (SELECT FROM belay_jobs AS c WHERE c.id = %(job_id)s::bigint) AND {same_job}
    AND j.id = ANY (ARRAY (
          SELECT a.id FROM belay_jobs AS a
           WHERE a.id = ANY ((SELECT %(ids)s::bigint[])::bigint[])

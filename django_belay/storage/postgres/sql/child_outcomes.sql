@@ -4,4 +4,4 @@ SELECT j.id, j.kind, j.state, j.attempt, j.max_attempts, j.result,
        CASE WHEN j.state = 'succeeded' THEN '[]'::jsonb ELSE j.errors END
   FROM (SELECT DISTINCT asked.id FROM unnest(%(ids)s::bigint[]) AS asked(id)) AS c
   JOIN belay_jobs AS j ON j.id = c.id
- WHERE j.parent_id = %(parent_id)s::bigint
+ WHERE j.parent_id = %(job_id)s::bigint AND {same_job}

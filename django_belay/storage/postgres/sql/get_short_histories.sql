@@ -5,11 +5,12 @@
 -- Wrapping parameters in SELECT lets PostgreSQL reuse a generic plan.
 SELECT s.job_id, s.seq, s.name, CASE WHEN s.size <= 4096 THEN s.value END, s.usd_micros, s.tokens, s.inserted_at,
        s.size > 4096 OR s.n > 16
-  FROM unnest((SELECT %(job_ids)s::bigint[])) AS g (job_id)
+  FROM unnest((SELECT %(job_ids)s::bigint[]), (SELECT %(pinned_ats)s::timestamptz[])) AS r (job_id, pinned_at)
  CROSS JOIN LATERAL (
    SELECT t.job_id, t.seq, t.name, t.value, t.usd_micros, t.tokens, t.inserted_at,
           COALESCE(octet_length(t.value), 0) AS size, row_number() OVER () AS n
      FROM belay_steps AS t
-    WHERE t.job_id = g.job_id
+    WHERE t.job_id = r.job_id
     LIMIT 17) AS s
+ WHERE {same_jobs}
  ORDER BY s.job_id, s.seq, s.inserted_at, s.name

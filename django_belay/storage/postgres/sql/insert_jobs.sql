@@ -3,6 +3,7 @@
 -- IDs are allocated in input order before the insert, so results do not depend on the order of RETURNING and
 -- known duplicates consume no ID. Rows are inserted in key order, so that concurrent batches with the same
 -- keys cannot deadlock. If several input rows share a key, the first is inserted.
+-- Returns no rows if the jobs are the children of a pinned job that no longer exists.
 WITH given AS MATERIALIZED (
   SELECT g.*
     FROM ROWS FROM (
@@ -18,6 +19,7 @@ WITH given AS MATERIALIZED (
       wf_name, wf_deps, wf_ignore, cron_name,
       cron_slot, unique_key, unique_mode, parent_id,
       budget_usd_micros, budget_tokens, n)
+   WHERE {same_job}
 ),
 drawn AS MATERIALIZED (
   SELECT g.*, h.id AS holder_id, h.state AS holder_state,

@@ -5,7 +5,7 @@ WITH job AS (
   SELECT j.id, j.state, j.leased_by, j.cancel_requested, j.budget_usd_micros, j.budget_tokens,
          j.spent_usd_micros, j.spent_tokens
     FROM belay_jobs AS j
-   WHERE j.id = %(job_id)s::bigint
+   WHERE j.id = %(job_id)s::bigint AND {same_job}
      FOR KEY SHARE
 ), written AS (
   INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)

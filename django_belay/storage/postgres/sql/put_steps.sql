@@ -6,10 +6,13 @@
 WITH job AS MATERIALIZED (
   SELECT g.id, g.name, g.start, g.size, g.now, j.state, j.leased_by, j.cancel_requested,
          j.budget_usd_micros, j.budget_tokens, j.spent_usd_micros, j.spent_tokens
-    FROM json_to_recordset((SELECT %(steps)s::json)) AS g (id bigint, name text, start int, size int, now timestamptz),
+    FROM json_to_recordset((SELECT %(steps)s::json))
+           AS g (id bigint, pinned_at timestamptz, name text, start int, size int, now timestamptz),
          LATERAL (SELECT j.state, j.leased_by, j.cancel_requested, j.budget_usd_micros, j.budget_tokens,
                          j.spent_usd_micros, j.spent_tokens
-                    FROM belay_jobs AS j WHERE j.id = g.id FOR KEY SHARE SKIP LOCKED) AS j
+                    FROM belay_jobs AS j
+                   WHERE j.id = g.id AND j.inserted_at = COALESCE(g.pinned_at, j.inserted_at)
+                     FOR KEY SHARE SKIP LOCKED) AS j
    LIMIT (SELECT NULL::int)  -- No limit, but an estimate of 10 rows instead of 100, which could trigger JIT.
 ), written AS (
   INSERT INTO belay_steps (job_id, seq, name, value, usd_micros, tokens, inserted_at)
