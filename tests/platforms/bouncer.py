@@ -31,8 +31,9 @@ def supports_prepared_statements(program: str) -> bool:
 class Bouncer:
     """A PgBouncer process."""
 
-    def __init__(self, program: str, cluster: Cluster) -> None:
+    def __init__(self, program: str, cluster: Cluster, *, pool_size: int = SERVER_CONNECTIONS) -> None:
         self._program = program
+        self._pool_size = pool_size
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.port: int = free.getsockname()[1]
         self._file = cluster.base / "pgbouncer.ini"
@@ -59,7 +60,7 @@ listen_port = {self.port}
 unix_socket_dir =
 auth_type = any
 admin_users = postgres
-default_pool_size = {SERVER_CONNECTIONS}
+default_pool_size = {self._pool_size}
 max_client_conn = 200
 {"max_prepared_statements = 200" if supports_prepared_statements(self._program) else ""}
 server_login_retry = 1

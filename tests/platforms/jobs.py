@@ -1,12 +1,18 @@
-"""A job that triggers the server's ``idle_in_transaction_session_timeout``."""
+"""Jobs that hold transactions, to reach the limits of a server or a pooler."""
 
 from __future__ import annotations
 
+import asyncio
+import os
 import time
+from contextlib import suppress
+from pathlib import Path
 
-from django.db import connection
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import connection, transaction
 
-from django_belay import job
+from django_belay import Chunk, Cost, approvals, job
+from django_belay.exceptions import SignalTimeout, StorageError
 from soak.worker.effects import record_effect
 
 
@@ -23,3 +29,101 @@ def idles(ctx, seconds: float) -> int:
         return ctx.attempt
 
     return ctx.step("transaction", body, atomic=True)
+
+
+class RollBack(Exception):
+    pass
+
+
+def hold(ctx, name: str) -> None:
+    """Take a server connection, and keep it until the test creates the file ``<name>.go``."""
+    site = Path(os.environ["BELAY_TEST_SITE"])
+    record_effect(ctx.id, name, ctx.attempt)
+    with (site / f"{name}.started").open("a") as file:
+        file.write(f"{ctx.id}\n")
+    while not (site / f"{name}.go").exists():
+        time.sleep(0.02)
+
+
+@job(kind="Platforms.Holds", queue="default")
+def holds(ctx) -> None:
+    with transaction.atomic():
+        hold(ctx, "holds")
+        ctx.emit("held")
+
+
+@job(kind="Platforms.Child", queue="children")
+def child(n: int) -> int:
+    return n
+
+
+def use_context(ctx, commit: bool) -> list[int]:
+    """Make every kind of storage call in a transaction. The waits park the job, which rolls it back."""
+    with suppress(RollBack), transaction.atomic():
+        connection.cursor().execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        record_effect(ctx.id, "row", ctx.attempt)
+        ctx.step("outer", ctx.emit, "outer", cost=Cost(tokens=1))
+        with suppress(RollBack), transaction.atomic():
+            ctx.step("inner", ctx.emit, "inner", cost=Cost(tokens=10))
+            ctx.spawn("first", child, {"n": 1})
+            raise RollBack
+        ctx.step("debit", ctx.debit, 5, resource="units")
+        with suppress(SignalTimeout):
+            ctx.wait_signal("absent", timeout=0)
+        ctx.clear_signal("absent")
+        assert not approvals.request("Continue?", timeout=0).approved
+        ctx.spawn_many("rest", child, [{"n": 2}, {"n": 3}])
+        results = ctx.wait_children()
+        if not commit:
+            raise RollBack
+    return results
+
+
+@job(kind="Platforms.Sync", queue="default")
+def sync(ctx, commit: bool) -> list[int]:
+    return use_context(ctx, commit)
+
+
+@job(kind="Platforms.Isolated", queue="default", isolation="process")
+def isolated(ctx, commit: bool) -> list[int]:
+    return use_context(ctx, commit)
+
+
+@job(kind="Platforms.Async", queue="default")
+async def asynchronous(ctx) -> None:
+    @transaction.atomic
+    def write() -> None:
+        hold(ctx, "async")
+        async_to_sync(ctx.emit)("async")
+
+    await sync_to_async(write)()
+
+
+@job(kind="Platforms.Chatty", queue="default")
+async def chatty(ctx) -> None:
+    """Emit while another job holds a transaction."""
+    site = Path(os.environ["BELAY_TEST_SITE"])
+    while not (site / "async.started").exists():
+        await asyncio.sleep(0.02)
+    with (site / "chatty.started").open("a") as file:
+        file.write(f"{ctx.id}\n")
+    await ctx.emit("chatty")
+
+
+@job(kind="Platforms.Chunk", queue="chunks", chunk=Chunk(size=2))
+def chunk(ctx, items: list[dict]) -> None:
+    with transaction.atomic():
+        record_effect(0, "chunk", 1)
+        ctx.debit(len(items), resource="units")
+        transaction.set_rollback(True)
+
+
+@job(kind="Platforms.ReadOnly", queue="default")
+def read_only(ctx) -> str:
+    try:
+        with transaction.atomic():
+            connection.cursor().execute("SET TRANSACTION READ ONLY")
+            ctx.emit("read only")
+    except StorageError as error:
+        return str(error)
+    return "emitted"

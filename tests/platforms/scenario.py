@@ -82,14 +82,17 @@ class Scenario:
         """Open a direct connection in autocommit mode."""
         return psycopg.connect(self.dsn, autocommit=True)
 
-    def start_worker(self, through: str | None = None, *, options: Mapping[str, Any] | None = None) -> Worker:
+    def start_worker(
+        self, through: str | None = None, *, options: Mapping[str, Any] | None = None, **settings: Any
+    ) -> Worker:
         """Start a worker and wait until it is ready.
 
         Args:
             through: A connection string to use instead of the direct connection.
             options: The storage options.
+            settings: Further keys of the ``BELAY`` setting.
         """
-        belay = {**OPTIONS, "STORAGE": {"OPTIONS": dict(options or {})}}
+        belay = {**OPTIONS, **settings, "STORAGE": {"OPTIONS": dict(options or {})}}
         environment = {
             "DJANGO_SETTINGS_MODULE": SETTINGS,
             "DATABASE_URL": through or self.dsn,
@@ -109,9 +112,9 @@ class Scenario:
                     if job.kind == "Soak.Awaiter":
                         self._awaiting[job_id] = self._waves
 
-    def enqueue(self, kind: str, **input_: Any) -> int:
+    def enqueue(self, kind: str, *, queue: str = "default", **input_: Any) -> int:
         """Insert an additional job that is expected to succeed."""
-        job = NewJob(kind=kind, queue="default", max_attempts=5, input=input_, expected=None)
+        job = NewJob(kind=kind, queue=queue, max_attempts=5, input=input_, expected=None)
         return self._driver.insert([job])[0]
 
     def has_finished(self, count: int = 1) -> bool:

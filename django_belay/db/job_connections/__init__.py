@@ -1,7 +1,8 @@
 """The Django database connections that job code uses in a worker process.
 
 ``binding`` ties each connection to the attempt that uses it, ``budget`` limits how many are open, and
-``postgres`` resets and reuses them between jobs.
+``postgres`` resets and reuses them between jobs. Behind a pooler, ``transactions`` and ``admission`` keep a
+server connection free for the storage.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from operator import itemgetter
 from typing import Any
 
 from django.core.cache import caches
@@ -93,12 +95,15 @@ class JobConnections:
         # A project without PostgreSQL may have no libpq.
         from django_belay.db.job_connections.pool import Pool
         from django_belay.db.job_connections.postgres import PostgresBinding
+        from django_belay.db.job_connections.transactions import JobTransactions
 
         alias = connection.alias
         pool = self._pools.get(alias) or self._pools.setdefault(alias, Pool(self._budget(alias)))
         connection._belay_binding = PostgresBinding(
             connection, pool, lambda: hasattr(self._thread, "runs_jobs")
         )
+        if _shares_storage_pool(alias):
+            JobTransactions(connection, lambda: pool.is_direct is False)
         return connection
 
     def _budget(self, alias: str) -> Budget:
@@ -113,6 +118,14 @@ class JobConnections:
             pool_size=django_pool_size(connections.settings[alias]),
             logs=self._logs_budget,
         )
+
+
+def _shares_storage_pool(alias: str) -> bool:
+    """Return whether a pooler would serve ``alias`` and the storage from the same server connections."""
+    config, target = conf.get(), itemgetter("HOST", "PORT", "NAME", "USER")
+    if config.backend != conf.POSTGRES:
+        return False
+    return bool(target(connections.settings[alias]) == target(connections.settings[config.postgres.database]))
 
 
 def prepare_to_fork() -> None:

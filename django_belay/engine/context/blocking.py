@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
@@ -13,6 +13,7 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from django_belay.engine.telemetry import Hooks, call_hook
+from django_belay.storage.base.lending import find_lent_transaction
 
 T = TypeVar("T")
 
@@ -67,7 +68,8 @@ class BlockingCalls:
         with self._lock:
             while len(self._threads) < min(self._busy, self._size):
                 name = f"belay-async-{len(self._threads) + 1}"
-                thread = threading.Thread(target=self._work, name=name, daemon=True)
+                calls = iter(self._calls.get, None)
+                thread = threading.Thread(target=self._work, args=(calls,), name=name, daemon=True)
                 thread.start()
                 self._threads.append(thread)
 
@@ -80,14 +82,17 @@ class BlockingCalls:
         future: Future[T] = Future()
         with self._lock:
             self._busy += 1
+        if find_lent_transaction():
+            threading.Thread(target=self._work, args=([(future, function)],), daemon=True).start()
+            return future
         self._calls.put((future, function))
         with suppress(RuntimeError):  # The call stays queued until a thread is available.
             self.ensure_threads()
         return future
 
-    def _work(self) -> None:
+    def _work(self, calls: Iterable[tuple[Future[Any], Callable[[], Any]]]) -> None:
         try:
-            while (call := self._calls.get()) is not None:
+            for call in calls:
                 self._perform(*call)
                 del call
         finally:

@@ -11,6 +11,8 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from typing import Generic, TypeVar
 
+from django_belay.storage.base.lending import find_lent_transaction
+
 Q = TypeVar("Q")
 R = TypeVar("R")
 
@@ -59,6 +61,8 @@ class Coalescer(Generic[Q, R]):
 
     def submit(self, query: Q) -> R:
         """Run a request and return its result, or raise its exception."""
+        if find_lent_transaction():
+            return self._run_one(query)
         request: _Request[Q, R] = _Request(query)
         try:
             with self._lock:

@@ -17,11 +17,19 @@ from psycopg_pool import ConnectionPool, PoolTimeout
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.exceptions import Unavailable
 from django_belay.logs import get_logger
+from django_belay.storage.base.lending import find_lent_transaction
 from django_belay.storage.postgres.bounded import BoundedConnection
 from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.rows import array_parameter, register_loaders
-from django_belay.storage.postgres.session import Params, Rows, atomically, run_with_retries, translate_errors
+from django_belay.storage.postgres.session import (
+    Params,
+    Rows,
+    Transaction,
+    atomically,
+    run_with_retries,
+    translate_errors,
+)
 from django_belay.storage.postgres.statements import is_unprepared, numbered_statement
 
 # psycopg-pool warns at every failed reconnection; the storage reports it once as Unavailable.
@@ -70,6 +78,8 @@ class PoolSession:
         )
 
     def run(self, name: str, params: Params | None = None) -> Rows:
+        if lent := find_lent_transaction():
+            return lent.run(name, params)
         return run_with_retries(self, lambda: self._run(name, params))
 
     def _run(self, name: str, params: Params | None) -> Rows:
@@ -80,7 +90,10 @@ class PoolSession:
         return atomically(self, lambda transaction: [transaction.run(name, params) for name in names])
 
     @contextmanager
-    def transaction(self) -> Iterator[_PoolTransaction]:
+    def transaction(self) -> Iterator[Transaction]:
+        if lent := find_lent_transaction():
+            yield lent
+            return
         with translate_errors(), self._connection() as connection, connection.transaction():
             yield _PoolTransaction(connection)
 

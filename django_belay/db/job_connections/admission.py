@@ -1,0 +1,101 @@
+"""Keeps the transactions of jobs from taking every server connection of a transaction pooler.
+
+A transaction keeps its server connection until it ends, and its job needs a second one to emit an event or
+record a step. Lease renewals need one too. The pool's size is unknown and other machines share it, so each
+transaction proves that it leaves room: it begins, and continues only if a statement on another connection
+still gets through. Otherwise it gives way before the job has used it, and tries again later.
+"""
+
+from __future__ import annotations
+
+import atexit
+import random
+import threading
+import time
+from contextlib import ExitStack, suppress
+from functools import cached_property
+from typing import Any
+
+import psycopg
+
+from django_belay.db.postgres import worker_session
+from django_belay.engine.run import Run
+from django_belay.exceptions import StorageError
+from django_belay.storage.postgres.session import Session
+from django_belay.storage.postgres.statements import statement
+
+#: How long a transaction keeps what may be the last server connection before it looks for the reason.
+CHECK_S = 0.05
+#: The time that a busy pooler gets to free a server connection, or to open one.
+PROBE_TIMEOUT_S = 1.0
+MAX_PAUSE_S = 1.0
+
+
+class Admission:
+    """Admits the transactions of one process's jobs.
+
+    Attributes:
+        ended: Set when one of the transactions ends, so that the next one need not finish its pause.
+    """
+
+    def __init__(self) -> None:
+        self.ended = threading.Event()
+        self._turn = threading.Lock()
+        self._had_room = False
+        self._was_alone = False
+
+    @cached_property
+    def session(self) -> Session:
+        session = worker_session(application_name="belay-probe")
+        atexit.register(session.close)
+        return session
+
+    def begin(self, connection: psycopg.Connection[Any], run: Run) -> threading.Event:
+        """Begin a transaction, and return an event that is set once a second server connection was available.
+
+        If there is none although no other job has a transaction, waiting would not help. The transaction
+        then begins with the event unset.
+        """
+        if self._had_room and (has_room := self._try_begin(connection)):
+            return has_room
+        # One job per process waits at the pooler, so that renewals do not queue behind all the others.
+        with ExitStack() as stack:
+            while not self._turn.acquire(timeout=MAX_PAUSE_S):
+                run.check()
+            stack.callback(self._turn.release)
+            while not (has_room := self._try_begin(connection)):
+                self.ended.wait(random.uniform(0, MAX_PAUSE_S))  # noqa: S311 - jitter, not a secret
+                self.ended.clear()
+                run.check()
+        return has_room
+
+    def _try_begin(self, connection: psycopg.Connection[Any]) -> threading.Event | None:
+        has_room = threading.Event()
+        _mark(connection)
+        threading.Thread(target=self._probe, args=(self.session, has_room), daemon=True).start()
+        deadline = time.monotonic() + PROBE_TIMEOUT_S
+        while not has_room.wait(CHECK_S):
+            self._had_room = False
+            [(has_other_jobs, is_busy)] = connection.execute(statement("find_pool_users")).fetchall()
+            is_hopeless = time.monotonic() > deadline or (not is_busy and (has_other_jobs or self._was_alone))
+            if is_hopeless and has_other_jobs:
+                self._was_alone = False
+                connection.rollback()
+                return None
+            connection.execute(statement("restart_transaction"))
+            _mark(connection)
+            if is_hopeless:
+                break
+        self._had_room = has_room.is_set()
+        self._was_alone = not self._had_room
+        return has_room
+
+    @staticmethod
+    def _probe(session: Session, has_room: threading.Event) -> None:
+        with suppress(StorageError):
+            session.run("read_clock")
+            has_room.set()
+
+
+def _mark(connection: psycopg.Connection[Any]) -> None:
+    connection.execute(statement("mark_transaction"), prepare=False)

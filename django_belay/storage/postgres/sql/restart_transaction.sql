@@ -1,0 +1,3 @@
+-- restart_transaction
+-- Discard the transaction's snapshot without giving its server connection back to the pooler.
+ROLLBACK AND CHAIN

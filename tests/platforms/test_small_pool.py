@@ -1,0 +1,115 @@
+"""Jobs that hold transactions behind a PgBouncer with fewer server connections than jobs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_belay.engine.worker.async_executor import MAX_BLOCKING_THREADS
+from django_belay.testing.embedded import Cluster
+from tests.integration.workers import Site, eventually
+from tests.platforms.bouncer import Bouncer
+from tests.platforms.scenario import Scenario
+
+QUEUES = {
+    "default": 20,
+    "children": 20,
+    "chunks": 2,
+    "flow": {"rate": {"allowed": 1000, "period": 3600, "resource": "units"}},
+}
+
+Start = Callable[..., None]
+
+
+@pytest.fixture
+def start(pgbouncer_path: str, cluster: Cluster, scenario: Scenario) -> Iterator[Start]:
+    """Return a function that starts a pooler and workers that share it."""
+    with ExitStack() as stack:
+
+        def start(*, pool_size: int, workers: int, **settings: Any) -> None:
+            bouncer = stack.enter_context(closing(Bouncer(pgbouncer_path, cluster, pool_size=pool_size)))
+            for _ in range(workers):
+                scenario.start_worker(bouncer.dsn(scenario.dsn), QUEUES=QUEUES, IDLE_POLL=0.1, **settings)
+
+        yield start
+
+
+def query(scenario: Scenario, text: str, *params: Any) -> list[tuple[Any, ...]]:
+    with scenario.connect() as connection:
+        return connection.execute(text.encode(), params or None).fetchall()
+
+
+def assert_first_attempts_succeed(scenario: Scenario) -> None:
+    jobs = "SELECT DISTINCT state, attempt, errors FROM belay_jobs WHERE kind LIKE 'Platforms.%'"
+    eventually(
+        lambda: all(state == "succeeded" for state, _, _ in query(scenario, jobs)),
+        what=lambda: [query(scenario, jobs), *(worker.log[-3000:] for worker in scenario.workers)],
+    )
+    assert query(scenario, jobs) == [("succeeded", 1, [])]
+
+
+@pytest.mark.parametrize("pool_size", [1, 2])
+def test_storage_calls_in_a_transaction_survive_its_rollback(
+    scenario: Scenario, start: Start, pool_size: int
+) -> None:
+    start(pool_size=pool_size, workers=1)
+    jobs = {
+        scenario.enqueue(f"Platforms.{kind}", commit=commit): commit
+        for kind, commit in [("Sync", True), ("Sync", False), ("Isolated", False)]
+    }
+    for _ in range(2):
+        scenario.enqueue("Platforms.Chunk", queue="chunks")
+    assert_first_attempts_succeed(scenario)
+    for job_id, commit in jobs.items():
+        [(result, tokens)] = query(
+            scenario, "SELECT result, spent_tokens FROM belay_jobs WHERE id = %s", job_id
+        )
+        assert (json.loads(result), tokens) == ([1, 2, 3], 11)
+        events = query(
+            scenario, "SELECT seq, payload FROM belay_events WHERE job_id = %s ORDER BY seq", job_id
+        )
+        assert events == [(1, "outer"), (2, "inner")]
+        assert query(scenario, "SELECT count(*) FROM soak_effects WHERE job_id = %s", job_id) == [(commit,)]
+    assert query(scenario, "SELECT sum(count) FROM belay_rate") == [(3 * 5 + 2,)]
+
+
+def test_transactions_of_several_workers_leave_a_connection_for_renewals(
+    scenario: Scenario, start: Start, tmp_path: Path
+) -> None:
+    site = Site(tmp_path)
+    start(pool_size=3, workers=2, LEASE_TTL=6, CONCURRENCY=4)
+    for _ in range(8):
+        scenario.enqueue("Platforms.Holds")
+    site.started("holds", 2)
+    renewed = (
+        "SELECT count(*) FROM belay_jobs"
+        " WHERE kind = 'Platforms.Holds' AND lease_until > started_at + interval '8 seconds'"
+    )
+    eventually(lambda: query(scenario, renewed) == [(8,)], what="renewals")
+    assert len(site.lines("holds.started")) == 2
+    site.release("holds")
+    assert_first_attempts_succeed(scenario)
+
+
+def test_async_job_with_the_only_connection_does_not_queue_behind_other_jobs(
+    scenario: Scenario, start: Start, tmp_path: Path
+) -> None:
+    site = Site(tmp_path)
+    start(pool_size=1, workers=1, LEASE_TTL=6)
+    for kind in ["Chatty"] * MAX_BLOCKING_THREADS + ["Async"]:
+        scenario.enqueue(f"Platforms.{kind}")
+    site.started("chatty", MAX_BLOCKING_THREADS)
+    expired = "SELECT bool_and(lease_until < now()) FROM belay_jobs WHERE state = 'running'"
+    eventually(lambda: query(scenario, expired) == [(True,)], what="the leases to expire")
+    site.release("async")
+    assert_first_attempts_succeed(scenario)
+
+    job_id = scenario.enqueue("Platforms.ReadOnly")
+    assert_first_attempts_succeed(scenario)
+    [(result,)] = query(scenario, "SELECT result FROM belay_jobs WHERE id = %s", job_id)
+    assert b"give the pooler at least two server connections" in result
