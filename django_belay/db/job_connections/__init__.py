@@ -98,11 +98,14 @@ class JobConnections:
         from django_belay.db.job_connections.transactions import JobTransactions
 
         alias = connection.alias
-        pool = self._pools.get(alias) or self._pools.setdefault(alias, Pool(self._budget(alias)))
+        holds_jobs = _holds_jobs(alias)
+        pool = self._pools.get(alias) or self._pools.setdefault(
+            alias, Pool(self._budget(alias), expects_writes=holds_jobs)
+        )
         connection._belay_binding = PostgresBinding(
             connection, pool, lambda: hasattr(self._thread, "runs_jobs")
         )
-        if _shares_storage_pool(alias):
+        if holds_jobs:
             JobTransactions(connection, lambda: pool.is_direct is False)
         return connection
 
@@ -120,8 +123,8 @@ class JobConnections:
         )
 
 
-def _shares_storage_pool(alias: str) -> bool:
-    """Return whether a pooler would serve ``alias`` and the storage from the same server connections."""
+def _holds_jobs(alias: str) -> bool:
+    """Return whether ``alias`` connects as the storage does, and so shares its pool in a pooler."""
     config, target = conf.get(), itemgetter("HOST", "PORT", "NAME", "USER")
     if config.backend != conf.POSTGRES:
         return False

@@ -22,6 +22,7 @@ from psycopg import pq, sql
 from django_belay.db.job_connections.budget import Budget
 from django_belay.engine.loop import Loop
 from django_belay.storage.postgres.pooler import is_pooled
+from django_belay.storage.postgres.statements import statement
 
 IDLE_S = 5.0
 #: Connections are replaced regularly, so that a failover, new credentials and other workers' demand apply.
@@ -75,8 +76,9 @@ class Pool:
         holders: The bindings that have a connection now.
     """
 
-    def __init__(self, budget: Budget) -> None:
+    def __init__(self, budget: Budget, *, expects_writes: bool) -> None:
         self.budget = budget
+        self._expects_writes = expects_writes
         self.is_direct: bool | None = None
         self.holders: set[object] = set()
         self.process_id = os.getpid()
@@ -92,7 +94,11 @@ class Pool:
         # Some backends generate a password or an adapter context for every connection.
         target = {name: params[name] for name in params.keys() - {"password", "context", "cursor_factory"}}
         while session := self._take_idle():
-            if session.target == target and finish_reset(session.connection):
+            if (
+                session.target == target
+                and finish_reset(session.connection)
+                and not self.is_stale(session.connection)
+            ):
                 return session
             session.connection.close()
         if self.is_direct is False:
@@ -122,6 +128,22 @@ class Pool:
                 atexit.register(self._close_idle, 0.0)
             self._idle.append(session)
         return True
+
+    def is_stale(self, connection: psycopg.Connection[Any]) -> bool:
+        """Return whether an idle session is read-only although a new one might not be.
+
+        A database that does not hold the jobs and has never been seen writable counts as a replica.
+        """
+        status = connection.info.parameter_status
+        is_read_only = status("default_transaction_read_only") == "on"
+        if self.is_direct is False or not (is_read_only or status("in_hot_standby") == "on"):
+            self._expects_writes = True
+            return False
+        if self._expects_writes or not is_read_only:
+            return self._expects_writes
+        return not (
+            _send(connection, statement("find_lifted_read_only").encode()) and finish_reset(connection)
+        )
 
     def inspect(self, connection: psycopg.Connection[Any]) -> float:
         """Read the server's capacity into the budget, and return the fraction that is in use."""
@@ -167,8 +189,12 @@ class Pool:
 
 def start_reset(connection: psycopg.Connection[Any], time_zone: str) -> bool:
     """Send the reset without waiting for its result. Return whether it was sent."""
+    return _send(connection, _reset_query(time_zone))
+
+
+def _send(connection: psycopg.Connection[Any], query: bytes) -> bool:
     try:
-        connection.pgconn.send_query(_reset_query(time_zone))
+        connection.pgconn.send_query(query)
     except psycopg.Error:
         return False
     return True

@@ -60,6 +60,9 @@ class PostgresBinding(Binding):
             finally:
                 self._is_releasing = False
         super().release()
+        kept = self.connection.connection  # Outside job threads, CONN_MAX_AGE can keep it open.
+        if kept and not kept.closed and self._pool.is_stale(kept):
+            self.connection.close()
 
     def cancel_query(self, driver_connection: Any) -> None:
         with self._lock:
@@ -118,13 +121,18 @@ class PostgresBinding(Binding):
         return isinstance(error, ServerFull) or any(text in str(error) for text in _SERVER_FULL)
 
     def _open(self, params: dict[str, Any]) -> Any:
-        """Skip connections in Django's pool that the server has closed, as after a restart."""
+        """Skip connections in Django's pool that the server has closed, as after a restart, or are stale."""
+        django_pool, skipped = self.connection.pool, 0
         while True:
             opened = self._django_open(params)
-            if not self.connection.pool or finish_reset(opened):
+            if not django_pool:
                 return opened
+            # Once all of them are replaced, a read-only session means that the database is read-only.
+            if finish_reset(opened) and (skipped >= django_pool.max_size or not self._pool.is_stale(opened)):
+                return opened
+            skipped += 1
             opened.close()
-            self.connection.pool.putconn(opened)
+            django_pool.putconn(opened)
 
     def _connect_driver(self, *args: Any, **params: Any) -> Any:
         if args or not self._is_connecting:  # A job that calls get_new_connection() owns the result.
