@@ -40,7 +40,7 @@ from django_belay.storage.postgres.locks import lock
 from django_belay.storage.postgres.pool import PoolOptions, PoolSession
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.rollups import PostgresRollups
-from django_belay.storage.postgres.rows import register_loaders
+from django_belay.storage.postgres.rows import register_adapters
 from django_belay.storage.postgres.session import (
     Params,
     Rows,
@@ -89,7 +89,7 @@ class DjangoSession(CallersTransaction):
             if self._can_prepare(connection):
                 return _run_prepared(connection, name, params)
             with connection.cursor() as cursor:
-                register_loaders(cursor.cursor)
+                register_adapters(cursor.cursor)
                 if (
                     params is not None
                     and connection.execute_wrappers
@@ -204,7 +204,7 @@ class _UncountedSession(DjangoSession):
     def _run(self, name: str, params: Params | None) -> Rows:
         connection = self.connection
         with translate_errors(), _driver_errors(), driver_connection(connection).cursor() as cursor:
-            register_loaders(cursor)
+            register_adapters(cursor)
             cursor.execute(statement(name), params)
             return _fetch(cursor)
 
@@ -238,7 +238,7 @@ def _run_prepared(connection: BaseDatabaseWrapper, name: str, params: Params | N
 def _binding_cursor(connection: BaseDatabaseWrapper) -> Any:
     """Return a Django cursor with server-side binding, which prepared statements require."""
     cursor: Any = psycopg.Cursor(connection.connection)
-    register_loaders(cursor)
+    register_adapters(cursor)
     return connection.make_cursor(cursor)
 
 

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
+import psycopg
 import pytest
 
+from django_belay.exceptions import StorageError, Unavailable
+from django_belay.storage.postgres import pool
 from tests.integration.workers import eventually
 from tests.platforms.bouncer import Bouncer, supports_prepared_statements
 from tests.platforms.scenario import Scenario
@@ -51,3 +56,45 @@ def test_prepared_statements_work_through_pooler(
     scenario.assert_completes()
     for worker in workers:
         assert NOT_PREPARED not in worker.log
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+def test_statements_ignore_the_defaults_of_the_database(
+    scenario: Scenario, bouncer: Bouncer, monkeypatch: pytest.MonkeyPatch, is_pooled: bool
+) -> None:
+    settings = "SELECT current_setting('transaction_isolation'), current_setting('array_nulls')"
+    texts = {"probe": (f"{settings}, $1::bytea[]", ("values",)), "fail": ("SELECT 1 / 0", ())}
+    monkeypatch.setattr(pool, "numbered_statement", texts.get)
+    monkeypatch.setattr(pool, "is_unprepared", lambda name: False)
+    with scenario.connect() as connection:
+        for setting in (
+            "default_transaction_isolation = serializable",
+            "array_nulls = off",
+            "standard_conforming_strings = off",
+            "bytea_output = escape",
+        ):
+            connection.execute(f'ALTER DATABASE "{connection.info.dbname}" SET {setting}'.encode())
+    dsn = bouncer.dsn(scenario.dsn) if is_pooled else scenario.dsn
+    params = {"values": [b"12\\\0", None]}
+    expected = [("read committed", "on", params["values"])]
+    with closing(pool.PoolSession({"conninfo": dsn}, pool.PoolOptions(size=1))) as session:
+        with pytest.raises(StorageError, match="division by zero"):
+            session.run("fail")
+        assert session.run("probe", params) == expected
+        assert session.run_together(["probe"], params) == [expected]
+        with psycopg.connect(dsn) as other:
+            assert other.execute(settings.encode()).fetchall() == [("serializable", "off")]
+
+
+def test_pooler_replaces_a_read_only_server_connection(scenario: Scenario, bouncer: Bouncer) -> None:
+    params = {"bucket": "b", "window": 0, "amount": 1}
+    source = {"conninfo": bouncer.dsn(scenario.dsn)}
+    with scenario.connect() as connection:
+        alter = f'ALTER DATABASE "{connection.info.dbname}"'
+        connection.execute(f"{alter} SET default_transaction_read_only = on".encode())
+        with closing(pool.PoolSession(source, pool.PoolOptions(size=1))) as session:
+            session.run("read_clock")
+            connection.execute(f"{alter} RESET ALL".encode())
+            with pytest.raises(Unavailable, match="read-only"):
+                session.run("debit_rate", params)
+            session.run("debit_rate", params)

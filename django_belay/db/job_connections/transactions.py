@@ -18,7 +18,7 @@ from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run, active_run
 from django_belay.exceptions import StorageError
 from django_belay.storage.base.lending import job_transaction
-from django_belay.storage.postgres.rows import register_loaders
+from django_belay.storage.postgres.rows import register_adapters
 from django_belay.storage.postgres.session import Params, Rows, Transaction, atomically
 from django_belay.storage.postgres.statements import statement
 
@@ -73,7 +73,7 @@ class JobTransactions:
     def _run_in_transaction(self, name: str, params: Params | None) -> Rows:
         try:
             cursor = psycopg.Cursor(self._connection.connection)
-            register_loaders(cursor)
+            register_adapters(cursor)
             cursor.execute(statement(name), params, prepare=False)
         except psycopg.Error as error:
             raise StorageError(

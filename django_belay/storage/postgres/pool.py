@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -21,7 +21,7 @@ from django_belay.storage.base.lending import find_lent_transaction
 from django_belay.storage.postgres.bounded import BoundedConnection
 from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pooler import is_pooled
-from django_belay.storage.postgres.rows import array_parameter, register_loaders
+from django_belay.storage.postgres.rows import array_parameter, register_adapters
 from django_belay.storage.postgres.session import (
     Params,
     Rows,
@@ -38,6 +38,13 @@ logger = get_logger("django_belay.worker")
 
 #: Unused connections are closed within this time.
 IDLE_S = 60.0
+
+# The statements rely on these defaults of PostgreSQL. At SERIALIZABLE, they would also abort the application's
+# transactions.
+_SET_DEFAULTS = "SET default_transaction_isolation = 'read committed'; SET array_nulls = on"
+_HAS_DEFAULTS = """
+    SELECT current_setting('default_transaction_isolation') = 'read committed' AND current_setting('array_nulls')::bool
+"""
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -73,7 +80,6 @@ class PoolSession:
             max_idle=IDLE_S / (self._options.size + 1),
             timeout=self._options.connect_timeout_s,
             reconnect_timeout=self._options.connect_timeout_s,
-            configure=self._configure,
             open=True,
         )
 
@@ -84,7 +90,7 @@ class PoolSession:
 
     def _run(self, name: str, params: Params | None) -> Rows:
         with translate_errors(), self._connection() as connection:
-            return _execute(connection, name, params)
+            return _execute(connection, name, params, is_alone=True)
 
     def run_together(self, names: Sequence[str], params: Params) -> list[Rows]:
         return atomically(self, lambda transaction: [transaction.run(name, params) for name in names])
@@ -119,6 +125,8 @@ class PoolSession:
             yield connection
         except pg.ReadOnlySqlTransaction:
             # The server is no longer the primary, or is writable again only for new sessions.
+            with suppress(psycopg.Error):
+                connection.execute("BEGIN")  # A pooler then closes its server connection too.
             connection.close()
             raise
         finally:
@@ -164,6 +172,7 @@ class PoolSession:
                     connection = connect(
                         source, application_name=options.application_name, timeout_s=options.connect_timeout_s
                     )
+                    session._configure(connection)
                 except Exception as error:
                     session._last_failure = error
                     raise
@@ -193,14 +202,18 @@ class PoolSession:
     def _configure(self, connection: BoundedConnection) -> None:
         connection.connected_at = time.monotonic()
         connection.statement_timeout_s = self._options.statement_timeout_s
-        register_loaders(connection)
-        is_direct = bool(self._options.prepare) and not is_pooled(connection)
-        connection.prepare_threshold = 5 if is_direct or self._options.prepare == "always" else None
+        register_adapters(connection)
+        prepare, is_direct = self._options.prepare, not is_pooled(connection)
+        connection.prepare_threshold = 5 if prepare == "always" or (prepare and is_direct) else None
         if is_direct:
+            connection.execute(_SET_DEFAULTS)
+        else:  # A session's settings would pass to the pooler's other clients.
+            connection.has_defaults = connection.execute(_HAS_DEFAULTS).fetchall() == [(True,)]
+        if prepare and is_direct:
             # A plan that is prepared while a table is small would keep scanning it as it grows. The high
             # estimate for an unavoidable scan must not start the JIT compiler.
             connection.execute("SET enable_seqscan = off; SET jit = off")
-        elif self._options.prepare is True and not self._logged_pooler:
+        elif prepare is True and not self._logged_pooler:
             self._logged_pooler = True
             logger.info(
                 "Prepared statements are disabled because a connection pooler was detected. If it supports "
@@ -223,12 +236,27 @@ class _PoolTransaction:
         return _execute(self.connection, name, params)
 
 
-def _execute(connection: BoundedConnection, name: str, params: Params | None) -> Rows:
+def _execute(
+    connection: BoundedConnection, name: str, params: Params | None, *, is_alone: bool = False
+) -> Rows:
     text, names = numbered_statement(name)
     values = [params[key] for key in names] if params else []
     values = [array_parameter(value) if type(value) is list else value for value in values]
-    cursor = connection.raw_cursor.execute(text, values, prepare=False if is_unprepared(name) else None)
+    with nullcontext() if connection.has_defaults else _with_defaults(connection, begin=is_alone):
+        cursor = connection.raw_cursor.execute(text, values, prepare=False if is_unprepared(name) else None)
     rows = [] if cursor.rownumber is None else cursor.fetchall()
     if cursor.pgresult is not None:
         cursor.pgresult.clear()  # An idle connection must not keep a large result in memory.
     return rows
+
+
+@contextmanager
+def _with_defaults(connection: BoundedConnection, *, begin: bool) -> Iterator[None]:
+    """Apply the defaults to one statement's transaction, in the same round trip. The pool rolls back a failure."""
+    with connection.pipeline():
+        if begin:
+            connection.execute("BEGIN ISOLATION LEVEL READ COMMITTED", prepare=False)
+        connection.execute("SET LOCAL array_nulls = on", prepare=False)
+        yield
+        if begin:
+            connection.execute("COMMIT", prepare=False)

@@ -6,6 +6,7 @@ timestamps are clamped to Python's range, and text arrays are flattened to one d
 
 from __future__ import annotations
 
+from binascii import hexlify
 from datetime import UTC, datetime
 from typing import Any
 
@@ -23,6 +24,7 @@ EARLIEST = datetime.min.replace(tzinfo=UTC)
 LATEST = datetime.max.replace(tzinfo=UTC)
 
 _TEXT_ARRAY_OID = adapters.types["text"].array_oid
+_BINARY_BYTES_DUMPER = adapters.get_dumper(bytes, adapt.PyFormat.BINARY)
 
 
 class _JsonLoader(adapt.Loader):
@@ -65,8 +67,19 @@ class _TextArrayLoader(adapt.Loader):
         return [] if data == b"{}" else flatten_text_array(self._loader.load(data))
 
 
-def register_loaders(context: AdaptContext) -> None:
-    """Register this module's loaders on a connection or cursor."""
+class _BytesDumper(adapt.Dumper):
+    """Writes bytes as text. In arrays, psycopg's dumper corrupts them without ``standard_conforming_strings``."""
+
+    oid = adapters.types["bytea"].oid
+
+    def dump(self, obj: bytes) -> bytes:
+        return b"\\x" + hexlify(obj)
+
+
+def register_adapters(context: AdaptContext) -> None:
+    """Register this module's loaders and dumper on a connection or cursor."""
+    context.adapters.register_dumper(bytes, _BytesDumper)
+    context.adapters.register_dumper(bytes, _BINARY_BYTES_DUMPER)  # The last one is the default.
     for name in ("json", "jsonb"):
         context.adapters.register_loader(name, _JsonLoader)
     context.adapters.register_loader("timestamptz", _TimestampLoader)

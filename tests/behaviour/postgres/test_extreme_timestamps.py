@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from django_belay.storage.postgres.rows import EARLIEST, LATEST, register_loaders
+from django_belay.storage.postgres.rows import EARLIEST, LATEST, register_adapters
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Asia/Karachi", "America/Lima"])
@@ -30,6 +30,6 @@ from django_belay.storage.postgres.rows import EARLIEST, LATEST, register_loader
 def test_out_of_range_timestamp_is_clamped(
     connection: psycopg.Connection[Any], zone: str, written: str, read: datetime
 ) -> None:
-    register_loaders(connection)
+    register_adapters(connection)
     connection.execute("SELECT set_config('TimeZone', %s, false)", [zone])
     assert connection.execute("SELECT %s::timestamptz", [written]).fetchone() == (read,)
