@@ -146,6 +146,7 @@ class Settings:
     clock: str | None = None
     node_name: str = ""
     admin_replay: bool = False
+    patch_stdlib: bool = True
     celery: CelerySettings | None = None
 
 
@@ -156,7 +157,7 @@ KEYS = (
     "SWEEP_INTERVAL", "CRON_INTERVAL", "SYNC_INTERVAL", "SHUTDOWN_GRACE", "ACK_RETRY", "NOTIFY",
     "RETENTION", "SIGNAL_TTL", "MAX_INPUT_BYTES", "MAX_STEP_BYTES", "MAX_SIGNAL_BYTES", "MAX_DEPTH",
     "STRICT_STEPS", "MAX_ATTEMPTS", "BACKOFF", "ENCRYPTION_KEYS", "MIDDLEWARE", "META", "AUTODISCOVER",
-    "CLOCK", "NODE_NAME", "ADMIN_REPLAY", "JOB_CONNECTIONS", "CELERY",
+    "CLOCK", "NODE_NAME", "ADMIN_REPLAY", "JOB_CONNECTIONS", "PATCH_STDLIB", "CELERY",
 )  # fmt: skip
 
 
@@ -345,6 +346,7 @@ def read(raw: object) -> tuple[Settings, list[Problem]]:
         clock=root.optional_text("CLOCK"),
         node_name=root.text("NODE_NAME", socket.gethostname() or "node"),
         admin_replay=root.flag("ADMIN_REPLAY", DEFAULTS.admin_replay),
+        patch_stdlib=root.flag("PATCH_STDLIB", DEFAULTS.patch_stdlib),
         celery=celery,
     )
     _check_intervals(root, config)

@@ -7,6 +7,8 @@ identifies them after their parent has exited. A program in a session of its own
 
 from __future__ import annotations
 
+import ctypes
+import inspect
 import os
 import secrets
 import signal
@@ -28,6 +30,7 @@ MARKER_VARIABLE = "BELAY_STARTED_BY"
 #: The time between SIGTERM and SIGKILL.
 TERMINATE_S = 0.5
 _PRUNE_EVERY = 256
+_ENV_POSITION = 10  # Among the arguments of Popen().
 
 
 def new_marker() -> str:
@@ -78,12 +81,16 @@ def track_programs() -> None:
     """Attribute programs started with ``subprocess``, ``multiprocessing`` or ``os.system()`` to their job."""
     popen_init, process_start, os_system = subprocess.Popen.__init__, BaseProcess.start, os.system
     executor_submit: Callable[..., Any] = ThreadPoolExecutor.submit
+    thread_context = vars(ThreadPoolExecutor).get("prepare_context")  # Python 3.14 and later.
 
     @wraps(popen_init)
-    def init(self: Any, *args: Any, **kwargs: Any) -> None:
+    def init(self: Any, /, *args: Any, **kwargs: Any) -> None:
         programs = _current_programs()
-        if programs and len(args) <= 1 and kwargs.get("env") is None:
-            kwargs["env"] = {**os.environ, MARKER_VARIABLE: programs.marker}
+        if programs and len(args) <= _ENV_POSITION and kwargs.get("env") is None:
+            inherited = _read_environment()
+            # Popen searches the PATH of env if there is one, and otherwise that of os.environ.
+            if inherited.get("PATH") == os.environ.get("PATH"):
+                kwargs["env"] = {**inherited, MARKER_VARIABLE: programs.marker}
         popen_init(self, *args, **kwargs)
         if programs:
             programs.add(self.pid)
@@ -97,21 +104,36 @@ def track_programs() -> None:
 
     @wraps(executor_submit)
     def submit(self: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if (run := active_run()) is None:
-            return executor_submit(self, function, *args, **kwargs)
-        return executor_submit(self, partial(_call_in_run, run, function), *args, **kwargs)
+        # An executor with its own worker context, such as InterpreterPoolExecutor, sends the call elsewhere.
+        if (run := active_run()) and inspect.getattr_static(self, "prepare_context", None) is thread_context:
+            function = partial(_call_in_run, run, function)
+        return executor_submit(self, function, *args, **kwargs)
 
     @wraps(os_system)
     def system(command: Any) -> int:
         if active_run() is None:
             return os_system(command)
-        code = subprocess.call(os.fspath(command), shell=True, close_fds=False)  # noqa: S602 - as os.system()
-        return code << 8 if code >= 0 else -code  # A wait status.
+        try:
+            shell = subprocess.Popen(os.fspath(command), shell=True, close_fds=False, restore_signals=False)  # noqa: S602
+        except OSError:  # os.system() reports this in its result.
+            return os_system(command)
+        with shell:
+            return os.waitpid(shell.pid, 0)[1]
 
+    system.__module__ = "os"  # Where pickle finds it.
     subprocess.Popen.__init__ = init  # type: ignore[method-assign]
     BaseProcess.start = start  # type: ignore[method-assign]
     ThreadPoolExecutor.submit = submit  # type: ignore[method-assign, assignment]
     os.system = system
+
+
+def _read_environment() -> dict[str, str]:
+    """Return the environment that programs inherit. ``os.environ`` misses ``os.putenv()`` and native code."""
+    pointers: Any = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.pythonapi, "environ")
+    # This runs no bytecode, so no other Python thread can change the array in the meantime.
+    entries = list(iter(iter(pointers).__next__, None)) if pointers else []
+    pairs = (os.fsdecode(entry).partition("=") for entry in entries)
+    return {name: value for name, equals, value in pairs if name and equals}
 
 
 def _call_in_run(run: Run, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

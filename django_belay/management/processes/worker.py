@@ -92,11 +92,14 @@ def main(arguments: list[str]) -> int:
 
 def load_project(overrides: Overrides) -> None:
     """Prepare this process to run the project's jobs."""
+    from django_belay import conf
+
     reuse_metric_files()
     setup_django()
     start_celery_worker()
     configure_logging(overrides.verbosity)
-    track_programs()
+    if conf.get().patch_stdlib:
+        track_programs()
 
 
 def _run(channel: Channel, overrides: Overrides) -> int:
