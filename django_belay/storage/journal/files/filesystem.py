@@ -18,6 +18,7 @@ Durability: TypeAlias = Literal["sync", "write"]
 KNOWN_GOOD: Final = frozenset({"ext4", "xfs", "btrfs"})
 VOLATILE: Final = frozenset({"tmpfs", "ramfs"})
 TEMP_DIRECTORIES: Final = ("/tmp", "/var/tmp")  # noqa: S108  # Rejected because the system may clear them.
+#: New work must leave this much free. Work in progress may use three quarters of it.
 RESERVE_BYTES: Final = 67_108_864
 # Other programs also use the disk, so the free space is only cached briefly.
 _CACHE_TTL_S: Final = 0.01
@@ -97,9 +98,9 @@ class DiskSpace:
         """The number of bytes reserved but not yet written."""
         return self.mark - self._written
 
-    def reserve(self, size: int) -> None:
+    def reserve(self, size: int, *, is_new_work: bool) -> None:
         """Reserve ``size`` bytes for a later write, or raise JournalFull."""
-        self.take(size)
+        self.take(size, is_new_work=is_new_work)
         self.mark += size
 
     def cancel_reservation(self, size: int) -> None:
@@ -111,14 +112,15 @@ class DiskSpace:
         self._written = mark
         self.refresh()
 
-    def take(self, size: int) -> None:
+    def take(self, size: int, *, is_new_work: bool = True) -> None:
         """Count ``size`` bytes as used, or raise JournalFull if too little free space would remain."""
-        if self._available < size or time.monotonic() - self._refreshed_at > _CACHE_TTL_S:
+        min_free = self._min_free if is_new_work else self._min_free // 4
+        if self._available < size + min_free or time.monotonic() - self._refreshed_at > _CACHE_TTL_S:
             self.refresh()
-        if self._available < size:
+        if self._available < size + min_free:
             raise JournalFull(
                 f"Not enough disk space in {self._directory.path} to write {size:,} bytes and keep "
-                f"{self._min_free:,} bytes free. Nothing was written. Free some space and try again.",
+                f"{min_free:,} bytes free. Nothing was written. Free some space and try again.",
                 refusal="insufficient_space",
                 kind="resource_limit",
                 path=self._directory.path,
@@ -129,7 +131,7 @@ class DiskSpace:
         """Read the free space from the file system."""
         self._refreshed_at = time.monotonic()
         info = os.fstatvfs(self._directory.fd)
-        self._available = info.f_bavail * info.f_frsize - self._min_free - self.reserved
+        self._available = info.f_bavail * info.f_frsize - self.reserved
 
 
 def _get_type_by_mount_point(path: str) -> str:

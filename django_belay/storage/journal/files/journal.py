@@ -117,11 +117,12 @@ class Journal:
         """Whether new records are accepted. False after closing and during a compaction switch."""
         return self._accepting and not self.closed
 
-    def submit(self, items: Sequence[Payload]) -> int:
+    def submit(self, items: Sequence[Payload], *, is_new_work: bool = False) -> int:
         """Apply records atomically, queue them for writing, and return the last sequence number.
 
         Pass that number to :meth:`wait`. A caller that leaves a frame open must hold ``lock`` until it
         closes the frame. Records from other threads are rejected meanwhile, as they would join the frame.
+        Only records that are not new work may use the reserve of disk space.
 
         Raises:
             JournalFull: There is not enough disk space. Nothing was changed.
@@ -134,7 +135,7 @@ class Journal:
         with self.lock:
             self._check_accepting()
             self._evict_written()
-            self._space.reserve(size)
+            self._space.reserve(size, is_new_work=is_new_work)
             planned = self.tail.planned
             runs: list[PendingWrite] = []
             try:
@@ -155,6 +156,10 @@ class Journal:
                 self.tail.poisoned = self.tail.poisoned or not isinstance(error, JournalError)
                 raise
             return sequence
+
+    def check_space(self, size: int) -> None:
+        """Raise ``JournalFull`` unless the disk has room for new work. Requires the lock."""
+        self._space.take(size)
 
     @property
     def generation(self) -> int:

@@ -216,7 +216,7 @@ class Maintenance:
             self._has_space = False
             logger.warning(
                 "The journal at %s is low on disk space: %s bytes are free, excluding a reserve of %s bytes. "
-                "Free up space, or writes will be rejected. Reads are not affected.",
+                "Free up space, or new jobs will be rejected. Reads are not affected.",
                 self._journal.path, f"{max(available, 0):,}", f"{self._journal.options.reserve_bytes:,}",
             )  # fmt: skip
         elif not self._has_space and available >= 2 * _LOW_SPACE_BYTES:

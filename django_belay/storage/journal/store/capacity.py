@@ -49,16 +49,17 @@ class Capacity:
 
         Child jobs are exempt, because their parent can't finish without them.
         """
-        if self.max_state_bytes is None and self.max_history_bytes is None:
-            return
-        rows = (txn.rows[job_id] for job_id in txn.keys)
-        self.check(sum(_estimate_size(row) for row in rows if row["parent_id"] is None))
+        rows = [row for job_id in txn.keys if (row := txn.rows[job_id])["parent_id"] is None]
+        txn.is_new_work = bool(rows)
+        if self.max_state_bytes is not None or self.max_history_bytes is not None:
+            self.check(sum(map(_estimate_size, rows)))
 
     def check(self, size: int) -> None:
-        """Raise ``JournalFull`` if new jobs with a total size of ``size`` bytes exceed a budget."""
+        """Raise ``JournalFull`` if new jobs with a total size of ``size`` bytes exceed a budget or the disk."""
         if size:
             for option, usage in self.get_usage().items():
                 self._check_budget(option, usage["limit"], usage["used"], size)
+            self._journal.check_space(size)
 
     def get_usage(self) -> dict[str, dict[str, int]]:
         """Return the bytes used and allowed for each budget that is set."""

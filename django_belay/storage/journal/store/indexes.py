@@ -63,6 +63,7 @@ class Indexes:
         self.ready_queues: dict[str, ReadyQueue] = {}
         self.running: defaultdict[str, set[int]] = defaultdict(set)
         self.leases: list[tuple[int, int]] = []
+        self.no_expiry_before = 0
         self.waiting: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
         self.workflows: dict[str, Workflow] = {}
         self.children: dict[int, Children] = {}
@@ -247,7 +248,7 @@ class Indexes:
         """
         yielded: list[tuple[int, int]] = []
         try:
-            while self.leases and self.leases[0][0] <= now_ms:
+            while self.leases and self.leases[0][0] <= now_ms and self.no_expiry_before <= now_ms:
                 until, job_id = heapq.heappop(self.leases)
                 row = self.open.get(job_id)
                 if row is not None and row["state"] == "running" and (row["lease_until"] or 0) == until:

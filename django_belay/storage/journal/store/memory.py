@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, TypeAlias
 import orjson
 
 from django_belay.contract.state import TERMINAL, State
-from django_belay.exceptions import JournalError
+from django_belay.exceptions import JournalError, JournalFull
 from django_belay.storage.journal.files.journal import Journal
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import MAX_BODY_BYTES, Frame, Operation, encode_body
@@ -41,6 +41,8 @@ Profile: TypeAlias = Literal["belay", "strict"]
 
 # An operation with a larger body is split across records. The format allows up to 8 MiB per record.
 BODY_BYTES: Final = 4 * 2**20
+#: No lease expires for this long after an ack found the disk full. Workers retry acks more often than that.
+ACK_GRACE_MS: Final = 15_000
 _Relation: TypeAlias = tuple[str, Any]
 _RELATION_COLUMNS: Final = ("parent_id", "workflow_id")
 _FINISHED_STATES: Final[dict[str, State]] = {
@@ -189,10 +191,12 @@ class Memory:
             return 0
         records = _RecordBuilder(self, txn)
         batch = records.build()
-        if batch:
-            sequence = self.journal.submit(batch)
-        else:
-            sequence = 0
+        try:
+            sequence = self.journal.submit(batch, is_new_work=txn.is_new_work) if batch else 0
+        except JournalFull:
+            if txn.name == "ack":
+                self.indexes.no_expiry_before = txn.now_ms + ACK_GRACE_MS
+            raise
         for job_id, key in txn.keys.items():
             number = self.ids.add(key)
             assert number == job_id

@@ -41,11 +41,14 @@ class Transaction:
         self.tables: defaultdict[str, dict[str, dict[str, Any] | None]] = defaultdict(dict)
         #: Jobs that a claim removed from their ready queues. They're put back if the transaction fails.
         self.taken: list[Row] = []
+        self.taken_values = 0
         self.queues_due: set[str] = set()
         self.finished: list[int] = []
         self.reheld: list[int] = []
         #: Whether to store every new job as an extended job, which preserves all of its columns.
         self.force_extended = False
+        #: Whether the transaction adds or starts jobs, and so must leave the reserve of disk space alone.
+        self.is_new_work = name in ("claim", "transfer")
         #: The client ID and request number to store in the operation record.
         self.client = OWNER
         self.request = 0
