@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import islice
 
+import orjson
+
 from django_belay.contract.admission import (
     Limits,
     WindowUsage,
@@ -32,6 +34,9 @@ logger = get_logger("django_belay.journal")
 
 #: The attempt counter stops at the column's maximum instead of overflowing.
 LAST_ATTEMPT = 2**31 - 1
+#: The most JSON values in the payloads of one claim, with 16 bytes counted as a value. An RPC response has
+#: room for 4 million values and 64 MiB.
+MAX_CLAIM_VALUES = 3_200_000
 
 
 def claim(txn: Transaction, round_: ClaimRound, demands: Sequence[Demand]) -> list[Row]:
@@ -76,7 +81,14 @@ def claim_limited(
 def _start_all(txn: Transaction, rows: Sequence[Row], round_: ClaimRound) -> list[Row]:
     if txn.memory.profile == "strict":
         rows = [row for row in rows if not _skip_unsupported(txn, row)]
-    txn.taken += rows
+    for count, row in enumerate(rows):
+        data = orjson.dumps((row["input"], row["meta"], row["errors"]))
+        txn.taken_values += len(data) // 16 + sum(map(data.count, b",[{"))
+        if txn.taken_values > MAX_CLAIM_VALUES and txn.taken:
+            txn.indexes.requeue(rows[count:])
+            rows = rows[:count]
+            break
+        txn.taken.append(row)
     lease_until = ceil_ms(round_.lease_until)
     started = [txn.edit(row) for row in rows]
     for row in started:
