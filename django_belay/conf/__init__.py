@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import lru_cache
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from django.conf import settings
 from django.core.signals import setting_changed
@@ -34,6 +34,10 @@ from django_belay.engine.clock import Clock, SystemClock
 from django_belay.engine.options import DEFAULT_RETENTION, MetaSource, QueueOptions, WorkerOptions
 from django_belay.exceptions import ConfigurationError
 from django_belay.registry import BackoffOption, registry
+from django_belay.storage.journal.format.limits import READ_LIMITS, ValueLimits
+
+if TYPE_CHECKING:
+    from django_belay.storage.journal.files.recovery import ReadBudgets
 
 POSTGRES = "django_belay.storage.postgres"
 JOURNAL = "django_belay.storage.journal"
@@ -71,9 +75,19 @@ class JournalOptions:
     segment_bytes: int | None = None
     max_state_bytes: int | None = None
     max_history_bytes: int | None = None
+    max_value_nodes: int = READ_LIMITS.nodes
+    max_value_depth: int = READ_LIMITS.depth
+    open_timeout: float = 900.0
     auto_serve: bool = True
     index_database: str = "belay"
     transaction_alias: str = "default"
+
+    @property
+    def read_budgets(self) -> ReadBudgets:
+        from django_belay.storage.journal.files.recovery import ReadBudgets
+
+        values = ValueLimits(depth=self.max_value_depth, nodes=self.max_value_nodes)
+        return ReadBudgets(values=values, deadline_s=self.open_timeout)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -408,7 +422,7 @@ def _read_journal(storage: Section) -> JournalOptions:
     directory = options.values.get("directory")
     if not directory or not (isinstance(directory, str) or hasattr(directory, "__fspath__")):
         options.reject("directory", "is missing", 'Use a path such as BASE_DIR / "var/belay".', code="E005")
-    default = JournalOptions()
+    default, nodes, depth = JournalOptions(), READ_LIMITS.nodes, READ_LIMITS.depth
     return JournalOptions(
         directory=str(directory or ""),
         profile=options.choice("profile", default.profile, PROFILES),
@@ -417,6 +431,10 @@ def _read_journal(storage: Section) -> JournalOptions:
         segment_bytes=options.optional_integer("segment_bytes", minimum=16_777_352, maximum=2**30),
         max_state_bytes=options.optional_integer("max_state_bytes", minimum=0, maximum=2**63 - 1),
         max_history_bytes=options.optional_integer("max_history_bytes", minimum=0, maximum=2**63 - 1),
+        # Lower limits could reject our own records, and a larger value would not fit in an RPC response.
+        max_value_nodes=options.integer("max_value_nodes", nodes, minimum=nodes, maximum=3_000_000),
+        max_value_depth=options.integer("max_value_depth", depth, minimum=depth, maximum=240),
+        open_timeout=options.seconds("open_timeout", default.open_timeout, minimum=1.0),
         auto_serve=options.flag("auto_serve", default.auto_serve),
         index_database=options.text("index_database", default.index_database),
         transaction_alias=options.text("transaction_alias", default.transaction_alias),

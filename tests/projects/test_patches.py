@@ -64,7 +64,9 @@ def test_programs_and_threads_behave_the_same_without_the_patches(project):
         project.create(PROBES, migrate=is_patched, PATCH_STDLIB=is_patched)
         project.python("probe.enqueue()")
         project.work()
-    patched, unpatched = (job["result"] or job["errors"] for job in project.jobs())
+    jobs = project.jobs()
+    assert [job["errors"] for job in jobs] == [[], []]
+    patched, unpatched = (job["result"] for job in jobs)
     assert (patched.pop("is_patched"), unpatched.pop("is_patched")) == (True, False)
     assert patched == unpatched
     assert patched["putenv"] == "a=b unset"

@@ -172,6 +172,16 @@ def test_segment_size_bounds(size: int | None, good: bool) -> None:
     ) is good
 
 
+@pytest.mark.parametrize(
+    ("name", "lowest", "highest"), [("max_value_nodes", 100_000, 3_000_000), ("max_value_depth", 64, 240)]
+)
+def test_decoding_limits_can_only_be_raised(name: str, lowest: int, highest: int) -> None:
+    def is_valid(value: int) -> bool:
+        return not problems(STORAGE={"BACKEND": conf.JOURNAL, "OPTIONS": {"directory": "/x", name: value}})
+
+    assert list(map(is_valid, (lowest - 1, lowest, highest, highest + 1))) == [False, True, True, False]
+
+
 @pytest.mark.parametrize("name", ["max_state_bytes", "max_history_bytes"])
 @pytest.mark.parametrize(
     ("size", "good"),

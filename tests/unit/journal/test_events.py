@@ -82,10 +82,10 @@ def test_fast_and_full_decoding_agree_on_results(seed: int) -> None:
     for result in (None, 7, "text", [1, {"a": -1.5}], {"b": {"c": []}}, deepest):
         event = ResultRecorded(at=T, expected_revision=4, job_id=b"J" * 16, result=result)
         payload = encode_event_v2(event)
-        assert read(payload) == read(payload, ValueLimits()) == event
+        assert read(payload) == read(payload, NO_FAST_PATH) == event
         for _ in range(60):
             changed = damage(payload, rng)
-            assert outcome(read, changed, READ_LIMITS) == outcome(read, changed, ValueLimits())
+            assert outcome(read, changed, READ_LIMITS) == outcome(read, changed, NO_FAST_PATH)
 
 
 def damage(payload: bytes, rng: random.Random) -> bytes:

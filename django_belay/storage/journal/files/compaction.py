@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from django_belay.exceptions import JournalError, JournalFull
 from django_belay.storage.journal.format.errors import journal_error
+from django_belay.storage.journal.format.limits import ValueLimits
 from django_belay.storage.journal.format.manifest import Manifest, Retention, SourceSegment, encode_manifest
 from django_belay.storage.journal.format.metadata import Current
 from django_belay.storage.journal.format.payloads import decode_payload
@@ -364,12 +365,15 @@ def _write_candidate(
     build = _Build(
         name, candidate, segments, tail, manifest_bytes, manifest, selection, digest.digest(), keys, locations
     )
-    _check_base(segments, build, "candidate_mismatch", throttle)
+    _check_base(segments, build, journal.options.budgets.values, throttle)
     return build
 
 
-def _check_base(segments: Directory, build: _Build, reason: str, throttle: Callable[[int], None]) -> None:
-    """Read back and decode the new base in constant memory, checking it against the records written."""
+def _check_base(
+    segments: Directory, build: _Build, limits: ValueLimits, throttle: Callable[[int], None]
+) -> None:
+    """Check that the new base has the records written, and that it can be opened within ``limits``."""
+    reason = "candidate_mismatch"
     digest = hashlib.sha256()
     expected = 1
     for base in build.manifest.base_segments:
@@ -380,7 +384,7 @@ def _check_base(segments: Directory, build: _Build, reason: str, throttle: Calla
                 if sequence != expected:
                     raise journal_error("physical_corruption", reason, sequence, path=file.path)
                 expected += 1
-                decode_payload(kind, schema, payload, "base")
+                decode_payload(kind, schema, payload, "base", limits)
                 digest.update(b"%d.%d.%d." % (kind, schema, len(payload)))
                 digest.update(payload)
                 if expected % STEP_RECORDS == 0:

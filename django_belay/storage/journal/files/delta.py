@@ -15,7 +15,7 @@ from django_belay.exceptions import JournalError
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v2 import ResultRecorded
 from django_belay.storage.journal.format.extension import Frame, Operation, Row
-from django_belay.storage.journal.format.limits import MAX_ACTIVE_BYTES
+from django_belay.storage.journal.format.limits import MAX_ACTIVE_BYTES, STORED_LIMITS
 from django_belay.storage.journal.format.manifest import Manifest
 from django_belay.storage.journal.format.mutation import PREFIX, decode_mutation
 from django_belay.storage.journal.format.payloads import decode_payload
@@ -124,7 +124,7 @@ class DeltaWriter:
         if current is None:
             record_location = self._base.get_location("jobs", job_id)
             current = (
-                decode_snapshot(self._reader.record(record_location).payload).revision
+                decode_snapshot(self._reader.record(record_location).payload, STORED_LIMITS).revision
                 if record_location
                 else 0
             )

@@ -13,6 +13,7 @@ from django_belay.storage.journal.format.errors import journal_error, with_locat
 from django_belay.storage.journal.format.event_v1 import Inserted
 from django_belay.storage.journal.format.event_v2 import ResultRecorded, decode_event_v2
 from django_belay.storage.journal.format.extension import decode_extension
+from django_belay.storage.journal.format.limits import STORED_LIMITS
 from django_belay.storage.journal.format.mutation import decode_mutation
 from django_belay.storage.journal.format.record import DecodedRecord, IncompleteRecord, Record, decode_record
 from django_belay.storage.journal.format.segment import segment_name
@@ -94,8 +95,8 @@ class SegmentReader:
         """Return the job definition from the snapshot or insert record at a location."""
         record = self.record(location)
         if (record.record_type, record.payload_schema) == (7, 1):
-            return decode_snapshot(record.payload).definition
-        event = decode_mutation(record.payload)
+            return decode_snapshot(record.payload, STORED_LIMITS).definition
+        event = decode_mutation(record.payload, STORED_LIMITS)
         if not isinstance(event, Inserted):
             raise journal_error("physical_corruption", "record_profile", record.record_type)
         return event.definition
@@ -124,7 +125,7 @@ class SegmentReader:
     def result(self, location: int) -> ResultRecorded:
         """Return the job result stored at a location."""
         record = self.record(location)
-        event = decode_event_v2(record.record_type, record.payload_schema, record.payload)
+        event = decode_event_v2(record.record_type, record.payload_schema, record.payload, STORED_LIMITS)
         assert isinstance(event, ResultRecorded)
         return event
 

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from django_belay.storage.journal.format.errors import journal_error
 from django_belay.storage.journal.format.event_v2 import encode_event_v2
 from django_belay.storage.journal.format.extension import Row, TableRows, encode_body
-from django_belay.storage.journal.format.limits import MAX_TIME
+from django_belay.storage.journal.format.limits import MAX_TIME, STORED_LIMITS
 from django_belay.storage.journal.format.manifest import Retention
 from django_belay.storage.journal.format.payloads import encode_payload
 from django_belay.storage.journal.format.snapshot import TERMINAL, Job
@@ -163,7 +163,10 @@ class Selection:
         for name in sorted(names, key=str.encode):
             entry: Schedule | None = self.state.entry_at(self.log, "schedules", name)
             if entry is not None:
-                yield BaseRecord(*encode_payload(checkpoint(entry)), "schedules", name)
+                event = checkpoint(entry)
+                yield BaseRecord(
+                    event.event_type, 2, encode_event_v2(event, STORED_LIMITS), "schedules", name
+                )
 
     def _result_records(self) -> Iterator[BaseRecord]:
         for job_id in self._keys("results"):
@@ -171,7 +174,7 @@ class Selection:
             if entry is None or job_id in self.expired:
                 continue
             item = self.reader.result(entry) if isinstance(entry, int) else entry
-            yield BaseRecord(10, 2, encode_event_v2(item), "results", job_id)
+            yield BaseRecord(10, 2, encode_event_v2(item, STORED_LIMITS), "results", job_id)
 
     def _table_records(self) -> Iterator[BaseRecord]:
         pruned = self._get_pruned_numbers()

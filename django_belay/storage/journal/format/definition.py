@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from .errors import journal_error
-from .limits import INSERT_LIMITS, MAX_INSERT_ARGS_BYTES, ValueLimits
+from .limits import INSERT_LIMITS, MAX_INSERT_ARGS_BYTES, STORED_LIMITS, ValueLimits
 from .template import Template, map_header, text
 from .validators import is_attempt, is_key, is_optional_time, is_timeout
 from .value import Value, contains_bytes, decode_value_at, encode_value
@@ -57,7 +57,7 @@ class JobDefinition:
     @property
     def args(self) -> dict[str, Value]:
         """The job's arguments. They are decoded on each access because most callers never need them."""
-        value, _ = decode_value_at(self.encoded, len(_HEAD))
+        value, _ = decode_value_at(self.encoded, len(_HEAD), STORED_LIMITS)
         assert isinstance(value, dict)
         return value
 
@@ -111,7 +111,7 @@ def parse_definition(value: Value, encoded: bytes | None = None) -> JobDefinitio
     if not (is_key(queue) and is_key(worker)):
         return None
     return JobDefinition(
-        encoded=encode_value(value) if encoded is None else encoded,
+        encoded=encode_value(value, STORED_LIMITS) if encoded is None else encoded,
         max_attempts=attempts,
         queue_key=sys.intern(queue),
         scheduled_at=scheduled,

@@ -180,7 +180,7 @@ def decode_event_v2(
         raise journal_error("unsupported_semantics", "unknown_event_type", event_type)
     if schema != SCHEMA:
         raise journal_error("unsupported_semantics", "unsupported_payload_schema", event_type, schema)
-    if event_type == 10 and limits is READ_LIMITS:
+    if event_type == 10 and len(payload) <= min(limits.nodes, limits.binary_bytes) and limits.depth >= 64:
         result = _match_result(bytes(payload))
         if result is not None:
             return result
@@ -216,17 +216,17 @@ def _match_result(payload: bytes) -> ResultRecorded | None:
     return event if end == len(payload) and is_time(at) and _is_valid_result(event) else None
 
 
-def encode_event_v2(event: EventV2) -> bytes:
+def encode_event_v2(event: EventV2, limits: ValueLimits = READ_LIMITS) -> bytes:
     check_event_v2(event)
     if type(event) is ResultRecorded:
         payload = _RESULT.pack(event.at, event.expected_revision, *_ID_HALVES.unpack(event.job_id))
-        payload += encode_value(event.result, _RESULT_LIMITS)
+        payload += encode_value(event.result, _RESULT_LIMITS if limits is READ_LIMITS else limits)
         if len(payload) <= READ_LIMITS.nodes:  # Larger payloads need the full encoder's limit checks.
             return payload
     value: dict[str, Value] = {key: getattr(event, key) for key in _KEYS[type(event)]}
     if "definition" in value:
         value["definition"] = serialize_schedule_definition(event.definition)  # type: ignore[union-attr]
-    return encode_value(value)
+    return encode_value(value, limits)
 
 
 def serialize_schedule_definition(definition: ScheduleDefinition) -> Value:

@@ -44,4 +44,6 @@ class ValueLimits:
 
 
 READ_LIMITS: Final = ValueLimits()
+#: For data that was accepted when the store was opened, possibly with raised limits.
+STORED_LIMITS: Final = ValueLimits(depth=MAX_DEPTH_BUDGET, nodes=MAX_PAYLOAD_BYTES)
 INSERT_LIMITS: Final = ValueLimits(depth=32, nodes=10_000, encoded_bytes=1_048_576)

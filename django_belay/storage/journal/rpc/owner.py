@@ -18,6 +18,7 @@ from django_belay.exceptions import JournalError, JournalFull, JournalLocked
 from django_belay.logs import get_logger
 from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
+from django_belay.storage.journal.files.recovery import ReadBudgets
 from django_belay.storage.journal.files.tail import ROTATION_TARGET_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.store.capacity import JOB_BYTES
@@ -77,6 +78,7 @@ class OwnerOptions:
     clock: Callable[[], datetime] | None = None
     max_state_bytes: int | None = None
     max_history_bytes: int | None = None
+    read_budgets: ReadBudgets = field(default_factory=ReadBudgets)
 
 
 def get_longest_retention(retention: Mapping[State, timedelta | None]) -> Retention:
@@ -371,6 +373,7 @@ def _open_within(
                     durability=options.durability,
                     validated_filesystem=options.validated_filesystem,
                     rotation_target_bytes=options.segment_bytes,
+                    budgets=options.read_budgets,
                 ),
                 progress=reporter,
             )
