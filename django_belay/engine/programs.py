@@ -121,7 +121,7 @@ def track_programs() -> None:
             return os.waitpid(shell.pid, 0)[1]
 
     system.__module__ = "os"  # Where pickle finds it.
-    subprocess.Popen.__init__ = init  # type: ignore[method-assign]
+    subprocess.Popen.__init__ = init  # type: ignore[method-assign, assignment]
     BaseProcess.start = start  # type: ignore[method-assign]
     ThreadPoolExecutor.submit = submit  # type: ignore[method-assign, assignment]
     os.system = system
