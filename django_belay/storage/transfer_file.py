@@ -22,6 +22,8 @@ FORMAT: Final = "django_belay rows"
 VERSION: Final = 1
 #: The limit for the first line, so that a large file of another format is rejected without reading it.
 MAX_HEADER_BYTES: Final = 65_536
+#: A longer line is read into memory only if the file's checksum is correct.
+MAX_UNVERIFIED_BYTES: Final = 2**20
 
 #: A callback that receives the current table, the number of rows processed and the total number of rows.
 Progress: TypeAlias = Callable[[str, int, int], None]
@@ -113,7 +115,7 @@ def check(path: Path) -> dict[str, int]:
     except OSError as error:
         raise TransferError(f"Cannot read {path}: {error.strerror}") from error
     with contextlib.closing(file):
-        for number, data in enumerate(_read_lines(file), 1):
+        for number, data in enumerate(_read_lines(path, file), 1):
             line = _parse_line(path, number, data)
             if header is None:
                 header = _check_header(path, line)
@@ -138,12 +140,30 @@ def check(path: Path) -> dict[str, int]:
     )
 
 
-def _read_lines(file: BinaryIO) -> Iterator[bytes]:
+def _read_lines(path: Path, file: BinaryIO) -> Iterator[bytes]:
     """Yield lines as they were exported, without the byte order mark and CRLF that Windows programs add."""
     data = file.readline(MAX_HEADER_BYTES).removeprefix(codecs.BOM_UTF8)
+    limit = MAX_UNVERIFIED_BYTES
     while data:
         yield data.removesuffix(b"\n").removesuffix(b"\r") + b"\n"
-        data = file.readline()
+        data = file.readline(limit)
+        if len(data) == limit and not data.endswith(b"\n"):
+            _verify_checksum(path)
+            limit = -1
+            data += file.readline()
+
+
+def _verify_checksum(path: Path) -> None:
+    """Compare a file with the checksum in its last line, without holding a whole line in memory."""
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        piece = file.readline(MAX_HEADER_BYTES).removeprefix(codecs.BOM_UTF8)
+        while piece and b"\0" not in piece:  # JSON escapes both NUL and CR.
+            if piece.startswith(b'{"end":') and digest.hexdigest().encode() in piece:
+                return
+            digest.update(piece.replace(b"\r", b""))
+            piece = file.readline(MAX_UNVERIFIED_BYTES)
+    raise TransferError(f"{path} is corrupt or truncated. Export the data again.")
 
 
 def _parse_line(path: Path, number: int, data: bytes) -> dict[str, Any]:
@@ -196,7 +216,7 @@ def _check_footer(
 def read_rows(path: Path) -> Iterator[tuple[str, Row]]:
     """Yield ``(table, row)`` pairs from a file that has passed :func:`check`."""
     with path.open("rb") as file:
-        for data in _read_lines(file):
+        for data in _read_lines(path, file):
             line = json.loads(data)
             if "end" in line:
                 return
