@@ -10,6 +10,7 @@ from typing import Final
 
 from django_belay import conf
 from django_belay.exceptions import JournalLocked
+from django_belay.management.journal_access import release_idle_owner
 from django_belay.storage import transfer_file
 from django_belay.storage.transfer import Row, Transferable
 from django_belay.storage.transfer_file import Progress, TransferError
@@ -118,13 +119,14 @@ def _open_storage(*, is_importing: bool) -> Iterator[Transferable]:
     if options.profile == "strict" and is_importing:
         raise TransferError("Cannot import into a journal with the 'strict' profile. Use 'belay' instead.")
     journal = journal_connection.journal_directory(options)
+    release_idle_owner(journal.store)
     try:
         owner = journal_connection.open_owner(journal, options, wait_s=journal_connection.LOCK_TIMEOUT_S)
     except JournalLocked as error:
+        pid = journal.find_owner()
         raise TransferError(
-            f"Another process is serving the journal {journal.directory}. Stop all workers and "
-            "'belay_journal serve' first. An automatically started journal owner exits after a minute "
-            "without clients."
+            f"Another process{f' ({pid})' if pid else ''} is serving the journal {journal.directory}. Stop all "
+            "workers, 'belay_journal serve' and any web process or shell that has used the journal."
         ) from error
     with closing(owner):
         rows = JournalRows(owner.storage)

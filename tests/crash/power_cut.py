@@ -95,6 +95,9 @@ class Disk:
             target, new = self._locate(step.target)
             target.now[new] = parent.now.pop(name)
             self._moved[step.path] = step.target
+        elif step.action == "exchange":
+            other = os.path.basename(step.target)
+            parent.now[name], parent.now[other] = parent.now[other], parent.now[name]
         else:
             del parent.now[name]
 

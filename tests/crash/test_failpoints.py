@@ -23,6 +23,8 @@ from django_belay.storage.journal.files.backup import CopyOptions, backup, resto
 from django_belay.storage.journal.files.compaction import compact
 from django_belay.storage.journal.files.creation import create_store
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
+from django_belay.storage.journal.files.ownership import acquire
+from django_belay.storage.journal.files.replacement import replace_store
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.manifest import INFINITY
 from tests.unit.journal.history import History
@@ -83,6 +85,10 @@ def reached(tmp_path: Path) -> set[str]:
         backup(store, f"{base}/copy", f"{base}/copy.json", COPY_OPTIONS)
         restore(f"{base}/copy", f"{base}/again", f"{base}/again.json", f"{base}/copy.json", COPY_OPTIONS)
         salvage(store, f"{base}/saved", durability="sync", validated_filesystem=True)
+        with max(Path(store).glob("epochs/e-*/segments/*.tay")).open("ab") as segment:
+            segment.write(b"TAY")
+        with acquire(store) as ownership:
+            replace_store(ownership, before_writing=lambda written_at_ms: None)
     return set(recorder.points)
 
 

@@ -19,6 +19,7 @@ from django_belay import conf
 from django_belay.contract.parsing import ParseError, clean, parse_duration, parse_size
 from django_belay.exceptions import BelayError, ConfigurationError, JournalError, Unavailable
 from django_belay.management import arguments
+from django_belay.management.journal_access import recover_journal, release_idle_owner
 from django_belay.management.output import PrintingCommand, add_format, printable, to_command_error
 from django_belay.management.progress import ProgressBar
 from django_belay.storage.journal.files.backup import CopyOptions, backup, restore
@@ -34,6 +35,7 @@ from django_belay.storage.journal.format.describe import KINDS, describe, is_kno
 from django_belay.storage.journal.format.errors import with_advice, with_diagnosis
 from django_belay.storage.journal.format.limits import MAX_SEALED_BYTES
 from django_belay.storage.journal.format.manifest import INFINITY, MAX_HOURS, Retention
+from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import get_longest_retention
 from django_belay.storage.journal.store.retention import prune_offline
 
@@ -128,7 +130,9 @@ class Command(PrintingCommand):
         return {"path": path, "store_id": store_id.hex()}
 
     def do_inspect(self, options: dict[str, Any]) -> dict[str, Any]:
-        return asdict(inspect(self._path(options), progress=self._read_progress()))
+        path = self._path(options)
+        release_idle_owner(path)
+        return asdict(inspect(path, progress=self._read_progress()))
 
     do_verify = do_inspect
 
@@ -157,6 +161,7 @@ class Command(PrintingCommand):
         path = self._path(options)
         journal_options = JournalOptions(**_get_write_settings(path, options))
         progress = self._read_progress()
+        release_idle_owner(path)
         with open_journal(path, journal_options, progress=progress) as journal:
             stored = journal.recovered.manifest.terminal_retention
             retention = options["retention"] or _get_default_retention(stored)
@@ -174,6 +179,7 @@ class Command(PrintingCommand):
     def do_backup(self, options: dict[str, Any]) -> dict[str, Any]:
         source, destination, catalog = _paths(options)
         copy_options = self._copy_options(options)
+        release_idle_owner(source)
         return asdict(backup(source, destination, catalog, copy_options, progress=self._copy_progress()))
 
     def do_restore(self, options: dict[str, Any]) -> dict[str, Any]:
@@ -183,9 +189,16 @@ class Command(PrintingCommand):
         return asdict(restore(source, destination, catalog, verify, copy_options, progress=progress))
 
     def do_salvage(self, options: dict[str, Any]) -> dict[str, Any]:
+        if [options["source"], options["destination"]].count(None) != (2 if options["replace"] else 0):
+            raise CommandError("Specify either --replace, or SOURCE and DESTINATION.", returncode=EXIT_USAGE)
+        if options["replace"]:
+            return self._replace_store()
+        source = _absolute(options["source"], "SOURCE")
+        destination = _absolute(options["destination"], "DESTINATION")
+        release_idle_owner(source)
         report = salvage(
-            _absolute(options["source"], "SOURCE"),
-            _absolute(options["destination"], "DESTINATION"),
+            source,
+            destination,
             **_get_write_settings(options["destination"], options),
             progress=self._read_progress(),
             write_progress=self._record_progress("written"),
@@ -199,6 +212,15 @@ class Command(PrintingCommand):
             "frame_dropped": report.frame_dropped,
             "store": asdict(report.summary),
         }
+
+    def _replace_store(self) -> dict[str, Any]:
+        try:
+            journal = conf.get().journal
+            if journal is None:
+                return {"replaced": False, "reason": "The storage backend is not the journal."}
+            return recover_journal(JournalDirectory(Path(journal.directory)), self._read_progress())
+        except (ConfigurationError, Unavailable) as error:
+            raise to_command_error(error, returncode=EXIT_USAGE) from error
 
     def do_serve(self, options: dict[str, Any]) -> dict[str, Any]:
         from django_belay.management.journal_server import serve  # The other actions do not need it.
@@ -303,8 +325,14 @@ class Command(PrintingCommand):
     def _add_salvage_parser(self, actions: Any) -> None:
         text = "Create a new store from the records of a damaged store, up to the first damaged record."
         parser = actions.add_parser("salvage", help=text, description=text)
-        parser.add_argument("source", help="The directory of the damaged store. It is not modified.")
-        parser.add_argument("destination", help="The directory to create. It must not exist.")
+        parser.add_argument(
+            "--replace",
+            action="store_true",
+            help="Replace the configured journal's store if its last write was interrupted, and keep the "
+            "original. Reject any other damage. Takes no paths, and is safe to run before every start.",
+        )
+        parser.add_argument("source", nargs="?", help="The damaged store's directory. It is not modified.")
+        parser.add_argument("destination", nargs="?", help="The directory to create. It must not exist.")
         add_format(parser, jsonl=False)
         _add_durability(parser)
 

@@ -202,6 +202,15 @@ def replace(directory: Directory, old: str, new: str, point: str) -> None:
     )
 
 
+def exchange(directory: Directory, one: str, other: str, point: str) -> None:
+    """Swap two entries of a directory atomically, so that neither name is ever missing."""
+    failpoints.point(point)
+    writer_process.rename(directory.fd, one, directory.fd, other, writer_process.RENAME_EXCHANGE)
+    failpoints.done(
+        Step(action="exchange", point=point, path=directory.child(one), target=directory.child(other))
+    )
+
+
 def unlink(directory: Directory, name: str, point: str) -> None:
     failpoints.point(point)
     os.unlink(name, dir_fd=directory.fd)

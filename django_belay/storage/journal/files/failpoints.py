@@ -16,7 +16,9 @@ from typing import Literal, Protocol
 class Step:
     """A completed file system operation. ``path`` and ``target`` are absolute."""
 
-    action: Literal["create", "write", "fsync", "fsync_dir", "rename", "replace", "unlink", "mkdir", "rmdir"]
+    action: Literal[
+        "create", "write", "fsync", "fsync_dir", "rename", "replace", "exchange", "unlink", "mkdir", "rmdir"
+    ]
     point: str
     path: str
     target: str = ""

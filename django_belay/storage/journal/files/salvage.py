@@ -2,7 +2,7 @@
 
 Records are copied in order up to the first corruption, except for a multi-record operation that is
 incomplete at that point. The base segments must be intact. Data in an unsupported format is rejected
-instead of being treated as corrupt. The new store gets a new store ID.
+instead of being treated as corrupt.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -38,7 +39,7 @@ from .disk import Directory, File
 from .filesystem import DiskSpace, Durability, check_store_path
 from .generations import Generation, open_generation
 from .inspection import Summary, inspect
-from .ownership import acquire, create_lock
+from .ownership import Ownership, acquire, create_lock
 from .reader import SegmentReader
 from .recovery import PROGRESS_RECORDS, Progress
 from .tail import ROTATION_TARGET_BYTES, PendingWrite, Position, Tail
@@ -60,7 +61,7 @@ class SalvageReport:
     frame_dropped: bool
 
 
-class _IntactPrefix:
+class IntactPrefix:
     """The intact records of a store, up to its first corruption."""
 
     def __init__(self, generation: Generation, progress: Progress | None) -> None:
@@ -151,7 +152,7 @@ def salvage(
     write_progress: Progress | None = None,
     verify_progress: Progress | None = None,
 ) -> SalvageReport:
-    """Copy the intact records of ``source`` to a new store. The source is never modified.
+    """Copy the intact records of ``source`` to a new store with a new ID. The source is never modified.
 
     Args:
         progress: Called with (records read, bytes read, total bytes) while reading the source.
@@ -167,17 +168,10 @@ def salvage(
         raise journal_error("argument", "overlapping_paths", path=destination)
     if os.path.lexists(destination):
         raise journal_error("argument", "destination_exists", path=destination)
-    with acquire(source) as ownership:
-        layout.check_root(ownership.root)
-        generation = open_generation(ownership.root)
-        try:
-            prefix = _IntactPrefix(generation, progress)
-            prefix.run()
-            _write_store(prefix, destination, durability, validated_filesystem, write_progress)
-        except OSError as error:
-            raise disk.io_error(error, destination) from error
-        finally:
-            generation.close()
+    with acquire(source) as ownership, read_prefix(ownership, progress) as prefix:
+        check_store_path(destination, durability, validated=validated_filesystem)
+        with disk.wrap_os_errors(destination):
+            write_store(prefix, destination, layout.generate_id(), write_progress)
     return SalvageReport(
         summary=inspect(destination, progress=verify_progress),
         fault=prefix.fault,
@@ -186,6 +180,17 @@ def salvage(
         segments_behind=prefix.segments_behind,
         frame_dropped=prefix.frame_from is not None,
     )
+
+
+@contextmanager
+def read_prefix(ownership: Ownership, progress: Progress | None) -> Iterator[IntactPrefix]:
+    """Replay a locked store and yield its intact records."""
+    layout.check_root(ownership.root)
+    with closing(open_generation(ownership.root)) as generation:
+        prefix = IntactPrefix(generation, progress)
+        with disk.wrap_os_errors(ownership.root.path):
+            prefix.run()
+        yield prefix
 
 
 def scan_segment(generation: Generation, segment_id: int, *, is_last: bool) -> Iterator[ScannedRecord]:
@@ -225,21 +230,15 @@ def _check_base(file: File, size: int, base: BaseSegment) -> None:
         raise journal_error("physical_corruption", "base_digest")
 
 
-def _write_store(
-    prefix: _IntactPrefix,
-    destination: str,
-    durability: Durability,
-    validated: bool,
-    progress: Progress | None,
-) -> None:
-    check_store_path(destination, durability, validated=validated)
+def write_store(prefix: IntactPrefix, destination: str, store_id: bytes, progress: Progress | None) -> None:
+    """Write and sync a new store that holds the intact records."""
     root = make_root(destination, use_empty=False)
     try:
         ownership = create_lock(root, "salvage.lock")
     except BaseException:
         root.close()
         raise
-    store_id, epoch_id = layout.generate_id(), layout.generate_id()
+    epoch_id = layout.generate_id()
     with ownership:
         ownership.check_noreplace()
         disk.fsync(ownership.lock, "salvage.lock.fsync")
@@ -261,7 +260,7 @@ def _write_store(
 
 
 def _write_generation(
-    prefix: _IntactPrefix,
+    prefix: IntactPrefix,
     epochs: Directory,
     name: str,
     store_id: bytes,
@@ -302,7 +301,7 @@ def _write_generation(
 
 
 def _write_tail(
-    prefix: _IntactPrefix,
+    prefix: IntactPrefix,
     segments: Directory,
     manifest: Manifest,
     space: DiskSpace,
@@ -333,7 +332,7 @@ def _write_tail(
         tail.close()
 
 
-def _tail_records(prefix: _IntactPrefix) -> Iterator[ScannedRecord]:
+def _tail_records(prefix: IntactPrefix) -> Iterator[ScannedRecord]:
     segment_id = prefix.generation.manifest.tail_segment_id
     sequence = prefix.generation.manifest.tail_first_sequence - 1
     while sequence < prefix.keep_through:

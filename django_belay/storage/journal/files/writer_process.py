@@ -33,6 +33,7 @@ import sys
 
 RENAME_NOREPLACE = 1
 RENAME_EXCL = 4  # macOS
+RENAME_EXCHANGE = 2  # RENAME_SWAP on macOS has the same value.
 # The number of the renameat2 system call on Linux, by machine and pointer size.
 SYS_RENAMEAT2 = {("x86_64", 8): 316, ("aarch64", 8): 276, ("riscv64", 8): 276}
 REQUEST = struct.Struct(">IB")
@@ -88,18 +89,24 @@ def fsync(fd: int) -> None:
 
 def rename_noreplace(directory_fd: int, old: str, new_directory_fd: int, new: str) -> None:
     """Rename a file atomically, failing with EEXIST if the new name exists."""
+    flag = RENAME_EXCL if sys.platform == "darwin" else RENAME_NOREPLACE
+    rename(directory_fd, old, new_directory_fd, new, flag)
+
+
+def rename(directory_fd: int, old: str, new_directory_fd: int, new: str, flag: int) -> None:
+    """Rename a file with a flag of ``renameat2``, or of ``renameatx_np`` on macOS."""
     libc = ctypes.CDLL(None, use_errno=True)
     paths = (directory_fd, os.fsencode(old), new_directory_fd, os.fsencode(new))
     if sys.platform == "darwin":
-        result = libc.renameatx_np(*paths, RENAME_EXCL)
+        result = libc.renameatx_np(*paths, flag)
     elif hasattr(libc, "renameat2"):
-        result = libc.renameat2(*paths, RENAME_NOREPLACE)
+        result = libc.renameat2(*paths, flag)
     else:  # Older versions of musl have no wrapper for the system call.
         machine = os.uname().machine
         call = SYS_RENAMEAT2.get((machine, struct.calcsize("P")))
         if call is None or sys.platform != "linux":
             raise OSError(errno.ENOSYS, f"the C library has no renameat2 ({sys.platform}, {machine})", new)
-        result = libc.syscall(ctypes.c_long(call), *paths, RENAME_NOREPLACE)
+        result = libc.syscall(ctypes.c_long(call), *paths, flag)
     if result != 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number), new)

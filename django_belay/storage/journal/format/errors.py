@@ -39,14 +39,14 @@ _EXHAUSTED: Final = "the store is now read-only; run `belay_journal salvage` to 
 _ADVICE_BY_KIND: Final = {
     "argument": "the request was rejected; check its arguments",
     "ownership_busy": "another process has locked the store; stop all workers and any `belay_journal serve` "
-    "(Django starts one on demand, which exits after a minute without clients)",
+    "(Django starts one on demand, which runs while a web process or shell is connected to it)",
     "ownership_unavailable": "the store cannot be locked; check the path and its permissions",
     "initialization_required": "create a store with `belay_journal init`",
     "discovery": "the store has missing or unexpected files; keep a copy of the directory, "
     "then restore the missing files or remove the unexpected ones",
-    "incomplete_tail": "the last write is incomplete; keep the directory and run `belay_journal salvage` "
-    "to copy the intact records to a new store",
-    "physical_corruption": _RESTORE_OR_SALVAGE,
+    "incomplete_tail": "the last write was interrupted; run `belay_journal salvage --replace`",
+    "physical_corruption": "the store is corrupt; run `belay_journal salvage --replace`, which recovers from "
+    "a power failure and changes nothing if the damage has another cause",
     "continuity": _RESTORE_OR_SALVAGE,
     "unsupported_physical": _OTHER_VERSION,
     "unsupported_semantics": _OTHER_VERSION,

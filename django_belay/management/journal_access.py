@@ -1,0 +1,100 @@
+"""Get exclusive access to a journal's store for ``belay_journal``, while other processes may be using it.
+
+Both locks here are on directories. They create no files, and are released if their holder is killed.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import time
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from django_belay.exceptions import JournalLocked, Unavailable
+from django_belay.storage.journal.files import disk
+from django_belay.storage.journal.files.ownership import acquire
+from django_belay.storage.journal.files.recovery import Progress
+from django_belay.storage.journal.files.replacement import replace_store
+from django_belay.storage.journal.rpc.directory import JournalDirectory
+from django_belay.storage.journal.rpc.owner import SHUTDOWN_TIMEOUT_S
+from django_belay.storage.journal.store.ids import IdMap
+
+#: How long an idle owner has to stop listening. An owner that doesn't is assumed to be in use.
+RELEASE_TIMEOUT_S: Final = 2.0
+_POLL_S: Final = 0.02
+#: Job IDs can be up to two seconds ahead of the clock.
+_ID_MARGIN_MS: Final = 3_000
+
+
+def release_idle_owner(store: str | Path) -> None:
+    """Make an owner that is only waiting for its idle timeout exit, and wait until it unlocks ``store``."""
+    journal = JournalDirectory(Path(store).parent)
+    if journal.store != Path(os.path.realpath(store)) or not journal.is_locked():
+        return
+    # The caller reports a store that is inaccessible or still locked.
+    with suppress(OSError, Unavailable), closing(disk.open_directory(str(journal.run))) as run:
+        fcntl.flock(run.fd, fcntl.LOCK_SH)
+        started_at = time.monotonic()
+        while journal.is_locked():
+            timeout_s = RELEASE_TIMEOUT_S if journal.has_owner() else SHUTDOWN_TIMEOUT_S
+            if time.monotonic() - started_at >= timeout_s:
+                return
+            time.sleep(_POLL_S)
+
+
+def is_release_requested(journal: JournalDirectory) -> bool:
+    """Return whether a command is waiting in :func:`release_idle_owner`."""
+    try:
+        with closing(disk.open_directory(str(journal.run))) as run:
+            fcntl.flock(run.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def recover_journal(journal: JournalDirectory, progress: Progress | None) -> dict[str, Any]:
+    """Replace the journal's store if its last write was interrupted, and report what was done.
+
+    Concurrent calls take turns. An owner that is starting is waited for, because it may yet reject the store.
+
+    Raises:
+        JournalError: The store has other damage, or stays locked by a process that doesn't serve it.
+        ConfigurationError: The store needs replacing, but belongs to another user.
+    """
+    try:
+        journal.store.lstat()
+    except FileNotFoundError:
+        return {"replaced": False, "reason": "The store does not exist yet."}
+    with closing(disk.open_directory(str(journal.directory))) as directory:
+        fcntl.flock(directory.fd, fcntl.LOCK_EX)
+        deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
+        while True:
+            try:
+                ownership = acquire(str(journal.store))
+            except JournalLocked:
+                if journal.has_owner():
+                    return {"replaced": False, "reason": "A journal owner is serving the store."}
+                if journal.read_startup_status() is not None:
+                    deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
+                elif time.monotonic() >= deadline:
+                    raise
+                time.sleep(_POLL_S)
+                continue
+            with ownership:
+                result = replace_store(
+                    ownership, before_writing=partial(_skip_ids, journal), progress=progress
+                )
+            if result is None:
+                return {"replaced": False, "reason": "The store is intact."}
+            return {"replaced": True, "original": result[0], "bytes_dropped": result[1]}
+
+
+def _skip_ids(journal: JournalDirectory, written_at_ms: int) -> None:
+    """Keep the IDs of dropped jobs from being reissued, even if the machine restarted with an earlier time."""
+    journal.prepare()  # Also rejects a user, such as root, whose copy the journal's owner could not read.
+    ids = IdMap()
+    ids.begin(written_at_ms, previous_limit=journal.read_id_limit() or 0, save_limit=journal.save_id_limit)
+    ids.allocate(written_at_ms + _ID_MARGIN_MS)

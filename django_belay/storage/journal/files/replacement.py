@@ -1,0 +1,114 @@
+"""Replace a store whose last write was interrupted with a salvaged copy, keeping the original.
+
+The copy is verified and then swapped with the original in one system call. After a crash at any point, the
+store's path therefore holds one or the other. The copy keeps the store's ID, because it has every confirmed
+write, so running clients treat it like any takeover. Its new generation makes the owner rebuild the index.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import closing
+from typing import Final
+
+from django_belay.exceptions import CorruptRecord, JournalError
+from django_belay.storage.journal.format.errors import with_advice, with_location
+from django_belay.storage.journal.format.torn import ends_with_record, is_interrupted_write
+
+from . import disk, layout
+from .disk import Directory
+from .generations import Generation, open_generation
+from .inspection import inspect
+from .ownership import Ownership
+from .recovery import Progress, recover
+from .salvage import read_prefix, scan_segment, write_store
+
+_PROBE_BYTES: Final = 65_536
+_OTHER_DAMAGE: Final = (
+    "this is not an interrupted last write, so nothing was changed; restore a backup, or copy the records "
+    "before the damage with `belay_journal salvage SOURCE DESTINATION`"
+)
+
+
+def replace_store(
+    ownership: Ownership, *, before_writing: Callable[[int], None], progress: Progress | None = None
+) -> tuple[str, int] | None:
+    """Return the original's new path and the number of bytes dropped, or ``None`` if the store is healthy.
+
+    Args:
+        before_writing: Called with the time of the interrupted write in milliseconds.
+
+    Raises:
+        JournalError: The store has other damage, or the copy can't be written. The store is unchanged.
+    """
+    ownership.recheck()  # The lock may belong to a store that has just been replaced.
+    try:
+        recover(ownership, progress=progress).close()
+    except CorruptRecord as error:
+        if error.kind not in ("incomplete_tail", "physical_corruption") or error.offset is None:
+            raise
+    else:
+        return None
+    path = ownership.root.path
+    stage = f"{path}.salvage.new"
+    with read_prefix(ownership, progress) as prefix:
+        fault = prefix.fault
+        assert fault is not None
+        if not _is_last_write(prefix.generation, fault):
+            raise with_advice(fault, _OTHER_DAMAGE)
+        before_writing(os.stat(str(fault.path)).st_mtime_ns // 1_000_000)
+        shutil.rmtree(stage, ignore_errors=True)  # Left by an interrupted replacement. Never an original.
+        try:
+            write_store(prefix, stage, prefix.generation.store_id, progress)
+            shutil.copymode(path, stage)
+            inspect(stage, progress=progress)
+            return _swap(ownership.root, stage), prefix.bytes_behind
+        finally:
+            shutil.rmtree(stage, ignore_errors=True)
+
+
+def has_interrupted_write(path: str) -> bool:
+    """Check the end of a store quickly, without locking it. A write in progress looks interrupted too."""
+    with closing(disk.open_path(path)) as root, closing(open_generation(root)) as generation:
+        for segment_id, name, size in layout.list_segments(generation.segments)[-1:]:
+            with closing(disk.open_file(generation.segments, name)) as file:
+                if ends_with_record(disk.read_exactly(file.fd, max(size - _PROBE_BYTES, 0), _PROBE_BYTES)):
+                    return False
+            try:
+                deque(scan_segment(generation, segment_id, is_last=True), maxlen=0)
+            except CorruptRecord as fault:
+                return _is_last_write(generation, with_location(fault, path=file.path))
+    return False
+
+
+def _is_last_write(generation: Generation, fault: JournalError) -> bool:
+    segment_id, name, size = layout.list_segments(generation.segments)[-1]
+    offset = fault.offset
+    if fault.path != generation.segments.child(name) or offset is None:
+        return False
+    if offset == 0 and segment_id == generation.manifest.tail_segment_id:
+        return False  # This header was synced before the generation was published.
+    with closing(disk.open_file(generation.segments, name)) as file:
+        return is_interrupted_write(disk.read_exactly(file.fd, offset, size - offset), offset)
+
+
+def _swap(root: Directory, stage: str) -> str:
+    """Give the copy the name for the original first, so that the original never has a temporary name."""
+    folder, name = os.path.split(root.path)
+    kept = f"{name}.damaged-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(2)}"
+    with closing(disk.open_path(folder)) as parent:
+        disk.rename_new(parent, os.path.basename(stage), kept, "replace.rename")
+        try:
+            disk.fsync_dir(parent, "replace.rename.fsync_dir")
+            disk.exchange(parent, kept, name, "replace.exchange")
+        except OSError:
+            if disk.is_same_entry(parent, name, root.fd):  # The swap did not happen.
+                shutil.rmtree(parent.child(kept), ignore_errors=True)
+            raise
+        disk.fsync_dir(parent, "replace.exchange.fsync_dir")
+        return parent.child(kept)

@@ -1,0 +1,79 @@
+"""Commands that need the store to themselves, while an owner that was started on demand is running."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_belay import conf
+from django_belay.db import journal_connection
+from django_belay.management import journal_access
+from django_belay.storage.journal.rpc.client import RemoteStore
+from django_belay.storage.journal.rpc.connector import Connector
+from django_belay.storage.journal.rpc.directory import JournalDirectory
+from tests.prerequisites import ROOT
+from tests.unit.journal.test_command import run_json
+
+from .test_replace import insert
+from .test_two_projects import Projects
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def journal(tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[JournalDirectory]:
+    journal = Projects(tmp_path).journal_dir
+    options = {"directory": journal.directory, "durability": "write"}
+    settings.BELAY = {"STORAGE": {"BACKEND": conf.JOURNAL, "OPTIONS": options}}
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "first")
+    monkeypatch.syspath_prepend(ROOT)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(journal_connection, "started_owners", [])
+    yield journal
+    for process in journal_connection.started_owners:
+        process.terminate()
+        process.wait(30)
+
+
+def connect(journal: JournalDirectory) -> closing[RemoteStore]:
+    connector = Connector(journal, start=lambda: journal_connection.start_detached(journal))
+    return closing(RemoteStore(connector, connections=1, timeout_s=60))
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "export jobs.belay",
+        "verify",
+        "compact",
+        "backup belay/store belay/copy copy.json",
+        "salvage belay/store belay/copy",
+    ],
+)
+def test_owner_without_clients_exits(
+    journal: JournalDirectory, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setattr(journal_access, "RELEASE_TIMEOUT_S", 20.0)
+    with connect(journal) as client:
+        insert(client)
+    assert journal.has_owner()
+    code, report = run_json(*command.split())
+    assert code == 0, report
+
+
+def test_owner_with_a_client_keeps_serving(
+    journal: JournalDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal_access, "RELEASE_TIMEOUT_S", 0.5)
+    with connect(journal) as client:
+        insert(client)
+        pid = journal.find_owner()
+        code, report = run_json("export", "jobs.belay")
+        assert code == 1
+        assert f"({pid}) is serving" in report["message"]
+        assert journal.find_owner() == pid
