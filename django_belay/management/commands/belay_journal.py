@@ -93,6 +93,7 @@ class Command(PrintingCommand):
         )
         self._add_salvage_parser(actions)
         self._add_serve_parser(actions)
+        self._add_adopt_parser(actions)
         self._add_transfer_parser(
             actions, "export", "Export all jobs from the configured storage backend to a file."
         )
@@ -235,6 +236,14 @@ class Command(PrintingCommand):
             raise to_command_error(error, returncode=EXIT_USAGE) from error
         return {"served": served}
 
+    def do_adopt(self, options: dict[str, Any]) -> dict[str, Any]:
+        from django_belay.db.journal import adopt_database
+
+        try:
+            return {"cancelled": adopt_database(discard_jobs=options["discard_jobs"])}
+        except (ConfigurationError, Unavailable) as error:
+            raise to_command_error(error) from error
+
     def do_export(self, options: dict[str, Any]) -> dict[str, Any]:
         from django_belay.management import transfer
 
@@ -354,6 +363,14 @@ class Command(PrintingCommand):
             metavar="DURATION",
             help="Exit after this long without clients, such as 60s.",
         )
+        add_format(parser, jsonl=False)
+
+    def _add_adopt_parser(self, actions: Any) -> None:
+        text = "Tie the default journal to a SQLite database that has replaced the previous one."
+        parser = actions.add_parser("adopt", help=text, description=text)
+        jobs = parser.add_mutually_exclusive_group(required=True)
+        jobs.add_argument("--discard-jobs", action="store_true", help="Cancel the unfinished jobs.")
+        jobs.add_argument("--keep-jobs", action="store_true", help="Run them against the new database.")
         add_format(parser, jsonl=False)
 
     def _path(self, options: dict[str, Any]) -> str:
