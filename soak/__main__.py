@@ -150,7 +150,7 @@ def main(argv: list[str] | None = None) -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--minutes", type=float, default=2.0, help="how long to inject faults (default: 2)")
-    parser.add_argument("--storage", choices=("postgres", "journal"), default="postgres")
+    parser.add_argument("--storage", choices=("postgres", "failover", "journal"), default="postgres")
     parser.add_argument("--workers", type=int, default=3, help="the number of workers (default: 3)")
     parser.add_argument("--seed", type=int, help="the random seed for jobs and faults (default: a new seed)")
     parser.add_argument("--report", type=Path, help="save the report to this Markdown file")
@@ -219,8 +219,10 @@ def _backend(storage: str, directory: Path, rng: random.Random) -> Iterator[Back
         yield JournalBackend(directory, rng)
         return
     from soak.backends import PostgresBackend
+    from soak.failover import FailoverBackend
 
-    with contextlib.closing(PostgresBackend(rng)) as backend:
+    backend = FailoverBackend(directory) if storage == "failover" else PostgresBackend(rng)
+    with contextlib.closing(backend):
         yield backend
 
 

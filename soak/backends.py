@@ -23,6 +23,12 @@ from soak.proxy import Proxy, dial
 from soak.workers import ROOT, WorkerPool
 
 
+def migrate(dsn: str) -> None:
+    environment = {**os.environ, "DATABASE_URL": dsn, "DJANGO_SETTINGS_MODULE": "soak.worker.settings"}
+    command = [sys.executable, "-m", "django", "belay_migrate"]
+    subprocess.run(command, cwd=ROOT, env=environment, check=True, stdout=subprocess.DEVNULL)
+
+
 class PostgresBackend:
     """A temporary PostgreSQL database that workers reach through a fault-injecting proxy."""
 
@@ -37,15 +43,10 @@ class PostgresBackend:
         self._proxy = Proxy(lambda: dial(database.parameters))
         proxy_dsn = make_conninfo(dsn, host="127.0.0.1", port=str(self._proxy.port))
         self.environment = {"DATABASE_URL": replace(database, dsn=proxy_dsn).url}
-        self._migrate(dsn)
+        migrate(dsn)
         self.driver = PostgresDriver(dsn)
         self.driver.prepare()
         self.name = f"PostgreSQL {self.driver.version()}"
-
-    def _migrate(self, dsn: str) -> None:
-        environment = {**os.environ, "DATABASE_URL": dsn, "DJANGO_SETTINGS_MODULE": "soak.worker.settings"}
-        command = [sys.executable, "-m", "django", "belay_migrate"]
-        subprocess.run(command, cwd=ROOT, env=environment, check=True, stdout=subprocess.DEVNULL)
 
     def inject_faults(self, events: Events, workers: WorkerPool, plan: Plan) -> None:
         if self._server.can_restart and events.is_due("restart", plan.restart_s):

@@ -22,7 +22,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from soak.driver.rows import Effect, Job, LedgerEntry, NewJob, Snapshot, Step
+from soak.driver.rows import Job, LedgerEntry, NewJob, Snapshot, Step, read_effects
 from soak.driver.waves import CRON_KIND, CRON_NAME
 from soak.workers import ROOT
 from tests.unit.journal.reference_codec import Reader, parse_body, read_store
@@ -154,11 +154,10 @@ class JournalDriver:
             jobs[row["id"]] = Job(**cells)
         steps = [Step(*row) for row in connection.execute("SELECT job_id, name, usd_micros FROM belay_steps")]
         auditor = self._read_history()
-        lines = self.effects.read_text().splitlines() if self.effects.exists() else []
         return Snapshot(
             jobs=jobs,
             steps=steps,
-            effects=[Effect(*json.loads(line)) for line in lines],
+            effects=read_effects(self.effects),
             ledger=self._ledger,
             leases=auditor.leases,
             releases=auditor.releases,

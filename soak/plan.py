@@ -27,6 +27,7 @@ class Plan:
     restart_s: float = 150.0  # server restarts (the journal owner is killed four times as often)
     cut_s: float = 60.0  # connections terminated by the server
     network_s: float = 75.0  # stalls, half-open connections, delays, resets
+    failover_s: float = 100.0  # asynchronous failovers (failover only)
     power_s: float = 240.0  # simulated power failures (journal only)
 
     @classmethod
@@ -34,7 +35,7 @@ class Plan:
         """Return a plan that injects rare faults more often if the run is short."""
         plan = cls(minutes=minutes, workers=workers)
         scale = min(1.0, max(minutes / 10, 0.2))
-        rare = ("restart_s", "cut_s", "network_s", "power_s")
+        rare = ("restart_s", "cut_s", "network_s", "failover_s", "power_s")
         return replace(plan, **{name: getattr(plan, name) * scale for name in rare})
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final
 
 TERMINAL: Final = frozenset({"succeeded", "failed", "cancelled"})
@@ -66,6 +68,12 @@ class Effect:
     step: str
     attempt: int
     lease: str | None = None
+
+
+def read_effects(path: Path) -> list[Effect]:
+    """Read the executions that the workers recorded in their ``SOAK_EFFECTS`` file."""
+    lines = path.read_text().splitlines() if path.exists() else []
+    return [Effect(*json.loads(line)) for line in lines]
 
 
 @dataclass(frozen=True, slots=True)

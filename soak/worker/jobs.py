@@ -1,10 +1,12 @@
-"""The eight job kinds of the wire contract's soak test (§10)."""
+"""The eight job kinds of the wire contract's soak test (§10), and one for failovers."""
 
 from __future__ import annotations
 
 import random
 import time
 from typing import Any
+
+from django.db import connection, transaction
 
 from django_belay import Cost, job
 from django_belay.engine.context.sync_context import JobContext
@@ -72,3 +74,19 @@ def uni(ctx: JobContext) -> None:
 @job(kind="Soak.Cron", queue="default", max_attempts=5, backoff=[1.0], timeout=TIMEOUT_S)
 def cron(ctx: JobContext) -> None:
     record_effect(ctx.id, "cron", ctx.attempt)
+
+
+@job(kind="Soak.Owner", queue="default", max_attempts=15, backoff=[1.0], timeout=3 * TIMEOUT_S)
+def owned(ctx: JobContext, owner: str, steps: int) -> str:
+    """Put ``owner`` in every step and event. Each event is emitted while holding a pooled connection."""
+
+    def body() -> str:
+        time.sleep(0.3)
+        return owner
+
+    for number in range(steps):
+        value = ctx.step(f"s{number}", body, cost=Cost(tokens=1))
+        with transaction.atomic():
+            connection.cursor().execute("SELECT pg_sleep(0.05)")
+            ctx.emit(value)
+    return value
