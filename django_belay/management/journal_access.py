@@ -16,7 +16,7 @@ from typing import Any, Final
 from django_belay.exceptions import JournalLocked, Unavailable
 from django_belay.storage.journal.files import disk
 from django_belay.storage.journal.files.ownership import acquire
-from django_belay.storage.journal.files.recovery import Progress
+from django_belay.storage.journal.files.recovery import Progress, ReadBudgets
 from django_belay.storage.journal.files.replacement import replace_store
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import SHUTDOWN_TIMEOUT_S
@@ -55,7 +55,9 @@ def is_release_requested(journal: JournalDirectory) -> bool:
     return False
 
 
-def recover_journal(journal: JournalDirectory, progress: Progress | None) -> dict[str, Any]:
+def recover_journal(
+    journal: JournalDirectory, progress: Progress | None, budgets: ReadBudgets | None = None
+) -> dict[str, Any]:
     """Replace the journal's store if its last write was interrupted, and report what was done.
 
     Concurrent calls take turns. An owner that is starting is waited for, because it may yet reject the store.
@@ -85,7 +87,7 @@ def recover_journal(journal: JournalDirectory, progress: Progress | None) -> dic
                 continue
             with ownership:
                 result = replace_store(
-                    ownership, before_writing=partial(_skip_ids, journal), progress=progress
+                    ownership, budgets, before_writing=partial(_skip_ids, journal), progress=progress
                 )
             if result is None:
                 return {"replaced": False, "reason": "The store is intact."}

@@ -29,7 +29,7 @@ from django_belay.storage.journal.files.diagnosis import diagnose_path, diagnose
 from django_belay.storage.journal.files.disk import io_error
 from django_belay.storage.journal.files.inspection import error_as_json, inspect
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
-from django_belay.storage.journal.files.recovery import Progress
+from django_belay.storage.journal.files.recovery import Progress, ReadBudgets
 from django_belay.storage.journal.files.salvage import salvage
 from django_belay.storage.journal.format.describe import KINDS, describe, is_known_kind
 from django_belay.storage.journal.format.errors import with_advice, with_diagnosis
@@ -133,7 +133,7 @@ class Command(PrintingCommand):
     def do_inspect(self, options: dict[str, Any]) -> dict[str, Any]:
         path = self._path(options)
         release_idle_owner(path)
-        return asdict(inspect(path, progress=self._read_progress()))
+        return asdict(inspect(path, _get_read_budgets(), progress=self._read_progress()))
 
     do_verify = do_inspect
 
@@ -160,7 +160,7 @@ class Command(PrintingCommand):
 
     def do_compact(self, options: dict[str, Any]) -> dict[str, Any]:
         path = self._path(options)
-        journal_options = JournalOptions(**_get_write_settings(path, options))
+        journal_options = JournalOptions(**_get_write_settings(path, options), budgets=_get_read_budgets())
         progress = self._read_progress()
         release_idle_owner(path)
         with open_journal(path, journal_options, progress=progress) as journal:
@@ -201,6 +201,7 @@ class Command(PrintingCommand):
             source,
             destination,
             **_get_write_settings(options["destination"], options),
+            budgets=_get_read_budgets(),
             progress=self._read_progress(),
             write_progress=self._record_progress("written"),
             verify_progress=self._record_progress("checked"),
@@ -219,7 +220,8 @@ class Command(PrintingCommand):
             journal = conf.get().journal
             if journal is None:
                 return {"replaced": False, "reason": "The storage backend is not the journal."}
-            return recover_journal(JournalDirectory(Path(journal.directory)), self._read_progress())
+            directory = JournalDirectory(Path(journal.directory))
+            return recover_journal(directory, self._read_progress(), journal.read_budgets)
         except (ConfigurationError, Unavailable) as error:
             raise to_command_error(error, returncode=EXIT_USAGE) from error
 
@@ -481,6 +483,11 @@ def _get_write_settings(path: str, options: dict[str, Any]) -> dict[str, Any]:
         "durability": options["durability"] or defaults.durability,
         "validated_filesystem": options["validated_filesystem"] or defaults.validated_filesystem,
     }
+
+
+def _get_read_budgets() -> ReadBudgets:
+    """Return the configured decoding limits, which apply to any store, even if other settings are invalid."""
+    return (conf.get_for_checks().journal or conf.JournalOptions()).read_budgets
 
 
 def _get_default_retention(stored: Retention) -> Retention:

@@ -25,7 +25,7 @@ from .disk import Directory
 from .generations import Generation, open_generation
 from .inspection import inspect
 from .ownership import Ownership
-from .recovery import Progress, recover
+from .recovery import Progress, ReadBudgets, recover
 from .salvage import read_prefix, scan_segment, write_store
 
 _PROBE_BYTES: Final = 65_536
@@ -36,7 +36,11 @@ _OTHER_DAMAGE: Final = (
 
 
 def replace_store(
-    ownership: Ownership, *, before_writing: Callable[[int], None], progress: Progress | None = None
+    ownership: Ownership,
+    budgets: ReadBudgets | None = None,
+    *,
+    before_writing: Callable[[int], None],
+    progress: Progress | None = None,
 ) -> tuple[str, int] | None:
     """Return the original's new path and the number of bytes dropped, or ``None`` if the store is healthy.
 
@@ -48,7 +52,7 @@ def replace_store(
     """
     ownership.recheck()  # The lock may belong to a store that has just been replaced.
     try:
-        recover(ownership, progress=progress).close()
+        recover(ownership, budgets, progress=progress).close()
     except CorruptRecord as error:
         if error.kind not in ("incomplete_tail", "physical_corruption") or error.offset is None:
             raise
@@ -56,7 +60,7 @@ def replace_store(
         return None
     path = ownership.root.path
     stage = f"{path}.salvage.new"
-    with read_prefix(ownership, progress) as prefix:
+    with read_prefix(ownership, budgets, progress) as prefix:
         fault = prefix.fault
         assert fault is not None
         if not _is_last_write(prefix.generation, fault):
@@ -66,7 +70,7 @@ def replace_store(
         try:
             write_store(prefix, stage, prefix.generation.store_id, progress)
             shutil.copymode(path, stage)
-            inspect(stage, progress=progress)
+            inspect(stage, budgets, progress=progress)
             return _swap(ownership.root, stage), prefix.bytes_behind
         finally:
             shutil.rmtree(stage, ignore_errors=True)

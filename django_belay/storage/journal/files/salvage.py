@@ -41,7 +41,7 @@ from .generations import Generation, open_generation
 from .inspection import Summary, inspect
 from .ownership import Ownership, acquire, create_lock
 from .reader import SegmentReader
-from .recovery import PROGRESS_RECORDS, Progress
+from .recovery import PROGRESS_RECORDS, Progress, ReadBudgets
 from .tail import ROTATION_TARGET_BYTES, PendingWrite, Position, Tail
 from .writer import InlineWriter
 
@@ -64,8 +64,11 @@ class SalvageReport:
 class IntactPrefix:
     """The intact records of a store, up to its first corruption."""
 
-    def __init__(self, generation: Generation, progress: Progress | None) -> None:
+    def __init__(
+        self, generation: Generation, budgets: ReadBudgets | None, progress: Progress | None
+    ) -> None:
         self.generation = generation
+        self._limits = (budgets or ReadBudgets()).values
         self._progress = progress
         self.last_good = 0
         self.frame_from: int | None = None
@@ -130,7 +133,7 @@ class IntactPrefix:
         try:
             if sequence != self.last_good + 1:
                 raise journal_error("continuity", "physical_sequence", self.last_good + 1, sequence)
-            item = decode_payload(kind, schema, payload, "base" if in_base else "tail")
+            item = decode_payload(kind, schema, payload, "base" if in_base else "tail", self._limits)
             record_location = pack_position(segment_id, offset)
             (self._state.apply_base if in_base else self._state.apply)(item, record_location, sequence)
         except JournalError as error:
@@ -148,6 +151,7 @@ def salvage(
     *,
     durability: Durability = "sync",
     validated_filesystem: bool = False,
+    budgets: ReadBudgets | None = None,
     progress: Progress | None = None,
     write_progress: Progress | None = None,
     verify_progress: Progress | None = None,
@@ -168,12 +172,12 @@ def salvage(
         raise journal_error("argument", "overlapping_paths", path=destination)
     if os.path.lexists(destination):
         raise journal_error("argument", "destination_exists", path=destination)
-    with acquire(source) as ownership, read_prefix(ownership, progress) as prefix:
+    with acquire(source) as ownership, read_prefix(ownership, budgets, progress) as prefix:
         check_store_path(destination, durability, validated=validated_filesystem)
         with disk.wrap_os_errors(destination):
             write_store(prefix, destination, layout.generate_id(), write_progress)
     return SalvageReport(
-        summary=inspect(destination, progress=verify_progress),
+        summary=inspect(destination, budgets, progress=verify_progress),
         fault=prefix.fault,
         last_good_sequence=prefix.last_good,
         bytes_behind=prefix.bytes_behind,
@@ -183,11 +187,13 @@ def salvage(
 
 
 @contextmanager
-def read_prefix(ownership: Ownership, progress: Progress | None) -> Iterator[IntactPrefix]:
+def read_prefix(
+    ownership: Ownership, budgets: ReadBudgets | None, progress: Progress | None
+) -> Iterator[IntactPrefix]:
     """Replay a locked store and yield its intact records."""
     layout.check_root(ownership.root)
     with closing(open_generation(ownership.root)) as generation:
-        prefix = IntactPrefix(generation, progress)
+        prefix = IntactPrefix(generation, budgets, progress)
         with disk.wrap_os_errors(ownership.root.path):
             prefix.run()
         yield prefix

@@ -34,6 +34,7 @@ _DISK_FULL: Final = "the file system is full; free some space and try again"
 _NO_HEADROOM: Final = (
     "compaction needs disk space for a new copy of the remaining jobs; free some space and try again"
 )
+_OPTIONS: Final = 'BELAY["STORAGE"]["OPTIONS"]'
 _EXHAUSTED: Final = "the store is now read-only; run `belay_journal salvage` to copy it to a new store"
 
 _ADVICE_BY_KIND: Final = {
@@ -87,6 +88,9 @@ _ADVICE_BY_CODE: Final = {
     "missing_history": _INCOMPLETE,
     "missing_metadata": _INCOMPLETE,
     "overlapping_paths": "stores cannot be nested; choose a path outside any existing store",
+    "recovery_deadline": f"reading the store took too long; increase open_timeout in {_OPTIONS}",
+    "resource_limit": "a value exceeds a decoding limit, but may be valid; increase max_value_nodes (for "
+    f"output_nodes) or max_value_depth (for depth) in {_OPTIONS}",
     "restore_catalog_required": "pass the backup's catalog file with `--verify CATALOG`",
     "segment_id_exhausted": _EXHAUSTED,
     "sequence_exhausted": _EXHAUSTED,
