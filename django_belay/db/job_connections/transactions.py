@@ -48,14 +48,15 @@ class JobTransactions:
         self._has_room = threading.Event()
         self._writes: list[_Write] = []
         self._lock = threading.RLock()  # Any thread or task of the job can call the storage.
-        for name, wrapper in {
+        wrappers: dict[str, Callable[..., Any]] = {
             "create_cursor": self._begin,
             "validate_no_broken_transaction": self._begin,  # Called for each query of an existing cursor.
             "_commit": self._commit,
             "_rollback": self._roll_back,
             "_close": self._roll_back,
             "_savepoint_rollback": self._roll_back_to,
-        }.items():
+        }
+        for name, wrapper in wrappers.items():
             setattr(connection, name, partial(wrapper, getattr(connection, name)))
 
     def is_open(self) -> bool:
