@@ -9,10 +9,11 @@ still gets through. Otherwise it gives way before the job has used it, and tries
 from __future__ import annotations
 
 import atexit
+import math
 import random
 import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
@@ -21,14 +22,19 @@ import psycopg
 from django_belay.db.postgres import worker_session
 from django_belay.engine.run import Run
 from django_belay.exceptions import StorageError
+from django_belay.logs import get_logger
 from django_belay.storage.postgres.session import Session
 from django_belay.storage.postgres.statements import statement
+
+logger = get_logger("django_belay.connections")
 
 #: How long a transaction keeps what may be the last server connection before it looks for the reason.
 CHECK_S = 0.05
 #: The time that a busy pooler gets to free a server connection, or to open one.
 PROBE_TIMEOUT_S = 1.0
 MAX_PAUSE_S = 1.0
+#: After a shortage, the jobs of a process take turns for this long.
+SHORTAGE_S = 10.0
 
 
 class Admission:
@@ -41,8 +47,9 @@ class Admission:
     def __init__(self) -> None:
         self.ended = threading.Event()
         self._turn = threading.Lock()
-        self._had_room = False
+        self._take_turns_until = math.inf
         self._was_alone = False
+        self._has_logged = False
 
     @cached_property
     def session(self) -> Session:
@@ -56,17 +63,18 @@ class Admission:
         If there is none although no other job has a transaction, waiting would not help. The transaction
         then begins with the event unset.
         """
-        if self._had_room and (has_room := self._try_begin(connection)):
+        if time.monotonic() > self._take_turns_until and (has_room := self._try_begin(connection)):
             return has_room
         # One job per process waits at the pooler, so that renewals do not queue behind all the others.
-        with ExitStack() as stack:
-            while not self._turn.acquire(timeout=MAX_PAUSE_S):
-                run.check()
-            stack.callback(self._turn.release)
+        while not self._turn.acquire(timeout=MAX_PAUSE_S):
+            run.check()
+        try:
             while not (has_room := self._try_begin(connection)):
                 self.ended.wait(random.uniform(0, MAX_PAUSE_S))  # noqa: S311 - jitter, not a secret
                 self.ended.clear()
                 run.check()
+        finally:
+            self._turn.release()
         return has_room
 
     def _try_begin(self, connection: psycopg.Connection[Any]) -> threading.Event | None:
@@ -75,9 +83,14 @@ class Admission:
         threading.Thread(target=self._probe, args=(self.session, has_room), daemon=True).start()
         deadline = time.monotonic() + PROBE_TIMEOUT_S
         while not has_room.wait(CHECK_S):
-            self._had_room = False
+            self._take_turns_until = math.inf
             [(has_other_jobs, is_busy)] = connection.execute(statement("find_pool_users")).fetchall()
             is_hopeless = time.monotonic() > deadline or (not is_busy and (has_other_jobs or self._was_alone))
+            if is_hopeless and not self._has_logged:
+                self._has_logged = True
+                logger.warning(
+                    "The connection pooler has too few server connections, so jobs wait to begin transactions."
+                )
             if is_hopeless and has_other_jobs:
                 self._was_alone = False
                 connection.rollback()
@@ -86,8 +99,9 @@ class Admission:
             _mark(connection)
             if is_hopeless:
                 break
-        self._had_room = has_room.is_set()
-        self._was_alone = not self._had_room
+        self._was_alone = not has_room.is_set()
+        if not self._was_alone:
+            self._take_turns_until = min(self._take_turns_until, time.monotonic() + SHORTAGE_S)
         return has_room
 
     @staticmethod
