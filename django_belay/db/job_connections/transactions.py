@@ -48,16 +48,16 @@ class JobTransactions:
         self._has_room = threading.Event()
         self._writes: list[_Write] = []
         self._lock = threading.RLock()  # Any thread or task of the job can call the storage.
-        wrappers: dict[str, Callable[..., Any]] = {
-            "create_cursor": self._begin,
-            "validate_no_broken_transaction": self._begin,  # Called for each query of an existing cursor.
-            "_commit": self._commit,
-            "_rollback": self._roll_back,
-            "_close": self._roll_back,
-            "_savepoint_rollback": self._roll_back_to,
-        }
-        for name, wrapper in wrappers.items():
-            setattr(connection, name, partial(wrapper, getattr(connection, name)))
+        # Django calls the second method for each query of an existing cursor.
+        for name in ("create_cursor", "validate_no_broken_transaction"):
+            setattr(connection, name, partial(self._begin, getattr(connection, name)))
+        for name, handler in (
+            ("_commit", self._commit),
+            ("_rollback", self._roll_back),
+            ("_close", self._roll_back),
+            ("_savepoint_rollback", self._roll_back_to),
+        ):
+            setattr(connection, name, partial(self._handle, handler, getattr(connection, name)))
 
     def is_open(self) -> bool:
         return self._run is not None
@@ -109,34 +109,35 @@ class JobTransactions:
             self._run = run
             job_transaction.set(self)
 
-    def _commit(self, original: Callable[[], None]) -> None:
-        raw = self._connection.connection
-        if raw and raw.pgconn.transaction_status == TransactionStatus.INERROR:  # COMMIT rolls back.
-            self._roll_back(original)
+    def _handle(self, handler: Callable[..., None], original: Callable[..., None], *args: str) -> None:
+        if (run := self._run) is None or run._is_forked():
+            original(*args)
             return
-        with self._lock:
+        with run.uninterrupted(), self._lock:
+            handler(original, *args)
+
+    def _commit(self, original: Callable[[], None]) -> None:
+        if self._connection.connection.pgconn.transaction_status == TransactionStatus.INERROR:
+            self._roll_back(original)  # COMMIT rolls back a failed transaction.
+        else:
             original()
             self._end()
 
     def _roll_back(self, original: Callable[[], None]) -> None:
-        if (run := self._run) is None:
+        run, writes = self._run, self._end()
+        try:
             original()
-            return
-        with run.uninterrupted(), self._lock:
-            try:
-                original()
-            finally:
-                if writes := self._end():
-                    repeat = partial(atomically, _admission.session, partial(_repeat, writes))
-                    retry_during_outage(run, repeat, timeout_s=conf.worker_options().ack_retry_s)
+        finally:
+            if run and writes:
+                repeat = partial(atomically, _admission.session, partial(_repeat, writes))
+                retry_during_outage(run, repeat, timeout_s=conf.get().ack_retry)
 
     def _roll_back_to(self, original: Callable[[str], None], savepoint_id: str) -> None:
-        with self._lock:
-            original(savepoint_id)
-            number = int(savepoint_id.rpartition("x")[2]) if self._writes else 0  # Django's "s<thread>_x<n>"
-            undone = [write for write in self._writes if write.savepoint >= number]
-            del self._writes[len(self._writes) - len(undone) :]
-            _repeat(undone, self)
+        original(savepoint_id)
+        number = int(savepoint_id.rpartition("x")[2]) if self._writes else 0  # Django's "s<thread>_x<number>"
+        undone = [write for write in self._writes if write.savepoint >= number]
+        del self._writes[len(self._writes) - len(undone) :]
+        _repeat(undone, self)
 
     def _end(self) -> list[_Write]:
         if self.is_open():
