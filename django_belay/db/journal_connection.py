@@ -65,6 +65,7 @@ def owner_options(options: conf.JournalOptions, *, idle_exit_s: float | None = N
         index=start_index,
         max_state_bytes=options.max_state_bytes,
         max_history_bytes=options.max_history_bytes,
+        read_budgets=options.read_budgets,
         **overrides,
     )
 
