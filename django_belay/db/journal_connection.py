@@ -21,6 +21,7 @@ from typing import Any, Final
 from django.conf import ENVIRONMENT_VARIABLE
 
 from django_belay import conf
+from django_belay.engine.disk_space import wait_for_disk_space
 from django_belay.engine.launcher import child_environment
 from django_belay.exceptions import JournalLocked, Unavailable
 from django_belay.storage.journal.index.indexer import start_index
@@ -146,9 +147,16 @@ def remote_store(
         start = partial(start_detached, directory)
     connector = Connector(directory, start=start, after_s=after_s)
     write_settings = WriteSettings(durability=options.durability, profile=options.profile)
-    return RemoteStore(
+    return _WaitingStore(
         connector, connections=connections, timeout_s=REQUEST_TIMEOUT_S, write_settings=write_settings
     )
+
+
+class _WaitingStore(RemoteStore):
+    """A client whose calls from a job, through its context or not, wait while the disk is full."""
+
+    def _call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        return wait_for_disk_space(partial(super()._call, method, *args, **kwargs))
 
 
 class OnDemandStore:
