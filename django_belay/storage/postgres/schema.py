@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
@@ -21,6 +21,7 @@ from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.partition import index_name, index_script
 from django_belay.storage.postgres.pooler import is_pooled
 from django_belay.storage.postgres.session import Session
+from django_belay.storage.postgres.timeouts import execute_through_pooler, find_timeouts, without_timeouts
 
 CONTRACT_MAJOR: Final = 1
 MINIMUM_VERSION: Final = 3
@@ -92,11 +93,12 @@ def migrate(
 
     This is idempotent, also works on tables created by another SDK, and runs under a database-wide lock.
     Indexes on non-empty tables are built concurrently, which is not possible inside a transaction.
+    The server's timeouts do not apply, because such a build waits for every older transaction.
 
     Args:
         plan: Return the pending steps without applying them.
         partitions: The queues that need a partition index (see :mod:`.partition`).
-        source: How to open the second connection that holds the lock behind a pooler. Defaults to the
+        source: How to open the other connections that are needed behind a pooler. Defaults to the
             parameters of ``connection``.
 
     Raises:
@@ -105,10 +107,11 @@ def migrate(
     """
     if plan:
         return [step.title for step in pending(connection, partitions)]
+    source = source or {**connection.info.get_parameters(), "password": connection.info.password}
     with _migration_lock(connection, source):
         steps = pending(connection, partitions)
         for step in steps:
-            _apply(connection, step)
+            _apply(connection, step, source)
     return [step.title for step in steps]
 
 
@@ -208,36 +211,56 @@ def _has_options(connection: Connection, table: str, text: str) -> bool:
     return wanted <= set(options or ())
 
 
-def _apply(connection: Connection, step: Step) -> None:
-    if step.index is not None:
-        _build(connection, step, step.index)
+def _apply(connection: Connection, step: Step, source: ConnectionSource) -> None:
+    if step.index is not None and _needs_concurrent_build(connection, step):
+        _build_concurrently(connection, step, source)
         return
-    with nullcontext() if _in_transaction(connection) else connection.transaction():
+    with (
+        nullcontext() if _in_transaction(connection) else connection.transaction(),
+        without_timeouts(connection),
+    ):
+        if step.is_invalid:
+            connection.execute(f"DROP INDEX {step.index}".encode(), prepare=False)
         connection.execute(step.script.encode(), prepare=False)
 
 
-def _build(connection: Connection, step: Step, index: str) -> None:
-    """Build an index, concurrently if the table has rows so that writers are not blocked."""
+def _needs_concurrent_build(connection: Connection, step: Step) -> bool:
+    """Return whether a plain build would block writers, because it reads rows or first drops an index."""
     table = _INDEX_TABLE.search(step.script)[1]  # type: ignore[index]
     (has_rows,) = _fetch_one(connection, f"SELECT EXISTS (SELECT FROM {table})")  # noqa: S608 - a packaged name
-    if not has_rows:
-        if step.is_invalid:
-            connection.execute(f"DROP INDEX {index}".encode())
-        connection.execute(step.script.encode(), prepare=False)
-        return
-    if _in_transaction(connection):
+    if not _in_transaction(connection):
+        return bool(has_rows) or step.is_invalid
+    if has_rows:
         raise SchemaError(
-            f"Cannot build index {index} inside a transaction because {table} is not empty. "
+            f"Cannot build index {step.index} inside a transaction because {table} is not empty. "
             "Run 'manage.py belay_migrate'."
         )
+    return False
+
+
+def _build_concurrently(connection: Connection, step: Step, source: ConnectionSource) -> None:
+    has_pooler = is_pooled(connection)
+
+    def execute(statement: str) -> None:
+        if has_pooler and (timeouts := find_timeouts(connection)):
+            execute_through_pooler(source, statement, timeouts)
+            return
+        with nullcontext() if has_pooler else without_timeouts(connection):
+            connection.execute(statement.encode(), prepare=False)
+
+    drop = f"DROP INDEX CONCURRENTLY IF EXISTS {step.index}"
     if step.is_invalid:
-        connection.execute(f"DROP INDEX CONCURRENTLY {index}".encode(), prepare=False)
-    concurrently = step.script.replace("CREATE INDEX ", "CREATE INDEX CONCURRENTLY ", 1)
-    connection.execute(concurrently.encode(), prepare=False)
+        execute(drop)
+    try:
+        execute(step.script.replace("CREATE INDEX ", "CREATE INDEX CONCURRENTLY ", 1))
+    except psycopg.Error:
+        with suppress(psycopg.Error):  # The next migration then replaces the invalid index.
+            execute(drop)
+        raise
 
 
 @contextmanager
-def _migration_lock(connection: Connection, source: ConnectionSource | None) -> Iterator[None]:
+def _migration_lock(connection: Connection, source: ConnectionSource) -> Iterator[None]:
     """Hold the migration lock.
 
     A pooler would pass a session lock on to another client. Behind a pooler, an idle transaction on a second
@@ -247,15 +270,17 @@ def _migration_lock(connection: Connection, source: ConnectionSource | None) -> 
     waits for all snapshots, so the two would deadlock.
     """
     if _in_transaction(connection):
-        _fetch_one(
-            connection, "SELECT pg_advisory_xact_lock(hashtextextended(%(name)s::text, 0))", name=LOCK_NAME
-        )
+        with without_timeouts(connection):
+            _fetch_one(
+                connection,
+                "SELECT pg_advisory_xact_lock(hashtextextended(%(name)s::text, 0))",
+                name=LOCK_NAME,
+            )
         yield
         return
     if is_pooled(connection):
-        source = source or {**connection.info.get_parameters(), "password": connection.info.password}
-        with connect(source, application_name="belay-migrate") as holder, holder.transaction():
-            holder.execute(b"SET LOCAL idle_in_transaction_session_timeout = 0")
+        holder = connect(source, application_name="belay-migrate")
+        with holder, holder.transaction(), without_timeouts(holder):
             _wait_for_lock(holder, "pg_try_advisory_xact_lock")
             yield
         return
