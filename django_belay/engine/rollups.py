@@ -6,7 +6,7 @@ import secrets
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
-from datetime import timedelta
+from datetime import datetime, timedelta
 from types import NoneType
 from typing import Final, TypeAlias, TypeVar
 
@@ -46,7 +46,7 @@ class Recorder:
     def flush(self) -> None:
         """Store the counters. This never raises."""
 
-    def prune(self) -> int:
+    def prune(self, now: datetime) -> int:
         """Delete old roll-ups and return their number."""
         return 0
 
@@ -150,9 +150,9 @@ class StoringRecorder(Recorder):
         self._unwritten = []
         return True
 
-    def prune(self) -> int:
+    def prune(self, now: datetime) -> int:
         try:
-            return self._store.prune(now=self._now())
+            return self._store.prune(now=int(now.timestamp()))
         except (SchemaMissing, Unavailable):  # The sweeper must not mistake a busy file for an outage.
             return 0
 

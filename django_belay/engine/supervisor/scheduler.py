@@ -28,6 +28,8 @@ JobBuilder: TypeAlias = Callable[[CronRow, datetime], NewJob]
 ON_TIME = timedelta(minutes=1)
 # A timestamp this far in the future comes from a wrong clock rather than normal skew.
 MAX_CLOCK_SKEW = timedelta(hours=1)
+# How far ahead of the storage backend's clock a worker may fire slots.
+MAX_LEAD = timedelta(seconds=10)
 # The shortest wait between two ticks.
 MIN_DELAY = timedelta(milliseconds=10)
 
@@ -84,6 +86,8 @@ class Scheduler:
         self._settings = dict(settings or {})
         self._interval = timedelta(seconds=interval_s)
         self._ticked_at: datetime | None = None
+        # How far this node's clock exceeded MAX_LEAD at the previous tick.
+        self._excess = timedelta(0)
         self._edits = ScheduleEdits(storage)
         self._edited_at: dict[str, datetime] = {}
         # The time up to which each schedule's slots have been fired or skipped.
@@ -97,14 +101,17 @@ class Scheduler:
         self._upcoming: list[datetime] = []
 
     def tick(self) -> None:
-        self.fire_due()
+        """Fire the due slots, but not future ones if this node's clock is ahead. That would delay the schedule."""
+        now = self._clock.now()
+        self._excess = max(now - self._storage.read_clock() - MAX_LEAD, timedelta(0))
+        self.fire_due(now - self._excess)
 
     def get_delay_s(self) -> float:
         """Return the time until the next tick, which is early if an interval schedule is due before it."""
-        now = self._clock.now()
+        now = self._clock.now() - self._excess
         return min([self._interval, *(max(slot - now, MIN_DELAY) for slot in self._upcoming)]).total_seconds()
 
-    def fire_due(self) -> list[FiredSlot]:
+    def fire_due(self, now: datetime | None = None) -> list[FiredSlot]:
         """Fire the slots since the last tick, and missed slots according to each catch-up policy.
 
         An invalid schedule is logged once and does not affect the others.
@@ -112,7 +119,7 @@ class Scheduler:
         Raises:
             Unavailable: Storage is unavailable or a transaction blocks an insert. The next tick retries.
         """
-        now = self._clock.now()
+        now = now or self._clock.now()
         entries = merge_entries(self._settings, self._storage.list_crons())
         last_slots = self._storage.last_cron_slots()
         self._edited_at = self._edits.sync((entries[name] for name in self._settings), last_slots, now)

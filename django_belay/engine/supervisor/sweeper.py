@@ -29,7 +29,7 @@ PRUNE_BATCH = 500
 #: How long one sweep may prune a table. A limit on rows would fall behind fast workers.
 MAX_PRUNE_S = 2.5
 PRUNE_INTERVAL_S = 60.0
-CLOCK_INTERVAL_S = 60.0
+SKEW_WARNING_INTERVAL_S = 60.0
 RATE_TTL = timedelta(days=1)
 NODE_TTL = timedelta(hours=1)
 #: Warn about transactions that have been open for longer than this.
@@ -45,11 +45,10 @@ class Sweeper:
         self._clock: Clock = services.clock
         self._options: WorkerOptions = services.options
         self._prune_at = 0.0
-        self._check_clock_at = 0.0
-        self._is_skewed = False
+        self._warn_at = 0.0  # Zero while the clock is not skewed.
         self._had_outage = False
         self._reclaim_at = 0.0
-        self._swept_at: datetime | None = None
+        self._swept_at: tuple[datetime, float] | None = None
         self._is_late = False
         self._warned_pid: object = None
 
@@ -59,45 +58,35 @@ class Sweeper:
         Raises:
             Unavailable: Storage is unavailable. The changes made so far are kept.
         """
-        was_late, self._is_late = self._is_late, self._is_overdue()
-        # A sweeper that is late every time is merely slow, and must still reclaim.
-        if self._is_late and not was_late:
-            self._leave_time_to_renew()
         try:
-            return self._sweep()
+            now = self._read_checked_time()
+            return 0 if now is None else self._sweep(now)
         except Unavailable:
             self.record_outage()
             raise
-        finally:
-            self._swept_at = self._clock.now()
 
     def record_outage(self) -> None:
         """Record an outage, so that workers get time to renew their leases before the next reclaim."""
         self._had_outage = True
 
-    def _sweep(self) -> int:
-        if self._had_outage:
-            self._storage.read_clock()  # Raises Unavailable if the outage continues.
-            self._had_outage = False
-            self._leave_time_to_renew()
-        if self._check_skew():
-            return 0
-        changed = self.reconcile()
+    def _sweep(self, now: datetime) -> int:
+        """Reclaim and prune as of ``now``, because the clock may jump after it has been checked."""
+        changed = self.reconcile(now)
         if time.monotonic() >= self._prune_at:
             self._prune_at = time.monotonic() + PRUNE_INTERVAL_S
             changed += self._try("enqueue on_failure jobs", partial(enqueue_deferred, self._services))
-            changed += self._prune()
+            changed += self._prune(now)
             self._try("check for old transactions", self._check_transactions)
         self._services.rollups.flush()
         return changed
 
-    def reconcile(self) -> int:
+    def reconcile(self, now: datetime | None = None) -> int:
         """Reclaim expired leases and repair missed wake-ups. Return the number of changed rows."""
-        storage, now = self._storage, self._clock.now
-        changed = self._try("reclaim expired leases", self._reclaim)
-        changed += self._try("reconcile parent jobs", lambda: storage.resettle_parents(now=now()))
-        changed += self._try("reconcile signal waits", lambda: storage.resettle_signals(now=now()))
-        changed += self._try("reconcile workflows", lambda: storage.resettle_workflows(now=now()))
+        storage, now = self._storage, now or self._clock.now()
+        changed = self._try("reclaim expired leases", lambda: self._reclaim(now))
+        changed += self._try("reconcile parent jobs", lambda: storage.resettle_parents(now=now))
+        changed += self._try("reconcile signal waits", lambda: storage.resettle_signals(now=now))
+        changed += self._try("reconcile workflows", lambda: storage.resettle_workflows(now=now))
         return changed
 
     def _try(self, name: str, operation: Callable[[], int]) -> int:
@@ -110,48 +99,55 @@ class Sweeper:
             sweeper_log.exception("The sweeper could not %s; continuing with its other tasks.", name)
             return 0
 
-    def _check_skew(self) -> bool:
-        if time.monotonic() < self._check_clock_at:
-            return self._is_skewed
+    def _read_checked_time(self) -> datetime | None:
+        """Return this node's time, or ``None`` if it differs too much from the storage backend's."""
         before, storage_time, after = self._clock.now(), self._storage.read_clock(), self._clock.now()
-        if (after - before).total_seconds() > self._options.renew_interval_s:
-            self._leave_time_to_renew()
         # Do not count the query's round-trip time as skew.
-        skew = min(max(storage_time, before), after) - storage_time
-        was_skewed, self._is_skewed = self._is_skewed, abs(skew) > self._options.lease_ttl / 3
-        self._check_clock_at = time.monotonic() + CLOCK_INTERVAL_S
-        if self._is_skewed:
+        now = min(max(storage_time, before), after)
+        is_slow = (after - before).total_seconds() > self._options.renew_interval_s
+        if self._has_missed_time(now) or is_slow or self._had_outage:
+            self._leave_time_to_renew()
+        self._had_outage = False
+        if abs(now - storage_time) <= self._options.lease_ttl / 3:
+            if self._warn_at:
+                sweeper_log.warning("This node's clock is synchronized again; resumed sweeping.")
+            self._warn_at = 0.0
+            return now
+        if time.monotonic() >= self._warn_at:
+            self._warn_at = time.monotonic() + SKEW_WARNING_INTERVAL_S
             sweeper_log.warning(
                 "This node's clock differs from the storage backend's by %.1f s, more than a third of the "
                 "lease duration. Sweeping is paused on this node. Synchronize its clock with NTP.",
-                skew.total_seconds(),
+                (now - storage_time).total_seconds(),
             )
-        elif was_skewed:
-            sweeper_log.warning("This node's clock is synchronized again; resumed sweeping.")
-        return self._is_skewed
+        return None
 
     def _leave_time_to_renew(self) -> None:
         """Postpone reclaiming, so that live workers can renew leases that expired during an outage."""
         self._reclaim_at = time.monotonic() + self._options.lease_ttl.total_seconds() / 2
 
-    def _is_overdue(self) -> bool:
-        """Return whether this sweep is so late that the process was probably suspended.
+    def _has_missed_time(self, now: datetime) -> bool:
+        """Return whether the clock has jumped or the process was suspended since the previous sweep.
 
-        If this process is the journal owner, no worker could renew its leases during that time.
+        The storage backend's clock shows neither if it is on the same host, as a journal's always is.
         """
-        if self._swept_at is None:
+        previous, self._swept_at = self._swept_at, (now, time.monotonic())
+        if previous is None:
             return False
-        pause_s = (self._clock.now() - self._swept_at).total_seconds()
-        return pause_s > self._options.sweep_interval_s + self._options.renew_interval_s
+        unrenewed_s = (now - previous[0]).total_seconds() - self._options.renew_interval_s
+        was_late, self._is_late = self._is_late, unrenewed_s > self._options.sweep_interval_s
+        has_jumped = unrenewed_s > time.monotonic() - previous[1]
+        # A sweeper that is late every time is merely slow, and must still reclaim.
+        return has_jumped or (self._is_late and not was_late)
 
-    def _reclaim(self) -> int:
+    def _reclaim(self, now: datetime) -> int:
         changed = 0
         for _ in range(MAX_RECLAIM_BATCHES):
             started = time.monotonic()
             if started < self._reclaim_at:
                 break
             batch = self._storage.reclaim_expired(
-                now=self._clock.now(),
+                now=now,
                 backoff=default_delay,
                 follow_ups=partial(build_follow_ups, self._services, error="lease_expired"),
                 limit=RECLAIM_BATCH,
@@ -222,26 +218,24 @@ class Sweeper:
         self._warned_pid = pid if is_old else None
         return 0
 
-    def _prune(self) -> int:
-        storage, clock, options = self._storage, self._clock, self._options
+    def _prune(self, now: datetime) -> int:
+        storage, options = self._storage, self._options
         return (
             self._try(
                 "prune jobs",
                 lambda: self._in_batches(
-                    lambda limit: storage.prune_jobs(options.retention, now=clock.now(), limit=limit)
+                    lambda limit: storage.prune_jobs(options.retention, now=now, limit=limit)
                 ),
             )
             + self._try(
                 "prune signals",
                 lambda: self._in_batches(
-                    lambda limit: storage.prune_signals(
-                        older_than=clock.now() - options.signal_ttl, limit=limit
-                    )
+                    lambda limit: storage.prune_signals(older_than=now - options.signal_ttl, limit=limit)
                 ),
             )
-            + self._try("prune rate counters", lambda: storage.prune_rate(older_than=clock.now() - RATE_TTL))
-            + self._try("prune heartbeats", lambda: storage.prune_nodes(older_than=clock.now() - NODE_TTL))
-            + self._try("prune history", self._services.rollups.prune)
+            + self._try("prune rate counters", lambda: storage.prune_rate(older_than=now - RATE_TTL))
+            + self._try("prune heartbeats", lambda: storage.prune_nodes(older_than=now - NODE_TTL))
+            + self._try("prune history", lambda: self._services.rollups.prune(now))
         )
 
     def _in_batches(self, prune: Callable[[int], int]) -> int:

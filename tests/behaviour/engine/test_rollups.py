@@ -333,7 +333,7 @@ def test_jobs_run_before_the_migration(postgres_store, connection, clock, caplog
         with caplog.at_level(logging.WARNING):
             run()
             run()
-            assert bench.services.rollups.prune() == 0
+            assert bench.services.rollups.prune(bench.clock.now()) == 0
     finally:
         connection.execute("ALTER TABLE hidden RENAME TO belay_x_rollups")
     [message] = caplog.messages

@@ -396,6 +396,24 @@ def test_many_schedulers_fire_each_slot_once(
     assert len(stores[0].list_jobs(JobFilter(), limit=1000)) == len(expected)
 
 
+def test_clock_that_jumps_ahead_fires_no_future_slot(
+    store: Storage, clock: SimClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every worker would then wait for the time of that slot."""
+    monkeypatch.setattr(store, "read_clock", clock.now)
+    wrong = SimClock(clock.now())
+    scheduler = make_scheduler(store, wrong, entry(expression="@every 60s"))
+    scheduler.tick()
+    wrong.advance(timedelta(days=1))
+    scheduler.tick()
+    assert store.last_cron_slots() == {}
+    assert scheduler.get_delay_s() == 20
+    for each in (clock, wrong):
+        each.advance(MINUTE)
+    scheduler.tick()
+    assert stored_slots(store) == ["12:01"]
+
+
 def test_schedulers_with_skewed_clocks_fire_no_slot_twice(store: Storage) -> None:
     rng = random.Random(0)
     clocks = [SimClock(NOON + timedelta(seconds=rng.uniform(-90, 90))) for _ in range(3)]
@@ -593,7 +611,7 @@ def test_uncommitted_unique_key_does_not_block_other_schedules(
 
     entries = {name: entry(name) for name in ("blocked", "free")}
     scheduler = Scheduler(storage=store, clock=clock, build=build_unique, settings=entries)
-    scheduler.tick()
+    scheduler.fire_due()
     clock.advance(60)
     with psycopg.connect(**behaviour_params) as importing:  # type: ignore[arg-type]
         importing.execute(
@@ -601,7 +619,7 @@ def test_uncommitted_unique_key_does_not_block_other_schedules(
             " VALUES ('k', 'default', 'blocked', 'incomplete', now())"
         )
         with pytest.raises(Contended):
-            scheduler.tick()
+            scheduler.fire_due()
         assert list(store.last_cron_slots()) == ["free"]
 
 

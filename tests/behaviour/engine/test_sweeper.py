@@ -149,6 +149,88 @@ def test_clock_skew_is_logged_and_pauses_sweeping(
     assert Sweeper(bench.services).run_once() == 1
 
 
+@pytest.mark.parametrize("when", ["between sweeps", "during the check", "after the check"])
+def test_clock_that_jumps_ahead_reclaims_and_prunes_nothing(
+    bench: Workbench,
+    storage: Any,
+    clock: SimClock,
+    sweeper_time: FakeTime,
+    monkeypatch: pytest.MonkeyPatch,
+    when: str,
+) -> None:
+    monkeypatch.setattr(sweeper, "PRUNE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(sweeper, "RECLAIM_BATCH", 0 if when == "after the check" else 200)  # 0: repeat.
+    bench.define(lambda: None)
+    finished, running = bench.add(), bench.add()
+    bench.run()
+    bench.claim()
+    storage.put_signal("shop", "paid", 1, now=clock.now())
+    true_time = clock.now()
+    storage.read_clock = lambda: true_time
+    instance = Sweeper(bench.services)
+    instance.run_once()
+
+    def jump(result: Any = None) -> Any:
+        if clock.now() == true_time:
+            clock.advance(timedelta(days=30))
+        return result
+
+    if when == "between sweeps":
+        jump()
+    elif when == "during the check":
+        storage.read_clock = lambda: jump(true_time)
+    else:
+        storage.reclaim_expired = lambda **options: jump(
+            storage.storage.reclaim_expired(**{**options, "limit": 200})
+        )
+    for _ in range(2):
+        assert instance.run_once() == 0
+        sweeper_time.seconds += bench.services.options.lease_ttl.total_seconds() / 2
+    assert clock.now() > true_time
+    assert [storage.get_job(job_id).state for job_id in (finished, running)] == ["succeeded", "running"]
+
+
+def test_sweeping_resumes_as_soon_as_the_clock_is_corrected(
+    bench: Workbench, storage: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    expire(bench, bench.add())
+    instance = Sweeper(bench.services)
+    storage.skew = timedelta(hours=1)
+    assert [instance.run_once(), instance.run_once()] == [0, 0]
+    storage.skew = timedelta(0)
+    assert instance.run_once() == 1
+    assert [caplog.text.count(text) for text in ("Sweeping is paused", "resumed sweeping")] == [1, 1]
+
+
+@pytest.mark.parametrize("when", ["during a sweep", "after a late sweep"])
+def test_leases_can_be_renewed_after_every_clock_jumps(
+    bench: Workbench, storage: Any, clock: SimClock, sweeper_time: FakeTime, when: str
+) -> None:
+    """A journal shares its host's clock, so the jump does not appear as skew."""
+    ttl = bench.services.options.lease_ttl
+    instance = Sweeper(bench.services)
+    instance.run_once()
+    if when == "after a late sweep":
+        clock.advance(ttl)
+        sweeper_time.seconds += ttl.total_seconds()
+        instance.run_once()
+        sweeper_time.seconds += ttl.total_seconds() / 2
+    alive, dead = bench.add(), bench.add()
+    job, _ = bench.claim()
+    bench.claim()
+    if when == "during a sweep":
+        storage.resettle_workflows = lambda **_: clock.advance(2 * ttl) and 0
+        instance.run_once()
+        del storage.resettle_workflows
+    else:
+        clock.advance(2 * ttl)
+    assert instance.run_once() == 0
+    storage.renew_leases([Lease.from_job(job)], until=clock.now() + ttl)
+    sweeper_time.seconds += ttl.total_seconds() / 2
+    assert instance.run_once() == 1
+    assert [storage.get_job(job_id).state for job_id in (alive, dead)] == ["running", "ready"]
+
+
 def test_failing_task_does_not_stop_other_tasks(
     bench: Workbench, storage: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -292,25 +374,31 @@ def test_repeatedly_stalled_sweeper_still_reclaims(bench: Workbench, sweeper_tim
     expire(bench, bench.add())
     assert sweeper.run_once() == 0
     expire(bench, bench.add())
-    sweeper_time.seconds += bench.services.options.lease_ttl.total_seconds()
+    sweeper_time.seconds += 2 * bench.services.options.lease_ttl.total_seconds()
     assert sweeper.run_once() == 2
 
 
-def test_long_sweep_interval_is_not_a_stall(storage: Any, clock: SimClock) -> None:
+def test_long_sweep_interval_is_not_a_stall(storage: Any, clock: SimClock, sweeper_time: FakeTime) -> None:
     bench = Workbench(storage, clock, sweep_interval_s=600.0)
     sweeper = Sweeper(bench.services)
     sweeper.run_once()
     bench.add()
     bench.claim()
     clock.advance(600)
+    sweeper_time.seconds += 600
     assert sweeper.run_once() == 1
 
 
 @pytest.mark.parametrize("delayed", ["request", "response"])
 def test_slow_clock_read_counts_as_stall_not_skew(
-    bench: Workbench, storage: Any, clock: SimClock, sweeper_time: FakeTime, delayed: str
+    bench: Workbench,
+    storage: Any,
+    clock: SimClock,
+    sweeper_time: FakeTime,
+    delayed: str,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Mistaking the delay for clock skew would pause sweeping for a minute."""
+    """Mistaking the delay for clock skew would log a false warning."""
     job_id, ttl = bench.add(), bench.services.options.lease_ttl
     bench.claim()
 
@@ -322,9 +410,13 @@ def test_slow_clock_read_counts_as_stall_not_skew(
     storage.read_clock = read_clock_slowly
     sweeper = Sweeper(bench.services)
     assert sweeper.run_once() == 0
+    del storage.read_clock
+    sweeper_time.seconds += 2 * ttl.total_seconds()
+    sweeper.run_once()
     sweeper_time.seconds += ttl.total_seconds() / 2
-    assert sweeper.run_once() == 1
+    sweeper.run_once()
     assert storage.get_job(job_id).state == "ready"
+    assert "Sweeping is paused" not in caplog.text
 
 
 @pytest.mark.postgres

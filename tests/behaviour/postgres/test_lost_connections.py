@@ -144,7 +144,7 @@ def _make_scheduler(store: Storage, clock: SimClock) -> Iteration:
     scheduler = Scheduler(
         storage=store, clock=clock, build=lambda row, _: NewJob(kind=row.kind), settings={"each": schedule}
     )
-    return scheduler.tick
+    return scheduler.fire_due
 
 
 def _make_heartbeat(store: Storage, clock: SimClock) -> Iteration:
