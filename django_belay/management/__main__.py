@@ -2,8 +2,8 @@
 
 from django.core.management import execute_from_command_line
 
-from django_belay.management.startup import setup_django
+from django_belay.management.startup import prepare_setup
 
 if __name__ == "__main__":
-    setup_django()
+    prepare_setup()
     execute_from_command_line()

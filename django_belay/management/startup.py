@@ -11,14 +11,18 @@ from django_belay.engine.launcher import GEVENT_VARIABLE
 
 
 def setup_django() -> None:
-    """Call ``django.setup()``, first installing django-configurations' importer if the project uses it."""
+    prepare_setup()
+    django.setup()
+
+
+def prepare_setup() -> None:
+    """Prepare for ``django.setup()`` in projects that use django-configurations or gevent."""
     if os.environ.get("DJANGO_CONFIGURATION") and find_spec("configurations"):
         from configurations import importer
 
         importer.install()
     if os.environ.get(GEVENT_VARIABLE):
         _prevent_monkey_patching()
-    django.setup()
 
 
 def _prevent_monkey_patching() -> None:

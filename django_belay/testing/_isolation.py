@@ -6,7 +6,6 @@ transaction, a failed query aborts the whole transaction, and nothing ever commi
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -16,8 +15,9 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import TransactionManagementError
 
 from django_belay.db import CallersTransaction
+from django_belay.logs import get_logger
 
-logger = logging.getLogger("django_belay.testing")
+logger = get_logger("django_belay.testing")
 
 
 @contextmanager
