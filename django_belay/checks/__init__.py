@@ -27,6 +27,7 @@ from django_belay.contract.inputs.returns import return_codec
 from django_belay.contract.masking import mask_secrets
 from django_belay.contract.parsing import suggest
 from django_belay.databases import ENGINE, INDEX, ROUTER
+from django_belay.engine.execution.middleware import is_guessed_async
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidCron, InvalidInput, PayloadTooLarge
 from django_belay.inspection.connection import index_connection
 from django_belay.registry import JobDefinition, registry
@@ -215,9 +216,18 @@ def _check_dotted_paths(config: conf.Settings) -> Iterator[checks.CheckMessage]:
         paths.append(("CLOCK", config.clock))
     for key, path in paths:
         try:
-            conf.import_callable(key, path)
+            value = conf.import_callable(key, path)
         except ConfigurationError as error:
             yield checks.Error(str(error), hint="Correct the dotted path, or remove it.", id="belay.E013")
+            continue
+        if key == "MIDDLEWARE" and is_guessed_async(value):
+            yield checks.Warning(
+                f"Middleware {path!r} appears to handle awaitables, so call_next() returns to it before an "
+                "async job has run, and its with and try blocks do not surround the job.",
+                hint=f"If that is intended, set {path.rpartition('.')[2]}.async_capable = True. "
+                "Set it to False to make call_next() wait for the job.",
+                id="belay.W025",
+            )
 
 
 def _check_steps() -> Iterator[checks.CheckMessage]:

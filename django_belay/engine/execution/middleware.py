@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import dis
 import inspect
+import re
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache, partial
+from itertools import groupby
 from types import CodeType, FunctionType, ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from asgiref.sync import async_to_sync, sync_to_async
 
@@ -16,6 +20,10 @@ from django_belay.engine.options import CallNext, Middleware
 
 if TYPE_CHECKING:
     from django_belay.engine.context.sync_context import JobContext
+
+_LOOP_NAMES = {"isawaitable", "iscoroutine", "isfuture", "current_task", "get_running_loop", "get_event_loop"}
+_LOOP_FUNCTIONS = (asyncio.create_task, asyncio.ensure_future, asyncio.gather, asyncio.shield, asyncio.Task)
+_BLOCKING_NAMES = {"async_to_sync", "run_coroutine_threadsafe", "run_until_complete"}
 
 
 def with_middleware(
@@ -62,31 +70,52 @@ async def _resolve(call: CallNext, context: JobContext) -> Any:
 
 def is_async_capable(handler: Middleware) -> bool:
     """Return whether middleware expects ``call_next`` to return an awaitable for an async job."""
+    return _classify(handler) is not False
+
+
+def is_guessed_async(handler: Middleware) -> bool:
+    """Return whether middleware is async-capable only because its code suggests so."""
+    return _classify(handler) == "guessed"
+
+
+def _classify(handler: Middleware) -> bool | Literal["guessed"]:
     if hasattr(handler, "async_capable"):
         return bool(handler.async_capable)
     if isinstance(handler, partial):
-        return is_async_capable(handler.func)
-    instance = getattr(handler, "__self__", handler)
-    owner: Any = type(instance)
+        return _classify(handler.func)
+    owner: Any = type(getattr(handler, "__self__", handler))
     function = getattr(handler, "__func__", handler) if inspect.isroutine(handler) else owner.__call__
-    return _uses_coroutines(function, owner)
+    return inspect.iscoroutinefunction(function) or (_handles_awaitables(function, owner) and "guessed")
 
 
 @cache
-def _uses_coroutines(function: Callable[..., Any], owner: type) -> bool:
-    """Return whether a function is async, defines or names an async function, or tests for awaitables."""
-    if inspect.iscoroutinefunction(function):
-        return True
+def _handles_awaitables(function: Callable[..., Any], owner: type) -> bool:
+    """Guess whether a function is written for the first release, in which ``call_next`` never waited.
+
+    Such a function tests for an awaitable, uses the running loop, or starts a coroutine that it does not wait
+    for. Names are resolved line by line, so that ``asyncio.TimeoutError`` or ``asyncio.run()`` is no evidence.
+    """
     function = inspect.unwrap(function)
     if not hasattr(function, "__code__"):
         return False
-    code, closure = function.__code__, inspect.getclosurevars(function)
-    codes = [code, *(constant for constant in code.co_consts if isinstance(constant, CodeType))]
-    values = [*closure.globals.values(), *closure.nonlocals.values()]
-    namespaces = [owner, *(value for value in values if issubclass(type(value), type | ModuleType))]
-    values += [inspect.getattr_static(space, name, None) for space in namespaces for name in code.co_names]
-    return (
-        any(block.co_flags & inspect.CO_COROUTINE for block in codes)
-        or any(type(value) is FunctionType and inspect.iscoroutinefunction(value) for value in values)
-        or not {"asyncio", "isawaitable", "iscoroutine"}.isdisjoint(code.co_names)
-    )
+    code = function.__code__
+    scope = {"asyncio": asyncio, **function.__globals__, **inspect.getclosurevars(function).nonlocals}
+    blocks = (constant for constant in code.co_consts if isinstance(constant, CodeType))
+    coroutines = {block.co_name for block in blocks if block.co_flags & inspect.CO_COROUTINE}
+    for names in _names_by_line(code):
+        values = [scope.get(name) for name in names]
+        spaces = [owner, *(value for value in values if issubclass(type(value), type | ModuleType))]
+        values += [inspect.getattr_static(space, name, None) for space in spaces for name in names]
+        if names & _LOOP_NAMES or any(value is known for value in values for known in _LOOP_FUNCTIONS):
+            return True
+        is_blocking = names & _BLOCKING_NAMES or any(value is asyncio.run for value in values)
+        functions = (value for value in values if type(value) is FunctionType)
+        if not is_blocking and (names & coroutines or any(map(inspect.iscoroutinefunction, functions))):
+            return True
+    return inspect.iscoroutinefunction(function)
+
+
+def _names_by_line(code: CodeType) -> Iterator[set[str]]:
+    for _, line in groupby(dis.get_instructions(code), lambda op: op.positions and op.positions.lineno):
+        loads = (op.argval for op in line if re.search("LOAD(?!_CONST)|IMPORT", op.opname))
+        yield {str(name) for load in loads for name in (load if isinstance(load, tuple) else [load])}
