@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
 
 from django_belay.engine.ipc import Channel
 from django_belay.engine.programs import MARKER_VARIABLE, new_marker
@@ -17,6 +20,7 @@ GEVENT_VARIABLE = "BELAY_PARENT_USES_GEVENT"
 
 _LAST_STANDARD_FILE = 2
 _SWITCH_INTERVAL_S = 0.0005
+_PR_GET_CHILD_SUBREAPER = 37
 
 
 class MarkedProcess(subprocess.Popen[bytes]):
@@ -67,6 +71,35 @@ def set_up_service_process() -> None:
     """
     open_standard_files()
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
+
+
+class OrphanReaper:
+    """Collects the exit statuses of the orphans that Linux assigns to process 1 or to a subreaper.
+
+    Orphans become children of the main thread. Processes that other threads have started, or that already
+    exist, are left to the code that waits for them.
+    """
+
+    def __init__(self) -> None:
+        is_subreaper = ctypes.c_int()
+        if sys.platform == "linux":
+            ctypes.CDLL(None).prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(is_subreaper))
+        self._adopts = os.getpid() == 1 or bool(is_subreaper)
+        self._existing = self._list_children()
+
+    def reap(self, *, keep: Iterable[int] = ()) -> None:
+        """Reap the orphans that have exited. ``keep`` has the pids that the main thread has started since."""
+        children = self._list_children()
+        self._existing &= children
+        for pid in children.difference(self._existing, keep):
+            with suppress(ChildProcessError):
+                os.waitpid(pid, os.WNOHANG)
+
+    def _list_children(self) -> set[int]:
+        with suppress(OSError):
+            if self._adopts:
+                return set(map(int, Path(f"/proc/self/task/{os.getpid()}/children").read_bytes().split()))
+        return set()
 
 
 def ignore_signal(number: int) -> None:

@@ -21,7 +21,7 @@ from typing import Any
 from django_belay.contract.job import Lease
 from django_belay.contract.notification import Poke
 from django_belay.engine.ipc import ChannelClosed, Message
-from django_belay.engine.launcher import rss_bytes
+from django_belay.engine.launcher import OrphanReaper, rss_bytes
 from django_belay.engine.loop import Loop
 from django_belay.engine.programs import kill_programs
 from django_belay.engine.queue_table import rows_to_json
@@ -88,6 +88,7 @@ class Supervisor:
         self._echo = echo
         self._warned_of_rss = False
         self._pool = ProcessPool(spawn, services.options.processes)
+        self._orphans = OrphanReaper()
         self._leases = HeldLeases()
         self._rows: list[list[Any]] | None = None
         self._is_paused = False
@@ -332,6 +333,7 @@ class Supervisor:
 
     def _receive(self, timeout_s: float) -> None:
         self._touch_alive_file()
+        self._orphans.reap(keep=(member.process.pid for member in self._pool.members))
         for key, _ in self._selector.select(timeout_s):
             if key.data is None:
                 _drain(self._wake_in)

@@ -10,6 +10,7 @@ from django.db import connections
 from django_belay import conf, db
 from django_belay._api.run_signals import signal_hooks
 from django_belay.contrib.sentry import report_worker_errors
+from django_belay.engine.launcher import OrphanReaper
 from django_belay.engine.loop import Loop
 from django_belay.engine.rollups import StoringRecorder
 from django_belay.engine.services import Services
@@ -77,8 +78,10 @@ class Command(output.PrintingCommand):
             # The handler must not take a lock, because the interrupted main thread may hold it.
             signal.signal(number, lambda received, _frame: signals.append(received))
         loop = Loop("sweep", sweeper.run_once, interval_s=interval_s, log=sweeper_log)
+        orphans = OrphanReaper()
         loop.start()
         while not signals:
+            orphans.reap()
             if loop.join(0.5):
                 raise CommandError("The sweeper thread stopped unexpectedly.")
         loop.stop()
