@@ -181,6 +181,7 @@ class _Drain:
         self._services.queues.apply(self._storage.list_queues())
         self._written: tuple[Ack, AckResult] | None = None
         self._runner = Runner(self._services, self._submit)
+        self._runner.finisher.keeps_tracebacks = True  # The test receives the exceptions.
         self._sweeper = Sweeper(self._services)
 
     def run(self, *, with_scheduled: bool) -> DrainReport:

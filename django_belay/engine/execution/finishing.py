@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import time
 from asyncio import CancelledError
 from collections.abc import Callable, Sequence
@@ -16,6 +17,7 @@ from django_belay.contract.job import Job
 from django_belay.contract.outcome import Failed, Outcome, Retried, Succeeded
 from django_belay.engine.execution.on_failure import build_follow_ups
 from django_belay.engine.execution.outcomes import build_error_entry, classify_exception, is_expected
+from django_belay.engine.execution.tracebacks import drop_tracebacks
 from django_belay.engine.run import Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import (
@@ -34,15 +36,31 @@ Submit = Callable[[Sequence[Ack], bool], Sequence[StoredOutcome | None]]
 
 _STOPS = (BudgetStop, Cancel, LeaseLost, Shutdown)
 _NO_RESULT = Succeeded()
+# Exceptions by the id of their result. Jobs that wait for the same future raise the same exception.
+_unreported: dict[int, BaseException] = {}
 
 
 @dataclass(slots=True)
 class AttemptResult:
-    """The value that a job's code returned, or the exception that it raised."""
+    """The value that a job's code returned, or the exception that it raised.
+
+    Attributes:
+        references: The exception's reference count before log handlers and signal receivers saw it.
+    """
 
     run: Run
     value: Any = None
     error: BaseException | None = None
+    references: int = sys.maxsize
+
+    def __post_init__(self) -> None:
+        if self.error is not None:
+            _unreported[id(self)] = self.error
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether a log handler or a signal receiver has kept the exception for later."""
+        return self.error is not None and sys.getrefcount(self.error) > self.references
 
 
 class Finisher:
@@ -53,9 +71,20 @@ class Finisher:
         self._hooks = services.hooks
         self._log_level = logging.INFO if services.options.logs_every_job else logging.DEBUG
         self.submit = submit
+        self.keeps_tracebacks = False
 
     def finish(self, run: Run, results: Sequence[AttemptResult], *, started: float) -> list[Ack]:
         """Submit and return the acks of a run. A job that lost its lease has none."""
+        try:
+            return self._finish(run, results, started)
+        finally:
+            is_kept = self.keeps_tracebacks or any(result.is_kept for result in results)
+            for result in results:
+                _unreported.pop(id(result), None)
+            if not is_kept:
+                drop_tracebacks((result.error for result in results), keep=_unreported.values())
+
+    def _finish(self, run: Run, results: Sequence[AttemptResult], started: float) -> list[Ack]:
         run.end()
         if run.is_abandoned:
             call_hook(self._hooks.after_job)
@@ -101,6 +130,7 @@ class Finisher:
         self._services.rollups.count_run(result.run, outcome, duration_s)
         if isinstance(outcome, Retried | Failed):
             call_hook(self._hooks.attempt_failed, job, outcome, result.error)
+        result.references = sys.getrefcount(result.error)
         _log_outcome(job, outcome, duration_s, result.error, self._log_level)
         if outcome is None:
             call_hook(self._hooks.lease_lost, job)

@@ -149,7 +149,7 @@ class AsyncExecutor:
                 result.value = await self._in_user_code(run, context)
             context.check_budget()
         except BaseException as error:
-            result.error = error
+            result = AttemptResult(run, error=error)
         run.end()
         finisher = self._runner.finisher
         return finisher.try_finish_without_blocking(result, started=started) or await self._blocking.call(
