@@ -48,6 +48,7 @@ class Sweeper:
         self._warn_at = 0.0  # Zero while the clock is not skewed.
         self._had_outage = False
         self._reclaim_at = 0.0
+        self._sweep_at = 0.0
         self._swept_at: tuple[datetime, float] | None = None
         self._is_late = False
         self._warned_pid: object = None
@@ -60,7 +61,7 @@ class Sweeper:
         """
         try:
             now = self._read_checked_time()
-            return 0 if now is None else self._sweep(now)
+            return 0 if now is None or time.monotonic() < self._sweep_at else self._sweep(now)
         except Unavailable:
             self.record_outage()
             raise
@@ -71,6 +72,7 @@ class Sweeper:
 
     def _sweep(self, now: datetime) -> int:
         """Reclaim and prune as of ``now``, because the clock may jump after it has been checked."""
+        started = time.monotonic()
         changed = self.reconcile(now)
         if time.monotonic() >= self._prune_at:
             self._prune_at = time.monotonic() + PRUNE_INTERVAL_S
@@ -78,6 +80,10 @@ class Sweeper:
             changed += self._prune(now)
             self._try("check for old transactions", self._check_transactions)
         self._services.rollups.flush()
+        if time.monotonic() - started > self._options.renew_interval_s:
+            # A full pooler stalls renewals too. Skip whole sweeps, so that a slow sweeper still reclaims.
+            self._leave_time_to_renew()
+            self._sweep_at = self._reclaim_at
         return changed
 
     def reconcile(self, now: datetime | None = None) -> int:

@@ -378,6 +378,26 @@ def test_repeatedly_stalled_sweeper_still_reclaims(bench: Workbench, sweeper_tim
     assert sweeper.run_once() == 2
 
 
+def test_leases_can_be_renewed_after_each_slow_sweep(
+    bench: Workbench, storage: Any, sweeper_time: FakeTime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A transaction that holds a pooler's only connection delays whichever statement comes next."""
+    ttl_s = bench.services.options.lease_ttl.total_seconds()
+
+    def stall(*, now: datetime) -> int:
+        expire(bench, bench.add())
+        sweeper_time.seconds += ttl_s * 2
+        return 0
+
+    monkeypatch.setattr(storage, "resettle_signals", stall)
+    sweeper = Sweeper(bench.services)
+    sweeper.run_once()
+    for _ in range(2):
+        assert sweeper.run_once() == 0
+        sweeper_time.seconds += ttl_s / 2
+        assert sweeper.run_once() >= 1
+
+
 def test_long_sweep_interval_is_not_a_stall(storage: Any, clock: SimClock, sweeper_time: FakeTime) -> None:
     bench = Workbench(storage, clock, sweep_interval_s=600.0)
     sweeper = Sweeper(bench.services)
