@@ -19,6 +19,7 @@ import pytest
 from django.core.management import CommandError
 
 from django_belay import conf
+from django_belay.checks import check_belay
 from django_belay.contract.job import NewJob
 from django_belay.exceptions import CorruptRecord, JournalLocked
 from django_belay.management import journal_access
@@ -146,6 +147,17 @@ def test_other_damage_is_rejected(journal: JournalDirectory, change: Damage, ind
     assert code == 1
     assert "--replace" not in report["message"]
     assert contents(journal.directory) == before
+
+
+def test_system_check_names_the_command(journal: JournalDirectory) -> None:
+    def hints() -> list[str | None]:
+        return [message.hint for message in check_belay() if message.id == "belay.W028"]
+
+    assert hints() == []
+    damage(journal)
+    assert hints() == ["Run 'manage.py belay_journal salvage --replace'."]
+    with acquire(str(journal.store)):  # An owner may be in the middle of a write.
+        assert hints() == []
 
 
 def test_only_segment_is_not_replaced_with_an_empty_one(journal: JournalDirectory) -> None:

@@ -26,6 +26,7 @@ UNSAFE_MODULES = {
 }  # fmt: skip
 #: Modules that import multiprocessing, whose connections pickle their messages.
 PICKLED = {
+    "db/temporary_directories.py:<module>": "only asks which test run this process belongs to",
     "engine/isolation.py:<module>": "the worker's end of the socket pair to an isolated job",
     "engine/worker/isolated_executor.py:<module>": "isolated jobs have the same privileges as their worker",
     "engine/worker/job_process.py:<module>": "the isolated job's end of the socket pair",
@@ -66,9 +67,14 @@ SQL = {
     "storage/postgres/listen.py:_listen": "a channel name of letters, digits and underscores",
     "storage/postgres/pool.py:_execute": "packaged SQL files, with numbered placeholders",
     "storage/postgres/schema.py:_apply": "packaged SQL files",
-    "storage/postgres/schema.py:_build": "index and table names from packaged SQL files",
+    "storage/postgres/schema.py:_build_concurrently": "packaged SQL files and their index names",
+    "storage/postgres/schema.py:_needs_concurrent_build": "table names from packaged SQL files",
     "storage/postgres/schema.py:_fetch_one": "constant strings",
     "storage/postgres/schema.py:_wait_for_lock": "function and lock names defined in the module",
+    "storage/postgres/schema.py:execute": "the statements of _build_concurrently()",
+    "storage/postgres/timeouts.py:_set": "a constant string",
+    "storage/postgres/timeouts.py:execute_through_pooler": "the statements of _build_concurrently()",
+    "storage/postgres/timeouts.py:find_timeouts": "a constant string",
 }
 
 SQL_CALLS = {"execute", "executemany", "executescript", "mogrify", "raw", "RawSQL", "extra", "SQL"}

@@ -46,7 +46,7 @@ class PinMixin(StoreMixin):
 
     def _find_pin(self, job_ids: Iterable[int | None]) -> Pin:
         """Return the pin of the first of these jobs that has one."""
-        return next((self._pin(job_id) for job_id in job_ids if job_id in self._pins), UNPINNED)
+        return next((self._pin(job_id) for job_id in job_ids if job_id and job_id in self._pins), UNPINNED)
 
 
 def array_params(pins: Iterable[Pin]) -> dict[str, Any]:
