@@ -20,6 +20,7 @@ from django.db.models import ForeignObjectRel
 from django_belay import conf, steps
 from django_belay._api import discovery
 from django_belay._api.cron_job import build_job, get_settings_schedules
+from django_belay.checks._leftover_journal import check_leftover_journals
 from django_belay.conf import _default_journal
 from django_belay.conf._reader import Problem
 from django_belay.contract.cron import find_zone, parse_schedule
@@ -44,6 +45,7 @@ def check_belay(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> lis
     if config.backend == conf.POSTGRES:
         messages += _check_database(config.postgres.database)
         messages += _check_foreign_keys()
+        messages += check_leftover_journals()
     if config.journal is not None:
         messages += _check_journal(config.journal, is_default=config.is_default_journal)
     messages += _check_sqlite_transactions(config)
