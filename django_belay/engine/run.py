@@ -80,6 +80,7 @@ class Run:
         resources: The resources to stop when the run is interrupted, under arbitrary keys.
         is_abandoned: Whether the attempt was finished although its code had not stopped.
         keeps_process: Whether an isolated job's process may run another job afterwards.
+        on_paused: Called when the timeout is paused or resumed, for a watchdog in another process.
     """
 
     __slots__ = (
@@ -97,6 +98,7 @@ class Run:
         "job",
         "keeps_process",
         "lease",
+        "on_paused",
         "prefetched_steps",
         "resources",
     )
@@ -117,6 +119,7 @@ class Run:
         self.resources: dict[object, Resource] = {}
         self.is_abandoned = False
         self.keeps_process = False
+        self.on_paused: Callable[[bool], None] = lambda is_paused: None
         # The duration of completed waits, and the start of the current one.
         self._waited: tuple[float, float | None] = (0.0, None)
 
@@ -203,11 +206,15 @@ class Run:
     @contextmanager
     def timeout_paused(self) -> Iterator[None]:
         """Exclude a block from the job's timeout."""
-        self._waited = (self.waited_s, time.monotonic())
+        self.set_paused(True)
         try:
             yield
         finally:
-            self._waited = (self.waited_s, None)
+            self.set_paused(False)
+
+    def set_paused(self, is_paused: bool) -> None:
+        self._waited = (self.waited_s, time.monotonic() if is_paused else None)
+        self.on_paused(is_paused)
 
     def user_code(self) -> _UserCode:
         """Return a context manager that allows interrupts again inside engine code."""

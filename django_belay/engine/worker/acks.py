@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import deque
@@ -14,8 +15,9 @@ from queue import Empty, Queue
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.job import Lease, LeaseKey
 from django_belay.engine.clock import Clock
+from django_belay.engine.disk_space import is_disk_full
 from django_belay.engine.telemetry import StoredOutcome, format_count, worker_log
-from django_belay.exceptions import Contended, StorageError, Unavailable
+from django_belay.exceptions import Contended, Unavailable
 from django_belay.storage.base import Ack, AckGroupError, AckResult, Storage
 
 MAX_GROUP_SIZE = 200
@@ -41,8 +43,8 @@ class AckWriter:
     """Accepts acks from any thread and writes them from a single thread.
 
     Acks that arrive during a write form the next group, so groups grow with the load. During an outage, acks
-    are retried for ``retry_s``. A rejected ack is replaced by a failure ack, and dropped if that is rejected
-    too. It does not delay other acks.
+    are retried for ``retry_s``, or without limit while the journal's disk is full. A rejected ack is replaced
+    by a failure ack, and dropped if that is rejected too. It does not delay other acks.
 
     While there is a backlog, the claim loop calls ``defer()`` and writes simple acks with its next claim.
     """
@@ -74,6 +76,7 @@ class AckWriter:
         self._contention_backoff = ExponentialBackoff(0.02, 5.0)
         self._retry_at = 0.0
         self._is_down = False
+        self._is_disk_full = False
         self._is_busy = False
         self._deferred: list[Ack] = []
         self._defer_until: float | None = None
@@ -239,7 +242,8 @@ class AckWriter:
         outages = [
             failure
             for failure in error.failures.values()
-            if isinstance(failure, Unavailable) and not isinstance(failure, Contended)
+            if is_disk_full(failure)
+            or (isinstance(failure, Unavailable) and not isinstance(failure, Contended))
         ]
         if outages and not any(result is not None for result in error.results):
             self._begin_outage(outages[0])
@@ -275,6 +279,11 @@ class AckWriter:
 
     def _handle_rejection(self, entry: _Delayed, error: Exception) -> None:
         """Replace a rejected ack with a simpler failure ack, or drop it if none is left to try."""
+        if is_disk_full(error):
+            entry.give_up_at = math.inf
+            self._begin_outage(error)
+            self._delay([entry])
+            return
         job_id = entry.ack.lease.job_id
         if entry.is_simplified and entry.ack.enqueue:
             self._replace(entry, replace(entry.ack, enqueue=()))
@@ -312,7 +321,7 @@ class AckWriter:
             entry.give_up_at = self._give_up_at(min_retry_s)
         with self._lock:
             self._delayed.extend(entries)
-        self._on_delayed([entry.ack.lease for entry in fresh])
+        self._on_delayed([entry.ack.lease for entry in fresh if entry.give_up_at < math.inf])
 
     def _give_up(self, entries: Sequence[_Delayed]) -> None:
         worker_log.error(
@@ -324,17 +333,18 @@ class AckWriter:
         self._finish([entry.ack.lease for entry in entries])
 
     def _give_up_at(self, min_retry_s: float) -> float:
-        return time.monotonic() + max(self._retry_s, min_retry_s)
+        return math.inf if self._is_disk_full else time.monotonic() + max(self._retry_s, min_retry_s)
 
-    def _begin_outage(self, error: StorageError) -> None:
+    def _begin_outage(self, error: Exception) -> None:
         self._retry_at = time.monotonic() + self._outage_backoff.next_s()
+        self._is_disk_full = is_disk_full(error)
         if not self._is_down:
             self._is_down = True
             worker_log.warning("Storage is unavailable; keeping job outcomes in memory: %s", error)
 
     def _end_outage(self) -> None:
         if self._is_down:
-            self._is_down = False
+            self._is_down = self._is_disk_full = False
             self._outage_backoff.reset()
             self._retry_at = 0.0
             worker_log.warning("Storage is available again; resumed writing job outcomes.")

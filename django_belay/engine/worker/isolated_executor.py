@@ -67,6 +67,13 @@ class Counted:
     amount: int
 
 
+@dataclass(frozen=True, slots=True)
+class Paused:
+    """The argument of ``Run.set_paused()``, which a job's process sends to the worker process."""
+
+    is_paused: bool
+
+
 class IsolatedExecutor:
     """Runs isolated jobs through a fork server, which is restarted if it exits."""
 
@@ -135,14 +142,14 @@ class IsolatedExecutor:
             self._await_start(run, connection)
             started = time.perf_counter()
             acks: list[Ack]
-            acks, wants_reply = process.receive()
+            acks, wants_reply = process.receive(run)
             run.end()
             for ack in acks:
                 self._services.rollups.count_run(run, ack.outcome, time.perf_counter() - started)
             stored = self._runner.finisher.submit(acks, True) if wants_reply else None
             with contextlib.suppress(EOFError, OSError):
                 connection.send(stored)
-                is_reusable = process.receive()  # It replies after sending the job_finished signal.
+                is_reusable = process.receive(run)  # It replies after sending the job_finished signal.
         finally:
             run.detach()
             if is_reusable and run.pending is None:
@@ -212,10 +219,13 @@ class _JobProcess:
         with job_socket:  # An open copy would prevent EOF when the process exits.
             self._token = server.fork(job_socket)
 
-    def receive(self) -> Any:
-        """Return the next message other than a count, or raise ``EOFError`` if the process exits first."""
-        while isinstance(message := self._read(), Counted):
-            self._rollups.add(message.queue, message.kind, message.names, message.amount)
+    def receive(self, run: Run) -> Any:
+        """Return the next message other than a count or pause. Raise ``EOFError`` if the process exits."""
+        while isinstance(message := self._read(), Counted | Paused):
+            if isinstance(message, Paused):
+                run.set_paused(message.is_paused)
+            else:
+                self._rollups.add(message.queue, message.kind, message.names, message.amount)
         return message
 
     def _read(self) -> Any:

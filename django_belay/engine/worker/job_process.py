@@ -13,7 +13,7 @@ from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from queue import SimpleQueue
-from typing import TypeAlias
+from typing import TypeAlias, cast
 
 from django_belay.engine.chunk_run import ChunkRun
 from django_belay.engine.execution.runner import Runner
@@ -22,7 +22,7 @@ from django_belay.engine.rollups import Recorder
 from django_belay.engine.run import Interruption, Run
 from django_belay.engine.services import Services
 from django_belay.engine.telemetry import StoredOutcome
-from django_belay.engine.worker.isolated_executor import Assignment, Counted
+from django_belay.engine.worker.isolated_executor import Assignment, Counted, Paused
 from django_belay.exceptions import Shutdown, Timeout
 from django_belay.storage.base import Ack, Storage
 
@@ -43,8 +43,11 @@ class _ForwardingRecorder(Recorder):
         self._lock = threading.Lock()
 
     def add(self, queue: str, kind: str, names: Iterable[str], amount: int = 1) -> None:
+        self.send(Counted(queue, kind, names, amount))
+
+    def send(self, message: Counted | Paused) -> None:
         with self._lock, contextlib.suppress(OSError):
-            self._connection.send(Counted(queue, kind, names, amount))
+            self._connection.send(message)
 
 
 def run_jobs(job_socket: socket.socket, services: Services, open_storage: Callable[[], Storage]) -> int:
@@ -75,6 +78,8 @@ def _run_job(connection: Connection, assignment: Assignment, services: Services)
     run = Run(job, services.registry.get(job.kind), claimed_at=assignment.claimed_at)
     if run.definition.options.chunk is not None:
         run = ChunkRun([run])
+    recorder = cast(_ForwardingRecorder, services.rollups)
+    run.on_paused = lambda is_paused: recorder.send(Paused(is_paused))
     if assignment.memory_bytes is not None:
         limit_memory(assignment.memory_bytes)
     replies: SimpleQueue[Reply] = SimpleQueue()
