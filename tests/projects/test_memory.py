@@ -99,6 +99,22 @@ JOBS = """
     def step_retries(ctx): retried_convert(ctx.kind)
 
     @case
+    def catches(ctx):
+        image = Image(ctx.kind)
+        try:
+            convert(ctx.kind)
+        except ValueError:
+            pass
+
+    @case
+    def catches_and_parks(ctx):
+        try:
+            convert(ctx.kind)
+        except ValueError:
+            pass
+        ctx.sleep("nap", 3600)
+
+    @case
     def returns_nonsense(ctx): return Image(ctx.kind)
 
     @case
@@ -125,6 +141,14 @@ JOBS = """
     async def async_step_fails(ctx): await ctx.step("convert", fail, Image(ctx.kind))
 
     @case
+    async def async_catches(ctx):
+        image = Image(ctx.kind)
+        try:
+            await aconvert(ctx.kind)
+        except ValueError:
+            pass
+
+    @case
     async def async_task_fails(ctx):
         task = asyncio.create_task(afail(Image(ctx.kind)))
         await task
@@ -148,6 +172,31 @@ JOBS = """
                 errors.append(error)
         attempt()
         raise errors[0]
+
+    async def hold(name):
+        image = Image(name)
+        await asyncio.sleep(3600)
+
+    @case
+    async def async_group_fails(ctx):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(hold(ctx.kind))
+            group.create_task(afail(Image(ctx.kind)))
+
+    @case
+    async def async_gather_fails(ctx):
+        await asyncio.gather(aconvert(ctx.kind), aconvert(ctx.kind), afail(Image(ctx.kind)))
+
+    async def wait(ctx):
+        image = Image(ctx.kind)
+        await ctx.wait_signal("never")
+
+    @case
+    async def async_gather_parks(ctx):
+        await asyncio.gather(wait(ctx), wait(ctx), aconvert(ctx.kind), return_exceptions=True)
+
+    @case
+    async def async_waits_park(ctx): await asyncio.gather(wait(ctx), wait(ctx))
 
     @case(queue="chunks", chunk=Chunk(size=2, gather=0))
     def chunk_fails(ctx, items: list[dict]): fail(Image(ctx.kind))

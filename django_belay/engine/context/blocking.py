@@ -50,18 +50,21 @@ class BlockingCalls:
         """
         future = asyncio.wrap_future(self._submit(partial(copy_context().run, function)))
         cancelled: asyncio.CancelledError | None = None
-        while True:
-            try:
-                value = await asyncio.shield(future)
-            except asyncio.CancelledError as error:
-                cancelled = error
-                if not future.done():
-                    continue
-                future.exception()  # Mark any exception as retrieved. The cancellation takes precedence.
-                raise
-            if cancelled is not None:
-                raise cancelled
-            return value
+        try:
+            while True:
+                try:
+                    value = await asyncio.shield(future)
+                except asyncio.CancelledError as error:
+                    cancelled = error
+                    if not future.done():
+                        continue
+                    future.exception()  # Mark any exception as retrieved. The cancellation takes precedence.
+                    raise
+                if cancelled is not None:
+                    raise cancelled
+                return value
+        finally:
+            del future, cancelled  # The traceback of their exceptions refers to this frame.
 
     def ensure_threads(self) -> None:
         """Start a thread per pending call, up to the pool size. Raise ``RuntimeError`` if that fails."""
@@ -106,6 +109,7 @@ class BlockingCalls:
         else:
             future.set_result(value)
         finally:
+            del future
             call_hook(self._hooks.after_job)
             with self._lock:
                 self._busy -= 1

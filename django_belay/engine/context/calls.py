@@ -25,7 +25,7 @@ from django_belay.engine.context.frames import Frame, current_frame, get_caller
 from django_belay.engine.context.steps import RecordedValue, Steps, check_step_name
 from django_belay.engine.context.tasks import find_frame, is_caller
 from django_belay.engine.run import Run
-from django_belay.exceptions import Park, Snooze
+from django_belay.exceptions import LeaseLost, Park, Snooze
 
 #: Whether this thread is making a call for an asyncio task, which handles failures and suspension itself.
 called_from_task: ContextVar[bool] = ContextVar("belay_called_from_task", default=False)
@@ -107,6 +107,11 @@ class Calls:
             self.caught.extend(self._failures)
         elif self.is_recorded(error):
             vars(error).setdefault("__notes__", []).append(RECORDED_FAILURE)  # It may be frozen.
+
+    def close(self) -> None:
+        """Forget the run's exceptions. Code that outlives a stopped run still cannot call steps."""
+        self._failures, self.caught, self.recorded_errors = {}, [], []
+        self.stop = self.stop and LeaseLost()
 
     @block
     def durable(self) -> Generator[None, None, None]:

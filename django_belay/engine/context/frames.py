@@ -8,6 +8,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
+from weakref import ref
 
 from django_belay.contract.step_history import Header, join_path
 from django_belay.engine.context.blocks import block
@@ -38,7 +39,7 @@ class RunningStep:
     get_key: Callable[[], str]
 
 
-@dataclass(slots=True, kw_only=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, kw_only=True, eq=False)
 class Frame:
     """A sequence of durable calls: the job's function, a step's function or a concurrent task in either.
 
@@ -53,6 +54,7 @@ class Frame:
         steps: The number of ``@step`` calls so far.
         counts: The number of other calls so far, by name.
         tasks: The paths of the tasks that the frame has created.
+        family: The frames of the run that still exist.
     """
 
     outer: Frame | None = None
@@ -65,6 +67,17 @@ class Frame:
     steps: int = 0
     counts: dict[str, int] = field(default_factory=dict)
     tasks: set[str] = field(default_factory=set)
+    family: set[ref[Frame]] = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        self.family = set() if self.outer is None else self.outer.family
+        self.family.add(ref(self, self.family.discard))
+
+    def forget_owners(self) -> None:
+        """Release the tasks of a finished run. Their context variables refer back to the frames."""
+        for reference in list(self.family):
+            if frame := reference():
+                frame.owner = None
 
     @property
     def base(self) -> Frame:

@@ -45,8 +45,11 @@ class Suspension:
             finally:
                 self._requests.remove(request)
         calls.stop = calls.stop or request
-        calls.check_stop()
-        raise request
+        try:
+            calls.check_stop()
+            raise request
+        finally:
+            del request  # Its traceback refers to this frame.
 
     async def _stop_job(self) -> None:
         calls = self._calls

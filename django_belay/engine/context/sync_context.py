@@ -271,6 +271,12 @@ class JobContext:
         """Return a ``Park`` if the job was woken before all awaited child jobs finished. Internal."""
         return None if self._run.is_first else self._children.park_again()
 
+    def _close(self) -> None:
+        """Forget the exceptions and tasks of a finished run, which refer back to this context."""
+        self._root.forget_owners()
+        if self._has_calls:
+            self._calls.close()
+
     def check_budget(self) -> None:
         """Raise ``BudgetStop`` again if the job's code caught it. This does no I/O. Internal."""
         if self._has_calls:

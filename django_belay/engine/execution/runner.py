@@ -121,6 +121,8 @@ class Runner:
             context.check_budget()
         except BaseException as error:
             return self.finisher.finish(run, [AttemptResult(run, error=error)], started=started)
+        finally:
+            context._close()
         return self.finisher.finish(run, [AttemptResult(run, value)], started=started)
 
     def _get_wait_outcome(self, context: JobContext) -> Awaiting | Snoozed | None:

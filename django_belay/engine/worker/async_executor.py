@@ -151,6 +151,7 @@ class AsyncExecutor:
         except BaseException as error:
             result = AttemptResult(run, error=error)
         run.end()
+        context._close()
         finisher = self._runner.finisher
         return finisher.try_finish_without_blocking(result, started=started) or await self._blocking.call(
             lambda: finisher.finish(run, [result], started=started)
