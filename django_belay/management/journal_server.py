@@ -11,7 +11,7 @@ from pathlib import Path
 
 from django_belay import conf
 from django_belay.db import journal_connection
-from django_belay.engine.launcher import set_up_service_process
+from django_belay.engine.launcher import OrphanReaper, set_up_service_process
 from django_belay.exceptions import ConfigurationError, JournalLocked
 from django_belay.management.journal_access import is_release_requested
 from django_belay.storage.journal.rpc.directory import JournalDirectory
@@ -51,6 +51,8 @@ def serve(directory: str | None, *, idle_exit_s: float | None, log: Callable[[st
         log(f"Another process is already serving the journal {journal.directory}")
         return False
     _disable_full_collections()
+    orphans = OrphanReaper()
+    signal.signal(signal.SIGCHLD, lambda _number, _frame: orphans.reap())
     with owner:
         owner.start()
         log(f"Process {os.getpid()} is serving the journal {journal.directory}")

@@ -79,6 +79,7 @@ def test_worker_reaps_orphans_and_keeps_exit_statuses(project):
     ("storage", "command", "is_started"),
     [
         ("postgres", "belay_sweeper --loop", "swept"),
+        ("journal", "belay_journal serve", "is serving"),
     ],
 )
 def test_other_commands_reap_orphans(project, storage, command, is_started):
