@@ -122,6 +122,25 @@ def test_flush_names_a_command_that_cancels_unfinished_jobs(project):
     assert "not flushed" not in project.manage("flush", "--noinput").stderr
 
 
+def test_check_reports_jobs_left_behind_by_a_move_to_postgresql(project):
+    def is_reported():
+        project.create(JOBS, SETTINGS, migrate=False)
+        return "belay.W030" in project.manage("check").stderr
+
+    journal = project.path / "db.sqlite3.belay"
+    project.create(JOBS, SETTINGS + SQLITE, migrate=False)
+    project.python("touch.enqueue('old')")
+    stop_owner(journal)
+    assert is_reported()
+    project.create(JOBS, SETTINGS + SQLITE)
+    project.work()
+    assert not is_reported()
+    # Without an owner, the index is not updated.
+    project.create(JOBS, SETTINGS + SQLITE, migrate=False)
+    project.python("sys.modules['uwsgi'] = sys; touch.enqueue('new')")
+    assert is_reported()
+
+
 @pytest.mark.parametrize("start_method", ["fork", "spawn"])
 def test_parallel_tests_leave_no_temporary_journal(tmp_path, start_method):
     project = Project(tmp_path, database={})

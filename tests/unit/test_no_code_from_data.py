@@ -203,7 +203,7 @@ def test_loggers_escape_their_arguments() -> None:
         "logs.py:get_logger", "engine/context/sync_context.py:log", "engine/context/chunk_context.py:log",
         "storage/postgres/pool.py:<module>",  # Quiets psycopg's logger.
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
-        "testing/_isolation.py:<module>", "testing/postgres.py:<module>",
+        "registry.py:register", "testing/postgres.py:<module>",
     }  # fmt: skip
 
 
