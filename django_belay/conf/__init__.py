@@ -34,7 +34,6 @@ from django_belay.engine.clock import Clock, SystemClock
 from django_belay.engine.options import DEFAULT_RETENTION, MetaSource, QueueOptions, WorkerOptions
 from django_belay.exceptions import ConfigurationError
 from django_belay.registry import BackoffOption, registry
-from django_belay.storage.journal.format.limits import READ_LIMITS, ValueLimits
 
 if TYPE_CHECKING:
     from django_belay.storage.journal.files.recovery import ReadBudgets
@@ -75,8 +74,8 @@ class JournalOptions:
     segment_bytes: int | None = None
     max_state_bytes: int | None = None
     max_history_bytes: int | None = None
-    max_value_nodes: int = READ_LIMITS.nodes
-    max_value_depth: int = READ_LIMITS.depth
+    max_value_nodes: int = 100_000
+    max_value_depth: int = 64
     open_timeout: float = 900.0
     auto_serve: bool = True
     index_database: str = "belay"
@@ -84,7 +83,9 @@ class JournalOptions:
 
     @property
     def read_budgets(self) -> ReadBudgets:
+        # A PostgreSQL project does not load the journal.
         from django_belay.storage.journal.files.recovery import ReadBudgets
+        from django_belay.storage.journal.format.limits import ValueLimits
 
         values = ValueLimits(depth=self.max_value_depth, nodes=self.max_value_nodes)
         return ReadBudgets(values=values, deadline_s=self.open_timeout)
@@ -422,7 +423,8 @@ def _read_journal(storage: Section) -> JournalOptions:
     directory = options.values.get("directory")
     if not directory or not (isinstance(directory, str) or hasattr(directory, "__fspath__")):
         options.reject("directory", "is missing", 'Use a path such as BASE_DIR / "var/belay".', code="E005")
-    default, nodes, depth = JournalOptions(), READ_LIMITS.nodes, READ_LIMITS.depth
+    default = JournalOptions()
+    nodes, depth = default.max_value_nodes, default.max_value_depth
     return JournalOptions(
         directory=str(directory or ""),
         profile=options.choice("profile", default.profile, PROFILES),

@@ -5,7 +5,6 @@ Both locks here are on directories. They create no files, and are released if th
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 from contextlib import closing, suppress
@@ -21,6 +20,9 @@ from django_belay.storage.journal.files.replacement import replace_store
 from django_belay.storage.journal.rpc.directory import JournalDirectory
 from django_belay.storage.journal.rpc.owner import SHUTDOWN_TIMEOUT_S
 from django_belay.storage.journal.store.ids import IdMap
+
+# isort: split
+import fcntl  # After the journal's files package, which explains why Windows is unsupported.
 
 #: How long an idle owner has to stop listening. An owner that doesn't is assumed to be in use.
 RELEASE_TIMEOUT_S: Final = 2.0
