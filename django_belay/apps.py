@@ -25,7 +25,9 @@ class BelayConfig(AppConfig):
         from django_belay import checks, conf, routers  # noqa: F401 - importing checks registers them
         from django_belay._api import discovery
         from django_belay.db import temporary_directories
+        from django_belay.management.worker_logging import enable_loggers
 
+        enable_loggers()
         pre_migrate.connect(_create_tables, sender=self)
         post_migrate.connect(_report_unfinished_jobs, sender=self)
         atexit.register(temporary_directories.remove_all, os.getpid())

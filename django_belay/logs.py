@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import sys
 import traceback
 from collections.abc import Callable
 from functools import cache, partial
@@ -32,27 +31,9 @@ def get_logger(name: str) -> logging.Logger:
     Kinds, queue names, node names and error messages come from untrusted rows and must not be able to forge
     log lines. A project's broken filter or handler must not stop a worker loop or an ack.
     """
-    logger = keep_enabled(logging.getLogger(name))
+    logger = logging.getLogger(name)
     logger.handle = partial(_handle, logger.handle)  # type: ignore[method-assign]
     return logger
-
-
-def keep_enabled(logger: logging.Logger) -> logging.Logger:
-    """Exempt a logger from ``disable_existing_loggers``, and return it.
-
-    That option is on by default and applies in every ``django.setup()``, so its effect would depend on what a
-    process happened to import earlier. Levels, filters and setting ``disabled`` directly still work.
-    """
-    if not isinstance(logger, _KeptEnabled):  # The project may use a logger class of its own.
-        logger.__class__ = type(type(logger).__name__, (_KeptEnabled, type(logger)), {})
-    return logger
-
-
-class _KeptEnabled(logging.Logger):
-    def __setattr__(self, name: str, value: Any) -> None:
-        caller = sys._getframe(1).f_globals.get("__name__")
-        if not (name == "disabled" and value and caller == "logging.config"):
-            super().__setattr__(name, value)
 
 
 def _handle(handle: Callable[[logging.LogRecord], None], record: logging.LogRecord) -> None:

@@ -6,7 +6,6 @@ Workers only run functions that ``@job`` has registered. They never import a pat
 from __future__ import annotations
 
 import difflib
-import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -15,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 from django_belay.contract.job import JSON, Job
 from django_belay.contract.money import Budget
 from django_belay.exceptions import ConfigurationError, UnknownKind
-from django_belay.logs import keep_enabled
 
 if TYPE_CHECKING:
     from django_belay.contract.inputs import InputCodec
@@ -143,7 +141,6 @@ class Registry:
                 )
         for name in (definition.kind, *definition.aliases):
             self._by_kind[name] = definition
-        keep_enabled(logging.getLogger(definition.function.__module__))
         if self.on_register is not None:
             self.on_register(definition)
 

@@ -14,8 +14,20 @@ def logs_every_job(verbosity: int) -> bool:
     return verbosity >= 2 or (verbosity == 1 and settings.DEBUG)
 
 
+def enable_loggers() -> None:
+    """Undo ``disable_existing_loggers`` for the package's loggers and those behind ``ctx.log``.
+
+    That option is on by default, and disables whichever loggers a process created before ``django.setup()``.
+    """
+    modules = {definition.function.__module__ for definition in registry}
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if isinstance(logger, logging.Logger) and (name in modules or name.split(".")[0] == "django_belay"):
+            logger.disabled = False
+
+
 def configure_logging(verbosity: int) -> None:
     """Set up the package's loggers and those behind ``ctx.log``."""
+    enable_loggers()  # Loading the project may have set Django up again, as Celery does.
     formatter = logging.Formatter("%(asctime)s %(message)s", "%Y-%m-%d %H:%M:%SZ")
     formatter.converter = time.gmtime
     handler = logging.StreamHandler()

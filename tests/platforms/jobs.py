@@ -118,6 +118,21 @@ def chunk(ctx, items: list[dict]) -> None:
         transaction.set_rollback(True)
 
 
+@job(kind="Platforms.Manual", queue="default")
+def manual(ctx) -> None:
+    """Emit in transactions that bypass ``atomic()`` or Django's ``execute()``."""
+    transaction.set_autocommit(False)
+    for end in (transaction.rollback, transaction.commit, connection.close):
+        connection.cursor().execute("SELECT 1")
+        ctx.emit(end.__name__)
+        end()
+    with suppress(RollBack), transaction.atomic(), connection.cursor() as cursor:
+        with cursor.copy("COPY (SELECT 1) TO STDOUT") as rows:
+            list(rows)
+        ctx.emit("copy")
+        raise RollBack
+
+
 @job(kind="Platforms.ReadOnly", queue="default")
 def read_only(ctx) -> str:
     try:

@@ -64,7 +64,10 @@ def test_storage_calls_in_a_transaction_survive_its_rollback(
     }
     for _ in range(2):
         scenario.enqueue("Platforms.Chunk", queue="chunks")
+    manual_id = scenario.enqueue("Platforms.Manual")
     assert_first_attempts_succeed(scenario)
+    events = query(scenario, "SELECT payload FROM belay_events WHERE job_id = %s ORDER BY seq", manual_id)
+    assert events == [("rollback",), ("commit",), ("close",), ("copy",)]
     for job_id, commit in jobs.items():
         [(result, tokens)] = query(
             scenario, "SELECT result, spent_tokens FROM belay_jobs WHERE id = %s", job_id

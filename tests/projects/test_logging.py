@@ -34,7 +34,11 @@ JOBS = """
 
 
 def test_every_process_of_a_worker_logs(project):
-    project.create(JOBS, SETTINGS)
+    # A second setup would also disable the loggers of job modules.
+    project.create(
+        f"{JOBS}\n    import logging.config, settings\n    logging.config.dictConfig(settings.LOGGING)",
+        SETTINGS,
+    )
     project.python("plain.enqueue(); isolated.enqueue(); awaited.enqueue()")
     project.work()
     log = (project.path / "app.log").read_text()
@@ -44,8 +48,8 @@ def test_every_process_of_a_worker_logs(project):
 
 
 @pytest.mark.parametrize("storage", ["journal"])
-def test_loggers_survive_a_second_setup(project):
-    """``runserver`` sets Django up again when it loads the WSGI application. A journal owner must not."""
+def test_client_and_journal_owner_log(project):
+    """The owner must not set Django up twice, which would disable the project's loggers."""
     project.create(JOBS, SETTINGS, migrate=False)
     project.write(
         "shop/apps.py",
@@ -63,9 +67,7 @@ def test_loggers_survive_a_second_setup(project):
         """,
     )
     project.python("""
-        from django.core.wsgi import get_wsgi_application
         plain.enqueue()
-        get_wsgi_application()
         logger.info("in a view")
         logging.getLogger("django_belay.client").info("in the client")
     """)

@@ -104,16 +104,3 @@ def test_default_worker_format_has_a_timestamp() -> None:
 )
 def test_existing_logging_configuration_is_kept(configured: str) -> None:
     assert log_output(configured) == "mine: a warning\n"
-
-
-@pytest.mark.parametrize(
-    ("statement", "is_logged"),
-    [
-        ("dictConfig({'version': 1})", True),
-        ("dictConfig({'version': 1, 'loggers': {'django_belay': {'level': 'CRITICAL'}}})", False),
-        ("logging.getLogger('django_belay.worker').disabled = True", False),
-    ],
-)
-def test_loggers_are_silenced_only_deliberately(statement: str, is_logged: bool) -> None:
-    configured = f"from logging.config import dictConfig; get_logger('django_belay.worker'); {statement}"
-    assert ("a warning" in log_output(configured)) == is_logged

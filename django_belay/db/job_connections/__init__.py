@@ -95,7 +95,6 @@ class JobConnections:
         # A project without PostgreSQL may have no libpq.
         from django_belay.db.job_connections.pool import Pool
         from django_belay.db.job_connections.postgres import PostgresBinding
-        from django_belay.db.job_connections.transactions import JobTransactions
 
         alias = connection.alias
         holds_jobs = _holds_jobs(alias)
@@ -103,10 +102,8 @@ class JobConnections:
             alias, Pool(self._budget(alias), expects_writes=holds_jobs)
         )
         connection._belay_binding = PostgresBinding(
-            connection, pool, lambda: hasattr(self._thread, "runs_jobs")
+            connection, pool, lambda: hasattr(self._thread, "runs_jobs"), holds_jobs=holds_jobs
         )
-        if holds_jobs:
-            JobTransactions(connection, lambda: pool.is_direct is False)
         return connection
 
     def _budget(self, alias: str) -> Budget:

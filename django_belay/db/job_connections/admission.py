@@ -28,13 +28,15 @@ from django_belay.storage.postgres.statements import statement
 
 logger = get_logger("django_belay.connections")
 
-#: How long a transaction keeps what may be the last server connection before it looks for the reason.
+#: How long to wait for the probe before checking who is using the pool.
 CHECK_S = 0.05
 #: The time that a busy pooler gets to free a server connection, or to open one.
 PROBE_TIMEOUT_S = 1.0
 MAX_PAUSE_S = 1.0
 #: After a shortage, the jobs of a process take turns for this long.
 SHORTAGE_S = 10.0
+#: How long to wait for other clients to leave room in a pool that has had some before.
+CROWDED_S = 30.0
 
 
 class Admission:
@@ -49,6 +51,7 @@ class Admission:
         self._turn = threading.Lock()
         self._take_turns_until = math.inf
         self._was_alone = False
+        self._had_room = False
         self._has_logged = False
 
     @cached_property
@@ -60,16 +63,19 @@ class Admission:
     def begin(self, connection: psycopg.Connection[Any], run: Run) -> threading.Event:
         """Begin a transaction, and return an event that is set once a second server connection was available.
 
-        If there is none although no other job has a transaction, waiting would not help. The transaction
+        If there is none although no other job has a transaction, the pool may have only one. The transaction
         then begins with the event unset.
         """
-        if time.monotonic() > self._take_turns_until and (has_room := self._try_begin(connection)):
+        wait_until = time.monotonic() + CROWDED_S
+        if time.monotonic() > self._take_turns_until and (
+            has_room := self._try_begin(connection, wait_until)
+        ):
             return has_room
         # One job per process waits at the pooler, so that renewals do not queue behind all the others.
         while not self._turn.acquire(timeout=MAX_PAUSE_S):
             run.check()
         try:
-            while not (has_room := self._try_begin(connection)):
+            while not (has_room := self._try_begin(connection, wait_until)):
                 self.ended.wait(random.uniform(0, MAX_PAUSE_S))  # noqa: S311 - jitter, not a secret
                 self.ended.clear()
                 run.check()
@@ -77,7 +83,7 @@ class Admission:
             self._turn.release()
         return has_room
 
-    def _try_begin(self, connection: psycopg.Connection[Any]) -> threading.Event | None:
+    def _try_begin(self, connection: psycopg.Connection[Any], wait_until: float) -> threading.Event | None:
         has_room = threading.Event()
         _mark(connection)
         threading.Thread(target=self._probe, args=(self.session, has_room), daemon=True).start()
@@ -85,22 +91,23 @@ class Admission:
         while not has_room.wait(CHECK_S):
             self._take_turns_until = math.inf
             [(has_other_jobs, is_busy)] = connection.execute(statement("find_pool_users")).fetchall()
-            is_hopeless = time.monotonic() > deadline or (not is_busy and (has_other_jobs or self._was_alone))
-            if is_hopeless and not self._has_logged:
+            is_full = time.monotonic() > deadline or (not is_busy and (has_other_jobs or self._was_alone))
+            if is_full and not self._has_logged:
                 self._has_logged = True
                 logger.warning(
                     "The connection pooler has too few server connections, so jobs wait to begin transactions."
                 )
-            if is_hopeless and has_other_jobs:
+            if is_full and (has_other_jobs or (self._had_room and time.monotonic() < wait_until)):
                 self._was_alone = False
                 connection.rollback()
                 return None
             connection.execute(statement("restart_transaction"))
             _mark(connection)
-            if is_hopeless:
+            if is_full:
                 break
-        self._was_alone = not has_room.is_set()
-        if not self._was_alone:
+        self._had_room = has_room.is_set()
+        self._was_alone = not self._had_room
+        if self._had_room:
             self._take_turns_until = min(self._take_turns_until, time.monotonic() + SHORTAGE_S)
         return has_room
 

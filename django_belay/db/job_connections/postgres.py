@@ -20,6 +20,7 @@ from psycopg_pool import PoolTimeout
 
 from django_belay.db.job_connections.binding import Binding
 from django_belay.db.job_connections.pool import Pool, ServerFull, Session, finish_reset, start_reset
+from django_belay.db.job_connections.transactions import JobTransactions
 from django_belay.engine.run import Run, active_run
 
 CANCEL_TIMEOUT_S = 2.0
@@ -36,10 +37,13 @@ _SERVER_FULL = (
 class PostgresBinding(Binding):
     """A binding whose connection waits for the budget and returns to a pool after the job."""
 
-    def __init__(self, connection: Any, pool: Pool, is_job_thread: Callable[[], bool]) -> None:
+    def __init__(
+        self, connection: Any, pool: Pool, is_job_thread: Callable[[], bool], *, holds_jobs: bool
+    ) -> None:
         super().__init__(connection)
         self._pool = pool
         self._is_job_thread = is_job_thread
+        self._transactions = JobTransactions(connection, lambda: holds_jobs and pool.is_direct is False)
         self._session: Session | None = None
         self._is_counted = False
         self._is_connecting = False
@@ -51,6 +55,11 @@ class PostgresBinding(Binding):
         connection.Database = _Driver(connection.Database, self._connect_driver)
         self._django_connect, connection.connect = connection.connect, self._connect
         self._django_open, connection.get_new_connection = connection.get_new_connection, self._open
+
+    def _bind_and_connect(self) -> None:
+        super()._bind_and_connect()
+        # Django also gets here at the end of an atomic() block, before it runs the on_commit() callbacks.
+        self._transactions.update(expects_query=self.connection.in_atomic_block)
 
     def release(self) -> None:
         if self._is_counted:
@@ -157,6 +166,7 @@ class PostgresBinding(Binding):
                     self._django_close()
             finally:
                 self._release_budget()
+        self._transactions.end()
 
     def _keep(self, session: Session) -> bool:
         """Return the session to the pool if the job is over and left it reusable."""

@@ -1,4 +1,4 @@
-"""Follows a job's transactions behind a pooler, and lends one to the storage if the pool has no other room."""
+"""Tracks a job's transactions behind a pooler. If no other connection is free, storage calls run in them."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ from django_belay.storage.postgres.session import Params, Rows, Transaction, ato
 from django_belay.storage.postgres.statements import statement
 
 _WRITE = re.compile(r"\b(INSERT|UPDATE|DELETE)\b")
+# Django numbers a connection's savepoints in order.
+_ROLLBACK_TO = re.compile(r'ROLLBACK TO SAVEPOINT "s\d+_x(\d+)"')
 _admission = Admission()
 
 
@@ -35,7 +37,7 @@ class _Write:
 
 
 class JobTransactions:
-    """Wraps the methods of one ``DatabaseWrapper`` instance that begin and end its transactions.
+    """Tracks the transactions of one Django connection.
 
     While a transaction has the pool's only server connection, the job's storage calls run in it. Events,
     steps, costs and child jobs must survive a rollback, so their statements are repeated after one.
@@ -47,28 +49,20 @@ class JobTransactions:
         self._run: Run | None = None
         self._has_room = threading.Event()
         self._writes: list[_Write] = []
+        self._transaction_id = 0
         self._lock = threading.RLock()  # Any thread or task of the job can call the storage.
-        # Django calls the second method for each query of an existing cursor.
-        for name in ("create_cursor", "validate_no_broken_transaction"):
-            setattr(connection, name, partial(self._begin, getattr(connection, name)))
-        for name, handler in (
-            ("_commit", self._commit),
-            ("_rollback", self._roll_back),
-            ("_close", self._roll_back),
-            ("_savepoint_rollback", self._roll_back_to),
-        ):
-            setattr(connection, name, partial(self._handle, handler, getattr(connection, name)))
 
     def is_open(self) -> bool:
-        return self._run is not None
+        return self._run is not None and not self._is_idle()
 
     def is_lent(self) -> bool:
-        return self.is_open() and (bool(self._writes) or not self._has_room.is_set())
+        return bool(self._writes) or (self.is_open() and not self._has_room.is_set())
 
     def run(self, name: str, params: Params | None = None) -> Rows:
         with self._lock:
             if self.is_open():
                 return self._run_in_transaction(name, params)
+            self.end()
         return _admission.session.run(name, params)
 
     def _run_in_transaction(self, name: str, params: Params | None) -> Rows:
@@ -84,66 +78,61 @@ class JobTransactions:
             ) from error
         rows = [] if cursor.rownumber is None else cursor.fetchall()
         if _WRITE.search(statement(name)):
+            if not self._writes:
+                [(self._transaction_id,)] = cursor.execute(statement("read_transaction_id"), prepare=False)
             self._writes.append(_Write(name, params, rows, self._connection.savepoint_state))
         return rows
 
-    def _begin(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        raw = self._connection.connection
-        is_due = raw and not raw.autocommit and raw.pgconn.transaction_status == TransactionStatus.IDLE
-        if is_due and self._is_pooled() and (run := active_run()):
-            self._end()
-            # A job that holds a server connection does not wait for a second one: two such jobs could deadlock.
-            if not ((outer := job_transaction.get()) and outer.is_open()):
-                self._admit(raw, run)
-        return original(*args, **kwargs)
-
-    def _admit(self, raw: psycopg.Connection[Any], run: Run) -> None:
+    def update(self, *, expects_query: bool) -> None:
+        """Notice that a transaction has ended, and admit the one that the next query would begin."""
+        if not self._is_pooled() or not self._is_idle():
+            return
+        if self._execute not in (wrappers := self._connection.execute_wrappers):
+            wrappers.insert(0, self._execute)  # Not last, because execute_wrapper() removes the last one.
+        self.end()
+        raw, run, outer = self._connection.connection, active_run(), job_transaction.get()
+        # A job that holds a server connection does not wait for a second one: two such jobs could deadlock.
+        if not (expects_query and run and raw) or raw.autocommit or (outer and outer.is_open()):
+            return
         with run.uninterrupted(), run.timeout_paused(), self._connection.wrap_database_errors:
             try:
                 self._has_room = _admission.begin(raw, run)
-            except (
-                psycopg.ProgrammingError
-            ):  # With session pooling, a job can change its role or search path.
-                raw.rollback()
+            except psycopg.ProgrammingError:
+                raw.rollback()  # With session pooling, a job can change its role or search path.
                 return
             self._run = run
             job_transaction.set(self)
 
-    def _handle(self, handler: Callable[..., None], original: Callable[..., None], *args: str) -> None:
+    def end(self) -> None:
+        """Forget the transaction, which has ended. Unless it was committed, repeat the storage's writes."""
         if (run := self._run) is None or run._is_forked():
-            original(*args)
             return
         with run.uninterrupted(), self._lock:
-            handler(original, *args)
-
-    def _commit(self, original: Callable[[], None]) -> None:
-        if self._connection.connection.pgconn.transaction_status == TransactionStatus.INERROR:
-            self._roll_back(original)  # COMMIT rolls back a failed transaction.
-        else:
-            original()
-            self._end()
-
-    def _roll_back(self, original: Callable[[], None]) -> None:
-        run, writes = self._run, self._end()
-        try:
-            original()
-        finally:
-            if run and writes:
-                repeat = partial(atomically, _admission.session, partial(_repeat, writes))
-                retry_during_outage(run, repeat, timeout_s=conf.get().ack_retry)
-
-    def _roll_back_to(self, original: Callable[[str], None], savepoint_id: str) -> None:
-        original(savepoint_id)
-        number = int(savepoint_id.rpartition("x")[2]) if self._writes else 0  # Django's "s<thread>_x<number>"
-        undone = [write for write in self._writes if write.savepoint >= number]
-        del self._writes[len(self._writes) - len(undone) :]
-        _repeat(undone, self)
-
-    def _end(self) -> list[_Write]:
-        if self.is_open():
+            self._run, writes, self._writes = None, self._writes, []
             _admission.ended.set()
-        self._run, writes, self._writes = None, self._writes, []
-        return writes
+
+            def repeat(transaction: Transaction) -> None:
+                if not transaction.run("is_committed", {"id": self._transaction_id})[0][0]:
+                    _repeat(writes, transaction)
+
+            if writes:
+                operation = partial(atomically, _admission.session, repeat)
+                retry_during_outage(run, operation, timeout_s=conf.get().ack_retry)
+
+    def _is_idle(self) -> bool:
+        raw = self._connection.connection
+        return raw is None or raw.pgconn.transaction_status == TransactionStatus.IDLE
+
+    def _execute(self, execute: Callable[..., Any], sql: Any, *args: Any) -> Any:
+        self.update(expects_query=True)
+        if not (self._run and self._writes and isinstance(sql, str) and (match := _ROLLBACK_TO.match(sql))):
+            return execute(sql, *args)
+        with self._run.uninterrupted(), self._lock:
+            result = execute(sql, *args)
+            undone = [write for write in self._writes if write.savepoint >= int(match[1])]
+            del self._writes[len(self._writes) - len(undone) :]
+            _repeat(undone, self)
+        return result
 
 
 def _repeat(writes: Sequence[_Write], transaction: Transaction) -> None:

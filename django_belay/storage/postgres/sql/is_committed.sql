@@ -1,0 +1,2 @@
+-- is_committed
+SELECT txid_status(%(id)s::bigint) = 'committed'

@@ -1,0 +1,2 @@
+-- read_transaction_id
+SELECT txid_current()
