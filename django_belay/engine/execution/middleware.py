@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import dis
 import inspect
-import re
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache, partial
-from itertools import groupby
 from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -21,7 +18,7 @@ from django_belay.engine.options import CallNext, Middleware
 if TYPE_CHECKING:
     from django_belay.engine.context.sync_context import JobContext
 
-_LOOP_NAMES = {"isawaitable", "iscoroutine", "isfuture", "current_task", "get_running_loop", "get_event_loop"}
+_AWAITABLE_NAMES = {"isawaitable", "iscoroutine", "isfuture", "current_task", "get_running_loop"}
 _LOOP_FUNCTIONS = (asyncio.create_task, asyncio.ensure_future, asyncio.gather, asyncio.shield, asyncio.Task)
 _BLOCKING_NAMES = {"async_to_sync", "run_coroutine_threadsafe", "run_until_complete"}
 
@@ -92,30 +89,24 @@ def _classify(handler: Middleware) -> bool | Literal["guessed"]:
 def _handles_awaitables(function: Callable[..., Any], owner: type) -> bool:
     """Guess whether a function is written for the first release, in which ``call_next`` never waited.
 
-    Such a function tests for an awaitable, uses the running loop, or starts a coroutine that it does not wait
-    for. Names are resolved line by line, so that ``asyncio.TimeoutError`` or ``asyncio.run()`` is no evidence.
+    Such a function tests for an awaitable, uses the running loop, or starts a coroutine and waits for none.
     """
     function = inspect.unwrap(function)
     if not hasattr(function, "__code__"):
         return False
     code = function.__code__
+    names = {*code.co_names, *code.co_freevars}
     scope = {"asyncio": asyncio, **function.__globals__, **inspect.getclosurevars(function).nonlocals}
-    blocks = (constant for constant in code.co_consts if isinstance(constant, CodeType))
-    coroutines = {block.co_name for block in blocks if block.co_flags & inspect.CO_COROUTINE}
-    for names in _names_by_line(code):
-        values = [scope.get(name) for name in names]
-        spaces = [owner, *(value for value in values if issubclass(type(value), type | ModuleType))]
-        values += [inspect.getattr_static(space, name, None) for space in spaces for name in names]
-        if names & _LOOP_NAMES or any(value is known for value in values for known in _LOOP_FUNCTIONS):
-            return True
-        is_blocking = names & _BLOCKING_NAMES or any(value is asyncio.run for value in values)
-        functions = (value for value in values if type(value) is FunctionType)
-        if not is_blocking and (names & coroutines or any(map(inspect.iscoroutinefunction, functions))):
-            return True
-    return inspect.iscoroutinefunction(function)
-
-
-def _names_by_line(code: CodeType) -> Iterator[set[str]]:
-    for _, line in groupby(dis.get_instructions(code), lambda op: op.positions and op.positions.lineno):
-        loads = (op.argval for op in line if re.search("LOAD(?!_CONST)|IMPORT", op.opname))
-        yield {str(name) for load in loads for name in (load if isinstance(load, tuple) else [load])}
+    values = [scope.get(name) for name in names]
+    spaces = [owner, *(value for value in values if issubclass(type(value), type | ModuleType))]
+    values += [inspect.getattr_static(space, name, None) for space in spaces for name in names]
+    if names & _AWAITABLE_NAMES or any(value is known for value in values for known in _LOOP_FUNCTIONS):
+        return True
+    if names & _BLOCKING_NAMES or any(value is asyncio.run for value in values):
+        return False
+    blocks = [code, *(constant for constant in code.co_consts if isinstance(constant, CodeType))]
+    return (
+        any(block.co_flags & inspect.CO_COROUTINE for block in blocks)
+        or any(type(value) is FunctionType and inspect.iscoroutinefunction(value) for value in values)
+        or "get_event_loop" in names
+    )

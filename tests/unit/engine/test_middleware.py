@@ -50,7 +50,6 @@ def branching(context, call_next):
 def by_kind(context, call_next):
     if context.kind == "shop.fetch":
         return timed(call_next(context))
-    asyncio.run(asyncio.sleep(0))
     return call_next(context)
 
 
@@ -99,6 +98,13 @@ def notifying(context, call_next):
     return value
 
 
+def running(context, call_next):
+    asyncio.get_event_loop().run_until_complete(
+        timed(context),
+    )
+    return call_next(context)
+
+
 class Notifying(Wrapping):
     def __call__(self, context, call_next):
         async_to_sync(self.wrap)(context)
@@ -118,7 +124,7 @@ GUESSED = [
     *(branching, by_kind, nested, shielding, importing, naming),
 ]
 EXPLICIT = [awaiting, partial(awaiting), Capable()]
-SYNCHRONOUS = [plain, partial(plain), Declared(), retrying, inspecting, notifying, Notifying()]
+SYNCHRONOUS = [plain, partial(plain), Declared(), retrying, inspecting, notifying, running, Notifying()]
 
 
 @pytest.mark.parametrize("handler", GUESSED + EXPLICIT)
