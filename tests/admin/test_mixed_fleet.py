@@ -45,7 +45,7 @@ def put_elixir_cron(kind: str = "MyApp.Mailer", expression: str = "* * * * *", *
 def run_scheduler(clock: SimClock) -> None:
     scheduler = schedules.make_scheduler(storage())
     for _ in range(3):
-        scheduler.fire_due()
+        scheduler.tick()
         clock.advance(60)
 
 
@@ -120,7 +120,7 @@ def test_schedule_survives_elixir_pruning_its_signal(belay_clock: SimClock) -> N
     entry = {"expression": "* * * * *", "kind": jobs.echo.kind, "input": {"value": 1}}
     with override_belay(CRONS={"ours": entry}):
         scheduler = schedules.make_scheduler(storage())
-        scheduler.fire_due()
+        scheduler.tick()
         belay_clock.advance(60)
         execute("DELETE FROM belay_signals WHERE inserted_at < %s", belay_clock.now() - timedelta(seconds=1))
         assert not storage().list_signals("$cron")

@@ -9,9 +9,11 @@ import ctypes
 import os
 import signal
 import time
+from datetime import datetime, timedelta
 from pathlib import Path
 
 from django_belay import Budget, Cost, batches, job
+from django_belay.engine.clock import SystemClock
 
 
 def site() -> Path:
@@ -30,6 +32,14 @@ def await_file(name: str, timeout_s: float = 60.0) -> None:
         if time.monotonic() > deadline:
             raise TimeoutError(name)
         time.sleep(0.01)
+
+
+class LeapingClock(SystemClock):
+    """A clock that runs ahead by the number of seconds in the file ``leap``."""
+
+    def now(self) -> datetime:
+        leap = site() / "leap"
+        return super().now() + timedelta(seconds=float(leap.read_text() or 0) if leap.exists() else 0)
 
 
 @job(queue="work", backoff=[0.1])

@@ -14,7 +14,7 @@ from django_belay.contract.cron import parse_schedule
 from django_belay.contract.cron.due import CATCH_UP, CatchUp, due_slots
 from django_belay.contract.cron.interval import Interval
 from django_belay.contract.job import NewJob
-from django_belay.engine.clock import Clock
+from django_belay.engine.clock import Clock, SystemClock
 from django_belay.engine.shared_keys import warn_about_shared_keys
 from django_belay.engine.supervisor.schedule_edits import ScheduleEdits
 from django_belay.engine.telemetry import cron_log
@@ -103,7 +103,8 @@ class Scheduler:
     def tick(self) -> None:
         """Fire the due slots, but not future ones if this node's clock is ahead. That would delay the schedule."""
         now = self._clock.now()
-        self._excess = max(now - self._storage.read_clock() - MAX_LEAD, timedelta(0))
+        if type(self._clock) is SystemClock:  # A project's own clock may be ahead on purpose.
+            self._excess = max(now - self._storage.read_clock() - MAX_LEAD, timedelta(0))
         self.fire_due(now - self._excess)
 
     def get_delay_s(self) -> float:

@@ -14,6 +14,7 @@ import psycopg
 import pytest
 
 from django_belay.contract.job import NewJob
+from django_belay.engine.clock import SystemClock
 from django_belay.engine.supervisor.scheduler import FiredSlot, Scheduler, merge_entries
 from django_belay.exceptions import Contended, InvalidCron, Unavailable
 from django_belay.storage.base import CronRow, JobFilter, Storage
@@ -402,7 +403,8 @@ def test_clock_that_jumps_ahead_fires_no_future_slot(
     """Every worker would then wait for the time of that slot."""
     monkeypatch.setattr(store, "read_clock", clock.now)
     wrong = SimClock(clock.now())
-    scheduler = make_scheduler(store, wrong, entry(expression="@every 60s"))
+    monkeypatch.setattr(SystemClock, "now", lambda _: wrong.now())
+    scheduler = make_scheduler(store, SystemClock(), entry(expression="@every 60s"))
     scheduler.tick()
     wrong.advance(timedelta(days=1))
     scheduler.tick()

@@ -144,7 +144,7 @@ def _make_scheduler(store: Storage, clock: SimClock) -> Iteration:
     scheduler = Scheduler(
         storage=store, clock=clock, build=lambda row, _: NewJob(kind=row.kind), settings={"each": schedule}
     )
-    return scheduler.fire_due
+    return scheduler.tick
 
 
 def _make_heartbeat(store: Storage, clock: SimClock) -> Iteration:

@@ -137,9 +137,9 @@ def test_other_queues_and_schedules_work(poison: Plant, belay_clock: SimClock) -
     assert "good" in [queue.name for queue in queues.list()]
     assert "good" in [schedule.name for schedule in schedules.list()]
     scheduler = schedules.make_scheduler(storage_for_client().storage)
-    scheduler.fire_due()
+    scheduler.tick()
     belay_clock.advance(timedelta(minutes=2))
-    scheduler.fire_due()
+    scheduler.tick()
     assert Job.objects.filter(cron_name="good").exists()
 
 

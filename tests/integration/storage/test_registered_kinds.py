@@ -89,9 +89,9 @@ def test_schedule_of_an_unregistered_kind_runs_nothing(belay_clock: SimClock) ->
             f"c{number}", name, '{"on_failure": "os.system", "backoff": "os.system", "meta": {"x": 1}}',
         )  # fmt: skip
     scheduler = schedules.make_scheduler(storage_for_client().storage)
-    scheduler.fire_due()
+    scheduler.tick()
     belay_clock.advance(timedelta(minutes=2))
-    scheduler.fire_due()
+    scheduler.tick()
     drain()
     assert not Job.objects.exclude(attempt=0).exists()
 

@@ -30,10 +30,14 @@ def test_full_worker_reclaims_expired_leases(site: Site, start_worker: StartWork
 
 
 def test_full_worker_fires_schedules(site: Site, start_worker: StartWorker) -> None:
-    schedules.put("each second", "@every 1s", jobs.marks, {"name": "m"})
+    schedules.put("each minute", "* * * * *", jobs.marks, {"name": "m"})
     jobs.holds.enqueue(name="h")
-    start_worker("--concurrency", "1", CRON_INTERVAL=0.1)
+    # The lease must outlast the clock's jump, or the slot would be freed.
+    start_worker(
+        "--concurrency", "1", CLOCK="tests.app.worker_jobs.LeapingClock", CRON_INTERVAL=0.1, LEASE_TTL=600
+    )
     site.started("h")
-    before = count(kind=jobs.marks.kind)  # The schedule may already have fired.
+    before = count(kind=jobs.marks.kind)  # The schedule may already have fired in real time.
+    (site.path / "leap").write_text("60")
     eventually(lambda: count(kind=jobs.marks.kind) > before)
     assert site.lines("m") == []
