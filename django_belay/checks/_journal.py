@@ -1,11 +1,10 @@
-"""System checks for the journal backend. None of them replays the store or writes to it."""
+"""System checks for the journal backend. None of them opens the store."""
 
 from __future__ import annotations
 
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from django.conf import settings
@@ -15,10 +14,9 @@ from django.db import connections
 from django_belay import conf
 from django_belay.conf import _default_journal
 from django_belay.contract.masking import mask_secrets
-from django_belay.db.journal_connection import auto_serve_blocker, journal_directory
+from django_belay.db.journal_connection import auto_serve_blocker
 from django_belay.exceptions import JournalError
 from django_belay.storage.journal.files.filesystem import check_store_path
-from django_belay.storage.journal.files.replacement import has_interrupted_write
 from django_belay.storage.journal.rpc.peer_credentials import ROOT, is_trusted
 
 PATH = 'BELAY["STORAGE"]["OPTIONS"]'
@@ -29,7 +27,6 @@ def check_journal(journal: conf.JournalOptions, *, is_default: bool) -> Iterator
     # An in-memory database normally means a test run, which uses a temporary journal.
     if not is_default or _default_journal.sqlite_file():
         yield from _check_directory(journal)
-        yield from _check_last_write(journal)
     if journal.transaction_alias not in connections:
         yield checks.Error(
             mask_secrets(
@@ -110,18 +107,6 @@ def _check_directory(journal: conf.JournalOptions) -> Iterator[checks.CheckMessa
             '"validated_filesystem": True to OPTIONS. For development, add "durability": "write".',
             id="belay.E021",
         )
-
-
-def _check_last_write(journal: conf.JournalOptions) -> Iterator[checks.CheckMessage]:
-    """Report an interrupted write. This is a warning, so that the rest of the site can start."""
-    with suppress(JournalError, OSError):  # Opening the store reports any other problem.
-        paths = journal_directory(journal)
-        if has_interrupted_write(str(paths.store)) and not paths.is_locked():
-            yield checks.Warning(
-                f"The journal at {paths.directory} cannot be opened, because its last write was interrupted.",
-                hint="Run 'manage.py belay_journal salvage --replace'.",
-                id="belay.W028",
-            )
 
 
 def _check_permissions(directory: Path) -> Iterator[checks.CheckMessage]:

@@ -19,7 +19,6 @@ import pytest
 from django.core.management import CommandError
 
 from django_belay import conf
-from django_belay.checks import check_belay
 from django_belay.contract.job import NewJob
 from django_belay.exceptions import CorruptRecord, JournalLocked
 from django_belay.management import journal_access
@@ -27,7 +26,7 @@ from django_belay.management.journal_access import recover_journal
 from django_belay.storage.journal.files import failpoints
 from django_belay.storage.journal.files.inspection import inspect
 from django_belay.storage.journal.files.ownership import acquire
-from django_belay.storage.journal.files.replacement import has_interrupted_write, replace_store
+from django_belay.storage.journal.files.replacement import replace_store
 from django_belay.storage.journal.index.indexer import start_index
 from django_belay.storage.journal.rpc.client import RemoteStore
 from django_belay.storage.journal.rpc.connector import Connector
@@ -114,7 +113,6 @@ def test_interrupted_write_is_dropped(
     (journal.directory / "history.sqlite3").write_text("kept")
     journal.store.chmod(0o750)
     original = contents(journal.store)
-    assert has_interrupted_write(str(journal.store))
     with pytest.raises(CorruptRecord, match="`belay_journal salvage --replace`"):
         count_jobs(journal)
 
@@ -123,7 +121,6 @@ def test_interrupted_write_is_dropped(
     assert (code, report["replaced"]) == (0, True)
     assert contents(Path(report["original"])) == original
     assert count_jobs(journal) == JOBS - lost
-    assert not has_interrupted_write(str(journal.store))
     assert journal.store.stat().st_mode & 0o777 == 0o750
     assert (journal.directory / "history.sqlite3").read_text() == "kept"
 
@@ -147,17 +144,6 @@ def test_other_damage_is_rejected(journal: JournalDirectory, change: Damage, ind
     assert code == 1
     assert "--replace" not in report["message"]
     assert contents(journal.directory) == before
-
-
-def test_system_check_names_the_command(journal: JournalDirectory) -> None:
-    def hints() -> list[str | None]:
-        return [message.hint for message in check_belay() if message.id == "belay.W028"]
-
-    assert hints() == []
-    damage(journal)
-    assert hints() == ["Run 'manage.py belay_journal salvage --replace'."]
-    with acquire(str(journal.store)):  # An owner may be in the middle of a write.
-        assert hints() == []
 
 
 def test_only_segment_is_not_replaced_with_an_empty_one(journal: JournalDirectory) -> None:
@@ -195,7 +181,6 @@ def test_another_user_cannot_replace_the_store(
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
     with pytest.raises(CommandError, match="belongs to user"):
         run(*REPLACE)
-    assert has_interrupted_write(str(journal.store))
 
 
 def test_concurrent_calls_replace_the_store_once(

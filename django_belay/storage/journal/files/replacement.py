@@ -11,24 +11,22 @@ import os
 import secrets
 import shutil
 import time
-from collections import deque
 from collections.abc import Callable
 from contextlib import closing
 from typing import Final
 
 from django_belay.exceptions import CorruptRecord, JournalError
-from django_belay.storage.journal.format.errors import with_advice, with_location
-from django_belay.storage.journal.format.torn import ends_with_record, is_interrupted_write
+from django_belay.storage.journal.format.errors import with_advice
+from django_belay.storage.journal.format.torn import is_interrupted_write
 
 from . import disk, layout
 from .disk import Directory
-from .generations import Generation, open_generation
+from .generations import Generation
 from .inspection import inspect
 from .ownership import Ownership
 from .recovery import Progress, ReadBudgets, recover
-from .salvage import read_prefix, scan_segment, write_store
+from .salvage import read_prefix, write_store
 
-_PROBE_BYTES: Final = 65_536
 _OTHER_DAMAGE: Final = (
     "this is not an interrupted last write, so nothing was changed; restore a backup, or copy the records "
     "before the damage with `belay_journal salvage SOURCE DESTINATION`"
@@ -74,20 +72,6 @@ def replace_store(
             return _swap(ownership.root, stage), prefix.bytes_behind
         finally:
             shutil.rmtree(stage, ignore_errors=True)
-
-
-def has_interrupted_write(path: str) -> bool:
-    """Check the end of a store quickly, without locking it. A write in progress looks interrupted too."""
-    with closing(disk.open_path(path)) as root, closing(open_generation(root)) as generation:
-        for segment_id, name, size in layout.list_segments(generation.segments)[-1:]:
-            with closing(disk.open_file(generation.segments, name)) as file:
-                if ends_with_record(disk.read_exactly(file.fd, max(size - _PROBE_BYTES, 0), _PROBE_BYTES)):
-                    return False
-            try:
-                deque(scan_segment(generation, segment_id, is_last=True), maxlen=0)
-            except CorruptRecord as fault:
-                return _is_last_write(generation, with_location(fault, path=file.path))
-    return False
 
 
 def _is_last_write(generation: Generation, fault: JournalError) -> bool:

@@ -38,12 +38,6 @@ def is_interrupted_write(data: bytes, offset: int) -> bool:
     )
 
 
-def ends_with_record(data: bytes) -> bool:
-    """Return whether ``data`` ends with an intact record."""
-    record = _decode(data, max(data.rfind(MAGIC), 0))
-    return isinstance(record, DecodedRecord) and not record.remainder
-
-
 def _find_unwritten(data: bytes, offset: int) -> int:
     """Return the start of the first sector that is all zeros, or else of the trailing zeros."""
     end = len(data.rstrip(b"\0"))
