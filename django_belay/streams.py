@@ -17,7 +17,7 @@ from asgiref.sync import sync_to_async
 from django_belay._api import control
 from django_belay._api.listener import ResultWaiter
 from django_belay._api.results import check_seconds
-from django_belay.contract.job import Event
+from django_belay.contract.job import Event, Job
 from django_belay.contract.state import State, is_terminal
 from django_belay.db import storage_for_client
 from django_belay.db.pooling import releasing_connections
@@ -126,12 +126,17 @@ class _Reader:
         if type(after) is not int or not 0 <= after < 2**63:
             raise InvalidInput(f"must be an event's sequence number or 0, got {after!r:.60}.", path="after")
         self._after = after
+        self._job: Job | None = None
 
     @releasing_connections()
     def read(self) -> Page:
         # Read the state first, so that no event is lost if the job finishes between the two queries.
         storage = storage_for_client().storage
+        self._job = self._job or storage.get_job(self.job_id)
         state = storage.get_run_status(self.job_id).state
+        storage = storage.pinned_to([self._job])  # After a failover, another user's job may have this ID.
+        if state != self._job.state:
+            self._job = storage.get_job(self.job_id)
         events = storage.list_events(self.job_id, after=self._after, limit=PAGE)
         if events:
             self._after = events[-1].seq

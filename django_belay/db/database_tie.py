@@ -100,10 +100,20 @@ class TiedStore:
         connection_created.connect(self._check_connection)
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("claim", "ack_and_claim") and self._is_replaced():
+        return getattr(self._storage, name)
+
+    def claim(self, *args: Any, **kwargs: Any) -> Any:
+        self._restart_if_replaced()
+        return self._storage.claim(*args, **kwargs)
+
+    def ack_and_claim(self, *args: Any, **kwargs: Any) -> Any:
+        self._restart_if_replaced()
+        return self._storage.ack_and_claim(*args, **kwargs)
+
+    def _restart_if_replaced(self) -> None:
+        if self._is_replaced():
             os.kill(os.getpid(), signal.SIGTERM)  # Its connections and running jobs belong to the old file.
             raise Unavailable("The database was replaced, so this worker process is restarting.")
-        return getattr(self._storage, name)
 
     def _is_replaced(self) -> bool:
         identity = self._tie.check(self._storage)

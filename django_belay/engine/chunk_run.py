@@ -21,7 +21,7 @@ class ChunkRun(Run):
         first = members[0]
         super().__init__(first.job, first.definition, claimed_at=first.claimed_at)
         self.members = members
-        # If an ID was claimed twice, the first claim is lost. It may even be another job's, after a failover.
+        # If two members share an ID, the earlier one has lost its lease.
         latest = {member.job.id: member for member in members}
         for member in members:
             if latest[member.job.id] is not member:

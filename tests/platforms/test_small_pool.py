@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 
 from django_belay.engine.worker.async_executor import MAX_BLOCKING_THREADS
@@ -23,18 +24,19 @@ QUEUES = {
     "flow": {"rate": {"allowed": 1000, "period": 3600, "resource": "units"}},
 }
 
-Start = Callable[..., None]
+Start = Callable[..., str]
 
 
 @pytest.fixture
 def start(pgbouncer_path: str, cluster: Cluster, scenario: Scenario) -> Iterator[Start]:
-    """Return a function that starts a pooler and workers that share it."""
+    """Return a function that starts a pooler and workers that share it, and returns the pooler's address."""
     with ExitStack() as stack:
 
-        def start(*, pool_size: int, workers: int, **settings: Any) -> None:
+        def start(*, pool_size: int, workers: int, **settings: Any) -> str:
             bouncer = stack.enter_context(closing(Bouncer(pgbouncer_path, cluster, pool_size=pool_size)))
             for _ in range(workers):
                 scenario.start_worker(bouncer.dsn(scenario.dsn), QUEUES=QUEUES, IDLE_POLL=0.1, **settings)
+            return bouncer.dsn(scenario.dsn)
 
         yield start
 
@@ -96,6 +98,25 @@ def test_transactions_of_several_workers_leave_a_connection_for_renewals(
     eventually(lambda: query(scenario, renewed) == [(8,)], what="renewals")
     assert len(site.lines("holds.started")) == 2
     site.release("holds")
+    assert_first_attempts_succeed(scenario)
+
+
+def test_transaction_waits_while_other_clients_hold_the_rest_of_the_pool(
+    scenario: Scenario, start: Start, tmp_path: Path
+) -> None:
+    site = Site(tmp_path)
+    dsn = start(pool_size=2, workers=1)
+    site.release("holds")
+    scenario.enqueue("Platforms.Holds")
+    assert_first_attempts_succeed(scenario)
+    with psycopg.connect(dsn) as other:
+        other.execute("SELECT 1")
+        scenario.enqueue("Platforms.Holds")
+        scenario.workers[0].await_log("too few server connections")
+        renewals = "SELECT max(lease_until) FROM belay_jobs"
+        first = query(scenario, renewals)
+        eventually(lambda: query(scenario, renewals) != first, what="a renewal while the job waits")
+        assert len(site.lines("holds.started")) == 1
     assert_first_attempts_succeed(scenario)
 
 

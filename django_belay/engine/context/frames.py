@@ -54,7 +54,7 @@ class Frame:
         steps: The number of ``@step`` calls so far.
         counts: The number of other calls so far, by name.
         tasks: The paths of the tasks that the frame has created.
-        family: The frames of the run that still exist.
+        live_frames: The frames of the run that still exist.
     """
 
     outer: Frame | None = None
@@ -67,15 +67,15 @@ class Frame:
     steps: int = 0
     counts: dict[str, int] = field(default_factory=dict)
     tasks: set[str] = field(default_factory=set)
-    family: set[ref[Frame]] = field(init=False, repr=False)
+    live_frames: set[ref[Frame]] = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        self.family = set() if self.outer is None else self.outer.family
-        self.family.add(ref(self, self.family.discard))
+        self.live_frames = set() if self.outer is None else self.outer.live_frames
+        self.live_frames.add(ref(self, self.live_frames.discard))
 
-    def forget_owners(self) -> None:
+    def release_tasks(self) -> None:
         """Release the tasks of a finished run. Their context variables refer back to the frames."""
-        for reference in list(self.family):
+        for reference in list(self.live_frames):
             if frame := reference():
                 frame.owner = None
 

@@ -273,7 +273,7 @@ class JobContext:
 
     def _close(self) -> None:
         """Forget the exceptions and tasks of a finished run, which refer back to this context."""
-        self._root.forget_owners()
+        self._root.release_tasks()
         if self._has_calls:
             self._calls.close()
 

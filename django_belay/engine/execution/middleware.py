@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import dis
 import inspect
 import threading
 from collections.abc import Callable
 from functools import cache, partial
+from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -98,8 +100,10 @@ def _handles_awaitables(function: Callable[..., Any], owner: type) -> bool:
     names = {*code.co_names, *code.co_freevars}
     scope = {"asyncio": asyncio, **function.__globals__, **inspect.getclosurevars(function).nonlocals}
     values = [scope.get(name) for name in names]
-    spaces = [owner, *(value for value in values if issubclass(type(value), type | ModuleType))]
-    values += [inspect.getattr_static(space, name, None) for space in spaces for name in names]
+    # Resolve attributes in their own namespace, so that time.sleep is not taken for asyncio.sleep.
+    for base, name in pairwise(str(instruction.argval) for instruction in dis.get_instructions(code)):
+        is_namespace = issubclass(type(scope.get(base)), type | ModuleType)
+        values.append(inspect.getattr_static(scope[base] if is_namespace else owner, name, None))
     if names & _AWAITABLE_NAMES or any(value is known for value in values for known in _LOOP_FUNCTIONS):
         return True
     if names & _BLOCKING_NAMES or any(value is asyncio.run for value in values):

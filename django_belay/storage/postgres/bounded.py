@@ -23,7 +23,7 @@ class BoundedConnection(psycopg.Connection[Any]):
 
     statement_timeout_s: float | None = None
     connected_at: float = 0.0  # A time.monotonic() value.
-    has_defaults: bool = True  # Whether the session has the settings that the statements rely on.
+    has_required_settings: bool = True  # Whether the session has the settings that the statements rely on.
     _original: psycopg.Connection[Any]
 
     @classmethod

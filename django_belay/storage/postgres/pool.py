@@ -41,8 +41,8 @@ IDLE_S = 60.0
 
 # The statements rely on these defaults of PostgreSQL. At SERIALIZABLE, they would also abort the application's
 # transactions.
-_SET_DEFAULTS = "SET default_transaction_isolation = 'read committed'; SET array_nulls = on"
-_HAS_DEFAULTS = """
+_SET_REQUIRED_SETTINGS = "SET default_transaction_isolation = 'read committed'; SET array_nulls = on"
+_HAS_REQUIRED_SETTINGS = """
     SELECT current_setting('default_transaction_isolation') = 'read committed' AND current_setting('array_nulls')::bool
 """
 
@@ -206,9 +206,11 @@ class PoolSession:
         prepare, is_direct = self._options.prepare, not is_pooled(connection)
         connection.prepare_threshold = 5 if prepare == "always" or (prepare and is_direct) else None
         if is_direct:
-            connection.execute(_SET_DEFAULTS)
+            connection.execute(_SET_REQUIRED_SETTINGS)
         else:  # A session's settings would pass to the pooler's other clients.
-            connection.has_defaults = connection.execute(_HAS_DEFAULTS).fetchall() == [(True,)]
+            connection.has_required_settings = connection.execute(_HAS_REQUIRED_SETTINGS).fetchall() == [
+                (True,)
+            ]
         if prepare and is_direct:
             # A plan that is prepared while a table is small would keep scanning it as it grows. The high
             # estimate for an unavoidable scan must not start the JIT compiler.
@@ -242,7 +244,11 @@ def _execute(
     text, names = numbered_statement(name)
     values = [params[key] for key in names] if params else []
     values = [array_parameter(value) if type(value) is list else value for value in values]
-    with nullcontext() if connection.has_defaults else _with_defaults(connection, begin=is_alone):
+    with (
+        nullcontext()
+        if connection.has_required_settings
+        else _with_required_settings(connection, begin=is_alone)
+    ):
         cursor = connection.raw_cursor.execute(text, values, prepare=False if is_unprepared(name) else None)
     rows = [] if cursor.rownumber is None else cursor.fetchall()
     if cursor.pgresult is not None:
@@ -251,8 +257,8 @@ def _execute(
 
 
 @contextmanager
-def _with_defaults(connection: BoundedConnection, *, begin: bool) -> Iterator[None]:
-    """Apply the defaults to one statement's transaction, in the same round trip. The pool rolls back a failure."""
+def _with_required_settings(connection: BoundedConnection, *, begin: bool) -> Iterator[None]:
+    """Apply the settings to one statement's transaction, in the same round trip. The pool rolls back a failure."""
     with connection.pipeline():
         if begin:
             connection.execute("BEGIN ISOLATION LEVEL READ COMMITTED", prepare=False)

@@ -91,8 +91,8 @@ def atomically(
 def run_with_retries(session: Session, operation: Callable[[], T], *, retry_lock_timeout: bool = True) -> T:
     """Run ``operation``, retrying after contention unless the caller has a transaction open.
 
-    Single statements need this too. A client's use the database's default isolation level, and under
-    REPEATABLE READ a statement fails if a row changes while it waits for the row's lock.
+    Single statements need this too. A client's statements use the database's default isolation level, and
+    under REPEATABLE READ a statement fails if a row changes while it waits for the row's lock.
 
     Args:
         retry_lock_timeout: Whether to retry lock timeouts as well as deadlocks and serialization failures.

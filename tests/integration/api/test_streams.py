@@ -37,6 +37,20 @@ async def collect(job: JobHandle | int, **options: Any) -> list[Any]:
     return [event.payload async for event in astream_events(job, **options)]
 
 
+@pytest.mark.postgres
+def test_stream_does_not_follow_a_later_job_with_the_same_id() -> None:
+    job = jobs.echo.enqueue(1)
+    stream = pages(job, poll=0.001)
+    assert next(stream).events == []
+    cursor = connections["default"].cursor()
+    cursor.execute("UPDATE belay_jobs SET inserted_at = inserted_at + '5 s'")
+    emit(job, "another user's")
+    assert next(stream).events == []
+    run(Succeeded())
+    with pytest.raises(JobNotFound):
+        next(stream)
+
+
 def test_stream_of_finished_job() -> None:
     job = jobs.echo.enqueue(1)
     emit(job, 1, 2, 3)
