@@ -188,7 +188,11 @@ def test_clean_exit_leaves_no_stray_files(owners: Owners) -> None:
         add(store)
         pid = owners.kill(signal.SIGTERM)
         assert owners.wait_for_exit(pid) == 0
-    assert sorted(path.name for path in owners.journal_dir.directory.iterdir()) == ["run", "store"]
+    assert sorted(path.name for path in owners.journal_dir.directory.iterdir()) == [
+        ".gitignore",
+        "run",
+        "store",
+    ]
     left = {path.name for path in owners.journal_dir.run.iterdir()}
     assert left == {"make.lock", "start.lock", "owner.lock", "owner.log", "ids"}
 

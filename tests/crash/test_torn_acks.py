@@ -32,9 +32,9 @@ def snapshot(store: Storage) -> tuple[object, ...]:
 def record_sizes(monkeypatch: pytest.MonkeyPatch, sizes: list[int]) -> None:
     submit = Journal.submit
 
-    def record_and_submit(journal: Journal, items: Sequence[Payload]) -> int:
+    def record_and_submit(journal: Journal, items: Sequence[Payload], **options: bool) -> int:
         sizes.extend(len(encode_payload(item)[2]) + OVERHEAD_BYTES for item in items)
-        return submit(journal, items)
+        return submit(journal, items, **options)
 
     monkeypatch.setattr(Journal, "submit", record_and_submit)
 

@@ -52,6 +52,15 @@ def holds(ctx) -> None:
         ctx.emit("held")
 
 
+@job(kind="Platforms.Locks", queue="default")
+def locks(ctx) -> None:
+    with transaction.atomic():
+        connection.cursor().execute("SELECT pg_advisory_xact_lock(7)")
+        hold(ctx, "locks")
+        ctx.emit("locked")
+        ctx.step("paid", int, cost=Cost(tokens=1))
+
+
 @job(kind="Platforms.Child", queue="children")
 def child(n: int) -> int:
     return n
@@ -135,6 +144,8 @@ def manual(ctx) -> None:
 
 @job(kind="Platforms.ReadOnly", queue="default")
 def read_only(ctx) -> str:
+    with suppress(StorageError), transaction.atomic(), connection.cursor().copy("COPY (SELECT 1) TO STDOUT"):
+        ctx.emit("during COPY")
     try:
         with transaction.atomic():
             connection.cursor().execute("SET TRANSACTION READ ONLY")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import psycopg
 import pytest
 
 from django_belay.engine.worker.async_executor import MAX_BLOCKING_THREADS
+from django_belay.storage.postgres import schema
 from django_belay.testing.embedded import Cluster
 from tests.integration.workers import Site, eventually
 from tests.platforms.bouncer import Bouncer
@@ -118,6 +120,44 @@ def test_transaction_waits_while_other_clients_hold_the_rest_of_the_pool(
         eventually(lambda: query(scenario, renewals) != first, what="a renewal while the job waits")
         assert len(site.lines("holds.started")) == 1
     assert_first_attempts_succeed(scenario)
+
+
+def test_job_continues_when_clients_that_wait_for_its_lock_fill_the_pool(
+    scenario: Scenario, start: Start, tmp_path: Path
+) -> None:
+    site = Site(tmp_path)
+    dsn = start(pool_size=2, workers=1, LEASE_TTL=30)
+    job_id = scenario.enqueue("Platforms.Locks")
+    site.started("locks")
+    with closing(psycopg.connect(dsn, autocommit=True)) as other:
+        other.pgconn.send_query(b"SELECT pg_advisory_xact_lock(7)")
+        eventually(lambda: query(scenario, "SELECT FROM pg_locks WHERE objid = 7 AND NOT granted"))
+        site.release("locks")
+        assert_first_attempts_succeed(scenario)
+    assert query(scenario, "SELECT payload FROM belay_events WHERE job_id = %s", job_id) == [("locked",)]
+    assert query(scenario, "SELECT spent_tokens FROM belay_jobs WHERE id = %s", job_id) == [(1,)]
+
+
+@pytest.mark.parametrize(("pool_size", "runs"), [(1, 1), (2, 4)])
+def test_migrations_do_not_exhaust_the_pool(
+    pgbouncer_path: str, cluster: Cluster, scenario: Scenario, monkeypatch: Any, pool_size: int, runs: int
+) -> None:
+    monkeypatch.setattr(schema, "SECOND_CONNECTION_S", 0.5 if pool_size == 1 else 600)
+    scenario.enqueue("Platforms.Child", n=1)
+    with scenario.connect() as connection:
+        connection.execute("DROP INDEX belay_x_jobs_retrying_idx")
+
+    def migrate() -> list[str]:
+        with psycopg.connect(bouncer.dsn(scenario.dsn), autocommit=True) as connection:
+            return schema.migrate(connection)
+
+    with (
+        ThreadPoolExecutor(runs) as threads,
+        closing(Bouncer(pgbouncer_path, cluster, pool_size=pool_size)) as bouncer,
+    ):
+        futures = [threads.submit(migrate) for _ in range(runs)]
+        applied = [title for future in futures for title in future.result(timeout=40)]
+    assert applied == ["own index belay_x_jobs_retrying_idx"]
 
 
 def test_async_job_with_the_only_connection_does_not_queue_behind_other_jobs(

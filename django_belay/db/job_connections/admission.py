@@ -13,7 +13,10 @@ import math
 import random
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable
+from concurrent.futures import Future, InvalidStateError, wait
+from contextlib import ExitStack, suppress
+from contextvars import Context
 from functools import cached_property
 from typing import Any
 
@@ -23,7 +26,7 @@ from django_belay.db.postgres import worker_session
 from django_belay.engine.run import Run
 from django_belay.exceptions import StorageError
 from django_belay.logs import get_logger
-from django_belay.storage.postgres.session import Session
+from django_belay.storage.postgres.session import Session, Transaction
 from django_belay.storage.postgres.statements import statement
 
 logger = get_logger("django_belay.connections")
@@ -83,10 +86,34 @@ class Admission:
             self._turn.release()
         return has_room
 
+    def borrow(self, can_give_up: Callable[[], bool]) -> tuple[ExitStack, Transaction] | None:
+        """Open a transaction on a second server connection, and return it with the stack that ends it.
+
+        Return ``None`` if that takes long and the caller can do without. Other clients may have filled the
+        pool while waiting for the caller's locks. Only ``BEGIN`` can be abandoned safely, so it goes first.
+        """
+        future: Future[tuple[ExitStack, Transaction]] = Future()
+
+        def begin() -> None:
+            with suppress(InvalidStateError, StorageError), ExitStack() as stack:
+                try:
+                    opened = stack.enter_context(self.session.transaction())
+                except Exception as error:
+                    future.set_exception(error)
+                    return
+                if future.set_running_or_notify_cancel():
+                    future.set_result((stack.pop_all(), opened))
+
+        threading.Thread(target=Context().run, args=(begin,), daemon=True).start()
+        is_late = wait([future], PROBE_TIMEOUT_S).not_done
+        return None if is_late and can_give_up() and future.cancel() else future.result()
+
     def _try_begin(self, connection: psycopg.Connection[Any], wait_until: float) -> threading.Event | None:
         has_room = threading.Event()
         _mark(connection)
-        threading.Thread(target=self._probe, args=(self.session, has_room), daemon=True).start()
+        threading.Thread(
+            target=Context().run, args=(self._probe, self.session, has_room), daemon=True
+        ).start()
         deadline = time.monotonic() + PROBE_TIMEOUT_S
         while not has_room.wait(CHECK_S):
             self._take_turns_until = math.inf

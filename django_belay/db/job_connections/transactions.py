@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -17,7 +18,7 @@ from django_belay.db.job_connections.admission import Admission
 from django_belay.engine.context.outage import retry_during_outage
 from django_belay.engine.run import Run, active_run
 from django_belay.exceptions import StorageError
-from django_belay.storage.base.lending import job_transaction
+from django_belay.storage.base.job_transaction import find_job_transaction, job_transaction
 from django_belay.storage.postgres.rows import register_adapters
 from django_belay.storage.postgres.session import Params, Rows, Transaction, atomically
 from django_belay.storage.postgres.statements import statement
@@ -39,7 +40,7 @@ class _Write:
 class JobTransactions:
     """Tracks the transactions of one Django connection.
 
-    While a transaction has the pool's only server connection, the job's storage calls run in it. Events,
+    If the pool has no second server connection, the job's storage calls run in its transaction. Events,
     steps, costs and child jobs must survive a rollback, so their statements are repeated after one.
     """
 
@@ -50,24 +51,51 @@ class JobTransactions:
         self._has_room = threading.Event()
         self._writes: list[_Write] = []
         self._transaction_id = 0
+        self._thread = threading.current_thread()
         self._lock = threading.RLock()  # Any thread or task of the job can call the storage.
 
-    def is_open(self) -> bool:
+    def _is_open(self) -> bool:
         return self._run is not None and not self._is_idle()
 
-    def is_lent(self) -> bool:
-        return bool(self._writes) or (self.is_open() and not self._has_room.is_set())
+    def is_active(self) -> bool:
+        return self._is_open() or bool(self._writes)
+
+    @contextmanager
+    def transaction(self) -> Iterator[Transaction]:
+        if (
+            self._has_room.is_set()
+            and not self._writes
+            and (borrowed := _admission.borrow(self._is_writable))
+        ):
+            with borrowed[0]:
+                yield borrowed[1]
+        else:
+            self._has_room = threading.Event()  # Do not wait again in this transaction.
+            yield self
+
+    def _is_writable(self) -> bool:
+        raw = self._connection.connection
+        with suppress(psycopg.Error):
+            if raw and raw.pgconn.transaction_status == TransactionStatus.INTRANS:
+                return bool(raw.execute("SHOW transaction_read_only", prepare=False).fetchone() == ("off",))
+        return False
 
     def run(self, name: str, params: Params | None = None) -> Rows:
         with self._lock:
-            if self.is_open():
+            if self._is_open():
                 return self._run_in_transaction(name, params)
             self.end()
         return _admission.session.run(name, params)
 
     def _run_in_transaction(self, name: str, params: Params | None) -> Rows:
+        raw = self._connection.connection
         try:
-            cursor = psycopg.Cursor(self._connection.connection)
+            if (
+                raw.pgconn.transaction_status == TransactionStatus.ACTIVE
+                and self._thread is threading.current_thread()
+            ):
+                raise psycopg.OperationalError  # Inside a COPY block, psycopg would wait for its own lock.
+            cursor = psycopg.Cursor(raw)
             register_adapters(cursor)
             cursor.execute(statement(name), params, prepare=False)
         except psycopg.Error as error:
@@ -90,9 +118,9 @@ class JobTransactions:
         if self._execute not in (wrappers := self._connection.execute_wrappers):
             wrappers.insert(0, self._execute)  # Not last, because execute_wrapper() removes the last one.
         self.end()
-        raw, run, outer = self._connection.connection, active_run(), job_transaction.get()
+        raw, run = self._connection.connection, active_run()
         # A job that holds a server connection does not wait for a second one: two such jobs could deadlock.
-        if not (expects_query and run and raw) or raw.autocommit or (outer and outer.is_open()):
+        if not (expects_query and run and raw) or raw.autocommit or find_job_transaction():
             return
         with run.uninterrupted(), run.timeout_paused(), self._connection.wrap_database_errors:
             try:

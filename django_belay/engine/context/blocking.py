@@ -13,7 +13,7 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from django_belay.engine.telemetry import Hooks, call_hook
-from django_belay.storage.base.lending import find_lent_transaction
+from django_belay.storage.base.job_transaction import find_job_transaction
 
 T = TypeVar("T")
 
@@ -85,7 +85,7 @@ class BlockingCalls:
         future: Future[T] = Future()
         with self._lock:
             self._busy += 1
-        if find_lent_transaction():
+        if find_job_transaction():
             threading.Thread(target=self._work, args=([(future, function)],), daemon=True).start()
             return future
         self._calls.put((future, function))

@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from typing import Generic, TypeVar
 
-from django_belay.storage.base.lending import find_lent_transaction
+from django_belay.storage.base.job_transaction import find_job_transaction
 
 Q = TypeVar("Q")
 R = TypeVar("R")
@@ -61,7 +61,7 @@ class Coalescer(Generic[Q, R]):
 
     def submit(self, query: Q) -> R:
         """Run a request and return its result, or raise its exception."""
-        if find_lent_transaction():
+        if find_job_transaction():
             return self._run_one(query)
         request: _Request[Q, R] = _Request(query)
         try:

@@ -17,7 +17,7 @@ from psycopg_pool import ConnectionPool, PoolTimeout
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.exceptions import Unavailable
 from django_belay.logs import get_logger
-from django_belay.storage.base.lending import find_lent_transaction
+from django_belay.storage.base.job_transaction import find_job_transaction
 from django_belay.storage.postgres.bounded import BoundedConnection
 from django_belay.storage.postgres.connect import ConnectionSource, connect
 from django_belay.storage.postgres.pooler import is_pooled
@@ -84,8 +84,8 @@ class PoolSession:
         )
 
     def run(self, name: str, params: Params | None = None) -> Rows:
-        if lent := find_lent_transaction():
-            return lent.run(name, params)
+        if find_job_transaction():
+            return atomically(self, lambda transaction: transaction.run(name, params))
         return run_with_retries(self, lambda: self._run(name, params))
 
     def _run(self, name: str, params: Params | None) -> Rows:
@@ -97,8 +97,9 @@ class PoolSession:
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
-        if lent := find_lent_transaction():
-            yield lent
+        if job_transaction := find_job_transaction():
+            with job_transaction.transaction() as transaction:
+                yield transaction
             return
         with translate_errors(), self._connection() as connection, connection.transaction():
             yield _PoolTransaction(connection)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+import threading
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
@@ -31,6 +32,8 @@ NO_PARTITIONS: Final[Mapping[str, Partition]] = {}
 LOCK_NAME: Final = "belay_x_migrate"
 LOCK_TIMEOUT_S: Final = 600.0
 LOCK_POLL_S: Final = 0.2
+#: How long a migration waits for a pooler to provide a second server connection.
+SECOND_CONNECTION_S: Final = 10.0
 
 Connection: TypeAlias = psycopg.Connection[Any]
 
@@ -105,8 +108,9 @@ def migrate(
         ContractTooNew: The schema uses a newer major version of the wire contract. Nothing was changed.
         Unavailable: Another migration held the lock for ten minutes.
     """
-    if plan:
-        return [step.title for step in pending(connection, partitions)]
+    steps = pending(connection, partitions)
+    if plan or not steps:
+        return [step.title for step in steps]
     source = source or {**connection.info.get_parameters(), "password": connection.info.password}
     with _migration_lock(connection, source):
         steps = pending(connection, partitions)
@@ -279,10 +283,21 @@ def _migration_lock(connection: Connection, source: ConnectionSource) -> Iterato
         yield
         return
     if is_pooled(connection):
-        holder = connect(source, application_name="belay-migrate")
-        with holder, holder.transaction(), without_timeouts(holder):
+        with closing(connect(source, application_name="belay-migrate")) as holder:
+            holder.autocommit = False
             _wait_for_lock(holder, "pg_try_advisory_xact_lock")
-            yield
+            with without_timeouts(holder):
+                _fetch_one(holder, "SELECT 1")  # Release the snapshot that a bound statement keeps.
+                # If the holder has the pool's only server connection, it has to give the lock up.
+                (timer := threading.Timer(SECOND_CONNECTION_S, holder.close)).start()
+                try:
+                    _fetch_one(connection, "SELECT 1")
+                finally:
+                    timer.cancel()
+                    timer.join()
+                yield
+            if not holder.closed:
+                holder.rollback()
         return
     _wait_for_lock(connection, "pg_try_advisory_lock")
     try:
@@ -304,6 +319,7 @@ def _wait_for_lock(connection: Connection, function: str) -> None:
                 f"Another migration has held the advisory lock {LOCK_NAME!r} for {LOCK_TIMEOUT_S / 60:.0f} "
                 "minutes. Wait for it to finish or stop it, then try again."
             )
+        connection.rollback()  # Behind a pooler, the running migration may need this server connection.
         time.sleep(LOCK_POLL_S)
 
 

@@ -231,9 +231,11 @@ FREQUENT_STATEMENTS = (
     "affected_members",
     "apply_changes",
     "find_signal",
+    "get_short_histories",
     "get_run_statuses",
     "read_rows",
     "put_signal",
+    "put_step",
     "put_steps",
     "renew_leases",
 )
@@ -264,7 +266,7 @@ def make_params(name: str) -> dict[str, Any]:
         "steps": '[{"id": 0, "name": "s", "start": 1, "size": 1}]',
         "scopes": ["job:0"], "scope": "job:0", "name": "go", "newer_than": None, "payload": "1",
         "to_job": True, "job_id": 0, "workflow_id": None,
-        "workflow_ids": ["w"],
+        "workflow_ids": ["w"], "pinned_at": NOW, "pinned_ats": [NOW], "usd_micros": 0, "tokens": 0, "value": b"1",
     }  # fmt: skip
     return {param: values[param] for param in param_names}
 
@@ -280,7 +282,7 @@ def test_recording_a_step_does_not_read_a_long_history(connection: psycopg.Conne
     )
     params = {
         **make_params("put_steps"), "job_id": 0, "name": "a", "value": b"1", "usd_micros": 0, "tokens": 0,
-        "now": NOW, "leased_by": "n", "scope": "s", "step": "b", "sent_at": None,
+        "now": NOW, "leased_by": "n", "scope": "s", "step": "b", "sent_at": None, "pinned_at": None,
     }  # fmt: skip
     for name in ("put_step", "put_steps", "clear_signal_in_run"):
         assert_reads_few_rows(explain(connection, name, params))
