@@ -87,7 +87,7 @@ def recover_journal(
                     raise
                 time.sleep(_POLL_S)
                 continue
-            with ownership:
+            with ownership, disk.wrap_os_errors(str(journal.store)):
                 result = replace_store(
                     ownership, budgets, before_writing=partial(_skip_ids, journal), progress=progress
                 )

@@ -447,7 +447,8 @@ class JournalDirectory:
                 text = file.read().decode(errors="replace")
         except OSError:
             return ""
-        return " / ".join([line.strip() for line in text.splitlines() if line.strip()][-lines:])
+        last_lines = [line.strip() for line in text.splitlines() if line.strip()][-lines:]
+        return " / ".join(dict.fromkeys(last_lines))  # Each failed start logs the same error.
 
 
 class StartupStatus:
