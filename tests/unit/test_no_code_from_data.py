@@ -56,6 +56,7 @@ SQL = {
     "admin/job_query.py:_filter_ids": "one of two constant strings",
     "admin/job_query.py:_execute": "a column name and sort direction defined in the module",
     "db/job_connections/pool.py:inspect": "a module constant",
+    "db/job_connections/transactions.py:_execute": "an execute wrapper, which passes on the job's own SQL",
     "db/postgres.py:_run": "packaged SQL files, with positional placeholders",
     "inspection/base.py:_has_tables": "a constant string",
     "inspection/base.py:get_new_connection": "packaged SQL files",
@@ -203,7 +204,7 @@ def test_loggers_escape_their_arguments() -> None:
         "logs.py:get_logger", "engine/context/sync_context.py:log", "engine/context/chunk_context.py:log",
         "storage/postgres/pool.py:<module>",  # Quiets psycopg's logger.
         "management/worker_logging.py:configure_logging", "management/worker_logging.py:_has_handlers",
-        "registry.py:register", "testing/postgres.py:<module>",
+        "testing/postgres.py:<module>",
     }  # fmt: skip
 
 
