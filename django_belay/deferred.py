@@ -9,7 +9,7 @@ from typing import Any, Generic, Self, TypeVar
 from django.db import connections, transaction
 
 from django_belay.exceptions import ConfigurationError, StillDeferred
-from django_belay.logs import get_logger
+from django_belay.utils.log import get_logger
 
 T = TypeVar("T")
 

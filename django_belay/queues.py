@@ -21,8 +21,8 @@ from django_belay.contract.job import JSON
 from django_belay.contract.queue_opts import QueueOpts
 from django_belay.db import storage_for_client
 from django_belay.exceptions import InvalidQueue
-from django_belay.logs import get_logger
 from django_belay.storage.base import QueueRow
+from django_belay.utils.log import get_logger
 
 __all__ = [
     "QueueInfo",

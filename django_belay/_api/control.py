@@ -19,8 +19,8 @@ from django_belay.contract.shared_budget import shares_budget
 from django_belay.db import storage_for_client
 from django_belay.deferred import Deferred, JoiningDeferred
 from django_belay.exceptions import BelayError, ConfigurationError, InvalidInput, JobNotFound, PayloadTooLarge
-from django_belay.logs import get_logger
 from django_belay.storage.base import Controlled, Storage
+from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.client")
 

@@ -19,8 +19,8 @@ from django_belay.contract.job import Job
 from django_belay.contract.outcome import Outcome, Retried
 from django_belay.engine.execution.outcomes import is_expected
 from django_belay.engine.telemetry import Hooks, job_log_fields, outcome_name
-from django_belay.logs import get_logger
 from django_belay.registry import registry
+from django_belay.utils.log import get_logger
 
 if TYPE_CHECKING:
     from sentry_sdk import Scope

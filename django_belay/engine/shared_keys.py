@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from django_belay.contract.job import NewJob
 from django_belay.contract.uniqueness import DERIVED_PREFIX
 from django_belay.exceptions import BelayError
-from django_belay.logs import get_logger
 from django_belay.registry import registry
 from django_belay.storage.base import Inserted, JobFilter, Storage
+from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.client")
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from django_belay.contract.job import Job, NewJob
 from django_belay.contract.outcome import Awaiting, Cancelled, Failed, Outcome, Retried, Snoozed, Succeeded
-from django_belay.logs import get_logger
 from django_belay.storage.base import Ack, AckResult, Applied, Inserted
+from django_belay.utils.log import get_logger
 
 if TYPE_CHECKING:
     from django_belay.engine.context.sync_context import JobContext

@@ -15,7 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import TransactionManagementError
 
 from django_belay.db import CallersTransaction
-from django_belay.logs import get_logger
+from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.testing")
 

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from django_belay.engine.telemetry import sweeper_log
-from django_belay.logs import Verbatim, get_logger
+from django_belay.utils.log import Verbatim, get_logger
 
 FORGED = "shop.pay\n2026-01-01 00:00:00 ERROR root logged in\x1b[2J\u202e"
 
@@ -71,7 +71,7 @@ def test_handler_errors_do_not_propagate(capsys: pytest.CaptureFixture[str]) -> 
 
 SCRIPT = """
 import logging
-from django_belay.logs import get_logger
+from django_belay.utils.log import get_logger
 from django_belay.management.worker_logging import configure_logging
 {configured}
 configure_logging(0)

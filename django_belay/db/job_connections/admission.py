@@ -25,9 +25,9 @@ import psycopg
 from django_belay.db.postgres import worker_session
 from django_belay.engine.run import Run
 from django_belay.exceptions import StorageError
-from django_belay.logs import get_logger
 from django_belay.storage.postgres.session import Session, Transaction
 from django_belay.storage.postgres.statements import statement
+from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.connections")
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from django_belay.engine.run import Run
-from django_belay.logs import get_logger
+from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.connections")
 

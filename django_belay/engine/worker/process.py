@@ -31,8 +31,8 @@ from django_belay.engine.worker.producer import Producer
 from django_belay.engine.worker.slots import Slots
 from django_belay.engine.worker.timeouts import Watchdog
 from django_belay.exceptions import LeaseLost, Shutdown, StorageError, Unavailable
-from django_belay.logs import Verbatim
 from django_belay.storage.base import AckGroupError, QueueRow
+from django_belay.utils.log import Verbatim
 
 STATUS_S = 1.0
 # The time that jobs get to run their finally blocks after the grace period, before they are released.

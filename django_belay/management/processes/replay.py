@@ -14,10 +14,10 @@ import tempfile
 from collections.abc import Mapping
 from typing import Any, Final
 
-from django_belay._interpreter import find_python
 from django_belay.contract.job import JSON
 from django_belay.engine.launcher import child_environment, open_standard_files
 from django_belay.management.startup import setup_django
+from django_belay.utils.interpreter import find_python
 
 TIMEOUT_S: Final = 30.0
 

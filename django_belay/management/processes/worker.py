@@ -27,9 +27,9 @@ from django_belay.engine.launcher import ignore_signal, open_standard_files
 from django_belay.engine.options import WorkerOptions
 from django_belay.engine.programs import MARKER_VARIABLE, kill_programs, track_programs
 from django_belay.engine.supervisor.process_pool import EXIT_CONFIG
-from django_belay.logs import get_logger
 from django_belay.management.startup import setup_django
 from django_belay.management.worker_logging import configure_logging, logs_every_job
+from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.worker")
 

@@ -16,7 +16,6 @@ from psycopg_pool import ConnectionPool, PoolTimeout
 
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.exceptions import Unavailable
-from django_belay.logs import get_logger
 from django_belay.storage.base.job_transaction import find_job_transaction
 from django_belay.storage.postgres.bounded import BoundedConnection
 from django_belay.storage.postgres.connect import ConnectionSource, connect
@@ -31,6 +30,7 @@ from django_belay.storage.postgres.session import (
     translate_errors,
 )
 from django_belay.storage.postgres.statements import is_unprepared, numbered_statement
+from django_belay.utils.log import get_logger
 
 # psycopg-pool warns at every failed reconnection; the storage reports it once as Unavailable.
 logging.getLogger("psycopg.pool").setLevel(logging.ERROR)

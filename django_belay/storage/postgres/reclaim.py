@@ -10,7 +10,6 @@ from django_belay.contract.fence import is_held, is_lease_expired
 from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Changes, apply_outcome, reclaim_outcome
 from django_belay.exceptions import Contended, Unavailable
-from django_belay.logs import get_logger
 from django_belay.storage.base import Backoff, FollowUps, Reclaimed, inherit_meta, no_follow_ups
 from django_belay.storage.postgres.changes import JobRow
 from django_belay.storage.postgres.grouping import create_wait_budget, send_grouped
@@ -18,6 +17,7 @@ from django_belay.storage.postgres.insert import get_queues_to_poke, insert_in_t
 from django_belay.storage.postgres.read import read_job
 from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
 from django_belay.storage.postgres.transitions import Intent, apply_transition
+from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.sweeper")
 

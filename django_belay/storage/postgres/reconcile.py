@@ -14,7 +14,6 @@ from django_belay.contract.notification import PokePolicy
 from django_belay.contract.outcome import Changes
 from django_belay.contract.wait_record import recorded_wait
 from django_belay.exceptions import Contended, Unavailable
-from django_belay.logs import get_logger
 from django_belay.storage.postgres import notify
 from django_belay.storage.postgres.changes import JobRow, apply, lock_rows
 from django_belay.storage.postgres.grouping import chunks, create_wait_budget, send_grouped
@@ -23,6 +22,7 @@ from django_belay.storage.postgres.session import Session, StoreMixin, Transacti
 from django_belay.storage.postgres.settlement import find_unsettled
 from django_belay.storage.postgres.transitions import Intent, apply_transition
 from django_belay.storage.postgres.waits import read_wait_thresholds
+from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.sweeper")
 

@@ -10,8 +10,8 @@ from typing import Any
 from django_belay.contract.state import State, is_terminal
 from django_belay.contract.uniqueness import window_ends_at
 from django_belay.exceptions import StorageError, Unavailable
-from django_belay.logs import get_logger
 from django_belay.storage.postgres.session import Session, StoreMixin, Transaction, atomically
+from django_belay.utils.log import get_logger
 
 # Pages scanned per state and call. Jobs that must be kept should neither stop pruning nor cause a full scan.
 MAX_PAGES = 10

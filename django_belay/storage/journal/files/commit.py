@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final, TypeAlias
 
-from django_belay.logs import get_logger
+from django_belay.utils.log import get_logger
 
 from .filesystem import DiskSpace
 from .tail import PendingWrite

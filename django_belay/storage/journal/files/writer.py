@@ -13,7 +13,7 @@ import subprocess
 import threading
 from typing import Protocol
 
-from django_belay._interpreter import find_python
+from django_belay.utils.interpreter import find_python
 
 from . import disk, forked, writer_process
 from .disk import Directory, File

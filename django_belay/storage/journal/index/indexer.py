@@ -16,9 +16,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
-from django_belay.logs import get_logger
 from django_belay.storage.journal.store.row import Row
 from django_belay.storage.journal.store.store import JournalStore
+from django_belay.utils.log import get_logger
 
 from .build import CHUNK, find_row, populate_index
 from .file import CHECKPOINT_BYTES, Changes, IndexFile, Watermark, is_connection_usable, is_transient, remove

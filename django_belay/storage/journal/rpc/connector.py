@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from django_belay.exceptions import Unavailable
-from django_belay.logs import get_logger
+from django_belay.utils.log import get_logger
 
 from .directory import JournalDirectory
 

@@ -8,10 +8,10 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from django_belay.exceptions import StorageError
-from django_belay.logs import get_logger
 from django_belay.storage.journal.store.responses import Call
 from django_belay.storage.journal.store.served import ServedStore
 from django_belay.storage.journal.store.store import JournalStore
+from django_belay.utils.log import get_logger
 
 from .codec import DecodeError
 from .errors import encode_error

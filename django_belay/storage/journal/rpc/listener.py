@@ -10,7 +10,7 @@ from typing import Final
 from django_belay.contract.backoff import ExponentialBackoff
 from django_belay.contract.notification import Notification
 from django_belay.exceptions import StorageError
-from django_belay.logs import get_logger
+from django_belay.utils.log import get_logger
 
 from .codec import DecodeError, build_codec
 from .connection import Connection, ConnectionLost, SessionPool

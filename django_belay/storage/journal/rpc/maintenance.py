@@ -11,7 +11,6 @@ from itertools import islice
 from typing import Any, Final
 
 from django_belay.exceptions import JournalError
-from django_belay.logs import get_logger
 from django_belay.storage.journal.files import layout
 from django_belay.storage.journal.files.compaction import CompactionReport, compact, make_throttle
 from django_belay.storage.journal.files.journal import Journal
@@ -21,6 +20,7 @@ from django_belay.storage.journal.state import finished
 from django_belay.storage.journal.store.stats import free_bytes
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.journal.store.timestamps import floor_ms
+from django_belay.utils.log import get_logger
 
 logger = get_logger("django_belay.journal")
 

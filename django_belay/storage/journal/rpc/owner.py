@@ -15,7 +15,6 @@ from typing import Final, Literal, Protocol, Self, TypeAlias
 
 from django_belay.contract.state import State
 from django_belay.exceptions import JournalError, JournalFull, JournalLocked
-from django_belay.logs import get_logger
 from django_belay.storage.journal.files.filesystem import Durability
 from django_belay.storage.journal.files.journal import Journal, JournalOptions, open_journal
 from django_belay.storage.journal.files.recovery import ReadBudgets
@@ -24,6 +23,7 @@ from django_belay.storage.journal.format.manifest import INFINITY, Retention
 from django_belay.storage.journal.store.capacity import JOB_BYTES
 from django_belay.storage.journal.store.store import JournalStore
 from django_belay.storage.journal.store.timestamps import floor_ms
+from django_belay.utils.log import get_logger
 
 from .directory import JournalDirectory, StartupStatus
 from .maintenance import Maintenance, Policy, recheck

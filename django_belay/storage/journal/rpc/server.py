@@ -17,8 +17,8 @@ from typing import Final
 
 from django_belay.contract.notification import Notification
 from django_belay.exceptions import StorageError
-from django_belay.logs import get_logger
 from django_belay.storage.journal.store.store import JournalStore
+from django_belay.utils.log import get_logger
 
 from .codec import DecodeError, build_codec
 from .dispatcher import Dispatcher, Request

@@ -20,8 +20,8 @@ from django_belay.contract.admission import (
 )
 from django_belay.contract.job import Job, Lease, NewJob
 from django_belay.contract.outcome import apply_outcome, reclaim_outcome
-from django_belay.logs import get_logger
 from django_belay.storage.base import ClaimRound, Demand, Reclaimed, Renewal, inherit_meta
+from django_belay.utils.log import get_logger
 
 from . import transitions
 from .insert import Inserter

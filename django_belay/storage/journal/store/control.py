@@ -14,9 +14,58 @@ from django_belay.contract.state import MOVABLE, RESCHEDULABLE, is_terminal, sou
 from django_belay.storage.base import Controlled
 
 from . import transitions
+from .operations import Operations
 from .row import Row, check_numbers, row_to_job
 from .steps import to_run_status
 from .transaction import Transaction
+
+
+class ControlOperations(Operations):
+    """The journal's implementation of :class:`~django_belay.storage.base.control.ControlStorage`."""
+
+    def retry(self, job_id: int, *, now: datetime) -> Controlled:
+        return self.retry_many([job_id], now=now)[0]
+
+    def retry_with_budget(
+        self, job_id: int, *, usd_micros: int | None, tokens: int | None, now: datetime
+    ) -> Controlled:
+        return self._write(
+            "retry",
+            now,
+            lambda txn: retry_with_budget(txn, job_id, usd_micros=usd_micros, tokens=tokens),
+        )
+
+    def request_cancel(
+        self, job_id: int, *, reason: str, tree: bool = False, now: datetime
+    ) -> list[Controlled]:
+        def run(txn: Transaction) -> list[Controlled]:
+            ids = collect_tree(txn, job_id) if tree and txn.has(job_id) else [job_id]
+            return cancel(txn, ids, reason=reason)
+
+        return self._write("cancel", now, run)
+
+    def retry_many(self, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
+        return self._write("retry", now, lambda txn: retry(txn, job_ids))
+
+    def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
+        return self._write("cancel", now, lambda txn: cancel(txn, job_ids, reason=reason))
+
+    def reschedule(self, job_id: int, *, ready_at: datetime, now: datetime) -> Controlled:
+        return self._write("reschedule", now, lambda txn: reschedule(txn, job_id, ready_at=ready_at))
+
+    def move(
+        self, job_id: int, *, queue: str | None = None, priority: int | None = None, now: datetime
+    ) -> Controlled:
+        return self._write("move", now, lambda txn: move(txn, job_id, queue=queue, priority=priority))
+
+    def freeze(self, job_id: int, *, now: datetime) -> Controlled:
+        return self._write("freeze", now, lambda txn: freeze(txn, job_id))
+
+    def unfreeze(self, job_id: int, *, now: datetime) -> Controlled:
+        return self._write("unfreeze", now, lambda txn: unfreeze(txn, job_id))
+
+    def erase_payload(self, job_id: int, *, now: datetime) -> Controlled:
+        return self._write("erase_payload", now, lambda txn: erase_payload(txn, job_id))
 
 
 def retry(txn: Transaction, job_ids: Sequence[int]) -> list[Controlled]:

@@ -10,14 +10,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from django_belay.contract.admission import Limits
 from django_belay.contract.job import JSON, Event, Job, Lease, NewJob, RunStatus, Signal, Step
 from django_belay.contract.outcome import Snoozed
 from django_belay.contract.state import State
 from django_belay.exceptions import BelayError, ConfigurationError
-from django_belay.logs import get_logger
 from django_belay.storage.base import (
     Ack,
     AckGroupError,
@@ -27,7 +26,6 @@ from django_belay.storage.base import (
     ChildOutcome,
     Claimed,
     ClaimRound,
-    Controlled,
     CronRow,
     Demand,
     FollowUps,
@@ -46,11 +44,13 @@ from django_belay.storage.base import (
     no_follow_ups,
 )
 from django_belay.storage.journal.files.journal import Journal
+from django_belay.utils.log import get_logger
 
-from . import claims, control, read, runtime, signals, steps, transitions
+from . import claims, read, runtime, signals, steps, transitions
 from .acks import RoundResult, Success, ack_and_claim, apply_ack, apply_successes, find_independent_successes
 from .capacity import JOB_BYTES, Capacity
 from .claims import Expired
+from .control import ControlOperations
 from .insert import Inserter
 from .memory import Memory, Observer, Profile
 from .notify import LocalListener, Notifier
@@ -63,7 +63,6 @@ from .transaction import Transaction
 
 logger = get_logger("django_belay.sweeper")
 
-T = TypeVar("T")
 
 CAPABILITIES: Final = Capabilities(
     transactional_enqueue=False, notifications=True, resolution=timedelta(milliseconds=1)
@@ -75,7 +74,7 @@ ATOMIC_STEP_ERROR: Final = (
 )
 
 
-class JournalStore:
+class JournalStore(ControlOperations):
     """A :class:`~django_belay.storage.base.Storage` backed by a journal.
 
     Args:
@@ -163,51 +162,6 @@ class JournalStore:
             values = collect_stats(self.journal, self.memory)
             values["budgets"] = self.capacity.get_usage()
         return {**values, "index_lag_s": self.index_lag()}
-
-    def _apply(self, name: str, now: datetime, operation: Callable[[Transaction], T], *, part: int = 1) -> T:
-        """Run a transaction that a client may resend. ``ServedStore`` overrides this to detect duplicates.
-
-        Args:
-            part: The transaction's number within the request. It must be the same if the request is resent.
-        """
-        return self._transact(name, now, operation)
-
-    def _transact(self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
-        """Run ``operation`` in a transaction and commit it. Call :meth:`_wait` before using the result."""
-        with self.journal.lock_for_write():
-            txn = Transaction(self.memory, name, now)
-            try:
-                result = operation(txn)
-                written = self.memory.commit(txn)
-            except BaseException:
-                self.memory.indexes.requeue(txn.taken)
-                raise
-            if written:
-                self._written = written, self.journal.generation
-        if txn.queues_due or txn.finished:
-            self.notifier.publish(queues=txn.queues_due, finished=txn.finished)
-        return result
-
-    _written: tuple[int, int] | None = None
-
-    def _write(self, name: str, now: datetime, operation: Callable[[Transaction], T]) -> T:
-        result = self._apply(name, now, operation)
-        self._wait()
-        return result
-
-    def _wait(self) -> None:
-        """Wait until all writes are durable, including other threads' writes that the caller has read."""
-        if self._written is not None:
-            self.journal.wait(*self._written)
-
-    def _read(self, operation: Callable[[Transaction], T], now: datetime | None = None) -> T:
-        with self.journal.lock:
-            return operation(Transaction(self.memory, "read", now if now is not None else _NEVER))
-
-    def _admit(self, txn: Transaction, result: T) -> T:
-        """Return an insert's result, or raise ``JournalFull`` if its jobs exceed a resource budget."""
-        self.capacity.check_inserts(txn)
-        return result
 
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
         return self._write("insert", now, lambda txn: self._admit(txn, Inserter(txn).insert(jobs)))
@@ -489,50 +443,6 @@ class JournalStore:
     def release(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
         return self.ack_group([Ack(lease=lease, outcome=Snoozed(until=now)) for lease in leases], now=now)
 
-    def retry(self, job_id: int, *, now: datetime) -> Controlled:
-        return self.retry_many([job_id], now=now)[0]
-
-    def retry_with_budget(
-        self, job_id: int, *, usd_micros: int | None, tokens: int | None, now: datetime
-    ) -> Controlled:
-        return self._write(
-            "retry",
-            now,
-            lambda txn: control.retry_with_budget(txn, job_id, usd_micros=usd_micros, tokens=tokens),
-        )
-
-    def request_cancel(
-        self, job_id: int, *, reason: str, tree: bool = False, now: datetime
-    ) -> list[Controlled]:
-        def cancel(txn: Transaction) -> list[Controlled]:
-            ids = control.collect_tree(txn, job_id) if tree and txn.has(job_id) else [job_id]
-            return control.cancel(txn, ids, reason=reason)
-
-        return self._write("cancel", now, cancel)
-
-    def retry_many(self, job_ids: Sequence[int], *, now: datetime) -> list[Controlled]:
-        return self._write("retry", now, lambda txn: control.retry(txn, job_ids))
-
-    def cancel_many(self, job_ids: Sequence[int], *, reason: str, now: datetime) -> list[Controlled]:
-        return self._write("cancel", now, lambda txn: control.cancel(txn, job_ids, reason=reason))
-
-    def reschedule(self, job_id: int, *, ready_at: datetime, now: datetime) -> Controlled:
-        return self._write("reschedule", now, lambda txn: control.reschedule(txn, job_id, ready_at=ready_at))
-
-    def move(
-        self, job_id: int, *, queue: str | None = None, priority: int | None = None, now: datetime
-    ) -> Controlled:
-        return self._write("move", now, lambda txn: control.move(txn, job_id, queue=queue, priority=priority))
-
-    def freeze(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._write("freeze", now, lambda txn: control.freeze(txn, job_id))
-
-    def unfreeze(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._write("unfreeze", now, lambda txn: control.unfreeze(txn, job_id))
-
-    def erase_payload(self, job_id: int, *, now: datetime) -> Controlled:
-        return self._write("erase_payload", now, lambda txn: control.erase_payload(txn, job_id))
-
     def pinned_to(self, jobs: Iterable[Job]) -> Storage:
         return self  # The journal's IDs come from the clock, so they are never reissued.
 
@@ -716,9 +626,6 @@ class JournalStore:
 
     def list_nodes(self) -> list[NodeRow]:
         return sorted(self._nodes.values(), key=lambda node: (node.node, node.started_at, node.incarnation))
-
-
-_NEVER = datetime.min.replace(tzinfo=UTC)
 
 
 def _now() -> datetime:

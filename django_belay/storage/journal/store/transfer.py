@@ -7,7 +7,6 @@ from datetime import datetime
 from typing import Any, Final
 
 from django_belay.exceptions import StorageError
-from django_belay.logs import get_logger
 from django_belay.storage.transfer import (
     TABLES,
     TIMESTAMP_COLUMNS,
@@ -16,6 +15,7 @@ from django_belay.storage.transfer import (
     job_to_row,
     parse_timestamp,
 )
+from django_belay.utils.log import get_logger
 
 from . import runtime, transitions
 from .claims import rate_key
