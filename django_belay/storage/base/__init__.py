@@ -38,6 +38,7 @@ from django_belay.storage.base.jobs import (
     QueueStats,
 )
 from django_belay.storage.base.maintenance import MaintenanceStorage
+from django_belay.storage.base.marks import local, read
 from django_belay.storage.base.runtime import CronRow, ForeignCronRow, NodeRow, QueueRow, RuntimeStorage
 from django_belay.storage.base.signals import SignalStorage
 from django_belay.storage.base.steps import (
@@ -123,6 +124,7 @@ class Storage(
     @property
     def capabilities(self) -> Capabilities: ...
 
+    @read()
     def check_schema(self) -> None:
         """Check that this version supports the stored schema (§1).
 
@@ -130,17 +132,22 @@ class Storage(
             SchemaError: The schema is missing, too old or too new.
         """
 
+    @read()
     def read_clock(self) -> datetime:
         """Return the backend's current time, to detect clock skew between nodes."""
 
+    @read(wire_name="facts")
     def stats(self) -> dict[str, JSON]:
         """Return backend-specific health statistics for monitoring."""
 
+    @local
     def listener(self) -> Listener | None:
         """Return a new listener, or ``None`` if notifications are unavailable."""
 
+    @local
     def close(self) -> None: ...
 
+    @local
     def pinned_to(self, jobs: Iterable[Job]) -> Storage:
         """Return a view that never mistakes a later job with the same ID for one of these jobs.
 
@@ -149,6 +156,7 @@ class Storage(
         not pinned, because its lease holder already tells the jobs apart.
         """
 
+    @local
     def atomic_step(self) -> AbstractContextManager[Storage]:
         """Open a transaction on this thread's Django connection and yield a backend that writes in it.
 

@@ -10,6 +10,7 @@ from typing import Protocol, TypeAlias
 from django_belay.contract.job import Lease, NewJob
 from django_belay.contract.outcome import Cancelled, Failed, Outcome, Succeeded
 from django_belay.contract.state import State
+from django_belay.storage.base.marks import write
 
 
 # Ack and Applied are read-only, but frozen=True would slow down every job.
@@ -77,5 +78,6 @@ class AckStorage(Protocol):
             AckGroupError: Some acks could not be written. All the others were written.
         """
 
+    @write(wire_name="hand_back")
     def release(self, leases: Sequence[Lease], *, now: datetime) -> list[AckResult]:
         """Make claimed jobs ready again immediately, without consuming an attempt."""

@@ -13,6 +13,7 @@ from django_belay.contract.job import JSON, Job, Lease, LeaseKey, NewJob
 from django_belay.contract.shared_budget import without_budget_keys
 from django_belay.contract.state import State
 from django_belay.storage.base.acks import Ack, AckResult
+from django_belay.storage.base.marks import local, read, write
 
 Backoff: TypeAlias = Callable[[int], timedelta]
 #: A function that takes a failed job's ID and kind, and returns the jobs to enqueue along with the failure.
@@ -76,6 +77,7 @@ class Reclaimed:
 
 
 class ClaimStorage(Protocol):
+    @write(repeatable=True)
     def claim(
         self,
         round_: ClaimRound,
@@ -89,6 +91,7 @@ class ClaimStorage(Protocol):
         Also report which of the ``limited`` queues have due jobs.
         """
 
+    @local
     def ack_and_claim(
         self,
         acks: Sequence[Ack],
@@ -104,6 +107,7 @@ class ClaimStorage(Protocol):
         result is then ``None``. Send those acks, or all of them if this call raises, through ``ack_group()``.
         """
 
+    @write(repeatable=True)
     def claim_limited(
         self, round_: ClaimRound, *, demand: Demand, limits: Limits, local_limit: int, now: datetime
     ) -> list[Job]:
@@ -115,15 +119,18 @@ class ClaimStorage(Protocol):
             Contended: Another transaction held the lock for too long.
         """
 
+    @read()
     def find_claimed(self, rounds: Sequence[ClaimRound]) -> list[Lease]:
         """Return the leases from these rounds that have not been renewed, ordered by job ID.
 
         This recovers a claim that was committed but whose response was lost.
         """
 
+    @write(repeatable=True)
     def renew_leases(self, leases: Sequence[Lease], *, until: datetime) -> Renewal:
         """Extend the leases that are still held, and report those that are lost (§6)."""
 
+    @local
     def reclaim_expired(
         self,
         *,

@@ -9,6 +9,7 @@ from typing import Protocol
 
 from django_belay.contract.job import JSON, Job, NewJob
 from django_belay.contract.state import State
+from django_belay.storage.base.marks import local, read, write
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -107,6 +108,7 @@ class QueueStats:
 
 
 class JobStorage(Protocol):
+    @local
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
         """Insert all jobs or none, notify their queues and return the results in input order (§5).
 
@@ -116,40 +118,53 @@ class JobStorage(Protocol):
             Conflict: A job was neither inserted nor identified as a duplicate.
         """
 
+    @read()
     def get_job(self, job_id: int) -> Job:
         """Return a job, or raise ``JobNotFound``."""
 
+    @local
     def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
         """Return the matching jobs, newest first."""
 
+    @read()
     def find_by_unique_key(self, key: str) -> Job | None:
         """Return the job that holds this unique key, or the newest if jobs of both unique modes do."""
 
+    @read()
     def children(self, parent_id: int) -> list[Job]:
         """Return a job's children, ordered by ID."""
 
+    @read()
     def has_incomplete_child(self, parent_id: int, *, spawns: Sequence[str] | None = None) -> bool:
         """Return whether a job has an unfinished child, optionally only under the given spawn names."""
 
+    @read()
     def find_spawned(self, parent_id: int, keys: Sequence[str]) -> dict[str, int]:
         """Map unique keys to the IDs of a job's children, omitting keys without a child (§8.4)."""
 
+    @read(wire_name="child_ends")
     def child_outcomes(self, parent_id: int, ids: Sequence[int]) -> list[ChildOutcome]:
         """Return one outcome per given child job, in any order, omitting deleted jobs."""
 
+    @read()
     def has_retry_ahead(self, queues: Sequence[str], *, now: datetime) -> bool:
         """Return whether any of the queues has a job scheduled for a future retry."""
 
+    @read()
     def workflow_jobs(self, workflow_id: str) -> list[Job]:
         """Return a workflow's members, ordered by ID."""
 
+    @read()
     def workflow_states(self, workflow_id: str) -> list[MemberState]:
         """Return the states of a workflow's members, ordered by ID, without loading whole jobs."""
 
+    @read()
     def has_open_member(self, workflow_id: str) -> bool:
         """Return whether a workflow has an unfinished member."""
 
+    @read()
     def queue_stats(self, *, now: datetime) -> list[QueueStats]: ...
 
+    @write(repeatable=True)
     def register_waiter(self, job_id: int, *, until: datetime, now: datetime) -> None:
         """Request a notification when the job finishes."""

@@ -7,9 +7,11 @@ from datetime import datetime, timedelta
 from typing import Protocol
 
 from django_belay.contract.state import State
+from django_belay.storage.base.marks import write
 
 
 class MaintenanceStorage(Protocol):
+    @write(repeatable=True)
     def prune_jobs(
         self, retention: Mapping[State, timedelta | None], *, now: datetime, limit: int = 500
     ) -> int:
@@ -20,20 +22,26 @@ class MaintenanceStorage(Protocol):
         is still open.
         """
 
+    @write(repeatable=True)
     def prune_signals(self, *, older_than: datetime, limit: int = 500) -> int: ...
 
+    @write(repeatable=True)
     def prune_rate(self, *, older_than: datetime) -> int: ...
 
+    @write(repeatable=True)
     def prune_nodes(self, *, older_than: datetime) -> int: ...
 
+    @write(repeatable=True)
     def resettle_parents(self, *, now: datetime, limit: int = 500) -> int:
         """Wake parents that are still waiting although all their children finished. Return the count."""
 
+    @write(repeatable=True)
     def resettle_signals(self, *, now: datetime, limit: int = 500) -> int:
         """Wake jobs that are still waiting although their signal exists. Return the count.
 
         This happens when a wake-up is lost, or when another SDK parks a job on a different scope.
         """
 
+    @write(repeatable=True)
     def resettle_workflows(self, *, now: datetime, limit: int = 100) -> int:
         """Release or cancel held workflow members according to their dependencies. Return the count."""

@@ -8,6 +8,7 @@ from typing import Literal, Protocol
 
 from django_belay.contract.job import JSON, NewJob
 from django_belay.storage.base.jobs import Inserted
+from django_belay.storage.base.marks import read, write
 
 
 @dataclass(slots=True, kw_only=True, frozen=True)
@@ -72,6 +73,7 @@ class RuntimeStorage(Protocol):
     def delete_queue(self, name: str) -> bool:
         """Delete a queue's runtime options and pauses, and return whether it had any."""
 
+    @read()
     def list_queues(self) -> list[QueueRow]: ...
 
     def pause_queue(self, name: str, *, node: str | None = None, now: datetime) -> None:
@@ -84,18 +86,22 @@ class RuntimeStorage(Protocol):
 
     def delete_cron(self, name: str) -> bool: ...
 
+    @read()
     def list_crons(self) -> list[CronRow]: ...
 
     def pause_cron(self, name: str, *, now: datetime) -> bool: ...
 
     def resume_cron(self, name: str, *, now: datetime) -> bool: ...
 
+    @read()
     def last_cron_slots(self) -> dict[str, datetime]:
         """Return each schedule's most recent slot that was fired or skipped."""
 
     def fire_cron(self, job: NewJob, *, now: datetime) -> Inserted | None:
         """Insert a schedule's job and record its slot. Return ``None`` if the slot was already fired."""
 
+    @write(repeatable=True, wire_name="beat")
     def heartbeat(self, node: NodeRow) -> None: ...
 
+    @read()
     def list_nodes(self) -> list[NodeRow]: ...

@@ -7,14 +7,17 @@ from datetime import datetime
 from typing import Protocol
 
 from django_belay.contract.job import JSON, Lease, Signal
+from django_belay.storage.base.marks import read
 
 
 class SignalStorage(Protocol):
+    @read()
     def find_signal(
         self, scopes: Sequence[str], name: str, *, newer_than: datetime | None = None
     ) -> Signal | None:
         """Return the named signal from the first of ``scopes`` that contains it."""
 
+    @read()
     def list_signals(self, scope: str) -> list[Signal]: ...
 
     def put_signal(

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Final, Protocol
 
 from django_belay.contract.job import JSON, Event, RunStatus, Step
+from django_belay.storage.base.marks import read
 
 #: A step history is short if neither its number of steps nor the size of any step exceeds these limits.
 SHORT_HISTORY_STEPS: Final = 16
@@ -38,15 +39,19 @@ class StepWritten:
 
 
 class StepStorage(Protocol):
+    @read(wire_name="get_standing")
     def get_run_status(self, job_id: int) -> RunStatus:
         """Return the job status that is checked before each step, or raise ``JobNotFound``."""
 
+    @read()
     def get_run_statuses(self, job_ids: Sequence[int]) -> Mapping[int, RunStatus]:
         """Return the statuses of several jobs by ID, omitting jobs that do not exist."""
 
+    @read()
     def get_steps(self, job_id: int) -> list[Step]:
         """Return a job's recorded steps, ordered by ``seq``."""
 
+    @read(wire_name="get_short_journals")
     def get_short_histories(self, job_ids: Sequence[int]) -> Mapping[int, list[Step]]:
         """Return the recorded steps of several jobs, ordered by ``seq``.
 
@@ -54,6 +59,7 @@ class StepStorage(Protocol):
         than ``SHORT_STEP_BYTES``.
         """
 
+    @read()
     def find_step(self, job_id: int, name: str) -> Step | None: ...
 
     def put_step(self, job_id: int, step: NewStep, *, now: datetime) -> StepWritten:
@@ -71,4 +77,5 @@ class StepStorage(Protocol):
     def append_event(self, job_id: int, payload: JSON, *, now: datetime) -> int:
         """Append an event to a job's stream and return its ``seq``, or raise ``JobNotFound``."""
 
+    @read()
     def list_events(self, job_id: int, *, after: int = 0, limit: int = 1000) -> list[Event]: ...

@@ -41,6 +41,7 @@ from django_belay.storage.base import (
     Renewal,
     StepWritten,
     Storage,
+    marks,
     no_follow_ups,
 )
 from django_belay.storage.journal.files.journal import Journal
@@ -138,6 +139,7 @@ class JournalStore(ControlOperations):
 
         return unsubscribe
 
+    @marks.read()
     def durable_sequence(self) -> tuple[str, int]:
         """Return the journal's current ``(generation, sequence)``, which covers every confirmed write.
 
@@ -166,6 +168,7 @@ class JournalStore(ControlOperations):
     def insert_jobs(self, jobs: Sequence[NewJob], *, now: datetime) -> list[Inserted]:
         return self._write("insert", now, lambda txn: self._admit(txn, Inserter(txn).insert(jobs)))
 
+    @marks.write()
     def insert_marked(self, jobs: Sequence[NewJob], marks: Sequence[int], *, now: datetime) -> list[Inserted]:
         """Insert jobs with keys that end in the caller's random 64-bit markers.
 
@@ -182,6 +185,7 @@ class JournalStore(ControlOperations):
     #: Whether a previous owner may already have applied the current request.
     _is_resent = False
 
+    @marks.write(repeatable=True)
     def reserve_ids(self, count: int, *, now: datetime) -> list[int]:
         """Reserve IDs for jobs that will be inserted after the caller's database transaction commits.
 
@@ -191,10 +195,12 @@ class JournalStore(ControlOperations):
             self.capacity.check(count * JOB_BYTES)
             return [self.memory.ids.allocate(floor_ms(now)) for _ in range(count)]
 
+    @marks.write(repeatable=True)
     def insert_reserved(self, jobs: Sequence[NewJob], ids: Sequence[int], *, now: datetime) -> list[Inserted]:
         """Insert jobs with reserved IDs. Repeating the call doesn't insert them twice."""
         return self._write("insert", now, lambda txn: Inserter(txn).insert(jobs, ids=ids))
 
+    @marks.write(repeatable=True)
     def insert_members(
         self, jobs: Sequence[NewJob], ids: Sequence[int], *, workflow_id: str, now: datetime
     ) -> list[Inserted]:
@@ -203,6 +209,7 @@ class JournalStore(ControlOperations):
             "insert", now, lambda txn: Inserter(txn).insert_members(jobs, ids, workflow_id=workflow_id)
         )
 
+    @marks.write(repeatable=True)
     def insert_fork(self, job: NewJob, job_id: int, steps: Sequence[NewStep], *, now: datetime) -> Inserted:
         """Insert a job with a reserved ID, and its steps. Repeating the call has no effect."""
         return self._write("insert", now, lambda txn: Inserter(txn).insert_fork(job, job_id, steps))
@@ -213,6 +220,7 @@ class JournalStore(ControlOperations):
     def list_jobs(self, jobs: JobFilter, *, limit: int) -> list[Job]:
         return read.list_jobs(self.scan_jobs, jobs, limit=limit)
 
+    @marks.read(wire_name="look_at_jobs")
     def scan_jobs(self, jobs: JobFilter, *, limit: int) -> ScanResult:
         """Run one scan for :meth:`list_jobs`, bounded so that it holds the journal's lock only briefly."""
         return self._read(lambda txn: read.scan_jobs(txn, jobs, limit=limit))
@@ -272,6 +280,7 @@ class JournalStore(ControlOperations):
     ) -> tuple[list[AckResult | None], Claimed]:
         return ack_and_claim(partial(self.succeed_and_claim, round_, demands, limited, now), acks)
 
+    @marks.write()
     def succeed_and_claim(
         self,
         round_: ClaimRound,
@@ -321,6 +330,7 @@ class JournalStore(ControlOperations):
         for observer in self.memory.observers:
             observer(0, renewed, {})
 
+    @marks.write(repeatable=True)
     def adopt_leases(self, leases: Sequence[Lease]) -> None:
         """Restore the lease holders of running jobs after a change of journal owner."""
         with self.journal.lock:
@@ -337,10 +347,12 @@ class JournalStore(ControlOperations):
     ) -> list[Reclaimed]:
         return self._reclaim(lambda row: backoff(row["attempt"]), follow_ups, now=now, limit=limit)
 
+    @marks.read()
     def find_expired(self, *, now: datetime, limit: int) -> list[Expired]:
         """Return jobs with expired leases, so that a remote client can pass them to :meth:`reclaim`."""
         return self._read(lambda txn: claims.find_expired(txn, limit=limit), now)
 
+    @marks.write(repeatable=True)
     def reclaim(
         self,
         delays: Mapping[int, timedelta],

@@ -1,0 +1,57 @@
+"""Marks that declare how a storage operation behaves when it is sent to another process.
+
+The journal's RPC derives its allow-list, its client and its resend rules from them. A method of the storage
+protocol that has no mark is a write that is not repeatable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Mark:
+    """A decorator that attaches itself to a method. Create one with :func:`read` or :func:`write`."""
+
+    is_local: bool = False
+    is_read_only: bool = False
+    is_repeatable: bool = False
+    wire_name: str | None = None
+    added: tuple[str, str] | None = None
+
+    def __call__(self, method: F) -> F:
+        vars(method)["mark"] = self
+        return method
+
+
+def read(*, wire_name: str | None = None) -> Mark:
+    """Mark an operation that changes nothing. It is executed again if the request is resent."""
+    return Mark(is_read_only=True, is_repeatable=True, wire_name=wire_name)
+
+
+def write(
+    *, repeatable: bool = False, wire_name: str | None = None, added: tuple[str, str] | None = None
+) -> Mark:
+    """Mark an operation that changes the store.
+
+    Args:
+        repeatable: Whether it is safe to execute twice, because it detects its earlier effects or acts only on
+            the current state. Otherwise its response is stored with its changes, to answer a resent request.
+        wire_name: The name that released versions know, if the method has been renamed.
+        added: A parameter that was added after a release, and the wire name of the calls that use it. Calls
+            that leave it at its default are sent without it, so an older journal owner still accepts them.
+    """
+    return Mark(is_repeatable=repeatable, wire_name=wire_name, added=added)
+
+
+#: Marks a method that is never sent. It runs in the caller's process, where it may call other operations.
+local = Mark(is_local=True)
+
+
+def get_mark(method: object) -> Mark | None:
+    mark = getattr(method, "mark", None)
+    return mark if isinstance(mark, Mark) else None
