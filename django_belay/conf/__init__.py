@@ -24,7 +24,7 @@ from django_belay.conf._celery import MAX_MESSAGE_BYTES, SHUTDOWN_GRACE_S, Celer
 from django_belay.conf._reader import Problem, Section, as_seconds
 from django_belay.contract import parsing, queue_opts
 from django_belay.contract.admission import Limits, Partition
-from django_belay.contract.cron.due import CATCH_UP, CatchUp
+from django_belay.contract.cron.due import CATCH_UP
 from django_belay.contract.cron.interval import to_expression
 from django_belay.contract.envelope import MAX_STEP_BYTES
 from django_belay.contract.json_value import MAX_DEPTH
@@ -34,6 +34,7 @@ from django_belay.engine.clock import Clock, SystemClock
 from django_belay.engine.options import DEFAULT_RETENTION, MetaSource, QueueOptions, WorkerOptions
 from django_belay.exceptions import ConfigurationError
 from django_belay.registry import BackoffOption, registry
+from django_belay.storage.base import CronRow
 
 if TYPE_CHECKING:
     from django_belay.storage.journal.files.recovery import ReadBudgets
@@ -105,19 +106,18 @@ class QueueSettings:
     paused: bool = False
     follows_concurrency: bool = False  # See QueueOptions.
 
+    @property
+    def opts(self) -> queue_opts.QueueOpts:
+        return queue_opts.QueueOpts(limit=self.limit, limits=self.limits)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CronSettings:
+class CronSettings(CronRow):
     """An entry of ``CRONS``. A ``belay_crons`` row with the same name overrides it."""
 
-    name: str
-    expression: str
-    kind: str
-    input: Mapping[str, Any] = field(default_factory=dict)
-    options: Mapping[str, Any] = field(default_factory=dict)
-    timezone: str | None = None
-    catch_up: CatchUp = "latest"
-    paused: bool = False
+    @property
+    def options(self) -> Any:
+        return self.opts
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -163,6 +163,22 @@ class Settings:
     admin_replay: bool = False
     patch_stdlib: bool = True
     celery: CelerySettings | None = None
+
+    @property
+    def lease_ttl_s(self) -> float:
+        return self.lease_ttl
+
+    @property
+    def sweep_interval_s(self) -> float:
+        return self.sweep_interval
+
+    @property
+    def sync_interval_s(self) -> float:
+        return self.sync_interval
+
+    @property
+    def ack_retry_s(self) -> float:
+        return self.ack_retry
 
 
 DEFAULTS = Settings()
@@ -510,7 +526,7 @@ def _read_crons(root: Section) -> dict[str, CronSettings]:
             ),
             kind=entry.text("kind", MISSING_KIND),
             input=entry.section("input").values,
-            options=_read_cron_options(entry.section("options")),
+            opts=_read_cron_options(entry.section("options")),
             timezone=_read_timezone(entry),
             catch_up=entry.choice("catch_up", "latest", CATCH_UP),
             paused=entry.flag("paused", False),
